@@ -53,7 +53,7 @@ const CONFINED: [Confined; 4] = [
             "v3electionpb::",
             "holdfastpb::",
         ],
-        places: &["api/", "cli/", "server.rs", "pb.rs", "pb/"],
+        places: &["api/", "cli/", "pb.rs", "pb/"],
         reason: "the public protobuf types stop at api, which turns them into checked types",
     },
     Confined {
@@ -61,7 +61,7 @@ const CONFINED: [Confined; 4] = [
         places: &[
             "api/",
             "cli/",
-            "server.rs",
+            "server/peer_routes.rs",
             "pb.rs",
             "pb/",
             "backup/etcd/",

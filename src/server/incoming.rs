@@ -83,7 +83,8 @@ impl Patience {
 type Wire = Either<Plain, Box<TlsStream<Plain>>>;
 
 /// A connection that has come in.
-pub type Connection = Tracked<AnyAuthority<Wire>>;
+pub type Connection = Tracked<AcceptedStream>;
+pub type AcceptedStream = AnyAuthority<Wire>;
 
 /// The connections to `listener`, each with a permit of `room` for as long as it is open. Those that
 /// find none wait, unanswered, until another has closed. Who speaks something else than the listener is

@@ -62,6 +62,7 @@ impl Drop for SocketFile {
     }
 }
 
+#[derive(Default)]
 pub struct Listeners {
     pub clients: Vec<Listener>,
     pub http: Vec<Listener>,

@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use futures::stream;
+use futures::{StreamExt, stream};
 use holdfast::api::connection::Tracked;
 use holdfast::clock::{Clock, SeededEntropy};
 use holdfast::config::ServerArgs;
 use holdfast::dial::{Dial, Dialled, Stream};
 use holdfast::node::{Sizes, World};
-use holdfast::server;
+use holdfast::server::{self, Incoming, Ports, Server};
 use holdfast::storage::MemoryEngines;
 use holdfast::vfs::MemVfs;
 use turmoil::net::{TcpListener, TcpStream};
 
 pub const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// With this begins why a member ended that did not even start.
+/// The prefix of the reason if a member could not start.
 pub const NOT_STARTED: &str = "start: ";
 
 /// What the seed decides about all members.
@@ -38,7 +38,7 @@ pub struct Shape {
 pub struct Start {
     pub number: usize,
     pub entropy: u64,
-    /// How far its clock is off after a million.
+    /// The drift of its clock, in parts per million.
     pub drift_ppm: i32,
     /// Its wall clock at the beginning of the simulation; it jumps while the member runs.
     pub wall_ms: Arc<AtomicU64>,
@@ -62,7 +62,7 @@ pub fn peer_url(number: usize) -> String {
     format!("http://{}:{PEER_PORT}", address(number))
 }
 
-/// Runs until it cannot go on, and tells why. Whoever is no founder joins.
+/// Runs a member until it ends, and returns the reason. A member that is not a founder joins.
 pub async fn run(shape: Shape, start: Start) -> String {
     let own = address(start.number);
     let joins = start.number >= shape.members;
@@ -93,16 +93,19 @@ pub async fn run(shape: Shape, start: Start) -> String {
         engines: Arc::new(MemoryEngines(disk)),
         dial: Arc::new(SimulatedDial),
     };
-    let (clients, peers) = (listen(CLIENT_PORT).await, listen(PEER_PORT).await);
-    match server::run_in(&config, &settings, world, clients, peers).await {
-        Ok(reason) => reason,
-        Err(error) => format!("{NOT_STARTED}{error}"),
+    let (clients, peers) = (vec![listen(CLIENT_PORT).await], vec![listen(PEER_PORT).await]);
+    let ports = Ports { clients, peers, http: Vec::new(), metrics: Vec::new() };
+    let server = match Server::start(&config, &settings, world, ports).await {
+        Ok(server) => server,
+        Err(error) => return format!("{NOT_STARTED}{error}"),
+    };
+    match server.run(std::future::pending()).await {
+        Ok(()) => "it was removed".to_owned(),
+        Err(error) => error.to_string(),
     }
 }
 
-async fn listen(
-    port: u16,
-) -> impl futures::Stream<Item = std::io::Result<Tracked<TcpStream>>> + Send {
+async fn listen(port: u16) -> Incoming<TcpStream> {
     let any = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
     let listener = TcpListener::bind(any).await.expect("a port of a host of its own");
     stream::unfold(listener, |listener| async move {
@@ -110,6 +113,7 @@ async fn listen(
         let accepted = accepted.map(|(stream, peer)| Tracked::from_peer(stream, Some(peer)));
         Some((accepted, listener))
     })
+    .boxed()
 }
 
 /// Connections over the simulated network.

@@ -57,8 +57,8 @@ async fn a_diverged_member_stops_and_the_others_continue() {
             eventually(member.node(), "a cluster version with the alarm", supports).await;
         }
         let leads = leader(&cluster);
-        let differing = cluster.remove(if differing_leads { leads } else { (leads + 1) % 3 });
-        let (mut faults, node) = (differing.faults, differing.member.node.clone());
+        let mut differing = cluster.remove(if differing_leads { leads } else { (leads + 1) % 3 });
+        let node = differing.node().clone();
         let alarm = Alarm { member: node.identity().member_id, kind: AlarmKind::Diverged };
 
         let mut kv = KvClient::new(cluster[0].connect().await);
@@ -67,7 +67,7 @@ async fn a_diverged_member_stops_and_the_others_continue() {
         node.machine().lose(b"k");
         kv.put(put("k")).await.expect("not detected yet");
 
-        let reason = within("the end of the member", faults.wait()).await;
+        let reason = within("the end of the member", differing.server.faults.wait()).await;
         assert!(reason.contains("differs from the majority's"), "{reason}");
         assert!(*node.stopping().borrow(), "it serves clients");
         for member in &cluster {
@@ -82,7 +82,7 @@ async fn a_diverged_member_stops_and_the_others_continue() {
         }
         disarm(cluster[0].connect().await, alarm).await;
         assert_eq!(alarms(cluster[0].node()), []);
-        differing.member.stop().await;
+        differing.kill().await;
     }
 }
 
@@ -93,8 +93,8 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
         let flags = ["--strict-reconfig-check=false", "--holdfast-hold-version=true"];
         let mut cluster = cluster(3, &flags).await;
         let leads = leader(&cluster);
-        let differing = cluster.remove(if differing_leads { leads } else { (leads + 1) % 3 });
-        let (mut faults, node) = (differing.faults, differing.member.node.clone());
+        let mut differing = cluster.remove(if differing_leads { leads } else { (leads + 1) % 3 });
+        let node = differing.node().clone();
         let alarm = Alarm { member: node.identity().member_id, kind: AlarmKind::Corrupt };
 
         let channel = cluster[0].connect().await;
@@ -104,7 +104,7 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
         node.machine().lose(b"k");
         kv.put(put("k")).await.expect("not detected yet");
 
-        let reason = within("the end of the member", faults.wait()).await;
+        let reason = within("the end of the member", differing.server.faults.wait()).await;
         assert!(reason.contains("differs from the majority's"), "{reason}");
         assert!(*node.stopping().borrow(), "it serves clients");
         for member in &cluster {
@@ -116,7 +116,7 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
             assert_ne!(node.leader(), Some(alarm.member));
         }
 
-        differing.member.stop().await;
+        differing.kill().await;
         let remove = Change::Remove { id: alarm.member };
         within("its removal", cluster[0].node().change_members(remove)).await.unwrap();
         let replacement = join(&cluster[0], "another").await;

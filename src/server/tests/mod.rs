@@ -32,9 +32,12 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Parser;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::listeners::{Socket, Speaks, listen};
@@ -42,7 +45,7 @@ use super::*;
 use crate::config::{ListenUrl, ServerArgs};
 use crate::dial::Dial;
 use crate::machine::ClusterVersion;
-use crate::node::Change;
+use crate::node::{Change, Failure, Node, RunningMember, Settings, until_true};
 use crate::vfs::Vfs;
 
 #[derive(Debug, clap::Parser)]
@@ -61,17 +64,14 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// A member with its listeners.
 struct Running {
-    member: RunningMember,
-    faults: bootstrap::Faults,
-    servers: [JoinSet<()>; 2],
+    server: Server<AcceptedStream>,
     endpoint: String,
-    stop: watch::Sender<bool>,
     _data: TempDir,
 }
 
 impl Running {
     fn node(&self) -> &Arc<Node> {
-        &self.member.node
+        &self.server.member.node
     }
 
     /// Opens a new connection.
@@ -81,25 +81,15 @@ impl Running {
     }
 
     /// Stops the member without notice, like a crash.
-    async fn kill(mut self) {
-        for servers in &mut self.servers {
-            servers.shutdown().await;
-        }
-        self.member.stop().await;
+    async fn kill(self) {
+        self.server.stop().await;
     }
-}
 
-impl Running {
     /// Stops the member like SIGTERM.
     async fn terminate(self) {
-        let node = self.member.node.clone();
-        let [mut clients, mut peers] = self.servers;
-        node.hand_over().await;
-        dismiss(&node, &self.stop, &mut clients).await;
-        node.background().close();
+        let node = self.node().clone();
+        self.server.shut_down().await;
         within("the background tasks end", node.background().wait()).await;
-        peers.shutdown().await;
-        self.member.stop().await;
     }
 }
 
@@ -197,17 +187,12 @@ async fn launch(
     let arguments = ["holdfast"].into_iter().chain(own).chain(flags.iter().copied());
     let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
     let world = World { vfs: setup.vfs, dial: setup.dial, ..world() };
-    let (member, faults) = bootstrap::start(&settings(&config), world).await.unwrap();
     let endpoint = url(&clients);
-    let peer_servers = serve_peers(&member, vec![plain(peers)]);
-    member.node.recovered().await.unwrap();
-    let (stop, stopped) = watch::channel(false);
-    let services = Api::new(member.node.clone(), api_options(&config)).everything();
-    let mut servers = JoinSet::new();
-    let connections = client_connections(&config);
-    serve(&mut servers, vec![plain(clients)], &services, &stopped, connections);
-    let servers = [servers, peer_servers];
-    Running { member, faults, servers, endpoint, stop, _data: data }
+    let (clients, peers) = (vec![plain(clients)], vec![plain(peers)]);
+    let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);
+    let mut server = Server::start(&config, &settings(&config), world, ports).await.unwrap();
+    server.clients.get_ready().await.unwrap();
+    Running { server, endpoint, _data: data }
 }
 
 /// Waits until the cluster has the latest version that this release supports.

@@ -36,8 +36,7 @@ struct Founders {
 /// A member with peer connections. The test itself is its client. All of its tasks run on its own threads and
 /// end with it, like in a separate process.
 struct Started {
-    member: RunningMember,
-    faults: bootstrap::Faults,
+    server: Server<AcceptedStream>,
     process: Process,
     data_dir: PathBuf,
 }
@@ -126,7 +125,7 @@ impl Founders {
 
     async fn start(&self, n: usize) -> Started {
         let config = self.config(n);
-        Started::begin(settings(&config), world(), config.listen_peer).await
+        Started::begin(settings(&config), world(), config).await
     }
 
     fn data_dir(&self, n: usize) -> PathBuf {
@@ -156,24 +155,25 @@ impl Founders {
 }
 
 impl Started {
-    async fn begin(settings: Settings, world: World, peer_urls: Vec<ListenUrl>) -> Started {
+    async fn begin(settings: Settings, world: World, config: Config) -> Started {
         let mut threads = tokio::runtime::Builder::new_multi_thread();
         let runtime = threads.worker_threads(1).enable_all().build().unwrap();
         let data_dir = settings.data_dir.clone();
         let started = runtime.spawn(async move {
-            let listeners = listen(&peer_urls, &None, "--listen-peer-urls").await.unwrap();
-            let (member, faults) = bootstrap::start(&settings, world).await.unwrap();
-            let peers = serve_peers(&member, listeners);
-            tokio::spawn(async move { peers.join_all().await });
-            (member, faults)
+            let peers = listen(&config.listen_peer, &None, "--listen-peer-urls").await.unwrap();
+            let ports = ports(Listeners { peers, ..Listeners::default() }, 0);
+            Server::start(&config, &settings, world, ports).await.unwrap()
         });
         let process = Process(Some(runtime));
-        let (member, faults) = started.await.unwrap();
-        Started { member, faults, process, data_dir }
+        Started { server: started.await.unwrap(), process, data_dir }
+    }
+
+    fn node(&self) -> &Node {
+        &self.server.member.node
     }
 
     async fn serves(&self) {
-        within("a leader", self.member.node.recovered()).await.unwrap();
+        within("a leader", self.node().recovered()).await.unwrap();
     }
 
     async fn put(&self, key: &'static str) {
@@ -181,16 +181,16 @@ impl Started {
     }
 
     async fn write(&self, command: Command) {
-        within("a write", self.member.node.propose(None, command)).await.unwrap();
+        within("a write", self.node().propose(None, command)).await.unwrap();
     }
 
     async fn has(&self, wanted: &str) -> bool {
-        within("a read", self.member.node.read_barrier()).await.unwrap();
-        self.member.node.view().get(wanted.as_bytes()).is_some()
+        within("a read", self.node().read_barrier()).await.unwrap();
+        self.node().view().get(wanted.as_bytes()).is_some()
     }
 
     async fn end(self) {
-        self.member.stop().await;
+        self.server.stop().await;
         self.process.end(self.data_dir).await;
     }
 }
@@ -217,8 +217,8 @@ async fn a_founder_without_its_data_does_not_vote_and_stops() {
     let two = founders.start(2).await;
     let stopped = within("its end", async {
         tokio::select! {
-            reason = one.faults.wait() => reason,
-            _ = two.member.node.recovered() => panic!("a majority elected a leader without the last write"),
+            reason = one.server.faults.wait() => reason,
+            _ = two.node().recovered() => panic!("a majority elected a leader without the last write"),
         }
     });
     let stopped = stopped.await;
@@ -249,9 +249,9 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
     // Avoids elections on a busy machine.
     founders.flags = &["--election-timeout=10000"];
     let mut members = founders.start_all().await.map(Some);
-    let leader = members[0].as_ref().unwrap().member.node.leader();
+    let leader = members[0].as_ref().unwrap().node().leader();
     let leads = |member: &Option<Started>| {
-        member.as_ref().map(|member| member.member.node.identity().member_id) == leader
+        member.as_ref().map(|member| member.node().identity().member_id) == leader
     };
     let reverted = members.iter().position(|member| !leads(member)).unwrap();
     members[reverted].take().unwrap().end().await;
@@ -266,7 +266,7 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
     }
     member.end().await;
     if leader_changes {
-        let others: Vec<&Node> = members.iter().flatten().map(|it| &*it.member.node).collect();
+        let others: Vec<&Node> = members.iter().flatten().map(|it| it.node()).collect();
         let next = others.iter().find(|node| Some(node.identity().member_id) != leader).unwrap();
         let led = others.iter().find(|node| Some(node.identity().member_id) == leader).unwrap();
         led.move_leader(next.identity().member_id).await.unwrap();
@@ -276,7 +276,7 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
     founders.wipe(reverted);
     std::fs::rename(copy, founders.data_dir(reverted)).unwrap();
     let mut member = founders.start(reverted).await;
-    let stopped = within("its end", member.faults.wait()).await;
+    let stopped = within("its end", member.server.faults.wait()).await;
     assert!(stopped.contains("lacks entries that it has confirmed"), "{stopped}");
     member.end().await;
     for member in members.iter().flatten() {
@@ -309,7 +309,7 @@ async fn two_founders_begin_the_cluster_without_the_third() {
 
     // The new member cannot exclude that it has lost entries that the first member lacks.
     let two = founders.start(2).await;
-    let alone = tokio::time::timeout(Duration::from_secs(3), two.member.node.recovered()).await;
+    let alone = tokio::time::timeout(Duration::from_secs(3), two.node().recovered()).await;
     assert!(alone.is_err(), "it took part in an election too early");
     let one = founders.start(1).await;
     two.serves().await;
@@ -334,12 +334,12 @@ async fn founders_that_lost_their_data_wait_for_the_one_that_has_it() {
     founders.wipe(0);
     founders.flags = &[];
     let (mut zero, one) = tokio::join!(founders.start(0), founders.start(1));
-    let begun = tokio::time::timeout(Duration::from_secs(3), one.member.node.recovered()).await;
+    let begun = tokio::time::timeout(Duration::from_secs(3), one.node().recovered()).await;
     assert!(begun.is_err(), "a new cluster was begun without the data");
     let two = founders.start(2).await;
-    let stopped = within("its end", zero.faults.wait()).await;
+    let stopped = within("its end", zero.server.faults.wait()).await;
     assert!(stopped.contains("lost its data"), "{stopped}");
-    assert!(two.member.node.view().get(b"kept").is_some());
+    assert!(two.node().view().get(b"kept").is_some());
     for member in [zero, one, two] {
         member.end().await;
     }
@@ -353,7 +353,7 @@ async fn a_founder_that_waits_can_be_restarted_with_other_founders() {
     founders.start(0).await.end().await;
     founders.others = "";
     for member in founders.start_all().await {
-        assert_eq!(member.member.node.members().len(), 3);
+        assert_eq!(member.node().members().len(), 3);
         member.end().await;
     }
 }
@@ -371,7 +371,7 @@ async fn founders_restart_with_a_longer_initial_cluster() {
     let members = founders.start_all().await;
     for member in &members {
         assert!(member.has("kept").await);
-        assert_eq!(member.member.node.members().len(), 3);
+        assert_eq!(member.node().members().len(), 3);
     }
     for member in members {
         member.end().await;
@@ -502,7 +502,7 @@ async fn a_new_cluster_can_be_made_from_all_data_of_the_last_member() {
         for key in ["early", "late", "lock/7", "lock/8", "unanswered"] {
             assert!(member.has(key).await, "{key}");
         }
-        let machine = member.member.node.machine();
+        let machine = member.node().machine();
         assert_eq!(machine.leases().len(), 2);
         assert_eq!(machine.queue_head(b"lock").unwrap().key(), b"lock/7");
     }
@@ -531,7 +531,7 @@ async fn alone_on(disk: &MemVfs) -> Started {
     };
     let disk = Arc::new(disk.clone());
     let world = World { vfs: disk.clone(), engines: Arc::new(MemoryEngines(disk)), ..world() };
-    Started::begin(settings, world, Vec::new()).await
+    Started::begin(settings, world, Config { listen_peer: Vec::new(), ..config }).await
 }
 
 /// The second power cut happens just after the log was purged.
@@ -573,10 +573,10 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
     let [zero, one, two] = founders.start_all().await;
     zero.put("k").await;
     assert!(two.has("k").await);
-    two.member.node.machine().lose(b"k");
+    two.node().machine().lose(b"k");
     zero.put("k").await;
     assert!(two.has("k").await);
-    let member = two.member.node.identity().member_id;
+    let member = two.node().identity().member_id;
     two.end().await;
 
     let config = founders.config(2);
@@ -589,8 +589,8 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
     assert!(reason.contains("differs from the majority's"), "{reason}");
     let alarm = Alarm { member, kind: AlarmKind::Corrupt };
     for other in [&zero, &one] {
-        let raised = || other.member.node.machine().alarms().any(|it| it == alarm).then_some(());
-        eventually(&other.member.node, "its alarm", raised).await;
+        let raised = || other.node().machine().alarms().any(|it| it == alarm).then_some(());
+        eventually(other.node(), "its alarm", raised).await;
     }
     one.end().await;
     zero.end().await;

@@ -1,0 +1,60 @@
+//! Why a member does not start, or ends.
+
+use std::path::PathBuf;
+
+use super::incoming::TooFewFiles;
+use super::{srv, wal_dir};
+use crate::backup::force_new_cluster::ForceError;
+use crate::cli::registry::RegistryError;
+use crate::config::{Address, ConfigError};
+use crate::node::{JwtError, bootstrap};
+use crate::tls::TlsError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    #[error(
+        "cannot listen on {address}: {source}; stop what uses it, or choose another with {flag}"
+    )]
+    Listen { address: Address, source: std::io::Error, flag: &'static str },
+    #[error(
+        "{} has the data of an etcd member, and this start would begin an empty cluster: take the data over \
+         with `holdfast import {} --data-dir {}` and start with that --data-dir, or remove them",
+        file.display(), file.display(), wanted.display()
+    )]
+    EtcdData { file: PathBuf, wanted: PathBuf },
+    #[error(
+        "data dir {}: user {user} may not write there: give it the folder (`chown {user}`), or run this as another \
+         user (`--user` for a container)", path.display()
+    )]
+    DataDirDenied { path: PathBuf, user: u32 },
+    #[error(transparent)]
+    Flags(ConfigError),
+    #[error(transparent)]
+    Jwt(#[from] JwtError),
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    #[error(transparent)]
+    Srv(#[from] srv::SrvError),
+    #[error(transparent)]
+    WalDir(#[from] wal_dir::WalDirError),
+    #[error(transparent)]
+    Forced(#[from] ForceError),
+    #[error(transparent)]
+    Start(#[from] bootstrap::StartError),
+    #[error("TLS: {0}")]
+    Tls(#[from] TlsError),
+    #[error("signals: {0}")]
+    Signals(std::io::Error),
+    #[error(transparent)]
+    TooFewFiles(#[from] TooFewFiles),
+    #[error("stopped before it was ready")]
+    NotReady,
+    /// The new state is on the disk, and only a new process has enough memory to load it.
+    #[error(
+        "restart required: this member received a state that does not fit into its memory beside the old one"
+    )]
+    Restart,
+    /// A fault: this member cannot continue.
+    #[error("this member stops: {0}")]
+    Fault(String),
+}

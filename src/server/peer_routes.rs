@@ -1,0 +1,55 @@
+//! The services for other members, and the checks in front of them.
+
+use tonic::service::Routes;
+
+use crate::concurrency::peer_service::QueueService;
+use crate::node::{ForwardService, IntroductionService, MembersService, RunningMember};
+use crate::pb::peer::forward_server::ForwardServer;
+use crate::pb::peer::introduction_server::IntroductionServer;
+use crate::pb::peer::membership_server::MembershipServer;
+use crate::pb::peer::queue_server::QueueServer;
+use crate::pb::peer::raft_server::RaftServer;
+use crate::raft::frame::MAX_FRAME_BYTES;
+use crate::raft::incarnation::Purpose;
+use crate::raft::links::PeerCheck;
+use crate::raft::traffic::Incoming;
+
+pub fn peer_routes(member: &RunningMember) -> Routes {
+    let identity = member.node.identity();
+    let check = PeerCheck {
+        cluster: identity.cluster_id,
+        member: identity.member_id,
+        retired: member.node.retired().clone(),
+        incarnation: member.node.incarnation().clone(),
+        purpose: Purpose::Other,
+    };
+    let check_raft = PeerCheck { purpose: Purpose::Leadership, ..check.clone() };
+    let raft = RaftServer::from_arc(member.peer_service.clone())
+        .max_decoding_message_size(MAX_FRAME_BYTES)
+        .max_encoding_message_size(MAX_FRAME_BYTES);
+    let forward = ForwardServer::new(ForwardService { node: member.node.clone() })
+        .max_decoding_message_size(MAX_FRAME_BYTES)
+        .max_encoding_message_size(MAX_FRAME_BYTES);
+    let queue = QueueServer::new(QueueService { node: member.node.clone() })
+        .max_decoding_message_size(MAX_FRAME_BYTES)
+        .max_encoding_message_size(MAX_FRAME_BYTES);
+    let membership = MembershipServer::new(MembersService { node: member.node.clone() });
+    let introduction = IntroductionServer::new(IntroductionService { node: member.node.clone() });
+    let traffic = member.node.traffic();
+    let checked = |check: PeerCheck| tonic::service::InterceptorLayer::new(check);
+    let raft = Incoming::new(raft, traffic.clone());
+    let forward = Incoming::new(forward, traffic.clone());
+    let queue = Incoming::new(queue, traffic.clone());
+    let membership = Incoming::new(membership, traffic.clone());
+    let routes = Routes::new(tower::Layer::layer(&checked(check_raft), raft))
+        .add_service(tower::Layer::layer(&checked(check.clone()), forward))
+        .add_service(tower::Layer::layer(&checked(check.clone()), queue))
+        .add_service(tower::Layer::layer(&checked(check), membership))
+        // This service takes unsigned calls: a joining member cannot sign yet.
+        .add_service(introduction);
+    #[cfg(feature = "next-release")]
+    let routes = routes.add_service(crate::pb::peer::next_release_server::NextReleaseServer::new(
+        crate::node::NextReleaseService { node: member.node.clone() },
+    ));
+    routes
+}
