@@ -104,7 +104,7 @@ impl Elections for ElectionsService {
         let node = &self.queues.node;
         let caller = reader(node, &metadata, &name).await?;
         node.read_barrier().await.map_err(status::own_api_status)?;
-        let first = node.machine().queue(&name, 1).0.pop();
+        let first = node.first_in_queue(&name);
         let leader = first.filter(|first| first.record.create_revision() == term);
         let leader = leader.ok_or(LockRefusal::StaleToken)?;
         let proclaim = Proclaim {
@@ -187,10 +187,9 @@ fn response(node: &Node, name: &Bytes, seen: ElectionState) -> pb::ObserveRespon
     let response = match seen.leader.filter(is_attached) {
         None => Response::Vacant(observe_response::Vacant {}),
         Some(record) => {
-            let machine = node.machine();
             let (key, value) = record.shared();
             let same = |now: &QueueKey| now.record.create_revision() == record.create_revision();
-            let label = machine.queue(name, 1).0.pop().filter(same).and_then(|now| now.info);
+            let label = node.first_in_queue(name).filter(same).and_then(|now| now.info);
             let leader = observe_response::Leader {
                 key,
                 value,

@@ -153,8 +153,7 @@ impl Check {
 /// The name of a raised alarm for which `counts` is true. Ignores alarms that reject nothing here, because they
 /// concern another member.
 fn active_alarm(node: &Node, counts: impl Fn(&str) -> bool) -> Option<&'static str> {
-    let machine = node.machine();
-    let alarms = machine.alarms().filter(|alarm| alarm.kind != AlarmKind::Diverged);
+    let alarms = node.alarms().into_iter().filter(|alarm| alarm.kind != AlarmKind::Diverged);
     let mut names = alarms.map(|alarm| convert::alarm_name(alarm.kind));
     names.find(|name| counts(name))
 }

@@ -265,7 +265,7 @@ impl Locks for LocksService {
         let permit = self.stream()?;
         let client = Connection::of(request.extensions()).peer_text();
         let (metadata, _, mut requests) = request.into_parts();
-        let (tells, told) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let (failed, failure) = tokio::sync::oneshot::channel();
         let queues = self.queues.clone();
         self.queues.node.background().spawn(async move {
@@ -275,12 +275,12 @@ impl Locks for LocksService {
                 open = tokio::time::timeout(OPEN_PATIENCE, opening) => {
                     open.unwrap_or_else(|_| Err(LockRefusal::NotOpened.into()))
                 }
-                () = tells.closed() => return,
+                () = to_client.closed() => return,
             };
             let done = match open {
                 Ok(open) => {
                     let asks = requests.filter_map(|request| async move { ask(request) }).boxed();
-                    hold::run(queues, open, asks, tells).await.map_err(status::of_lock)
+                    hold::run(queues, open, asks, to_client).await.map_err(status::of_lock)
                 }
                 Err(refused) => Err(refused),
             };
@@ -290,8 +290,8 @@ impl Locks for LocksService {
             }
         });
         let node = self.queues.node.clone();
-        let answers = ReceiverStream::new(told)
-            .map(move |tell| Ok(Moment { node: &node }.hold_response(tell)))
+        let answers = ReceiverStream::new(messages)
+            .map(move |message| Ok(Moment { node: &node }.hold_response(message)))
             .chain(futures::stream::once(failure).filter_map(|failure| async move {
                 // Without an error the stream has ended normally.
                 failure.ok().map(Err)
@@ -365,7 +365,7 @@ impl Locks for LocksService {
         let caller = reader_of(&node, &metadata, &scope.range()).await?;
         let watch = LockWatch::begin(&node, scope).await.map_err(status::of_lock_watch)?;
         unchanged(&node, &caller)?;
-        let watching = Watching { watch, said_synced: false, failed: false, _permit: permit };
+        let watching = Watching { watch, sent_synced: false, failed: false, _permit: permit };
         let answers = futures::stream::unfold(watching, move |mut watching| {
             let node = node.clone();
             async move {
@@ -374,11 +374,11 @@ impl Locks for LocksService {
                 }
                 let moment = Moment { node: &node };
                 let synced = watching.watch.is_synced();
-                if synced && !watching.said_synced {
-                    watching.said_synced = true;
+                if synced && !watching.sent_synced {
+                    watching.sent_synced = true;
                     let header = moment.header();
-                    let told = pb::WatchResponse { header, lock: None, synced: true };
-                    return Some((Ok(told), watching));
+                    let synced = pb::WatchResponse { header, lock: None, synced: true };
+                    return Some((Ok(synced), watching));
                 }
                 let mut stopping = node.stopping();
                 let next = tokio::select! {
@@ -416,7 +416,7 @@ impl Locks for LocksService {
             return Err(refusal.into());
         };
         let moment = self.moment();
-        let now = self.queues.node.machine().now();
+        let now = self.queues.node.cluster_time();
         Ok(Response::new(pb::RequestReleaseResponse {
             header: moment.header(),
             token: asked.token,
@@ -483,7 +483,7 @@ pub(super) async fn released(
 /// The state of a Watch stream between two messages.
 struct Watching {
     watch: LockWatch,
-    said_synced: bool,
+    sent_synced: bool,
     failed: bool,
     _permit: StreamPermit,
 }

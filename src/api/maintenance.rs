@@ -53,10 +53,9 @@ impl Maintenance for MaintenanceService {
                 caller.check_user()?;
                 self.node.read_barrier().await?;
                 let header = header::current(&self.node);
-                let machine = self.node.machine();
                 let is_asked =
                     |alarm: &Alarm| name.is_none_or(|name| convert::alarm_name(alarm.kind) == name);
-                let alarms = machine.alarms().filter(is_asked);
+                let alarms = self.node.alarms().into_iter().filter(is_asked);
                 Ok(Response::new(convert::alarm_response(alarms, header)))
             }
             AlarmAsked::Nothing => {
@@ -77,7 +76,7 @@ impl Maintenance for MaintenanceService {
         }
     }
 
-    /// Monitoring that logs in as a plain user learns the version alone.
+    /// A user without the role `root` receives only the version.
     async fn status(
         &self,
         request: Request<StatusRequest>,
@@ -91,8 +90,7 @@ impl Maintenance for MaintenanceService {
         let member = self.node.status();
         let leaderless = member.leader.is_none();
         let no_leader = || Status::from(Refusal::NoLeader).message().to_owned();
-        let alarms: Vec<Alarm> = self.node.machine().alarms().collect();
-        let alarms = alarms.into_iter().map(status::of_alarm);
+        let alarms = self.node.alarms().into_iter().map(status::of_alarm);
         let disk = status::of_disk(self.node.disk());
         let errors = leaderless.then(no_leader).into_iter().chain(alarms).chain(disk).collect();
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -113,8 +111,7 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    /// The engine gives space back by itself. This makes what it has given back so far show in the
-    /// sizes; nobody waits for it.
+    /// The engine frees space by itself. This call only updates the reported sizes, and blocks no other call.
     async fn defragment(
         &self,
         request: Request<DefragmentRequest>,

@@ -104,7 +104,7 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
     labelled(page, "holdfast_build_info", "The release of this member.", ("version", &release));
     #[cfg(feature = "next-release")]
     {
-        let marks = node.machine().mark(node.identity().member_id);
+        let marks = node.own_mark();
         page.gauge(
             "holdfast_next_release_marks",
             "What only the next release can replicate.",

@@ -649,9 +649,8 @@ pub async fn unlock(queues: &Queues, caller: Caller, key: Bytes) -> Result<bool,
 
 /// Whether `key` is in a queue but not attached to its lease.
 fn is_detached(node: &Node, key: &[u8]) -> bool {
-    let machine = node.machine();
-    let record = machine.store().view().get(key);
-    record.is_some_and(|record| machine.is_place(&record) && !names_lease(key, record.lease()))
+    let record = node.view().get(key);
+    record.is_some_and(|record| node.is_place(&record) && !names_lease(key, record.lease()))
 }
 
 /// Changes the value of a leader's key. Returns whether the key leads, and the revision.

@@ -14,8 +14,8 @@ use crate::watch::{Delivery, WatchSpec, WatchStream};
 /// The leader of election `name`, which is the first key of its queue, and the revision of the store.
 pub async fn leader(node: &Node, name: &[u8]) -> Result<(Option<Record>, i64), Failure> {
     node.read_barrier().await?;
-    let machine = node.machine();
-    Ok((machine.queue_head(name), machine.store().revision()))
+    let queue = node.queue_position(name, None);
+    Ok((queue.first.map(|first| first.record), queue.view.revision()))
 }
 
 /// The candidates of one election, ordered by age.
@@ -68,7 +68,7 @@ impl Candidates {
             return;
         }
         self.remove(record.key());
-        if !record.is_tombstone() && node.machine().is_place(record) {
+        if !record.is_tombstone() && node.is_place(record) {
             let key = Bytes::copy_from_slice(record.key());
             self.ages.insert(key.clone(), age);
             self.by_age.insert((age, key), record.clone());
@@ -227,7 +227,7 @@ async fn lost_place(node: &Node, record: Option<&Record>) {
         waiter.news.borrow_and_update();
         let now = node.view().get(record.key());
         let exists = now.is_some_and(|it| it.create_revision() == record.create_revision());
-        if exists && !node.machine().is_place(record) {
+        if exists && !node.is_place(record) {
             return;
         }
         if waiter.news.changed().await.is_err() {

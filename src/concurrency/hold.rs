@@ -302,11 +302,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             if self.is_over(&granted, &waiter).await {
                 return Ok(());
             }
-            let request = node
-                .machine()
-                .place_info(&granted.key)
-                .and_then(|info| info.release_request.clone());
-            if let Some(request) = request {
+            if let Some(request) = node.release_request(&granted.key) {
                 let is_repeated = last_request.as_ref().is_some_and(|old| {
                     ReleaseRequest { delivered: request.delivered, ..old.clone() } == request
                 });
@@ -461,13 +457,11 @@ fn lost(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -> Opt
         return is_detached
             .then(|| Cause::Detached.with_reason("the key was taken from its lease"));
     }
-    let machine = node.machine();
-    let mut forced = machine.forced_releases();
-    let forced = forced.find(|it| it.name == *name && it.token == granted.create_revision);
-    Some(match forced {
+    let forced = node.forced_releases(name, Some(granted.create_revision), 1);
+    Some(match forced.first() {
         Some(forced) => taken(forced),
         None if was_released => Cause::Released.with_reason("it was released by a call"),
-        None if machine.leases().contains(granted.lease) => {
+        None if node.has_lease(granted.lease) => {
             Cause::KeyDeleted.with_reason("the key was deleted")
         }
         None => Cause::LeaseEnded.with_reason("the lease ended"),

@@ -13,7 +13,7 @@ use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     names_lease, queue_key, queue_name, queue_range,
 };
-use crate::node::{Caller, Failure, Node};
+use crate::node::{Caller, Failure, Node, QUEUES_PER_STEP, QueueFront, QueuePosition};
 use crate::types::{KeyRange, LeaseId, Timestamp};
 use crate::watch::{Delivery, WatchSpec, WatchStream};
 
@@ -51,19 +51,15 @@ impl LockState {
 
     /// The state of the lock on this member.
     pub fn here(node: &Node, name: &Bytes, shown: usize) -> LockState {
-        let machine = node.machine();
-        let (queue, length) = machine.queue(name, 1 + shown);
-        LockState { name: name.clone(), queue, length, forced: Vec::new(), now: machine.now() }
+        let QueueFront { keys: queue, length, now } = node.queue_front(name, 1 + shown);
+        LockState { name: name.clone(), queue, length, forced: Vec::new(), now }
     }
 }
 
 pub async fn get(node: &Node, name: &Bytes) -> Result<LockState, Failure> {
     let now = node.read_time().await?;
-    let mut state = LockState { now, ..LockState::here(node, name, WAITERS_SHOWN) };
-    let machine = node.machine();
-    let forced = machine.forced_releases().filter(|forced| forced.name == *name);
-    state.forced = forced.take(FORCED_SHOWN).cloned().collect();
-    Ok(state)
+    let state = LockState::here(node, name, WAITERS_SHOWN);
+    Ok(LockState { now, forced: node.forced_releases(name, None, FORCED_SHOWN), ..state })
 }
 
 /// Locks whose names begin with `prefix` and come after `after`, at most `limit`; and the name to continue
@@ -75,9 +71,15 @@ pub async fn list(
     limit: usize,
 ) -> Result<(Vec<LockState>, Option<Bytes>), Failure> {
     let now = node.read_time().await?;
-    let (names, next) = node.machine().queue_names(prefix, after, limit, QUEUES_CHECKED);
+    let (names, next) = node.lock_names(prefix, after, limit, QUEUES_CHECKED).await;
     let state = |name| LockState { now, ..LockState::here(node, name, WAITERS_LISTED) };
-    Ok((names.iter().map(state).collect(), next))
+    let mut states = Vec::with_capacity(names.len());
+    for step in names.chunks(QUEUES_PER_STEP) {
+        // A lock may have been released since the scan.
+        states.extend(step.iter().map(state).filter(|state| state.length > 0));
+        tokio::task::yield_now().await;
+    }
+    Ok((states, next))
 }
 
 /// How long a call waits for a lock.
@@ -102,11 +104,9 @@ pub struct NotGranted {
 impl NotGranted {
     /// The state on this member, for the place with this token or for a new one.
     pub fn here(node: &Node, name: &Bytes, token: Option<i64>) -> NotGranted {
-        let machine = node.machine();
-        let (mut queue, length) = machine.queue(name, 1);
-        let ahead = token.and_then(|token| machine.queue_ahead(name, token)).unwrap_or(length);
-        let holder = queue.pop().filter(|first| first.attached);
-        NotGranted { holder, ahead, now: machine.now() }
+        let QueuePosition { first, ahead, length, now, .. } = node.queue_position(name, token);
+        let holder = first.filter(|first| first.attached);
+        NotGranted { holder, ahead: ahead.unwrap_or(length), now }
     }
 }
 
@@ -119,7 +119,7 @@ pub async fn busy(
 ) -> Result<Option<NotGranted>, EnterFailure> {
     node.read_barrier().await.map_err(EnterFailure::Failed)?;
     let own = queue_key(name, lease);
-    let first = node.machine().queue(name, 1).0.pop();
+    let first = node.first_in_queue(name);
     let other = first.is_some_and(|first| first.record.key() != own);
     // Another call with this lease may be in the queue.
     let token = node.view().get(&own).map(|own| own.create_revision());
@@ -196,11 +196,7 @@ pub enum Standing {
 
 pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<Standing, Failure> {
     node.read_barrier().await?;
-    let (first, waits, view) = {
-        let machine = node.machine();
-        let first = machine.queue(name, 1).0.pop();
-        (first, machine.queue_ahead(name, token).is_some(), machine.store().view())
-    };
+    let QueuePosition { first, ahead, view, .. } = node.queue_position(name, Some(token));
     if let Some(first) = first {
         let create_revision = first.record.create_revision();
         if create_revision == token {
@@ -211,7 +207,7 @@ pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<Standing, Fa
             return Ok(Standing::Stale);
         }
     }
-    if waits || token > view.revision() {
+    if ahead.is_some() || token > view.revision() {
         return Ok(Standing::Future);
     }
     // No place has the token. The history shows whether one had it, as far as it is not compacted.
@@ -308,7 +304,7 @@ pub async fn request_release(
     let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
     loop {
         waiter.news.borrow_and_update();
-        let first = node.machine().queue(&name, 1).0.pop();
+        let first = node.first_in_queue(&name);
         let Some(holder) = first.filter(|it| it.record.create_revision() == token) else {
             return Ok(Some(AskedHolder { token, delivered: true, holder: None }));
         };
@@ -350,8 +346,11 @@ impl Scope {
 pub struct LockWatch {
     scope: Scope,
     watch: WatchStream,
-    pending: VecDeque<LockState>,
-    /// Locks that were returned with places in their queue.
+    /// The cluster time at the start. The time of the newest entry may be earlier.
+    begun_at: Timestamp,
+    /// The names of locks that may have changed. Their state is read when it is returned.
+    pending: VecDeque<Bytes>,
+    /// Locks whose state is returned even if they are free: those of the start, and those last returned as taken.
     reported: BTreeSet<Bytes>,
 }
 
@@ -365,28 +364,23 @@ pub enum WatchFailure {
 impl LockWatch {
     pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
         let failed = WatchFailure::Failed;
-        let now = node.read_time().await.map_err(failed)?;
-        let (names, revision) = {
-            let machine = node.machine();
-            let names = match &scope {
-                Scope::Name(name) => vec![name.clone()],
-                Scope::Prefix(prefix) => {
-                    let (names, next) =
-                        machine.queue_names(prefix, None, LOCKS_WATCHED, 10 * QUEUES_CHECKED);
-                    if next.is_some() {
-                        return Err(WatchFailure::TooManyLocks(LOCKS_WATCHED));
-                    }
-                    names
+        let begun_at = node.read_time().await.map_err(failed)?;
+        // Read before the scan, so that the watch reports what changes during it.
+        let revision = node.store().revision();
+        let names = match &scope {
+            Scope::Name(name) => vec![name.clone()],
+            Scope::Prefix(prefix) => {
+                match node.lock_names(prefix, None, LOCKS_WATCHED, 10 * QUEUES_CHECKED).await {
+                    (names, None) => names,
+                    (_, Some(_)) => return Err(WatchFailure::TooManyLocks(LOCKS_WATCHED)),
                 }
-            };
-            (names, machine.store().revision())
+            }
         };
         let mut watch = node.hub().stream(Duration::from_secs(600));
         let spec = WatchSpec::new(scope.range(), revision + 1);
         watch.create(spec).map_err(|_| failed(Failure::TooManyRequests))?;
-        let state = |name| LockState { now, ..LockState::here(node, name, WAITERS_SHOWN) };
-        let pending = names.iter().map(state).collect();
-        Ok(LockWatch { scope, watch, pending, reported: names.into_iter().collect() })
+        let reported = names.iter().cloned().collect();
+        Ok(LockWatch { scope, watch, begun_at, pending: names.into(), reported })
     }
 
     /// Whether all locks that existed at the start were returned.
@@ -397,8 +391,14 @@ impl LockWatch {
     /// The next lock.
     pub async fn next(&mut self, node: &Node) -> Result<LockState, WatchFailure> {
         loop {
-            if let Some(state) = self.pending.pop_front() {
-                return Ok(state);
+            while let Some(name) = self.pending.pop_front() {
+                let state = LockState::here(node, &name, WAITERS_SHOWN);
+                if state.queue.iter().any(|key| key.attached) {
+                    self.reported.insert(name);
+                } else if !self.reported.remove(&name) {
+                    continue;
+                }
+                return Ok(LockState { now: state.now.max(self.begun_at), ..state });
             }
             match self.watch.next().await {
                 Delivery::Events { events, .. } => {
@@ -408,30 +408,14 @@ impl LockWatch {
                         .filter(|name| self.scope.contains(name))
                         .map(Bytes::copy_from_slice)
                         .collect();
-                    for name in names {
-                        let (is_lock, was_reported) =
-                            (node.machine().is_lock(&name), self.reported.contains(&name));
-                        if !is_lock && !was_reported {
-                            continue;
-                        }
-                        if is_lock {
-                            self.reported.insert(name.clone());
-                        } else {
-                            self.reported.remove(&name);
-                        }
-                        self.pending.push_back(LockState::here(node, &name, WAITERS_SHOWN));
-                    }
+                    self.pending.extend(names);
                 }
                 // The history that it needed is compacted. Continue with the current state, also of locks
                 // that no longer exist.
                 Delivery::Compacted { .. } => {
-                    let begun = LockWatch::begin(node, self.scope.clone()).await?;
-                    let deleted: Vec<Bytes> =
-                        self.reported.difference(&begun.reported).cloned().collect();
-                    let deleted =
-                        deleted.iter().map(|name| LockState::here(node, name, WAITERS_SHOWN));
-                    let mut begun = begun;
-                    begun.pending.extend(deleted);
+                    let mut begun = LockWatch::begin(node, self.scope.clone()).await?;
+                    begun.pending.extend(self.reported.difference(&begun.reported).cloned());
+                    begun.reported.append(&mut self.reported);
                     *self = begun;
                 }
                 Delivery::Progress { .. } => {}

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::{names_lease, queue_name};
 use crate::mutant;
-use crate::node::{BecameFirst, Node, until_true};
+use crate::node::{BecameFirst, Node, PlaceState, until_true};
 
 /// A key's place in its queue, from the answer of the entry that created or found it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,26 +67,16 @@ fn wait_result(
     place: &Place,
     became_first: Option<BecameFirst>,
 ) -> Option<WaitResult> {
-    let name = queue_name(&place.key)?;
-    let machine = node.machine();
-    let view = machine.store().view();
-    let since = became_first.filter(|it| it.create_revision == place.create_revision);
-    let revision = since.map_or(view.revision(), |it| it.revision);
-    let granted = WaitResult::Granted { revision, index: node.applied_index() };
-    let record = view.get(&place.key).filter(|it| it.create_revision() == place.create_revision);
-    let Some(record) = record else {
-        return Some(if mutant::is("grant-of-a-lost-key") { granted } else { WaitResult::Gone });
+    let (state, revision, index) = node.place_state(&place.key, place.create_revision);
+    let is_granted = match state {
+        PlaceState::Waiting => return None,
+        PlaceState::First { has_lease } => has_lease || mutant::is("grant-without-lease"),
+        PlaceState::Deleted => mutant::is("grant-of-a-lost-key"),
+        PlaceState::Dequeued => false,
     };
-    if !machine.is_place(&record) {
-        // An application had put the key without its lease, and the lease has ended.
-        return Some(WaitResult::Gone);
-    }
-    if machine.queue_head(name)?.key() != place.key {
-        return None;
-    }
-    let alive =
-        names_lease(&place.key, record.lease()) && machine.leases().get(record.lease()).is_some();
-    Some(if alive || mutant::is("grant-without-lease") { granted } else { WaitResult::Gone })
+    let since = became_first.filter(|it| it.create_revision == place.create_revision);
+    let revision = since.map_or(revision, |it| it.revision);
+    Some(if is_granted { WaitResult::Granted { revision, index } } else { WaitResult::Gone })
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`proposals`] | commands on their way into the log, and their outcomes |
 //! | [`read_index`] | linearizable reads |
+//! | [`queries`] | reads of queues and alarms |
 //! | [`lessor`] | keep-alives and expiry of leases |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
 //! | [`auth`] | logins, tokens, and calls in the name of a user |
@@ -28,6 +29,7 @@ mod lessor;
 mod lifecycle;
 mod membership;
 mod proposals;
+mod queries;
 mod read_index;
 mod upgrade;
 mod waiters;
@@ -62,6 +64,7 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
+pub use queries::{PlaceState, QUEUES_PER_STEP, QueueFront, QueuePosition};
 pub use upgrade::Support;
 #[cfg(feature = "next-release")]
 pub use upgrade::next_release::NextReleaseService;
@@ -414,8 +417,14 @@ impl Node {
         self.stopping.subscribe()
     }
 
-    pub fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    /// No entry is applied while the guard exists. Other layers use [`queries`].
+    fn machine(&self) -> MutexGuard<'_, Machine> {
+        locked(&self.machine)
+    }
+
+    #[cfg(test)]
+    pub fn inspect(&self) -> MutexGuard<'_, Machine> {
+        self.machine()
     }
 
     /// An immutable image of the whole applied state, and its index in the log.

@@ -5,7 +5,7 @@
 //! has not arrived yet. Between the two, the peer may have voted for another leader, which has committed
 //! writes since.
 //!
-//! Here each request has its own number, assigned before it is sent. If a peer state request n of a term, it
+//! Here each request has its own number, assigned before it is sent. If a peer answers request n of a term, it
 //! had not voted for a later leader when n was assigned. If a majority has answered requests that were
 //! numbered after a read began, there was no later leader at that moment, and no other member had committed
 //! anything. This needs no extra messages. A separate round of confirmations for each read would double them.

@@ -27,6 +27,11 @@ impl next_release_server::NextRelease for NextReleaseService {
 }
 
 impl Node {
+    /// The newest mark of this member that is applied here.
+    pub fn own_mark(&self) -> u64 {
+        self.machine().mark(self.identity.member_id)
+    }
+
     pub(in crate::node) async fn propose_marks(self: Arc<Self>) {
         let mut stopping = self.stopping.subscribe();
         loop {
@@ -44,7 +49,7 @@ impl Node {
 
     async fn mark(&self) -> Result<(), Status> {
         let member = self.identity.member_id;
-        let last = self.machine().mark(member);
+        let last = self.own_mark();
         let leader = self.role().leader.ok_or_else(|| Status::unavailable("no leader"))?;
         let number = match leader == member {
             true => last + 1,

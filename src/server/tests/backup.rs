@@ -160,7 +160,7 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
         // Another cluster restored from the same file may have used the first revisions, so they are skipped.
         let skipped = put.revision - start;
         assert!(skipped > revision + 1_000 && *first.get_or_insert(skipped) == skipped);
-        assert_eq!(member.node.machine().live_keys(), 5);
+        assert_eq!(member.node.inspect().live_keys(), 5);
         member.stop().await;
     }
 }

@@ -23,7 +23,7 @@ fn corrupt(member: &Running) -> Alarm {
 }
 
 fn alarms(node: &Node) -> Vec<Alarm> {
-    node.machine().alarms().collect()
+    node.inspect().alarms().collect()
 }
 
 /// The position of the leader in `cluster`.
@@ -64,7 +64,7 @@ async fn a_diverged_member_stops_and_the_others_continue() {
         let mut kv = KvClient::new(cluster[0].connect().await);
         let written = kv.put(put("k")).await.unwrap().into_inner().header.unwrap().revision;
         eventually(&node, "the key", || (node.store().revision() >= written).then_some(())).await;
-        node.machine().lose(b"k");
+        node.inspect().lose(b"k");
         kv.put(put("k")).await.expect("not detected yet");
 
         let reason = within("the end of the member", differing.server.faults.wait()).await;
@@ -101,7 +101,7 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
         let mut kv = KvClient::new(channel.clone());
         let written = kv.put(put("k")).await.unwrap().into_inner().header.unwrap().revision;
         eventually(&node, "the key", || (node.store().revision() >= written).then_some(())).await;
-        node.machine().lose(b"k");
+        node.inspect().lose(b"k");
         kv.put(put("k")).await.expect("not detected yet");
 
         let reason = within("the end of the member", differing.server.faults.wait()).await;
@@ -143,7 +143,7 @@ async fn two_diverged_members_both_raise_the_alarm_and_continue() {
     kv.put(put("k")).await.unwrap();
     let node = cluster[1].node();
     eventually(node, "the key", || node.view().get(b"k")).await;
-    node.machine().lose(b"k");
+    node.inspect().lose(b"k");
     kv.put(put("k")).await.expect("not detected yet");
     let mut both = [corrupt(&cluster[0]), corrupt(&cluster[1])];
     both.sort_unstable();
@@ -220,7 +220,7 @@ async fn all_members_return_the_same_hash_for_every_readable_revision() {
     let mut digests = Vec::new();
     for member in &cluster {
         member.node().applied_up_to_entry(applied).await.unwrap();
-        digests.push((member.node().applied_index(), member.node().machine().digest()));
+        digests.push((member.node().applied_index(), member.node().inspect().digest()));
     }
     digests.dedup();
     assert_eq!(digests.len(), 1);

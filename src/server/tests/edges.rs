@@ -68,7 +68,7 @@ async fn an_election_with_clients_of_every_kind_has_one_leader() {
     assert_eq!(leads().await, leaders[0]);
     let campaign = CampaignRequest { name: "e".into(), lease: java, value: "java".into() };
     let waits = tokio::spawn(async move { elections.campaign(campaign).await });
-    let queued = |length| move || (node.machine().queue(b"e", 1).1 == length).then_some(());
+    let queued = |length| move || (node.inspect().queue(b"e", 1).1 == length).then_some(());
     eventually(node, "a candidate", queued(2)).await;
     recipe(&channel, &leaders[2], go).await;
     assert!(!waits.is_finished(), "there are two leaders");
@@ -190,7 +190,7 @@ async fn a_caller_with_an_expired_deadline_has_no_lock() {
             LockClient::new(near.clone()).unlock(UnlockRequest { key }).await.unwrap();
         };
         let (waited, ()) = tokio::join!(waits, hands_over);
-        let queue = || node.machine().queue(name.as_bytes(), 1).1;
+        let queue = || node.inspect().queue(name.as_bytes(), 1).1;
         match &waited {
             Ok(()) => assert_eq!(queue(), 1, "{name}"),
             Err(status) => {
@@ -244,7 +244,7 @@ impl LateGrants {
             }
         })
         .await;
-        (0..=Self::COUNT).map(|nth| node.machine().queue(format!("m/{nth}").as_bytes(), 1).1).sum()
+        (0..=Self::COUNT).map(|nth| node.inspect().queue(format!("m/{nth}").as_bytes(), 1).1).sum()
     }
 }
 

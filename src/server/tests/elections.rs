@@ -51,7 +51,7 @@ async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
     let mut waiting = elections.clone();
     let waits = tokio::spawn(async move { waiting.campaign(campaign("bob", None)).await });
     let node = cluster[0].node();
-    eventually(node, "bob is queued", || (node.machine().queue(b"job", 2).1 == 2).then_some(()))
+    eventually(node, "bob is queued", || (node.inspect().queue(b"job", 2).1 == 2).then_some(()))
         .await;
     let all = elections.candidates(CandidatesRequest { name: "job".into() }).await.unwrap();
     let all = all.into_inner();

@@ -27,7 +27,7 @@ async fn waits(on: &Running, lease: i64, nth: usize) -> JoinHandle<Result<LockRe
     let call = tokio::spawn(lock(on.connect().await, lease));
     let node = on.node();
     eventually(node, "the call is queued", || {
-        (node.machine().queue(b"m", 1).1 == nth).then_some(())
+        (node.inspect().queue(b"m", 1).1 == nth).then_some(())
     })
     .await;
     call
@@ -152,7 +152,7 @@ async fn a_member_that_stops_keeps_the_keys_of_waiting_calls_that_have_a_lease()
     }
     let node = members[0].node();
     eventually(node, "the member's own lease is revoked", || {
-        (node.machine().queue(b"m", 1).1 == 3).then_some(())
+        (node.inspect().queue(b"m", 1).1 == 3).then_some(())
     })
     .await;
     assert_eq!(node.view().get(key.as_bytes()), Some(place), "the key is kept");

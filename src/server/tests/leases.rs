@@ -71,7 +71,7 @@ async fn the_applied_index_includes_an_entry_when_its_caller_is_woken() {
         }
     })
     .await;
-    let index = node.machine().leases().get(LeaseId(1)).expect("granted").renewed_at_index;
+    let index = node.inspect().leases().get(LeaseId(1)).expect("granted").renewed_at_index;
     assert_eq!(woken.applied.load(Ordering::Relaxed), index);
 }
 

@@ -109,7 +109,7 @@ async fn a_lock_is_taken_seen_and_given_up() {
     assert_eq!((waited.granted, waited.position), (false, 1));
     let node = cluster[0].node();
     eventually(node, "the waiter's lease is revoked", || {
-        (node.machine().leases().len() == 1).then_some(())
+        (node.inspect().leases().len() == 1).then_some(())
     })
     .await;
 
@@ -125,7 +125,7 @@ async fn a_lock_is_taken_seen_and_given_up() {
     assert!(!locks.release(release(held.token + 1)).await.unwrap().into_inner().released);
     assert!(locks.release(release(held.token)).await.unwrap().into_inner().released);
     assert!(!locks.release(release(held.token)).await.unwrap().into_inner().released);
-    assert!(node.machine().leases().is_empty(), "the lease was made for this lock");
+    assert!(node.inspect().leases().is_empty(), "the lease was made for this lock");
     assert_eq!(get(&mut locks, "jobs").await, Lock { name: "jobs".into(), ..Default::default() });
     assert_eq!(standing(&mut locks, "jobs", held.token).await, Standing::Stale);
     assert_eq!(standing(&mut locks, "jobs", held.token - 1).await, Standing::Unknown);
@@ -156,7 +156,7 @@ async fn a_lock_is_held_until_each_of_its_counted_holds_is_released() {
     }
     assert_eq!(release("backup").await, (true, false));
     assert_eq!(release("backup").await, (false, false));
-    assert!(cluster[0].node().machine().leases().is_empty(), "the lease was made for this lock");
+    assert!(cluster[0].node().inspect().leases().is_empty(), "the lease was made for this lock");
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn too_large_requests_are_refused_and_the_longest_allowed_name_works() {
     let waits = tokio::spawn(async move { second.lock(call).await });
     let node = cluster[leader].node();
     eventually(node, "the call is queued", || {
-        (node.machine().queue(&name(MOST - 100), 1).1 == 2).then_some(())
+        (node.inspect().queue(&name(MOST - 100), 1).1 == 2).then_some(())
     })
     .await;
     first.unlock(UnlockRequest { key }).await.unwrap();
@@ -302,7 +302,7 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
     let (name, value) = ("jobs".into(), "me".into());
     let campaign = v3electionpb::CampaignRequest { name, lease: 0, value };
     let waits = tokio::spawn(async move { election.campaign(campaign).await });
-    eventually(node, "a candidate", || (node.machine().queue(b"jobs", 2).1 == 2).then_some(()))
+    eventually(node, "a candidate", || (node.inspect().queue(b"jobs", 2).1 == 2).then_some(()))
         .await;
 
     let known = |place: &crate::pb::holdfastpb::Place| {
@@ -316,7 +316,7 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
     lock.unlock(UnlockRequest { key: held.into_inner().key }).await.unwrap();
     within("its turn", waits).await.unwrap().unwrap();
     assert!(known(&get(&mut locks, "jobs").await.holder.unwrap()));
-    assert_eq!(node.machine().leases().len(), 2, "Unlock revokes no lease");
+    assert_eq!(node.inspect().leases().len(), 2, "Unlock revokes no lease");
 }
 
 #[tokio::test]
@@ -371,7 +371,7 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
     assert_eq!(get(&mut locks, "jobs").await.holder.unwrap().owner, "bob again");
     bob.say(Ask::Release(GiveUp {}));
     assert_eq!(bob.next().await, Told::Released(hold_response::Released { released: true }));
-    assert!(node.machine().leases().is_empty());
+    assert!(node.inspect().leases().is_empty());
 }
 
 /// A client may have renewed its lease some time ago, and expects the stream to renew it from now on.
@@ -386,7 +386,7 @@ async fn the_lease_of_a_waiting_hold_is_renewed_at_once() {
     let grant = LeaseGrantRequest { ttl: TTL, id: 7 };
     leases.lease_grant(grant).await.unwrap();
     let node = cluster[0].node();
-    let renewed_at = || node.machine().leases().get(LeaseId(7)).expect("a lease").renewed_at_index;
+    let renewed_at = || node.inspect().leases().get(LeaseId(7)).expect("a lease").renewed_at_index;
     let granted_at = renewed_at();
     let mut bob = Hold::open(&mut locks, Open { lease: 7, ..open("jobs", "bob") }).await;
     assert!(matches!(bob.next().await, Told::Queued(_)));

@@ -502,7 +502,7 @@ async fn a_new_cluster_can_be_made_from_all_data_of_the_last_member() {
         for key in ["early", "late", "lock/7", "lock/8", "unanswered"] {
             assert!(member.has(key).await, "{key}");
         }
-        let machine = member.node().machine();
+        let machine = member.node().inspect();
         assert_eq!(machine.leases().len(), 2);
         assert_eq!(machine.queue_head(b"lock").unwrap().key(), b"lock/7");
     }
@@ -573,7 +573,7 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
     let [zero, one, two] = founders.start_all().await;
     zero.put("k").await;
     assert!(two.has("k").await);
-    two.node().machine().lose(b"k");
+    two.node().inspect().lose(b"k");
     zero.put("k").await;
     assert!(two.has("k").await);
     let member = two.node().identity().member_id;
@@ -589,7 +589,7 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
     assert!(reason.contains("differs from the majority's"), "{reason}");
     let alarm = Alarm { member, kind: AlarmKind::Corrupt };
     for other in [&zero, &one] {
-        let raised = || other.node().machine().alarms().any(|it| it == alarm).then_some(());
+        let raised = || other.node().inspect().alarms().any(|it| it == alarm).then_some(());
         eventually(other.node(), "its alarm", raised).await;
     }
     one.end().await;

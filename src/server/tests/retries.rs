@@ -81,7 +81,7 @@ impl Scene {
     }
 
     fn queue(&self) -> usize {
-        self.cluster[0].node().machine().queue(b"m", 1).1
+        self.cluster[0].node().inspect().queue(b"m", 1).1
     }
 }
 
@@ -109,7 +109,7 @@ async fn a_cancelled_call_does_not_undo_the_repeated_one() {
     })
     .await;
     assert!(!next.is_finished());
-    let held = scene.cluster[0].node().machine().queue_head(b"m").expect("a holder");
+    let held = scene.cluster[0].node().inspect().queue_head(b"m").expect("a holder");
     assert_eq!(held.key(), key);
     LockClient::new(scene.channel.clone()).unlock(UnlockRequest { key }).await.unwrap();
     let key = within("its turn", next).await.unwrap().expect("granted");

@@ -1,0 +1,147 @@
+//! What the layers above read from the state machine besides keys: queues, alarms and cluster time.
+//!
+//! The applier locks the machine for each command, and by default shares one thread with all calls. So a long
+//! read would delay applies, with or without the lock. Each query here copies a bounded amount under the lock,
+//! and a scan yields between its steps. What one query returns belongs to one state of the machine.
+
+use bytes::Bytes;
+
+use super::Node;
+use crate::machine::{
+    Alarm, ForcedRelease, QueueKey, Record, ReleaseRequest, View, names_lease, queue_name,
+};
+use crate::types::{LeaseId, Timestamp};
+
+/// The queues that a scan visits before other tasks run.
+pub const QUEUES_PER_STEP: usize = 64;
+
+/// The beginning of a queue.
+pub struct QueueFront {
+    pub keys: Vec<QueueKey>,
+    /// The length of the whole queue.
+    pub length: usize,
+    /// Cluster time.
+    pub now: Timestamp,
+}
+
+/// The position of a fencing token in a queue.
+pub struct QueuePosition {
+    pub first: Option<QueueKey>,
+    /// The number of places before the token's. `None` if no place has it.
+    pub ahead: Option<usize>,
+    pub length: usize,
+    /// Cluster time.
+    pub now: Timestamp,
+    pub view: View,
+}
+
+/// The state of a key that has joined a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlaceState {
+    Deleted,
+    /// The key exists but has left the queue: an application had put it without its lease, which has ended.
+    Dequeued,
+    Waiting,
+    First {
+        has_lease: bool,
+    },
+}
+
+impl Node {
+    pub fn alarms(&self) -> Vec<Alarm> {
+        self.machine().alarms().collect()
+    }
+
+    /// The time of the newest entry applied here.
+    pub fn cluster_time(&self) -> Timestamp {
+        self.machine().now()
+    }
+
+    pub fn has_lease(&self, id: LeaseId) -> bool {
+        self.machine().leases().contains(id)
+    }
+
+    /// The first `limit` keys of the queue `name`.
+    pub fn queue_front(&self, name: &[u8], limit: usize) -> QueueFront {
+        let machine = self.machine();
+        let (keys, length) = machine.queue(name, limit);
+        QueueFront { keys, length, now: machine.now() }
+    }
+
+    pub fn first_in_queue(&self, name: &[u8]) -> Option<QueueKey> {
+        self.queue_front(name, 1).keys.pop()
+    }
+
+    pub fn queue_position(&self, name: &[u8], token: Option<i64>) -> QueuePosition {
+        let machine = self.machine();
+        let (mut keys, length) = machine.queue(name, 1);
+        let ahead = token.and_then(|token| machine.queue_ahead(name, token));
+        QueuePosition { first: keys.pop(), ahead, length, now: machine.now(), view: self.view() }
+    }
+
+    /// The state of the `key` that was created at `create_revision`, with the present revision and applied index.
+    pub fn place_state(&self, key: &[u8], create_revision: i64) -> (PlaceState, i64, u64) {
+        let machine = self.machine();
+        let view = self.view();
+        let first = queue_name(key).and_then(|name| machine.queue_head(name));
+        let state = match view.get(key).filter(|it| it.create_revision() == create_revision) {
+            None => PlaceState::Deleted,
+            Some(record) if !machine.is_place(&record) => PlaceState::Dequeued,
+            Some(_) if first.is_none_or(|first| first.key() != key) => PlaceState::Waiting,
+            Some(record) => PlaceState::First {
+                has_lease: names_lease(key, record.lease())
+                    && machine.leases().contains(record.lease()),
+            },
+        };
+        (state, view.revision(), self.applied_index())
+    }
+
+    /// Whether `record` is a place in a queue, or was one before it was deleted.
+    pub fn is_place(&self, record: &Record) -> bool {
+        self.machine().is_place(record)
+    }
+
+    /// The request to release the lock that `key` holds.
+    pub fn release_request(&self, key: &[u8]) -> Option<ReleaseRequest> {
+        self.machine().place_info(key)?.release_request.clone()
+    }
+
+    /// The newest `limit` releases of the lock `name` by other clients than its holder, or only those of `token`.
+    pub fn forced_releases(
+        &self,
+        name: &[u8],
+        token: Option<i64>,
+        limit: usize,
+    ) -> Vec<ForcedRelease> {
+        let matches =
+            |it: &&ForcedRelease| it.name == name && token.is_none_or(|token| it.token == token);
+        self.machine().forced_releases().filter(matches).take(limit).cloned().collect()
+    }
+
+    /// Names of locks that begin with `prefix` and come after `after`, in order, at most `limit`. Visits about
+    /// `max_visited` queues at most. If more may match, also returns the name to continue after.
+    ///
+    /// Entries are applied during the scan. It finds each lock that exists for the whole time.
+    pub async fn lock_names(
+        &self,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+        max_visited: usize,
+    ) -> (Vec<Bytes>, Option<Bytes>) {
+        let mut names = Vec::new();
+        let mut after = after.map(Bytes::copy_from_slice);
+        for _ in 0..max_visited.div_ceil(QUEUES_PER_STEP) {
+            let wanted = limit - names.len();
+            let (found, next) =
+                self.machine().queue_names(prefix, after.as_deref(), wanted, QUEUES_PER_STEP);
+            names.extend(found);
+            after = next;
+            if after.is_none() || names.len() == limit {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        (names, after)
+    }
+}
