@@ -57,7 +57,7 @@ impl Summarizer {
     pub fn note(&mut self, pair: &Pair) -> Result<(), Fault> {
         let (key, value) = pair;
         if key.first() != Some(&schema::RECORD_PREFIX) {
-            if key.first().is_some_and(|kind| schema::IS_ABOUT_A_KEY.contains(kind)) {
+            if schema::subject(key) == Some(schema::Subject::Place) {
                 self.attached.insert(key[1..].to_vec());
             }
             self.pairs.0.insert(key.clone(), value.clone());

@@ -15,18 +15,14 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Edit;
-use super::mvcc::RECORD_OVERHEAD_BYTES;
-use super::{
-    Command, Enqueue, FencedWrite, Join, Machine, Proclaim, Put, Rejection, Reply, Txn, TxnOp,
-    WriteFrom, schema,
-};
+use super::{Command, Machine, Rejection, Reply, schema};
 use crate::types::MemberId;
 
 /// The maximum number of raised alarms. Clients can raise them for any member id.
 const MAX_ALARMS: usize = 1_000;
 
 /// The size that [`Machine::used_bytes`] counts for a lease and for a row of another small table.
-const ROW_BYTES: u64 = 256;
+pub(super) const ROW_BYTES: u64 = 256;
 
 /// What is wrong. The order is part of the stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -102,112 +98,6 @@ impl AlarmKinds {
     }
 }
 
-impl Command {
-    /// How much the command may add to [`Machine::used_bytes`]. Zero for commands that free space, although
-    /// a delete adds a tombstone.
-    pub fn growth_bytes(&self) -> u64 {
-        match self {
-            Command::Put(put) => of_put(put),
-            Command::Txn(txn) => of_txn(txn),
-            Command::Fenced(fenced) | Command::WriteFrom(WriteFrom { write: fenced, .. }) => {
-                match &fenced.write {
-                    FencedWrite::Put(put) => of_put(put),
-                    FencedWrite::DeleteRange(_) => 0,
-                    FencedWrite::Txn(txn) => of_txn(txn),
-                }
-            }
-            Command::LeaseGrant { .. } => ROW_BYTES,
-            Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => of_place(enqueue),
-            Command::JoinWithClaim(claimed) => of_place(claimed.enqueue()),
-            Command::Proclaim(Proclaim { key, value, .. }) => of_pair(key.len(), value.len()),
-            Command::DeleteRange(_)
-            | Command::Compact { .. }
-            | Command::LeaseRevoke { .. }
-            | Command::LeaseRenew { .. }
-            | Command::LeaseExpire { .. }
-            | Command::Tick
-            | Command::Leave { .. }
-            | Command::Unlock { .. }
-            | Command::PublishMember { .. }
-            | Command::Release(_)
-            | Command::ReleaseFrom(_)
-            | Command::RequestRelease(_)
-            | Command::AckReleaseRequest { .. }
-            | Command::Alarm(_)
-            | Command::Auth(_)
-            | Command::Withdraw { .. }
-            | Command::ReleaseHold(_)
-            | Command::RaiseVersion(_) => 0,
-            #[cfg(feature = "next-release")]
-            Command::Mark(_) => 0,
-        }
-    }
-
-    /// Whether the command may change keys, leases or history. A renewal only changes the deadline of a
-    /// lease.
-    fn changes_data(&self) -> bool {
-        match self {
-            Command::LeaseRenew { .. }
-            | Command::Tick
-            | Command::PublishMember { .. }
-            | Command::AckReleaseRequest { .. }
-            | Command::Alarm(_)
-            | Command::Auth(_)
-            | Command::RaiseVersion(_) => false,
-            #[cfg(feature = "next-release")]
-            Command::Mark(_) => false,
-            Command::Put(_)
-            | Command::DeleteRange(_)
-            | Command::Txn(_)
-            | Command::Compact { .. }
-            | Command::LeaseGrant { .. }
-            | Command::LeaseRevoke { .. }
-            | Command::LeaseExpire { .. }
-            | Command::Enqueue(_)
-            | Command::Leave { .. }
-            | Command::Unlock { .. }
-            | Command::Proclaim(_)
-            | Command::Fenced(_)
-            | Command::WriteFrom(_)
-            | Command::Join(_)
-            | Command::Release(_)
-            | Command::ReleaseFrom(_)
-            | Command::RequestRelease(_)
-            | Command::JoinWithClaim(_)
-            | Command::Withdraw { .. }
-            | Command::ReleaseHold(_) => true,
-        }
-    }
-}
-
-fn of_pair(key_bytes: usize, value_bytes: usize) -> u64 {
-    (key_bytes + value_bytes) as u64 + RECORD_OVERHEAD_BYTES
-}
-
-fn of_put(put: &Put) -> u64 {
-    of_pair(put.key.len(), put.value.as_ref().map_or(0, |value| value.len()))
-}
-
-/// The growth by the larger branch, because the one that will be taken is not known yet.
-fn of_txn(txn: &Txn) -> u64 {
-    of_branch(&txn.success).max(of_branch(&txn.failure))
-}
-
-fn of_branch(operations: &[TxnOp]) -> u64 {
-    let growth = operations.iter().map(|operation| match operation {
-        TxnOp::Put(put) => of_put(put),
-        TxnOp::Txn(txn) => of_txn(txn),
-        TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
-    });
-    growth.sum()
-}
-
-fn of_place(enqueue: &Enqueue) -> u64 {
-    const HEX_DIGITS: usize = 17;
-    // With its place info.
-    of_pair(enqueue.name.len() + HEX_DIGITS, enqueue.value.len()) + ROW_BYTES
-}
-
 impl Edit<'_> {
     pub(super) fn alarm(&mut self, action: AlarmAction) -> Result<Reply, Rejection> {
         Ok(match action {
@@ -272,27 +162,5 @@ impl Machine {
         let places = places.by_key.len() + places.claims.len() + places.forced.len();
         let rows = self.leases.len() + self.members.len() + places + self.auth.rows();
         rows as u64 * ROW_BYTES
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::machine::tests::{delete, one, put, txn};
-    use crate::types::LeaseId;
-
-    #[test]
-    fn a_transaction_grows_by_its_larger_branch_at_any_depth() {
-        let put = |value: &str| TxnOp::Put(put("k", value));
-        let nested = |ops: Vec<TxnOp>| TxnOp::Txn(txn(vec![], ops, vec![]));
-        let growth = |success: Vec<TxnOp>, failure: Vec<TxnOp>| {
-            Command::Txn(txn(vec![], success, failure)).growth_bytes()
-        };
-        let deleted = || TxnOp::DeleteRange(delete(one("k")));
-        let of_one = RECORD_OVERHEAD_BYTES + 2;
-        assert_eq!(growth(vec![deleted()], vec![nested(vec![deleted()])]), 0);
-        assert_eq!(growth(vec![deleted()], vec![put("v")]), of_one);
-        assert_eq!(growth(vec![nested(vec![put("v"), put("v")])], vec![put("v")]), 2 * of_one);
-        assert_eq!(Command::LeaseRevoke { id: LeaseId(1) }.growth_bytes(), 0);
     }
 }

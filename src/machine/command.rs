@@ -11,8 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, JoinWithClaim, Principal,
-    ReleaseHold,
+    AlarmAction, AuthChange, Claim, ClusterVersion, JoinWithClaim, Principal, ReleaseHold,
 };
 use crate::types::{KeyRange, LeaseId, MemberId, Timestamp};
 
@@ -152,50 +151,6 @@ pub enum Command {
     ReleaseFrom(ReleaseFrom),
     #[cfg(feature = "next-release")]
     Mark(super::Mark),
-}
-
-impl Command {
-    /// The first cluster version in which the command may be proposed. Earlier releases cannot read it.
-    pub fn since(&self) -> u32 {
-        match self {
-            Command::Put(_)
-            | Command::DeleteRange(_)
-            | Command::Txn(_)
-            | Command::Compact { .. }
-            | Command::LeaseGrant { .. }
-            | Command::LeaseRevoke { .. }
-            | Command::LeaseRenew { .. }
-            | Command::LeaseExpire { .. }
-            | Command::Tick
-            | Command::Enqueue(_)
-            | Command::Leave { .. }
-            | Command::Unlock { .. }
-            | Command::PublishMember { .. }
-            | Command::Proclaim(_)
-            | Command::Fenced(_)
-            | Command::Join(_)
-            | Command::Release(_)
-            | Command::RequestRelease(_)
-            | Command::AckReleaseRequest { .. }
-            | Command::Alarm(AlarmAction::BeginDigest)
-            | Command::Auth(_)
-            | Command::JoinWithClaim(_)
-            | Command::Withdraw { .. }
-            | Command::ReleaseHold(_) => 0,
-            Command::Alarm(AlarmAction::Raise(alarm) | AlarmAction::Clear(alarm)) => {
-                match alarm.kind {
-                    AlarmKind::NoSpace | AlarmKind::Corrupt => 0,
-                    AlarmKind::Diverged => 1,
-                }
-            }
-            // `Node::check_version` makes an exception: the leader proposes it after asking all members.
-            Command::RaiseVersion(_) => 1,
-            Command::WriteFrom(_) => WriteFrom::SINCE,
-            Command::ReleaseFrom(_) => ReleaseFrom::SINCE,
-            #[cfg(feature = "next-release")]
-            Command::Mark(_) => super::NEXT_RELEASE_SINCE,
-        }
-    }
 }
 
 /// A lease that has expired according to the leader.

@@ -14,6 +14,7 @@
 mod command;
 mod outcome;
 mod prefetch;
+mod properties;
 mod record;
 
 mod alarm;
@@ -59,6 +60,7 @@ pub use mvcc::{
 #[cfg(feature = "next-release")]
 pub use next_release::{Mark, SINCE as NEXT_RELEASE_SINCE};
 pub use outcome::*;
+pub use properties::Operation;
 pub use record::{Parts, Record};
 pub use snapshot::{Image, KeysOnLeases, Pair, RestoreRebase};
 pub use state::{Machine, Position, PublishedMember};

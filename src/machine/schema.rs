@@ -38,27 +38,40 @@ pub const RECORD_PREFIX: u8 = crate::storage::RECORD_PREFIX;
 pub const USER_PREFIX: u8 = b'u';
 pub const RETIRED_PREFIX: u8 = b'x';
 
-/// Pairs whose key is a prefix and the key of a record.
-pub const IS_ABOUT_A_KEY: [u8; 2] = [CLAIMS_PREFIX, PLACE_PREFIX];
+/// What the pairs of a table describe. This decides how a start, a backup and a restore treat them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    /// The position in the log. Not part of the machine.
+    Raft,
+    /// Members of this cluster. A restored cluster has others.
+    Members,
+    Leases,
+    /// A place in a queue. The pair's key is the prefix and the key of the place.
+    Place,
+    /// Users, roles, and whether authentication is on.
+    Auth,
+    /// Keys, revisions and other history.
+    History,
+}
 
-/// All prefixes that the keys of a state may have.
-pub(super) const KINDS: &[u8] = &[
-    RAFT_PREFIX,
-    ALARM_PREFIX,
-    FORCED_PREFIX,
-    AUTH_KEY[0],
-    PLACE_PREFIX,
-    LEASE_PREFIX,
-    META_KEY[0],
-    ROLE_PREFIX,
-    MEMBER_PREFIX,
-    CLAIMS_PREFIX,
-    RECORD_PREFIX,
-    USER_PREFIX,
-    RETIRED_PREFIX,
-    #[cfg(feature = "next-release")]
-    super::next_release::MARKS_PREFIX,
-];
+/// The subject of the table that `key` belongs to. `None` for a table that this release does not have.
+pub fn subject(key: &[u8]) -> Option<Subject> {
+    const AUTH_PREFIX: u8 = AUTH_KEY[0];
+    const META_PREFIX: u8 = META_KEY[0];
+    match *key.first()? {
+        RAFT_PREFIX => Some(Subject::Raft),
+        ALARM_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX => Some(Subject::Members),
+        #[cfg(feature = "next-release")]
+        super::next_release::MARKS_PREFIX => Some(Subject::Members),
+        LEASE_PREFIX => Some(Subject::Leases),
+        CLAIMS_PREFIX | PLACE_PREFIX => Some(Subject::Place),
+        AUTH_PREFIX if key == AUTH_KEY => Some(Subject::Auth),
+        ROLE_PREFIX | USER_PREFIX => Some(Subject::Auth),
+        META_PREFIX if key == META_KEY => Some(Subject::History),
+        FORCED_PREFIX | RECORD_PREFIX => Some(Subject::History),
+        _ => None,
+    }
+}
 
 pub fn record_key(revision: Revision) -> [u8; 13] {
     let mut key = [RECORD_PREFIX; 13];

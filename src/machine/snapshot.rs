@@ -5,14 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::mvcc::{History, HistoryPin};
+use super::schema::Subject;
 use super::state::Meta;
 use super::{Fault, Record, codec, schema};
 use crate::types::Revision;
-
-/// Pairs about the members of a cluster, which a restored cluster does not take over: alarms, published
-/// members and removed members.
-const OF_OLD_MEMBERS: [u8; 3] =
-    [schema::ALARM_PREFIX, schema::MEMBER_PREFIX, schema::RETIRED_PREFIX];
 
 /// The size of keys and values in a chunk, unless a single pair is larger.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -149,11 +145,8 @@ impl KeysOnLeases {
     ///
     /// A record that cannot be read.
     pub fn own(&self, pair: &Pair) -> Result<bool, Fault> {
-        const OF_PLACES: [u8; 3] =
-            [schema::CLAIMS_PREFIX, schema::PLACE_PREFIX, schema::LEASE_PREFIX];
-        let kind = pair.0.first();
         let record = record_of(pair)?;
-        Ok(kind.is_some_and(|kind| OF_PLACES.contains(kind))
+        Ok(matches!(schema::subject(&pair.0), Some(Subject::Leases | Subject::Place))
             || record.is_some_and(|record| self.0.contains(record.key())))
     }
 }
@@ -171,25 +164,16 @@ impl RestoreRebase {
     ///
     /// A pair of an unknown kind, and a revision that would be too large.
     pub fn carry(&self, (key, value): Pair) -> Result<Option<Pair>, Fault> {
-        match key.first() {
-            _ if key == schema::AUTH_KEY => Ok(Some((key, value))),
+        match schema::subject(&key) {
             _ if key == schema::META_KEY => {
                 let meta = self.renew(codec::decode_meta(&value)?)?;
                 Ok(Some((key, codec::encode_meta(&meta))))
             }
-            Some(kind) if OF_OLD_MEMBERS.contains(kind) => Ok(None),
-            Some(
-                &schema::CLAIMS_PREFIX
-                | &schema::FORCED_PREFIX
-                | &schema::PLACE_PREFIX
-                | &schema::LEASE_PREFIX
-                | &schema::RECORD_PREFIX
-                | &schema::ROLE_PREFIX
-                | &schema::USER_PREFIX,
-            ) => Ok(Some((key, value))),
-            #[cfg(feature = "next-release")]
-            Some(&super::next_release::MARKS_PREFIX) => Ok(None),
-            _ => {
+            Some(Subject::Members) => Ok(None),
+            Some(Subject::Leases | Subject::Place | Subject::Auth | Subject::History) => {
+                Ok(Some((key, value)))
+            }
+            Some(Subject::Raft) | None => {
                 let what = format!("pair at {}", key.escape_ascii());
                 Err(codec::corrupt(what, "this release does not know its kind"))
             }

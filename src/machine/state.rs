@@ -10,6 +10,7 @@ use super::alarm::Alarms;
 use super::auth;
 use super::locks::{Places, Queues};
 use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space};
+use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
 use crate::mutant;
 use crate::storage::{Batch, Engine};
@@ -162,19 +163,9 @@ impl Machine {
     }
 
     fn load_fresh(engine: &dyn Engine) -> Result<Machine, Fault> {
-        for prefix in [
-            schema::ALARM_PREFIX,
-            schema::AUTH_KEY[0],
-            schema::CLAIMS_PREFIX,
-            schema::FORCED_PREFIX,
-            schema::PLACE_PREFIX,
-            schema::LEASE_PREFIX,
-            schema::MEMBER_PREFIX,
-            schema::RECORD_PREFIX,
-            schema::RETIRED_PREFIX,
-            schema::ROLE_PREFIX,
-            schema::USER_PREFIX,
-        ] {
+        let is_table =
+            |prefix: &u8| schema::subject(&[*prefix]).is_some_and(|it| it != Subject::Raft);
+        for prefix in (0..=u8::MAX).filter(is_table) {
             scan(engine, prefix, |key, _| {
                 let what = format!("pair at {}", key.escape_ascii());
                 Err(codec::corrupt(what, "the store has no revision"))
@@ -466,7 +457,7 @@ impl Default for Machine {
 /// Refuses a state with pairs of unknown kinds. If they were ignored, this would be another state than the
 /// stored one.
 fn refuse_unknown_kinds(engine: &dyn Engine) -> Result<(), Fault> {
-    for kind in (0..=u8::MAX).filter(|kind| !schema::KINDS.contains(kind)) {
+    for kind in (0..=u8::MAX).filter(|kind| schema::subject(&[*kind]).is_none()) {
         scan(engine, kind, |key, _| {
             let what = format!("pair at {}", key.escape_ascii());
             Err(codec::corrupt(what, "a later release of Holdfast has written it: start that one"))

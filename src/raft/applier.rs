@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::watch;
 
-use super::apply_times::{ApplyTimes, Operation};
+use super::apply_times::ApplyTimes;
 use super::log_retention::LogRetention;
 use super::snapshot::{RaftState, SnapshotData, blocking, stage};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
@@ -186,7 +186,7 @@ impl Applier {
             has_succeeded
         };
         let took = self.timing.clock.monotonic().saturating_sub(begun);
-        if let Some(operation) = Operation::of(&entry.command) {
+        if let Some(operation) = entry.command.operation() {
             self.timing.times.of(operation).observe(took, has_succeeded);
         }
         if took >= self.timing.slow_after {

@@ -1,9 +1,9 @@
 //! Metrics: how long entries took to apply, by operation.
 
-use crate::machine::Command;
+use crate::machine::Operation;
 use crate::metrics::{APPLY_BOUNDS_US, Attempts};
 
-/// etcd's names for the operations. Commands of its lock and election services count as transactions.
+/// etcd's names for the operations, in the order of [`Operation`].
 const OPERATIONS: [&str; 8] =
     ["Put", "DeleteRange", "Txn", "Compaction", "LeaseGrant", "LeaseRevoke", "Alarm", "Auth"];
 
@@ -18,7 +18,7 @@ impl Default for ApplyTimes {
 
 impl ApplyTimes {
     pub(super) fn of(&self, operation: Operation) -> &Attempts {
-        &self.0[operation.0]
+        &self.0[operation as usize]
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&'static str, &Attempts)> {
@@ -26,52 +26,19 @@ impl ApplyTimes {
     }
 }
 
-/// One of [`OPERATIONS`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Operation(usize);
-
-impl Operation {
-    /// `None` for commands that members propose by themselves.
-    pub fn of(command: &Command) -> Option<Operation> {
-        let name = match command {
-            Command::Put(_) => "Put",
-            Command::WriteFrom(it) if it.is_put() => "Put",
-            Command::DeleteRange(_) => "DeleteRange",
-            Command::Compact { .. } => "Compaction",
-            Command::LeaseGrant { .. } => "LeaseGrant",
-            Command::LeaseRevoke { .. } | Command::LeaseExpire { .. } => "LeaseRevoke",
-            Command::Alarm(_) => "Alarm",
-            Command::Auth(_) => "Auth",
-            Command::Txn(_)
-            | Command::Fenced(_)
-            | Command::WriteFrom(_)
-            | Command::Enqueue(_)
-            | Command::Join(_)
-            | Command::JoinWithClaim(_)
-            | Command::Leave { .. }
-            | Command::Unlock { .. }
-            | Command::Release(_)
-            | Command::ReleaseFrom(_)
-            | Command::ReleaseHold(_)
-            | Command::Withdraw { .. }
-            | Command::Proclaim(_) => "Txn",
-            _ => return None,
-        };
-        OPERATIONS.iter().position(|known| *known == name).map(Operation)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::LeaseId;
+    use crate::machine::Command;
 
     #[test]
-    fn entries_count_under_etcds_names() {
-        let name = |command| Operation::of(&command).map(|operation| OPERATIONS[operation.0]);
-        assert_eq!(name(Command::Compact { revision: 7 }), Some("Compaction"));
-        assert_eq!(name(Command::LeaseRevoke { id: LeaseId(7) }), Some("LeaseRevoke"));
-        assert_eq!(name(Command::Unlock { key: "k".into() }), Some("Txn"));
-        assert_eq!(name(Command::Tick), None);
+    fn a_command_is_counted_under_the_name_of_its_operation() {
+        use Operation::*;
+        for operation in [Put, DeleteRange, Txn, Compaction, LeaseGrant, LeaseRevoke, Alarm, Auth] {
+            assert_eq!(OPERATIONS[operation as usize], format!("{operation:?}"));
+        }
+        assert_eq!(Command::Compact { revision: 1 }.operation(), Some(Compaction));
+        assert_eq!(Command::Unlock { key: "m/1".into() }.operation(), Some(Txn));
+        assert_eq!(Command::Tick.operation(), None);
     }
 }

@@ -23,7 +23,7 @@ use super::{
     StoredUserOptions, TERM, USERS, VOTERS, revision_key,
 };
 use crate::machine::{
-    Fault, Image, Pair, Permission, PermissionKind, Record, StateNumbers, StatePart,
+    Fault, Image, Pair, Permission, PermissionKind, Record, StateNumbers, StatePart, schema,
 };
 use crate::types::{KeyRange, Revision, Timestamp};
 
@@ -190,7 +190,7 @@ impl Encoder {
 
     fn put_auth(&mut self) -> Result<(), Fault> {
         let (mut numbers, mut users, mut roles) = ((false, 1), Vec::new(), Vec::new());
-        let is_auth = |(key, _): &&Pair| key.first().is_some_and(|kind| b"guo".contains(kind));
+        let is_auth = |(key, _): &&Pair| schema::subject(key) == Some(schema::Subject::Auth);
         for pair in self.image.tables().iter().filter(is_auth) {
             match StatePart::decode(pair)? {
                 StatePart::AuthNumbers { enabled, revision } => numbers = (enabled, revision),

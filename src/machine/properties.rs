@@ -1,0 +1,174 @@
+//! The properties of each command that do not depend on the state, in one table.
+//!
+//! A new command needs a row here, its effect in `apply.rs` and its permission in `auth/rights.rs`. The compiler
+//! asks for all three.
+
+use super::alarm::ROW_BYTES;
+use super::mvcc::RECORD_OVERHEAD_BYTES;
+use super::{
+    AlarmAction, AlarmKind, Command, Enqueue, Fenced, FencedWrite, Join, Proclaim, Put,
+    ReleaseFrom, Txn, TxnOp, WriteFrom,
+};
+
+/// The operation of etcd that a command corresponds to. etcd's lock and election services use transactions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    Put,
+    DeleteRange,
+    Txn,
+    Compaction,
+    LeaseGrant,
+    LeaseRevoke,
+    Alarm,
+    Auth,
+}
+
+#[derive(Default)]
+struct Properties {
+    since: u32,
+    operation: Option<Operation>,
+    changes_data: bool,
+    growth_bytes: u64,
+}
+
+impl Command {
+    /// The first cluster version in which the command may be proposed. Earlier releases cannot read it.
+    pub fn since(&self) -> u32 {
+        self.properties().since
+    }
+
+    /// `None` if etcd has no such entry.
+    pub fn operation(&self) -> Option<Operation> {
+        self.properties().operation
+    }
+
+    /// Whether the command may change keys, leases or history. A renewal only changes the deadline of a
+    /// lease.
+    pub(super) fn changes_data(&self) -> bool {
+        self.properties().changes_data
+    }
+
+    /// How much the command may add to [`super::Machine::used_bytes`]. Zero for commands that free space,
+    /// although a delete adds a tombstone.
+    pub fn growth_bytes(&self) -> u64 {
+        self.properties().growth_bytes
+    }
+
+    fn properties(&self) -> Properties {
+        let internal = Properties::default();
+        let admin = |operation| Properties { operation: Some(operation), ..internal };
+        let write = |operation, growth_bytes| Properties {
+            changes_data: true,
+            growth_bytes,
+            ..admin(operation)
+        };
+        match self {
+            Command::Put(put) => write(Operation::Put, put_growth(put)),
+            Command::DeleteRange(_) => write(Operation::DeleteRange, 0),
+            Command::Txn(txn) => write(Operation::Txn, txn_growth(txn)),
+            Command::Fenced(fenced) => write(Operation::Txn, fenced_growth(fenced)),
+            Command::WriteFrom(from) => {
+                let operation = if from.is_put() { Operation::Put } else { Operation::Txn };
+                Properties {
+                    since: WriteFrom::SINCE,
+                    ..write(operation, fenced_growth(&from.write))
+                }
+            }
+            Command::Compact { .. } => write(Operation::Compaction, 0),
+            Command::LeaseGrant { .. } => write(Operation::LeaseGrant, ROW_BYTES),
+            Command::LeaseRevoke { .. } | Command::LeaseExpire { .. } => {
+                write(Operation::LeaseRevoke, 0)
+            }
+            Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
+                write(Operation::Txn, place_growth(enqueue))
+            }
+            Command::JoinWithClaim(join) => write(Operation::Txn, place_growth(join.enqueue())),
+            Command::Proclaim(Proclaim { key, value, .. }) => {
+                write(Operation::Txn, pair_growth(key.len(), value.len()))
+            }
+            Command::Leave { .. }
+            | Command::Unlock { .. }
+            | Command::Release(_)
+            | Command::ReleaseHold(_)
+            | Command::Withdraw { .. } => write(Operation::Txn, 0),
+            Command::ReleaseFrom(_) => {
+                Properties { since: ReleaseFrom::SINCE, ..write(Operation::Txn, 0) }
+            }
+            Command::RequestRelease(_) => Properties { changes_data: true, ..internal },
+            Command::Auth(_) => admin(Operation::Auth),
+            Command::Alarm(AlarmAction::BeginDigest) => admin(Operation::Alarm),
+            Command::Alarm(AlarmAction::Raise(alarm) | AlarmAction::Clear(alarm)) => {
+                match alarm.kind {
+                    AlarmKind::NoSpace | AlarmKind::Corrupt => admin(Operation::Alarm),
+                    AlarmKind::Diverged => Properties { since: 1, ..admin(Operation::Alarm) },
+                }
+            }
+            Command::LeaseRenew { .. }
+            | Command::Tick
+            | Command::PublishMember { .. }
+            | Command::AckReleaseRequest { .. } => internal,
+            // `Node::check_version` makes an exception: the leader proposes it after asking all members.
+            Command::RaiseVersion(_) => Properties { since: 1, ..internal },
+            #[cfg(feature = "next-release")]
+            Command::Mark(_) => Properties { since: super::NEXT_RELEASE_SINCE, ..internal },
+        }
+    }
+}
+
+fn fenced_growth(fenced: &Fenced) -> u64 {
+    match &fenced.write {
+        FencedWrite::Put(put) => put_growth(put),
+        FencedWrite::DeleteRange(_) => 0,
+        FencedWrite::Txn(txn) => txn_growth(txn),
+    }
+}
+
+fn pair_growth(key_bytes: usize, value_bytes: usize) -> u64 {
+    (key_bytes + value_bytes) as u64 + RECORD_OVERHEAD_BYTES
+}
+
+fn put_growth(put: &Put) -> u64 {
+    pair_growth(put.key.len(), put.value.as_ref().map_or(0, |value| value.len()))
+}
+
+/// The growth by the larger branch, because the one that will be taken is not known yet.
+fn txn_growth(txn: &Txn) -> u64 {
+    branch_growth(&txn.success).max(branch_growth(&txn.failure))
+}
+
+fn branch_growth(operations: &[TxnOp]) -> u64 {
+    let growth = operations.iter().map(|operation| match operation {
+        TxnOp::Put(put) => put_growth(put),
+        TxnOp::Txn(txn) => txn_growth(txn),
+        TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
+    });
+    growth.sum()
+}
+
+fn place_growth(enqueue: &Enqueue) -> u64 {
+    const HEX_DIGITS: usize = 17;
+    // With its place info.
+    pair_growth(enqueue.name.len() + HEX_DIGITS, enqueue.value.len()) + ROW_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::tests::{delete, one, put, txn};
+    use crate::types::LeaseId;
+
+    #[test]
+    fn a_transaction_grows_by_its_larger_branch_at_any_depth() {
+        let put = |value: &str| TxnOp::Put(put("k", value));
+        let nested = |ops: Vec<TxnOp>| TxnOp::Txn(txn(vec![], ops, vec![]));
+        let growth = |success: Vec<TxnOp>, failure: Vec<TxnOp>| {
+            Command::Txn(txn(vec![], success, failure)).growth_bytes()
+        };
+        let deleted = || TxnOp::DeleteRange(delete(one("k")));
+        let of_one = RECORD_OVERHEAD_BYTES + 2;
+        assert_eq!(growth(vec![deleted()], vec![nested(vec![deleted()])]), 0);
+        assert_eq!(growth(vec![deleted()], vec![put("v")]), of_one);
+        assert_eq!(growth(vec![nested(vec![put("v"), put("v")])], vec![put("v")]), 2 * of_one);
+        assert_eq!(Command::LeaseRevoke { id: LeaseId(1) }.growth_bytes(), 0);
+    }
+}
