@@ -148,7 +148,7 @@ fn run_no_programs() {
 
 fn main() -> ExitCode {
     keep_memory();
-    // A member uses them once it stores more than a few of them hold: `node/memory.rs`.
+    // A member uses them once it stores more than a few of them hold: `node/health/memory.rs`.
     use_huge_pages(false);
     // SAFETY: no other threads exist yet.
     unsafe { cli::forget_empty_variables() }

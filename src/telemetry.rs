@@ -1,7 +1,7 @@
 //! The log: one line per event, in etcd's format, on standard error or in the outputs of `--log-outputs`.
 //!
 //! ```text
-//! {"level":"info","ts":"2026-01-31T12:00:00.250Z","caller":"node/lessor.rs:88","msg":"lease expired","lease":"4d"}
+//! {"level":"info","ts":"2026-01-31T12:00:00.250Z","caller":"leases/expiry.rs:88","msg":"lease expired","lease":"4d"}
 //! ```
 //!
 //! The fields of an event follow the four fixed keys. Spans are not printed. The value of a field whose name
@@ -213,7 +213,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// The last two parts of the file's path and the line, as in `node/lessor.rs:31`. The rest of the path
+    /// The last two parts of the file's path and the line, as in `leases/expiry.rs:31`. The rest of the path
     /// only shows where the binary was built.
     fn caller(&self) -> String {
         let path = self.file.as_deref().unwrap_or("unknown");
@@ -519,7 +519,7 @@ mod tests {
         let caller = |file: &str| {
             Parts { file: Some(file.to_owned()), line: Some(9), ..Parts::default() }.caller()
         };
-        assert_eq!(caller("src/node/lessor.rs"), "node/lessor.rs:9");
+        assert_eq!(caller("src/node/leases/expiry.rs"), "leases/expiry.rs:9");
         assert_eq!(caller("/home/me/.cargo/sled-1.0.0/src/db.rs"), "src/db.rs:9");
         assert_eq!(caller("db.rs"), "db.rs:9");
         assert_eq!(Parts::default().caller(), "unknown:0");

@@ -5,9 +5,8 @@
 //! | module | |
 //! | --- | --- |
 //! | [`proposals`] | commands on their way into the log, and their outcomes |
-//! | [`read_index`] | linearizable reads |
-//! | [`queries`] | reads of queues and alarms |
-//! | [`lessor`] | keep-alives and expiry of leases |
+//! | [`reads`] | linearizable reads, and reads of queues and alarms |
+//! | [`leases`] | keep-alives and expiry of leases |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
 //! | [`auth`] | logins, tokens, and calls in the name of a user |
 //! | [`membership`] | changes of the members, and whether this one may participate |
@@ -25,21 +24,18 @@ mod crash_tests;
 mod golden_tests;
 mod health;
 mod leadership;
-mod lessor;
+mod leases;
 mod lifecycle;
 mod membership;
 mod proposals;
-mod queries;
-mod read_index;
+mod reads;
 mod upgrade;
 mod waiters;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -54,7 +50,8 @@ pub use health::memory::{room_for_data, room_for_process};
 pub use health::meters::Meters;
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;
-pub use lessor::Renewal;
+pub use leases::LeaseInfo;
+pub use leases::renewal::Renewal;
 pub use lifecycle::bootstrap::{
     Faults, Member as RunningMember, Settings, Sizes, StartError, World,
 };
@@ -64,30 +61,27 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
-pub use queries::{PlaceState, QUEUES_PER_STEP, QueueFront, QueuePosition};
+pub use reads::queries::{PlaceState, QUEUES_PER_STEP, QueueFront, QueuePosition};
 pub use upgrade::Support;
 #[cfg(feature = "next-release")]
 pub use upgrade::next_release::NextReleaseService;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
-use health::{disk_space, disk_stall, divergence};
+use health::divergence;
 use leadership::role;
-use membership::{contacts, incarnation};
-use proposals::{append, calls, forward, space, write_limit};
+use membership::contacts;
+use proposals::{calls, space};
 
 use crate::clock::{Clock, Entropy};
-use crate::machine::{
-    ClusterVersion, Command, Image, Machine, Principal, Rejection, Reply, Store, View,
-};
+use crate::machine::{ClusterVersion, Image, Machine, Rejection, Reply, Store, View};
 use crate::raft::applier::SharedMachine;
-use crate::raft::confirmations::Confirmations;
-use crate::raft::failover::{FailoverCounts, FastFailover};
+use crate::raft::failover::FailoverCounts;
 use crate::raft::incarnation::IncarnationCheck;
 use crate::raft::links::{Links, Peer, Retired};
 use crate::raft::peer_service::RaftHandle;
 use crate::raft::snapshot::RaftState;
 use crate::raft::traffic::Traffic;
-use crate::raft::types::{Membership, OnRefused, PeerNode, is_learner};
+use crate::raft::types::{Membership, PeerNode, is_learner};
 use crate::storage::StateWriter;
 use crate::types::{ClusterId, LeaseId, MemberId};
 use crate::watch::Hub;
@@ -158,15 +152,6 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// The maximum memory usage of this member's process.
     pub process_bytes: Option<u64>,
-}
-
-/// A lease, as returned by `TimeToLive`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeaseInfo {
-    pub granted_ttl_seconds: i64,
-    pub remaining: Duration,
-    /// Empty unless requested.
-    pub keys: Vec<Bytes>,
 }
 
 /// A member of the cluster, as returned by `MemberList`.
@@ -299,29 +284,16 @@ pub struct Node {
     machine: SharedMachine,
     store: Store,
     shared: Arc<Shared>,
-    next_call: AtomicU64,
-    reader: read_index::Reader,
-    confirmations: Arc<Confirmations>,
-    renewals: lessor::Renewals,
-    naming: incarnation::Naming,
-    forwarder: forward::Forwarder,
-    /// The number of the newest stream from each member that forwards to this one.
-    streams: forward::Streams,
-    failover: Arc<FastFailover>,
-    stall: disk_stall::Stall,
-    has_leader: watch::Receiver<bool>,
     writer: Arc<StateWriter>,
-    disk: disk_space::Disk,
     stopping: watch::Sender<bool>,
     /// Tasks that continue after their client has disconnected. The shutdown waits for them.
     background: TaskTracker,
-    /// Called with each proposal that openraft refused.
-    on_refused: OnRefused,
-    outbox: append::Outbox,
-    write_limit: write_limit::WriteLimit,
-    change_rules: ChangeRules,
-    /// Locked while the membership is changed, so that there is one change at a time.
-    changes: tokio::sync::Mutex<()>,
+    proposals: proposals::ProposalState,
+    reader: reads::read_index::Reader,
+    renewals: leases::renewal::Renewals,
+    membership: membership::MembershipState,
+    leadership: leadership::LeadershipState,
+    health: health::HealthState,
     /// Whether the cluster version must not rise.
     holds_version: bool,
 }
@@ -367,12 +339,12 @@ impl Node {
     }
 
     pub fn leader(&self) -> Option<MemberId> {
-        if *self.has_leader.borrow() { self.role().leader } else { None }
+        if *self.leadership.has_leader.borrow() { self.role().leader } else { None }
     }
 
     /// False while this member has no leader that a quorum follows.
     pub fn has_leader(&self) -> watch::Receiver<bool> {
-        self.has_leader.clone()
+        self.leadership.has_leader.clone()
     }
 
     pub fn meters(&self) -> &Meters {
@@ -396,7 +368,7 @@ impl Node {
 
     /// Metrics of the detection of dead leaders.
     pub fn failover(&self) -> &FailoverCounts {
-        self.failover.counts()
+        self.leadership.failover.counts()
     }
 
     pub fn clock(&self) -> &Arc<dyn Clock> {
@@ -417,7 +389,7 @@ impl Node {
         self.stopping.subscribe()
     }
 
-    /// No entry is applied while the guard exists. Other layers use [`queries`].
+    /// No entry is applied while the guard exists. Other layers use [`reads::queries`].
     fn machine(&self) -> MutexGuard<'_, Machine> {
         locked(&self.machine)
     }
@@ -432,6 +404,11 @@ impl Node {
         let machine = self.machine();
         // Consistent, because the applier updates the index while it has the machine locked.
         (machine.image(), *self.shared.applied.borrow())
+    }
+
+    /// Makes the state durable. Its size on disk is up to date afterwards.
+    pub async fn flush_state(&self) -> Result<(), Failure> {
+        self.writer.flush().await.map(drop).map_err(|_| Failure::Stopping)
     }
 
     /// The size of keys, history and leases, as of the newest entry applied here.
@@ -483,45 +460,6 @@ impl Node {
             Ok(result) => result,
             Err(_) => Err(Failure::TimedOut),
         }
-    }
-
-    /// Proposes `command` in the name of `by`, and returns the result of applying it here. For clients see
-    /// [`Node::propose_for`].
-    ///
-    /// # Errors
-    ///
-    /// [`Failure::Rejected`] if the state machine rejected the command, on all members alike. After
-    /// [`Failure::TimedOut`] or [`Failure::Unknown`] the command may or may not be applied. After any other
-    /// error it is not.
-    pub async fn propose(
-        &self,
-        by: Option<Principal>,
-        command: Command,
-    ) -> Result<Applied, Failure> {
-        if *self.stopping.borrow() {
-            return Err(Failure::Stopping);
-        }
-        self.check_room(&command)?;
-        let answer = self.with_timeout(self.call(by, command)).await;
-        let answer = answer.inspect_err(|_| self.meters().proposals_failed.increment())?;
-        Ok(Applied { revision: answer.revision, reply: answer.reply? })
-    }
-
-    /// Like [`Node::propose`], but without a timeout, and also while the member stops. For commands whose
-    /// outcome must be known, or that undo something.
-    pub async fn propose_untimed(
-        &self,
-        by: Option<Principal>,
-        command: Command,
-    ) -> Result<Applied, Failure> {
-        self.check_room(&command)?;
-        let answer = self.call(by, command).await?;
-        Ok(Applied { revision: answer.revision, reply: answer.reply? })
-    }
-
-    fn check_room(&self, command: &Command) -> Result<(), Failure> {
-        let refused = self.disk().room < Room::Enough && command.growth_bytes() > 0;
-        if refused { Err(Failure::DiskFull) } else { Ok(()) }
     }
 
     /// The other members that can become leader.

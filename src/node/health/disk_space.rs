@@ -167,12 +167,12 @@ fn report(state: DiskState) {
 
 impl Node {
     pub fn disk(&self) -> DiskState {
-        self.disk.state()
+        self.health.disk.state()
     }
 
     /// Moves leadership to a member whose disk has room while this member leads and has little.
     pub(in crate::node) async fn run_disk_space_check(self: Arc<Self>) {
-        let mut disk = self.disk.subscribe();
+        let mut disk = self.health.disk.subscribe();
         let mut stopping = self.stopping.subscribe();
         let me = self.identity.member_id;
         let attempts = async {

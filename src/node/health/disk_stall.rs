@@ -99,7 +99,7 @@ impl SeenWait {
 impl Node {
     /// Whether this member's disk has made no progress for longer than an election takes.
     pub fn disk_stalled(&self) -> bool {
-        self.stall.is()
+        self.health.stall.is()
     }
 
     /// Monitors the disk, and moves leadership to another member while it is stalled. Runs as long as the
@@ -118,10 +118,12 @@ impl Node {
             }
             let wait = self.writer.waits();
             let is_idle = wait.is_none()
-                && [&*self.stall.log, self.writer.work()].iter().all(|it| it.time().is_none());
+                && [&*self.health.stall.log, self.writer.work()]
+                    .iter()
+                    .all(|it| it.time().is_none());
             looks = if is_idle && !silent { IDLE_LOOKS_IN_LIMIT } else { LOOKS_IN_LIMIT };
             let waited = waits.time(wait, self.clock.monotonic());
-            let stalled = find_stall(&self.stall.log, self.writer.work(), waited, limit);
+            let stalled = find_stall(&self.health.stall.log, self.writer.work(), waited, limit);
             self.report_stall(stalled);
             if stalled.is_none() && !silent {
                 continue;
@@ -152,11 +154,12 @@ impl Node {
     }
 
     fn report_stall(&self, stalled: Option<Stalled>) {
-        if self.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed) == stalled.is_some() {
+        if self.health.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed) == stalled.is_some()
+        {
             return;
         }
         self.raft.runtime_config().elect(stalled.is_none());
-        self.stall.changed.notify_one();
+        self.health.stall.changed.notify_one();
         match stalled {
             Some(stalled) => {
                 self.meters().disk_stalls.increment();

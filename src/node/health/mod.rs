@@ -11,3 +11,8 @@ pub(super) mod divergence;
 pub(super) mod facts;
 pub(super) mod memory;
 pub(super) mod meters;
+
+pub(super) struct HealthState {
+    pub disk: disk_space::Disk,
+    pub stall: disk_stall::Stall,
+}

@@ -17,12 +17,12 @@ impl Node {
     /// Starts an election whenever the leader is found dead. Runs as long as the member.
     pub(in crate::node) async fn run_fast_failover(self: Arc<Self>) {
         loop {
-            self.failover.suspicion().await;
+            self.leadership.failover.suspicion().await;
             // This member could not store its own vote.
             if self.disk_stalled() {
                 continue;
             }
-            if let Some(rank) = self.failover.rank_if_leader_dead().await {
+            if let Some(rank) = self.leadership.failover.rank_if_leader_dead().await {
                 let patience = self.limits.election_timeout;
                 if tokio::time::timeout(patience, self.try_election(rank)).await.is_err() {
                     // openraft's own timeouts take over.
@@ -43,13 +43,13 @@ impl Node {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.failover.shorter_log_seen() => {}
+                () = self.leadership.failover.shorter_log_seen() => {}
             }
-            if self.failover.granted_to_another() {
+            if self.leadership.failover.granted_to_another() {
                 pause = turn;
                 continue;
             }
-            match self.failover.request_pre_votes().await {
+            match self.leadership.failover.request_pre_votes().await {
                 PreVotes::ElectionStarted | PreVotes::NotNeeded => return,
                 // The random part avoids repeated collisions with another candidate.
                 PreVotes::Refused => {

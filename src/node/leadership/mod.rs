@@ -10,3 +10,15 @@ mod heartbeats;
 pub(super) mod role;
 mod tracking;
 pub(super) mod transfer;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::raft::failover::FastFailover;
+
+pub(super) struct LeadershipState {
+    pub failover: Arc<FastFailover>,
+    /// Whether this member has a leader that a quorum follows.
+    pub has_leader: watch::Receiver<bool>,
+}

@@ -108,7 +108,7 @@ impl Node {
                 changed = server.changed() => if changed.is_err() { return },
                 // If a leader or a quorum returns, only these metrics change.
                 changed = metrics.changed(), if !connected => if changed.is_err() { return },
-                () = self.stall.changed() => {}
+                () = self.health.stall.changed() => {}
                 () = tokio::time::sleep_until(next_check) => is_due = true,
             }
         }

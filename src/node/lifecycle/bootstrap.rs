@@ -4,7 +4,6 @@
 //! and spawns the background tasks. Whether the member may vote and accept entries is decided afterwards, see
 //! [`Participation`].
 
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use openraft::SnapshotPolicy;
@@ -16,16 +15,17 @@ use super::data_dir::DataDir;
 use super::observer::observer;
 use super::stores::Stores;
 use super::tasks::Tasks;
+use crate::node::health::HealthState;
 use crate::node::health::disk_space::{Disk, Room};
 use crate::node::health::disk_stall::Stall;
 use crate::node::health::memory::has_room_beside;
+use crate::node::leadership::LeadershipState;
 use crate::node::membership::data_loss_check::{ANSWER_DEADLINE, DataLossCheck, Participation};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, Found};
-use crate::node::membership::incarnation::Naming;
-use crate::node::membership::joining;
-use crate::node::proposals::append::Outbox;
-use crate::node::proposals::write_limit::WriteLimit;
-use crate::node::{Identity, Meters, Node, Shared, calls, forward, lessor, read_index};
+use crate::node::membership::{MembershipState, joining};
+use crate::node::proposals::ProposalState;
+use crate::node::reads::read_index::Reader;
+use crate::node::{Identity, Meters, Node, Shared, calls};
 use crate::raft::applier::{Applier, ApplyTiming, MemoryLimit};
 use crate::raft::confirmations::Confirmations;
 use crate::raft::consistency::ConsistencyCheck;
@@ -196,7 +196,7 @@ async fn assemble(
     let room = disk.subscribe();
     let node = Arc::new(Node {
         limits: settings.limits.clone(),
-        next_call: AtomicU64::new(world.entropy.random_u64()),
+        proposals: ProposalState::new(world.entropy.random_u64(), on_refused),
         identity,
         clock: world.clock,
         entropy: world.entropy,
@@ -205,24 +205,14 @@ async fn assemble(
         machine,
         store,
         shared,
-        reader: read_index::Reader::default(),
-        confirmations,
-        renewals: lessor::Renewals::default(),
-        naming: Naming::default(),
-        forwarder: forward::Forwarder::new(),
-        streams: forward::Streams::default(),
-        failover: failover.clone(),
-        stall,
-        has_leader,
         writer,
-        disk,
         stopping: watch::Sender::new(false),
         background: TaskTracker::new(),
-        on_refused,
-        outbox: Outbox::default(),
-        write_limit: WriteLimit::default(),
-        change_rules: settings.change_rules,
-        changes: tokio::sync::Mutex::default(),
+        reader: Reader::new(confirmations),
+        renewals: Default::default(),
+        membership: MembershipState::new(settings.change_rules),
+        leadership: LeadershipState { failover: failover.clone(), has_leader },
+        health: HealthState { disk, stall },
         holds_version: settings.holds_version,
     });
     let mut tasks = Tasks::default();

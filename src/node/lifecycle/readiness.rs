@@ -17,7 +17,7 @@ impl Node {
     pub async fn recovered(&self) -> Result<(), Failure> {
         let stopped = |_| Failure::Stopping;
         let found = self.raft.metrics().borrow_watched().last_log_index;
-        self.has_leader.clone().wait_for(|has| *has).await.map_err(stopped)?;
+        self.leadership.has_leader.clone().wait_for(|has| *has).await.map_err(stopped)?;
         let mut metrics = self.raft.metrics();
         loop {
             {
@@ -41,7 +41,7 @@ impl Node {
     /// before its restart, like that of an isolated member.
     pub async fn leaderless(&self) -> Result<(), Failure> {
         let stopped = |_| Failure::Stopping;
-        let mut has_leader = self.has_leader.clone();
+        let mut has_leader = self.leadership.has_leader.clone();
         loop {
             let found = async { has_leader.wait_for(|has| *has).await.map(drop) };
             let Ok(found) = tokio::time::timeout(LEADERLESS_PATIENCE, found).await else { break };

@@ -133,7 +133,7 @@ impl Node {
             return false;
         }
         if role.leader == Some(member) {
-            return self.leader().is_some() && self.forwarder.stream(role.term).is_some();
+            return self.leader().is_some() && self.proposals.forwarder.stream(role.term).is_some();
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -108,7 +108,7 @@ pub fn lost_entries_reason() -> String {
 impl Node {
     /// The entries that `member` had confirmed to this one when this one last led.
     pub(in crate::node) fn confirmed_by(&self, member: MemberId) -> Confirmed {
-        let (term, entries) = self.confirmations.newest_of(member.0);
+        let (term, entries) = self.reader.confirmations.newest_of(member.0);
         Confirmed { term, entries }
     }
 }

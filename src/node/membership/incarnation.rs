@@ -28,19 +28,19 @@ impl Node {
         if self.shared.incarnation.applied().is_some() {
             return Ok(());
         }
-        let _turn = self.naming.turn.lock().await;
+        let _turn = self.membership.naming.turn.lock().await;
         let is_named = self.shared.incarnation.applied().is_some()
-            || self.naming.term.load(Ordering::Relaxed) == term;
+            || self.membership.naming.term.load(Ordering::Relaxed) == term;
         let Some(leading) = self.role().leading.filter(|_| !is_named) else { return Ok(()) };
 
-        let call = self.next_call.fetch_add(1, Ordering::Relaxed);
+        let call = self.proposals.next_call();
         let incarnation = Incarnation::new(self.clock.wall_ms(), self.entropy.random_u64());
         self.shared.incarnation.note_logged(incarnation);
         let command = Command::name_incarnation(incarnation);
         let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
         let entry = Entry { at, origin: Origin { member, call }, command, principal: None };
-        self.naming.term.store(term, Ordering::Relaxed);
-        let named_in = self.naming.term.clone();
+        self.membership.naming.term.store(term, Ordering::Relaxed);
+        let named_in = self.membership.naming.term.clone();
         let on_refused: OnRefused = Arc::new(move |_, _| named_in.store(0, Ordering::Relaxed));
         let responder = ProposalResponder::new(call, term, on_refused);
         let write = self.raft.write(Payload(entry.encode())).with_leader(term).responder(responder);

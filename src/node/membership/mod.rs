@@ -58,6 +58,19 @@ const ENTRIES_LACKING: u64 = 5_000;
 /// The pause before a request that openraft refused without doing anything is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+pub(super) struct MembershipState {
+    rules: ChangeRules,
+    /// Locked while the membership is changed, so that there is one change at a time.
+    changing: tokio::sync::Mutex<()>,
+    naming: incarnation::Naming,
+}
+
+impl MembershipState {
+    pub fn new(rules: ChangeRules) -> MembershipState {
+        MembershipState { rules, changing: Default::default(), naming: Default::default() }
+    }
+}
+
 /// A change of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
@@ -200,7 +213,7 @@ impl Node {
     /// Makes `change` if this member leads.
     pub(super) async fn change_here(&self, change: &Change) -> Verdict {
         let made = async {
-            let _turn = self.changes.lock().await;
+            let _turn = self.membership.changing.lock().await;
             // The rules depend on which members answer now. A member to be removed may have returned since
             // the last ping, and would then count in a quorum.
             let leaves = match change {
@@ -336,7 +349,7 @@ impl Node {
             Some(reached.map_or(0, |log_id| log_id.index))
         };
         rules::Situation {
-            rules: self.change_rules,
+            rules: self.membership.rules,
             members: &self.members(),
             counted: &membership.voter_ids().collect(),
             me: self.identity.member_id,
@@ -411,7 +424,7 @@ impl Node {
                 })
             };
             if let Some(id) = caught_up {
-                let _turn = self.changes.lock().await;
+                let _turn = self.membership.changing.lock().await;
                 if let Some(before) = self.committed_membership() {
                     let members = Members::of(&before).voting(MemberId(id));
                     // If this fails, the next round tries again.

@@ -56,13 +56,13 @@ impl Node {
         term: u64,
         payload: Bytes,
     ) -> Result<(), Failure> {
-        let mut waiting = locked(&self.outbox.waiting);
+        let mut waiting = locked(&self.proposals.outbox.waiting);
         if waiting.is_closed {
             return Err(Failure::Stopping);
         }
         waiting.calls.push(WaitingCall { id, term, payload });
         drop(waiting);
-        self.outbox.filled.notify_one();
+        self.proposals.outbox.filled.notify_one();
         Ok(())
     }
 
@@ -70,11 +70,12 @@ impl Node {
     pub(in crate::node) async fn run_append(self: Arc<Self>) {
         let _closing = CloseOnDrop(&self);
         loop {
-            self.outbox.filled.notified().await;
-            let calls = std::mem::take(&mut locked(&self.outbox.waiting).calls);
+            self.proposals.outbox.filled.notified().await;
+            let calls = std::mem::take(&mut locked(&self.proposals.outbox.waiting).calls);
             for calls in calls.chunk_by(|one, next| one.term == next.term) {
                 let payloads = calls.iter().map(|call| (call.id, call.payload.clone())).collect();
-                let appended = self.append_now(calls[0].term, payloads, &self.on_refused).await;
+                let appended =
+                    self.append_now(calls[0].term, payloads, &self.proposals.on_refused).await;
                 if appended.is_err() {
                     calls.iter().for_each(|call| self.shared.calls.close(call.id));
                 }
@@ -128,7 +129,7 @@ struct CloseOnDrop<'a>(&'a Node);
 
 impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
-        let mut waiting = locked(&self.0.outbox.waiting);
+        let mut waiting = locked(&self.0.proposals.outbox.waiting);
         waiting.is_closed = true;
         let calls = std::mem::take(&mut waiting.calls);
         drop(waiting);

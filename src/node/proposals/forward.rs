@@ -118,8 +118,8 @@ impl Node {
             tokio::select! {
                 broken = self.run_stream(leader, now.term, number) => {
                     tracing::debug!(%leader, reason = %broken, "proposal stream ended");
-                    self.forwarder.stream.send_replace(None);
-                    self.failover.report_broken_stream(Some(&broken));
+                    self.proposals.forwarder.stream.send_replace(None);
+                    self.leadership.failover.report_broken_stream(Some(&broken));
                     // Continue immediately if there is another leader.
                     tokio::select! {
                         _ = role.changed() => {}
@@ -127,7 +127,7 @@ impl Node {
                     }
                 }
                 () = other_leader => {
-                    self.forwarder.stream.send_replace(None);
+                    self.proposals.forwarder.stream.send_replace(None);
                 }
             }
         }
@@ -151,7 +151,7 @@ impl Node {
         if self.shared.calls.any_sent_before(term, number) {
             tokio::spawn(self.clone().barrier(stream.clone()));
         }
-        self.forwarder.stream.send_replace(Some(stream));
+        self.proposals.forwarder.stream.send_replace(Some(stream));
         tokio::select! {
             broken = pack(term, queue, messages) => broken,
             ended = response.message() => match ended {
@@ -168,11 +168,11 @@ impl Node {
             sent.term == stream.term && sent.stream != 0 && sent.stream < stream.number
         };
         let is_open = |now: ProposalStream| now.number == stream.number;
-        while self.forwarder.stream(stream.term).is_some_and(is_open) {
+        while self.proposals.forwarder.stream(stream.term).is_some_and(is_open) {
             if self.propose_over(&stream, Command::Tick).await.is_ok() {
                 self.shared.calls.unsend_if(lost);
                 // Wakes the router.
-                self.forwarder.stream.send_modify(|_| {});
+                self.proposals.forwarder.stream.send_modify(|_| {});
                 return;
             }
             // The error may be immediate, for example if too many calls are open. Pause, so that some can end.
@@ -261,7 +261,7 @@ impl forward_server::Forward for ForwardService {
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::ProposeStream>, Status> {
-        let newest = self.node.streams.of(links::origin_of(&request));
+        let newest = self.node.proposals.streams.of(links::origin_of(&request));
         let number = {
             // Waits until the previous stream has finished its append, so that the barrier follows it.
             let mut newest = newest.lock().await;

@@ -14,3 +14,36 @@ pub(super) mod forward;
 pub(super) mod propose;
 pub(super) mod space;
 pub(super) mod write_limit;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::raft::types::OnRefused;
+
+pub(super) struct ProposalState {
+    next_call: AtomicU64,
+    write_limit: write_limit::WriteLimit,
+    outbox: append::Outbox,
+    /// Called with each of this member's own proposals that openraft refused.
+    on_refused: OnRefused,
+    pub forwarder: forward::Forwarder,
+    streams: forward::Streams,
+}
+
+impl ProposalState {
+    /// `first_call` is random, so that calls are unique across restarts.
+    pub fn new(first_call: u64, on_refused: OnRefused) -> ProposalState {
+        ProposalState {
+            next_call: AtomicU64::new(first_call),
+            write_limit: Default::default(),
+            outbox: Default::default(),
+            on_refused,
+            forwarder: forward::Forwarder::new(),
+            streams: Default::default(),
+        }
+    }
+
+    /// The number for a new call.
+    pub fn next_call(&self) -> u64 {
+        self.next_call.fetch_add(1, Ordering::Relaxed)
+    }
+}

@@ -1,7 +1,6 @@
 //! Opens a call for each command, and sends its entry to the leader's log.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::calls::{Answer, AnswerReceiver, Sent};
 use crate::machine::{Command, Entry, Origin, Principal};
 use crate::mutant;
-use crate::node::{Failure, Node};
+use crate::node::{Applied, Failure, Node, Room};
 use crate::types::Timestamp;
 
 /// The pause before a refused proposal is sent again. openraft refuses proposals while the leader's lease has expired,
@@ -42,6 +41,45 @@ impl Drop for OpenCall<'_> {
 }
 
 impl Node {
+    /// Proposes `command` in the name of `by`, and returns the result of applying it here. For clients see
+    /// [`Node::propose_for`].
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Rejected`] if the state machine rejected the command, on all members alike. After
+    /// [`Failure::TimedOut`] or [`Failure::Unknown`] the command may or may not be applied. After any other
+    /// error it is not.
+    pub async fn propose(
+        &self,
+        by: Option<Principal>,
+        command: Command,
+    ) -> Result<Applied, Failure> {
+        if *self.stopping.borrow() {
+            return Err(Failure::Stopping);
+        }
+        self.check_room(&command)?;
+        let answer = self.with_timeout(self.call(by, command)).await;
+        let answer = answer.inspect_err(|_| self.meters().proposals_failed.increment())?;
+        Ok(Applied { revision: answer.revision, reply: answer.reply? })
+    }
+
+    /// Like [`Node::propose`], but without a timeout, and also while the member stops. For commands whose
+    /// outcome must be known, or that undo something.
+    pub async fn propose_untimed(
+        &self,
+        by: Option<Principal>,
+        command: Command,
+    ) -> Result<Applied, Failure> {
+        self.check_room(&command)?;
+        let answer = self.call(by, command).await?;
+        Ok(Applied { revision: answer.revision, reply: answer.reply? })
+    }
+
+    fn check_room(&self, command: &Command) -> Result<(), Failure> {
+        let refused = self.disk().room < Room::Enough && command.growth_bytes() > 0;
+        if refused { Err(Failure::DiskFull) } else { Ok(()) }
+    }
+
     /// Proposes `command` as an entry, and waits until it is applied here.
     pub(in crate::node) async fn call(
         &self,
@@ -79,7 +117,7 @@ impl Node {
         sent: Option<Sent>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<(OpenCall<'_>, Bytes), Failure> {
-        let id = self.next_call.fetch_add(1, Ordering::Relaxed);
+        let id = self.proposals.next_call();
         let origin = Origin { member: self.identity.member_id, call: id };
         let payload = Entry { at, origin, command, principal }.encode();
         if !Entry::is_decodable(&payload) {
@@ -109,7 +147,7 @@ impl Node {
             }
             return true;
         }
-        let Some(stream) = self.forwarder.stream(role.term) else { return false };
+        let Some(stream) = self.proposals.forwarder.stream(role.term) else { return false };
         let sent = Sent { term: role.term, stream: stream.number };
         let Some(payload) = self.shared.calls.send(id, sent) else { return true };
         let is_sent = stream.send(payload).await;
@@ -122,7 +160,7 @@ impl Node {
     /// Sends the calls that could not be sent, or whose proposals are lost. Runs as long as the member.
     pub(in crate::node) async fn run_router(self: Arc<Self>) {
         let mut role = self.shared.role.subscribe();
-        let mut streams = self.forwarder.watch();
+        let mut streams = self.proposals.forwarder.watch();
         loop {
             let now = *role.borrow_and_update();
             streams.borrow_and_update();

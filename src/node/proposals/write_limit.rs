@@ -124,7 +124,7 @@ impl Node {
     ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
         let bytes = command.growth_bytes();
         let units = u32::try_from(1 + bytes / BYTES_A_UNIT).unwrap_or(CAPACITY).min(CAPACITY);
-        let limit = &self.write_limit;
+        let limit = &self.proposals.write_limit;
         if let Ok(permit) = limit.capacity.clone().try_acquire_many_owned(units) {
             return Ok(Some(permit));
         }
@@ -143,7 +143,7 @@ impl Node {
     }
 
     fn join_queue(&self, bytes: u64) -> Option<Place<'_>> {
-        let mut queue = locked(&self.write_limit.queue);
+        let mut queue = locked(&self.proposals.write_limit.queue);
         let wait = queue.expected_wait();
         if wait > self.limits.call_timeout / 2
             || queue.calls >= MOST_WAITING
@@ -160,13 +160,14 @@ impl Node {
             return None;
         }
         queue.join(bytes, self.clock.monotonic());
-        Some(Place { queue: &self.write_limit.queue, bytes })
+        Some(Place { queue: &self.proposals.write_limit.queue, bytes })
     }
 
     /// Counts as many writes as are allowed, until it is dropped.
     #[cfg(test)]
     pub fn occupy_write_limit(&self) -> OwnedSemaphorePermit {
-        self.write_limit
+        self.proposals
+            .write_limit
             .capacity
             .clone()
             .try_acquire_many_owned(CAPACITY)
@@ -175,7 +176,7 @@ impl Node {
 
     /// How many writes wait to be proposed.
     pub(in crate::node) fn writes_waiting(&self) -> usize {
-        locked(&self.write_limit.queue).calls
+        locked(&self.proposals.write_limit.queue).calls
     }
 }
 

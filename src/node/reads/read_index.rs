@@ -11,12 +11,10 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Notify, oneshot};
 
-use super::proposals::forward::ReadPoint;
-use super::{Failure, Node, locked};
-use crate::machine::HashKv;
 use crate::mutant;
-use crate::raft::confirmations::RequestNumber;
-use crate::raft::snapshot::blocking;
+use crate::node::proposals::forward::ReadPoint;
+use crate::node::{Failure, Node, Role, locked};
+use crate::raft::confirmations::{Confirmations, RequestNumber};
 use crate::types::Timestamp;
 
 /// The pause between two rounds that found no leader, unless a leader is elected earlier.
@@ -29,10 +27,16 @@ type Waiting = oneshot::Sender<Result<ReadPoint, Failure>>;
 
 /// The reads that wait for the next round. Their number is limited by the calls that make them, and each call
 /// has a deadline.
-#[derive(Default)]
 pub struct Reader {
     waiting: Mutex<Vec<Waiting>>,
     arrived: Notify,
+    pub confirmations: Arc<Confirmations>,
+}
+
+impl Reader {
+    pub fn new(confirmations: Arc<Confirmations>) -> Reader {
+        Reader { waiting: Mutex::default(), arrived: Notify::new(), confirmations }
+    }
 }
 
 impl Node {
@@ -51,7 +55,7 @@ impl Node {
         Ok(point.now.max(self.machine().now()))
     }
 
-    pub(super) async fn read_point(&self) -> Result<ReadPoint, Failure> {
+    pub(in crate::node) async fn read_point(&self) -> Result<ReadPoint, Failure> {
         if *self.stopping.borrow() {
             return Err(Failure::Stopping);
         }
@@ -68,7 +72,7 @@ impl Node {
     }
 
     /// Answers the waiting reads, round by round. Runs as long as the member.
-    pub(super) async fn run_read_index(self: Arc<Self>) {
+    pub(in crate::node) async fn run_read_index(self: Arc<Self>) {
         loop {
             self.reader.arrived.notified().await;
             let mut waiting = std::mem::take(&mut *locked(&self.reader.waiting));
@@ -103,19 +107,6 @@ impl Node {
         }
     }
 
-    /// The hash of the history up to `revision` on this member. Zero or less: up to the present revision.
-    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
-        let (view, version) = (self.view(), self.cluster_version());
-        // Runs on a blocking thread, because it reads the whole store.
-        let hashed = blocking(false, move || Ok(view.hash_kv(revision, version))).await;
-        Ok(hashed.map_err(|_| Failure::Stopping)??)
-    }
-
-    /// Makes the state durable. Its size on disk is up to date afterwards.
-    pub async fn flush_state(&self) -> Result<(), Failure> {
-        self.writer.flush().await.map(drop).map_err(|_| Failure::Stopping)
-    }
-
     async fn round(&self) -> Result<ReadPoint, Failure> {
         let role = self.role();
         let leader = role.leader.ok_or(Failure::NoLeader)?;
@@ -124,7 +115,7 @@ impl Node {
         } else {
             // A dead leader never answers, so stop waiting as soon as leadership changes.
             let mut changes = self.shared.role.subscribe();
-            let other = |now: &super::Role| now.term != role.term || now.leader != role.leader;
+            let other = |now: &Role| now.term != role.term || now.leader != role.leader;
             tokio::select! {
                 point = self.ask_read_point(leader) => point?,
                 _ = changes.wait_for(other) => return Err(Failure::NoLeader),
@@ -137,14 +128,14 @@ impl Node {
     }
 
     /// Confirms with a quorum that this member leads. Used for reads on this member and on followers.
-    pub(super) async fn confirm_leadership(&self) -> Result<ReadPoint, Failure> {
+    pub(in crate::node) async fn confirm_leadership(&self) -> Result<ReadPoint, Failure> {
         let role = self.role();
         let leading = role.leading.ok_or(Failure::NoLeader)?;
         let now = leading.now(self.clock.as_ref());
         if mutant::is("read-unconfirmed") {
             return Ok(ReadPoint { index: self.applied_index(), now });
         }
-        let before = self.confirmations.newest();
+        let before = self.reader.confirmations.newest();
         // If this member leads, openraft returns the newest commit, or the first entry of the term while that
         // is not committed, and sends heartbeats. It also waits for their answers, but may count older ones.
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
@@ -166,7 +157,7 @@ impl Node {
         let mut role = self.shared.role.subscribe();
         tokio::select! {
             biased;
-            () = self.confirmations.majority(me.0, term, since, voters) => Ok(()),
+            () = self.reader.confirmations.majority(me.0, term, since, voters) => Ok(()),
             _ = role.wait_for(|now| now.term != term || now.leader != Some(me)) => {
                 Err(Failure::NoLeader)
             }
@@ -175,7 +166,7 @@ impl Node {
     }
 
     /// Waits until entry `index` is applied here.
-    pub(super) async fn applied_up_to(&self, index: u64) -> Result<(), Failure> {
+    pub(in crate::node) async fn applied_up_to(&self, index: u64) -> Result<(), Failure> {
         if *self.shared.applied.borrow() >= index {
             return Ok(());
         }

@@ -6,10 +6,11 @@
 
 use bytes::Bytes;
 
-use super::Node;
 use crate::machine::{
-    Alarm, ForcedRelease, QueueKey, Record, ReleaseRequest, View, names_lease, queue_name,
+    Alarm, ForcedRelease, HashKv, QueueKey, Record, ReleaseRequest, View, names_lease, queue_name,
 };
+use crate::node::{Failure, Node};
+use crate::raft::snapshot::blocking;
 use crate::types::{LeaseId, Timestamp};
 
 /// The queues that a scan visits before other tasks run.
@@ -55,6 +56,14 @@ impl Node {
     /// The time of the newest entry applied here.
     pub fn cluster_time(&self) -> Timestamp {
         self.machine().now()
+    }
+
+    /// The hash of the history up to `revision` on this member. Zero or less: up to the present revision.
+    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
+        let (view, version) = (self.view(), self.cluster_version());
+        // Runs on a blocking thread, because it reads the whole store.
+        let hashed = blocking(false, move || Ok(view.hash_kv(revision, version))).await;
+        Ok(hashed.map_err(|_| Failure::Stopping)??)
     }
 
     pub fn has_lease(&self, id: LeaseId) -> bool {

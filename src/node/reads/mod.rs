@@ -1,0 +1,7 @@
+//! Reads of this member's state.
+//!
+//! - [`read_index`]: the barrier that makes a read linearizable;
+//! - [`queries`]: reads of queues, alarms and cluster time. Keys are read from a [`crate::machine::View`].
+
+pub(super) mod queries;
+pub(super) mod read_index;
