@@ -21,8 +21,7 @@ pub enum ArchiveError {
     #[error(transparent)]
     Etcd(#[from] EtcdError),
     #[error(
-        "the content is not what the hash at the end says; a member's db has no hash: give \
-         --skip-hash-check if it is one"
+        "the content is not what the hash at the end says: the file is damaged; use another copy"
     )]
     WrongHash,
 }
@@ -36,7 +35,7 @@ pub struct Archive {
 }
 
 enum Format {
-    /// Of release 0.1, and of clusters that have members of it.
+    /// The format of release 0.1, and of clusters that still have members of that release.
     Snapshot {
         file: File,
         header: Header,
@@ -49,7 +48,7 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// A damaged file, and one of another kind.
+    /// If the file is damaged or has an unknown format.
     pub fn open(path: &Path, check_hash: bool) -> Result<Archive, ArchiveError> {
         let mut file = File::open(path)?;
         let bytes = file.metadata()?.len();
@@ -57,13 +56,13 @@ impl Archive {
         (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic)?;
         file.rewind()?;
         if magic == MAGIC {
-            // It compares the hash when it is read.
+            // With `check_hash`, this refuses a file that has no hash.
             let header = Reader::new(&mut file, check_hash)?.header().clone();
             let content_bytes =
                 if may_have_hash(bytes) { bytes - HASH_BYTES as u64 } else { bytes };
             let (content, at_end) = hash(&mut file, content_bytes)?;
             if check_hash && content != at_end {
-                // The reader says where the damage is, if it can.
+                // The block checksums may locate the damage, which gives a better error.
                 read_snapshot(&mut file, check_hash, |_| Ok::<(), ArchiveError>(()))?;
                 return Err(ArchiveError::WrongHash);
             }
@@ -114,7 +113,7 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// Those of `visit`, and damage.
+    /// If `visit` fails or the file is damaged.
     pub fn read<E: From<ArchiveError>>(
         &mut self,
         mut visit: impl FnMut(Pair) -> Result<(), E>,
@@ -157,7 +156,7 @@ fn read_snapshot<E: From<ArchiveError>>(
     Ok(())
 }
 
-/// The SHA-256 of the first `bytes`, and what comes behind them, as far as it fits.
+/// Returns the SHA-256 of the first `bytes`, and the hash stored after them, padded with zeros.
 fn hash(file: &mut File, bytes: u64) -> io::Result<([u8; HASH_BYTES], [u8; HASH_BYTES])> {
     file.rewind()?;
     let mut hash = Sha256::new();

@@ -1,7 +1,7 @@
-//! What differs between two states, in files of any format.
+//! Compares the states in two files of any format.
 //!
-//! The files may be larger than memory. So keys are known by hashes, some bytes for each, and the files are read again
-//! for the names of the few that differ.
+//! The files may be larger than memory. So only hashes are kept, a few bytes per key, and the files
+//! are read again for the names of the keys that differ.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -12,10 +12,10 @@ use super::archive::{Archive, ArchiveError};
 use crate::machine::{Fault, PasswordHash, Permission, Record, StateNumbers, StatePart};
 use crate::types::{LeaseId, Revision};
 
-/// Differences of one kind that are named.
+/// The maximum number of examples for each kind of difference.
 const MOST_NAMED: usize = 10;
-/// Revisions that share a hash of the history.
-const REVISIONS_A_SPAN: i64 = 1 << 12;
+/// How many consecutive revisions are hashed together.
+const REVISIONS_PER_SPAN: i64 = 1 << 12;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CompareError {
@@ -25,7 +25,7 @@ pub enum CompareError {
     State(#[from] Fault),
 }
 
-/// What one state has of each kind.
+/// The totals of one state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Counts {
@@ -33,7 +33,7 @@ pub struct Counts {
     /// -1: all history can be read.
     pub compact_revision: i64,
     pub keys: usize,
-    /// Changes behind the later of both compacted revisions.
+    /// Changes after the higher of the two compacted revisions.
     pub changes: usize,
     pub leases: usize,
     pub users: usize,
@@ -55,12 +55,12 @@ pub struct Difference {
     pub examples: Vec<String>,
 }
 
-/// Compares the states in two files. `with_revisions`: also the numbers that a cluster gives out, and so the history;
-/// without, a state that was copied key by key equals its original.
+/// Compares the states in two files. `with_revisions` also compares revisions, versions and
+/// history; without it, a state that was copied key by key equals its original.
 ///
 /// # Errors
 ///
-/// A file that does not read.
+/// If a file cannot be read.
 pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparison, CompareError> {
     let tables = files.each_mut().map(Tables::read);
     let [one, other] = tables;
@@ -119,7 +119,7 @@ pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparis
 /// All but the keys.
 struct Tables {
     numbers: StateNumbers,
-    /// With their time to live.
+    /// The TTL of each lease, in seconds.
     leases: BTreeMap<LeaseId, i64>,
     auth_enabled: bool,
     users: BTreeMap<String, (Option<PasswordHash>, BTreeSet<String>)>,
@@ -181,7 +181,7 @@ struct Keys {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Live {
     content: u64,
-    /// Of create revision, modification revision and version.
+    /// A hash of create revision, modification revision and version.
     numbers: u64,
 }
 
@@ -207,7 +207,7 @@ impl Keys {
             let main = record.mod_revision().main;
             if main > floor {
                 keys.changes += 1;
-                let span = keys.spans.entry(main / REVISIONS_A_SPAN).or_default();
+                let span = keys.spans.entry(main / REVISIONS_PER_SPAN).or_default();
                 *span = hasher.hash_one((*span, key, live.content, live.numbers));
             }
         })?;
@@ -255,7 +255,7 @@ fn name_keys(
             if different.contains(&hasher.hash_one(record.key())) {
                 let states = found.entry(record.key().to_vec()).or_default();
                 states[at] = (!record.is_tombstone()).then(|| record.clone());
-                // A key that leaves is behind enough others for good.
+                // A dropped key sorts after `MOST_NAMED` others, so it is never needed again.
                 if found.len() > MOST_NAMED {
                     found.pop_last();
                 }
@@ -296,7 +296,7 @@ fn first_difference(
     for (file, changes) in files.iter_mut().zip(&mut changes) {
         read_records(file, |record| {
             let revision = record.mod_revision();
-            if revision.main > floor && revision.main / REVISIONS_A_SPAN == span {
+            if revision.main > floor && revision.main / REVISIONS_PER_SPAN == span {
                 let key = hasher.hash_one(record.key());
                 changes.insert(revision, (key, Live::of(record, hasher)));
             }
@@ -305,7 +305,7 @@ fn first_difference(
     let [a, b] = &changes;
     let revisions = a.keys().chain(b.keys());
     let first = revisions.filter(|revision| a.get(revision) != b.get(revision)).min();
-    Ok(first.map_or(span * REVISIONS_A_SPAN, |revision| revision.main))
+    Ok(first.map_or(span * REVISIONS_PER_SPAN, |revision| revision.main))
 }
 
 /// How many entries differ, and the names of the first.

@@ -1,7 +1,7 @@
 //! `--force-new-cluster`: turns the data of one member into a new cluster, in the same data directory.
 //!
-//! The new cluster has its own id and continues at much higher revisions. So it refuses returning members of the old
-//! cluster, and no revision stands for two histories. The old data are kept:
+//! The new cluster has its own id and continues at much higher revisions. So it refuses returning
+//! members of the old cluster, and no revision is used twice. The old data are kept:
 //!
 //! ```text
 //! DATA/log, state, member.json               -> DATA/before-new-cluster/    first
@@ -78,7 +78,7 @@ pub async fn force(member: &NewMember) -> Result<Option<Founded>, ForceError> {
 ///
 /// # Errors
 ///
-/// Those of the disk.
+/// If a disk operation fails.
 pub fn complete(data_dir: &Path) -> Result<(), ForceError> {
     let done = move_old(data_dir).and_then(|()| move_new(data_dir));
     done.map_err(|source| ForceError::Io { path: data_dir.to_owned(), source })

@@ -33,17 +33,17 @@ pub const FORMAT: u32 = 1;
 
 /// Magic, version, length and checksum.
 pub const HEAD_BYTES: usize = 20;
-/// Of each block, and of the end.
+/// The size of the head of each block, and of the end marker.
 pub const BLOCK_HEAD_BYTES: usize = 8;
 /// A header lists a few members.
 pub const LARGEST_HEADER_BYTES: usize = 1 << 20;
-/// A block is at most a chunk of an image: pairs that are small together, and one that need not be.
+/// A block holds one chunk of an image: pairs of a small total size, plus one of any size.
 pub const LARGEST_BLOCK_BYTES: usize = LARGEST_VALUE_BYTES + (1 << 20);
 
 pub const HASH_BYTES: usize = 32;
 const ALIGNMENT: u64 = 512;
 
-/// What a file says of itself before the state begins.
+/// The metadata that precedes the state in a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The release that wrote it.
@@ -51,7 +51,7 @@ pub struct Header {
     /// Hexadecimal, as everywhere; so are the members' ids.
     pub cluster_id: String,
     pub revision: i64,
-    /// The log entry up to which the state goes.
+    /// The index of the last log entry applied to the state.
     pub applied_index: u64,
     /// The term of the member that saved it.
     pub term: u64,
@@ -74,7 +74,7 @@ impl From<Member> for SavedMember {
     }
 }
 
-/// Makes a file, piece by piece.
+/// Encodes a file incrementally.
 pub struct Encoder {
     hash: Sha256,
     written_bytes: u64,
@@ -83,7 +83,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Begins a file; the second is its beginning.
+    /// Returns the encoder and the first bytes of the file.
     pub fn begin(header: &Header) -> (Encoder, Vec<u8>) {
         let mut encoder = Encoder { hash: Sha256::new(), written_bytes: 0, blocks: 0, pairs: 0 };
         let header = encode_header(header);
@@ -139,7 +139,7 @@ impl Encoder {
     }
 }
 
-/// Counts the bytes of a file before it is made.
+/// Computes the size of a file without encoding it.
 pub struct Size(u64);
 
 impl Size {
@@ -181,7 +181,7 @@ pub fn encode_header(header: &Header) -> Vec<u8> {
     serde_json::to_vec(header).expect("a plain structure goes into JSON")
 }
 
-/// What [`encode_pairs`] appends.
+/// How many bytes [`encode_pairs`] appends.
 pub fn payload_bytes(pairs: &[Pair]) -> usize {
     pairs.iter().map(|(key, value)| 8 + key.len() + value.len()).sum()
 }
@@ -257,7 +257,7 @@ pub mod tests {
     }
 
     #[test]
-    fn the_size_is_known_before_and_is_one_that_etcds_tools_take() {
+    fn the_size_is_predicted_and_aligned_for_etcds_tools() {
         let (header, blocks) = example();
         for count in 0..=blocks.len() {
             let blocks = &blocks[..count];

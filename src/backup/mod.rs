@@ -1,4 +1,4 @@
-//! The state of a cluster as a file, and a cluster from such a file.
+//! Saves the state of a cluster to a file, and restores a cluster from such a file.
 //!
 //! ```text
 //! running member --save--> file --restore--> data directory of each member of a new cluster

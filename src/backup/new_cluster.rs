@@ -1,8 +1,8 @@
-//! The first state of a new cluster, as each of its members gets it.
+//! The identity and initial state of each member of a restored cluster.
 //!
-//! All members are made from one file, each on its own machine, without asking each other. So
-//! everything in which they must agree follows from the file and from flags that are the same for
-//! all: members' ids as on any first start, and a cluster id that is in no other use.
+//! All members are restored from one file, each on its own machine, without communication. So
+//! everything they must agree on is derived from the file and from flags that are the same for all:
+//! the member ids, as on any first start, and a distinct cluster id.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,21 +20,21 @@ use crate::raft::types::PeerNode;
 use crate::types::{ClusterId, MemberId};
 use crate::vfs::OsVfs;
 
-/// Revisions skipped unless the operator says otherwise: more than were written since the file was
-/// saved, at 1,500 a second for a week. etcd's documentation advises the same.
+/// How many revisions are skipped by default. It must exceed the number written since the file was
+/// saved, and covers a week at 1,500 per second. etcd's documentation advises the same.
 pub const BUMP_REVISION: i64 = 1_000_000_000;
 
 /// The member whose data directory is made, as its flags describe it.
 #[derive(Debug, Clone)]
 pub struct NewMember {
     pub data_dir: PathBuf,
-    /// With the id that the cluster had if it began empty.
+    /// Contains the id that the cluster would have if it started empty.
     pub identity: Identity,
     /// All members of the new cluster, itself among them.
     pub members: BTreeMap<u64, PeerNode>,
 }
 
-/// What was made.
+/// The identity and state of a restored member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Founded {
     pub cluster_id: ClusterId,
@@ -53,14 +53,14 @@ pub fn finish(
     let described = member.identity.cluster_id;
     let cluster_id = cluster_id(described, archive.content(), archive.is_of_etcd(), rebase);
     let identity = Identity { cluster_id, ..member.identity.clone() };
-    // The log continues behind it. An index of zero would be that of an empty log.
+    // The log continues after this index. Zero would mean an empty log.
     let index = archive.header().applied_index.max(1);
     founding.finish(&identity, described, &member.members, index, Arc::new(OsVfs))?;
     Ok(Founded { cluster_id, member_id: identity.member_id, summary })
 }
 
-/// The id of the cluster that begins with a file. Members that were made from another file, in
-/// another way, or not from any, have another one and are not talked to. Never zero.
+/// The id of a cluster restored from a file; never zero. Members that were restored from another
+/// file or with other options, or that started empty, get a different id and are refused.
 fn cluster_id(
     described: ClusterId,
     content: &[u8; HASH_BYTES],
@@ -76,7 +76,7 @@ fn cluster_id(
     if rebase.forget_leases {
         hash.update(b"without leases");
     }
-    // Release 0.1 makes another state of such a file, without history, users and roles.
+    // Release 0.1 restores a different state from such a file, without history, users and roles.
     if is_of_etcd {
         hash.update(b"with history and users");
     }

@@ -1,4 +1,5 @@
-//! All that a stopped member has, as a snapshot file: see [`crate::node::stopped_member`] for what that is.
+//! Saves the data of a stopped member as a snapshot file. See [`crate::node::stopped_member`] for
+//! what it includes.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -25,18 +26,18 @@ pub enum SaveError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Saved {
     pub summary: StateSummary,
-    /// The last entry, its term, and how many entries the state on the disk lacked.
+    /// The index and term of the last entry, and how many entries were replayed from the log.
     pub index: u64,
     pub term: u64,
     pub replayed: u64,
 }
 
-/// Writes what `data_dir` holds to `file`, in place of one that is there; durable on return. The
-/// directory stays as it is. Beside `file` there must be room for a copy of its state as well.
+/// Saves the state in `data_dir` to `file`, replacing an existing one; durable on return. The data
+/// directory is unchanged. The directory of `file` also needs space for a copy of the state.
 ///
 /// # Errors
 ///
-/// See [`StoppedMember::read`]; the disk's. There is no new `file` then.
+/// As [`StoppedMember::read`], or if a disk operation fails. No new `file` exists then.
 pub async fn save(data_dir: &Path, file: &Path) -> Result<Saved, SaveError> {
     let scratch = Scratch::beside(file)?;
     let survivor = StoppedMember::read(data_dir, &scratch.0.join("state")).await?;
@@ -91,7 +92,7 @@ fn write_in_etcd_format(image: Image, header: Header, file: &mut impl Write) -> 
     Ok(())
 }
 
-/// A directory for what is not finished. It goes when this is dropped.
+/// A directory for unfinished output, removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -108,7 +109,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What cannot be removed is in the way of the next one, which names it.
+        // If this fails, the next save fails with an error that names the directory.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

@@ -1,7 +1,7 @@
-//! Reads a snapshot file, and takes nothing in it on trust.
+//! Reads and validates a snapshot file in the format of release 0.1.
 //!
-//! A file is read once, from front to end; no more than one block of it is in memory, and no length
-//! in it makes more memory be taken than the file has bytes.
+//! A file is read once, sequentially. At most one block is in memory, and no length field causes an
+//! allocation larger than the file.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom};
@@ -19,14 +19,14 @@ use crate::machine::Pair;
 pub enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("this is no snapshot of Holdfast 0.1")]
+    #[error("this is not a snapshot of Holdfast 0.1")]
     NotOurs,
     #[error(
         "the snapshot is in format {found}, this is a program for format {FORMAT}: use the program \
          that wrote it, or a newer one"
     )]
     OtherFormat { found: u32 },
-    #[error("the file has no hash at its end: {bytes} bytes are no whole snapshot")]
+    #[error("the file has no hash at its end: {bytes} bytes are not a complete snapshot")]
     NoHash { bytes: u64 },
     #[error("damaged at byte {at}: {what}")]
     Damaged { at: u64, what: String },
@@ -34,14 +34,14 @@ pub enum ReadError {
     WrongHash,
 }
 
-/// A file that is being read. It yields its blocks, and [`Reader::finish`] says whether all is well.
+/// Yields the blocks of a file. [`Reader::finish`] then verifies the hash.
 pub struct Reader<R> {
     input: BufReader<R>,
-    /// Where it stands.
+    /// The current offset.
     at: u64,
     /// Where the content ends: at the hash, or with the file.
     end: u64,
-    /// `None` where nobody wants it checked.
+    /// `None` if the hash is not checked.
     expected_hash: Option<[u8; HASH_BYTES]>,
     hash: Sha256,
     header: Header,
@@ -51,8 +51,8 @@ pub struct Reader<R> {
     done: bool,
 }
 
-/// Opens the snapshot `path`. `check_hash`: refuse a file that is not as the hash at its end says;
-/// checksums inside are looked at in any case.
+/// Opens the snapshot `path`. With `check_hash`, the trailing hash must exist and match. The
+/// checksums of header and blocks are always verified.
 pub fn open(path: &Path, check_hash: bool) -> Result<Reader<File>, ReadError> {
     Reader::new(File::open(path)?, check_hash)
 }
@@ -91,7 +91,7 @@ impl<R: Read + Seek> Reader<R> {
             done: false,
         };
         reader.header = reader.read_header()?;
-        // Only now: what is no snapshot at all is told so.
+        // Checked after the header, so that a file that is not a snapshot is reported as such.
         if check_hash && !has_hash {
             return Err(ReadError::NoHash { bytes });
         }
@@ -106,7 +106,7 @@ impl<R: Read + Seek> Reader<R> {
     ///
     /// # Errors
     ///
-    /// Damage, with the place. Nothing more is to be read then.
+    /// If the file is damaged, with the offset. The reader must not be used afterwards.
     pub fn next_block(&mut self) -> Result<Option<Vec<Pair>>, ReadError> {
         if self.done {
             return Ok(None);
@@ -122,7 +122,7 @@ impl<R: Read + Seek> Reader<R> {
         }
         let payload = self.read_bytes(payload_bytes)?;
         if block_checksum(self.blocks, length, &payload) != checksum {
-            return Err(damaged(at, "a block's checksum does not fit".to_owned()));
+            return Err(damaged(at, "a block's checksum does not match".to_owned()));
         }
         self.blocks += 1;
         if self.done {
@@ -162,7 +162,7 @@ impl<R: Read + Seek> Reader<R> {
         }
         let header = self.read_bytes(length as usize)?;
         if head_checksum(&head[..16], &header) != checksum {
-            return Err(damaged(16, "the header's checksum does not fit".to_owned()));
+            return Err(damaged(16, "the header's checksum does not match".to_owned()));
         }
         serde_json::from_slice(&header)
             .map_err(|error| damaged(HEAD_BYTES as u64, format!("the header: {error}")))
@@ -175,11 +175,11 @@ impl<R: Read + Seek> Reader<R> {
         }
         let at = self.at;
         if self.end - at >= 512 {
-            return Err(damaged(at, format!("{} bytes behind the end", self.end - at)));
+            return Err(damaged(at, format!("{} bytes after the end marker", self.end - at)));
         }
         let padding = self.read_bytes((self.end - at) as usize)?;
         if padding.iter().any(|byte| *byte != 0) {
-            return Err(damaged(at, "something stands behind the end".to_owned()));
+            return Err(damaged(at, "the padding is not zero".to_owned()));
         }
         Ok(())
     }
@@ -306,7 +306,7 @@ mod tests {
         assert!(split_pairs(&payload).is_some(), "a whole block");
         let mut split = 0;
         mutants(&[file, payload], |bytes, _| {
-            // Nobody restores what does not load, and what loads has a good checksum.
+            // Reading may fail, but must not panic.
             let _ = read(bytes, false);
             if let Some(pairs) = split_pairs(bytes) {
                 split += 1;
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_from_outer_space_takes_no_memory() {
+    fn a_huge_length_field_allocates_nothing() {
         let (header, blocks) = example();
         let file = encode(&header, &blocks);
         let header_bytes = u32_at(&file, 12) as usize;

@@ -1,4 +1,4 @@
-//! From a file to a new cluster, and what a file holds.
+//! Restores a member from a file; checks and inspects files.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use super::summary::{Pairs, StateSummary, Summarizer};
 use crate::machine::{Fault, HashKv, KeysOnLeases, Machine, Pair, RestoreRebase};
 use crate::node::restore::{BuildError, DataDirBuilder};
 
-/// Pairs written at once, and their keys and values together unless one pair alone is larger.
+/// A batch is written once it has this many pairs, or this many bytes of keys and values.
 const PAIRS_AT_ONCE: usize = 1_000;
 const BYTES_AT_ONCE: usize = 1 << 20;
 
@@ -65,7 +65,7 @@ impl Failure {
     }
 }
 
-/// What came of a restore.
+/// The result of a restore.
 #[derive(Debug)]
 pub struct Restored {
     pub founded: Founded,
@@ -82,7 +82,8 @@ pub struct Restored {
 ///
 /// # Errors
 ///
-/// A directory that is in use or not empty, a damaged file, a file of another format, the disk's.
+/// If the directory is in use or not empty, the file is damaged or has an unknown format, or a disk
+/// operation fails.
 pub fn restore(
     file: &Path,
     check_hash: bool,
@@ -100,7 +101,7 @@ fn restore_from(
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, Failure> {
-    // Before the directory: a wrong file should not leave one behind.
+    // Opened first, so that an invalid file leaves no directory behind.
     let mut archive = Archive::open(file, check_hash)?;
     let mut left = None;
     if rebase.forget_leases {
@@ -137,7 +138,7 @@ fn restore_from(
     Ok(Restored { founded, header, is_of_etcd, hash_checked, orphans: archive.orphans() })
 }
 
-/// A state on its way into a data directory.
+/// Copies a state into a data directory in batches.
 struct Copy<'a> {
     founding: DataDirBuilder,
     summarizer: Summarizer,
@@ -188,7 +189,7 @@ pub struct Contents {
     pub header: Header,
     pub bytes: u64,
     pub summary: StateSummary,
-    /// As the members' HashKV reports it that were at this revision and had compacted alike.
+    /// Equals the HashKV of a member with the same revision and compacted revision.
     pub hash: HashKv,
 }
 
@@ -196,7 +197,7 @@ pub struct Contents {
 ///
 /// # Errors
 ///
-/// Whatever would keep it from being restored.
+/// If the file could not be restored.
 pub fn inspect(file: &Path) -> Result<Contents, RestoreError> {
     inspect_file(file).map_err(|failure| failure.of(file))
 }

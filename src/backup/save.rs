@@ -1,8 +1,9 @@
-//! A running member's state on its way into a file.
+//! Streams the state of a running member as a snapshot file.
 //!
-//! The size is known with the first piece, so the image is read twice: once to count, once to encode. It holds while applies go on, and physical removal of old history waits for it
-//! meanwhile: what is compacted stays in memory. So a client must take each piece in time, and all of them
-//! at a rate that ends, and few may come at once.
+//! The first piece reports the total size, so the image is read twice: once to count, once to
+//! encode. It stays consistent while entries are applied, and it pins compacted history in memory
+//! meanwhile. So each piece has a timeout, the transfer has a minimum rate, and the number of
+//! concurrent snapshots is limited.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,27 +19,27 @@ use super::format::{Encoder, Header, SavedMember, Size};
 use crate::machine::{Fault, Image};
 use crate::node::{Failure, Node, until_true};
 
-/// The cluster version from which on all members can restore a file in etcd's format.
+/// The first cluster version in which all members can restore a file in etcd's format.
 pub const ETCD_FORMAT_SINCE: u32 = 1;
 
-/// Snapshots under way on a member; one more is refused.
+/// The maximum number of concurrent snapshots on a member; further ones are refused.
 pub const MOST_AT_ONCE: usize = 4;
-/// A client that takes no piece for so long has its snapshot ended.
+/// A snapshot is aborted if its client accepts no piece for this long.
 const TAKE_WITHIN: Duration = Duration::from_secs(10);
-/// After the grace time a client must have taken so much in each second since the beginning, on average. A
-/// GiB takes an hour and ten minutes then.
-const LEAST_BYTES_A_SECOND: u64 = 256 << 10;
+/// The minimum average rate since the start, enforced after the grace period. At this rate a GiB
+/// takes 70 minutes.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 const GRACE: Duration = Duration::from_secs(60);
-/// The most of the file that is handed out at once.
+/// The maximum size of a piece.
 const PIECE_BYTES: usize = 64 << 10;
-/// Pieces that wait for the client.
+/// How many pieces are buffered for the client.
 const PIECES_AHEAD: usize = 4;
 
 /// A part of the file.
 #[derive(Debug)]
 pub struct Piece {
     pub bytes: Bytes,
-    /// What is still to come after it; zero in the last.
+    /// The number of bytes after this piece; zero in the last.
     pub remaining_bytes: u64,
 }
 
@@ -64,9 +65,9 @@ impl Saves {
     ///
     /// # Errors
     ///
-    /// [`Failure::TooManyRequests`] while [`MOST_AT_ONCE`] are under way. The stream ends with
+    /// [`Failure::TooManyRequests`] while [`MOST_AT_ONCE`] are in progress. The stream ends with
     /// [`Failure::Stopping`] when the member stops, and with [`Failure::TimedOut`] when the client
-    /// does not take what there is, or takes it too slowly.
+    /// stops reading or reads too slowly.
     pub fn begin(
         &self,
         node: &Arc<Node>,
@@ -95,10 +96,10 @@ impl Saves {
                 () = until_true(&mut stopping) => Err(Failure::Stopping),
             };
             drop(place);
-            // A client that has gone does not ask how it ended.
+            // The send fails if the client has disconnected.
             let _ = end.send(end_of);
         });
-        // Without this, a file that was cut off would look like one that has ended.
+        // Without this, a truncated file would look complete.
         let end = stream::once(ended).filter_map(async |ended| match ended {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => Some(Err(failure)),
@@ -119,19 +120,19 @@ fn header_of(node: &Node, revision: i64, applied_index: u64) -> Header {
     }
 }
 
-/// Where the pieces go.
+/// The sending end of a snapshot stream.
 struct Pieces {
     pieces: mpsc::Sender<Piece>,
     take_within: Duration,
     remaining_bytes: u64,
-    /// When the first was there to be taken.
+    /// When the first piece was ready.
     began: Instant,
     taken_bytes: u64,
 }
 
 /// Whether a client that has taken `bytes` in `time` would hold the history for too long.
 fn is_too_slow(bytes: u64, time: Duration) -> bool {
-    time > GRACE && bytes < time.as_secs() * LEAST_BYTES_A_SECOND
+    time > GRACE && bytes < time.as_secs() * MIN_BYTES_PER_SECOND
 }
 
 impl Pieces {
@@ -139,12 +140,12 @@ impl Pieces {
         Pieces { pieces, take_within, remaining_bytes: 0, began: Instant::now(), taken_bytes: 0 }
     }
 
-    /// All is known that is needed to send a file of `bytes`.
+    /// Sets the size of the file and starts measuring the rate.
     fn begin(&mut self, bytes: u64) {
         (self.remaining_bytes, self.began) = (bytes, Instant::now());
     }
 
-    /// Lets other tasks run, unless the client has gone.
+    /// Yields to other tasks. Fails if the client has disconnected.
     async fn pause(&self) -> Result<(), Failure> {
         if self.pieces.is_closed() {
             return Err(Failure::Stopping);
@@ -162,7 +163,7 @@ impl Pieces {
             let piece = Piece { bytes: piece, remaining_bytes: self.remaining_bytes };
             match tokio::time::timeout(self.take_within, self.pieces.send(piece)).await {
                 Ok(Ok(())) => self.taken_bytes += length,
-                // The client has gone: nobody hears what is told.
+                // The client has disconnected, so it never receives this error.
                 Ok(Err(_)) => return Err(Failure::Stopping),
                 Err(_) => return Err(Failure::TimedOut),
             }
@@ -220,7 +221,7 @@ async fn send_in_etcd_format(image: Image, header: Header, mut to: Pieces) -> Re
 mod tests {
     use super::*;
 
-    /// Bytes that a client gets which takes a piece each `pause`, of a file of `size`.
+    /// How many bytes of a file of `size` a client receives if it reads one piece per `pause`.
     async fn take(size: usize, pause: Duration) -> (usize, Result<(), Failure>) {
         let (pieces, mut taken) = mpsc::channel(PIECES_AHEAD);
         let mut pieces = Pieces::new(pieces, TAKE_WITHIN);
@@ -246,7 +247,7 @@ mod tests {
         assert_eq!(ended, Err(Failure::TimedOut));
         assert!(bytes < 1 << 20, "{bytes}");
         assert!(began.elapsed() < 2 * GRACE, "{:?}", began.elapsed());
-        // A short file may take longer than its rate: the grace time is for that.
+        // The grace period lets a short file finish below the minimum rate.
         let (bytes, ended) = take(512 << 10, Duration::from_secs(9)).await;
         assert_eq!((bytes, ended), (512 << 10, Ok(())));
     }

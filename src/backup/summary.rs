@@ -1,7 +1,7 @@
-//! What a state consists of, found while it is copied, and whether a member can start with it.
+//! Summarizes a state while it is copied, and checks that a member can start with it.
 //!
-//! A state may be larger than memory. So keys are counted by their hashes, and only what leases, locks and users are
-//! made of is kept and loaded as a member loads it.
+//! A state may be larger than memory. So keys are counted by their hashes, and only the data of
+//! leases, locks and users is kept and loaded as a member would load it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -37,7 +37,7 @@ impl StateSummary {
     }
 }
 
-/// Looks at the pairs of a state, tables first.
+/// Builds a summary from the pairs of a state. The tables must come first.
 #[derive(Default)]
 pub struct Summarizer {
     /// The tables, and the records of `attached`, without their values.
@@ -83,7 +83,7 @@ impl Summarizer {
 
     /// # Errors
     ///
-    /// Whatever would keep a member from starting with the state.
+    /// If a member could not start with the state.
     pub fn finish(self) -> Result<StateSummary, Fault> {
         let machine = Machine::load(&self.pairs)?;
         let summary = StateSummary::of(&machine);

@@ -125,7 +125,7 @@ fn in_etcd_format(machine: &Machine) -> Vec<u8> {
     file
 }
 
-/// The state without what stays behind on purpose: alarms, and what is known of members.
+/// The state without what a restore omits: alarms and member records.
 fn without_members(machine: &Machine) -> Machine {
     let mut engine = Memory::new();
     for chunk in machine.image() {
@@ -251,7 +251,7 @@ fn a_second_cluster_from_a_file_gives_out_no_token_of_the_first() {
         let incarnation = Incarnation::new(unix_ms, u64::MAX);
         apply(&mut machine, Command::name_incarnation(incarnation));
         let compacted = machine.store().compacted();
-        assert_eq!(compacted, machine.store().revision(), "earlier watches are told");
+        assert_eq!(compacted, machine.store().revision(), "earlier watches are refused");
         let first = apply(&mut machine, Command::Put(put("first", ""))).revision;
         assert!(first > last, "{first} after {last}");
         for _ in 0..100 {
@@ -269,7 +269,7 @@ fn members_restored_from_one_file_agree_and_from_two_do_not() {
     let (first, _) = scene.restored(&file, DEFAULT);
     let (second, _) = scene.restored(&file, DEFAULT);
     assert_eq!(first, second);
-    assert_ne!(first.cluster_id, ClusterId(5), "who starts empty is in another cluster");
+    assert_ne!(first.cluster_id, ClusterId(5), "a member that starts empty is in another cluster");
     member.apply(Command::Put(put("a", "2")));
     let later = scene.file(&snapshot_of(&member.machine));
     assert_ne!(scene.restored(&later, DEFAULT).0.cluster_id, first.cluster_id);
@@ -563,7 +563,7 @@ fn a_file_that_etcd_has_changed_is_read_as_one_of_etcd() {
 }
 
 #[test]
-fn of_two_metas_the_newer_whole_one_counts() {
+fn the_newer_valid_meta_page_is_used() {
     let content = &ETCD[..ETCD.len() - HASH_BYTES];
     let revision = |file: &[u8]| read_etcd(file).map(|state| state.revision());
     for meta in [0, 4_096] {
@@ -586,7 +586,7 @@ fn a_damaged_etcd_file_is_an_error_at_worst() {
         let mut random = Random::new(seed);
         let mut file = content.to_vec();
         for _ in 0..=random.below(4) {
-            // Where pages begin there is most to break.
+            // Page headers are the most sensitive to damage.
             let page = random.below(file.len() as u64 / 4_096) * 4_096;
             let within = if random.one_in(2) { random.below(96) } else { random.below(4_096) };
             let at = (page + within) as usize;

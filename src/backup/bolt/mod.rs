@@ -1,8 +1,8 @@
-//! Files of bbolt, the store under etcd, read and written without etcd.
+//! Reads and writes files of bbolt, etcd's storage engine.
 //!
-//! A file is made of pages of one size. Two of them, the *metas*, are written in turn; the newer one that is whole
-//! names the root of a tree of pages. Branches lead to leaves, leaves hold keys with values, and a value can be a
-//! *bucket*: another tree, or a single leaf within the value.
+//! A file consists of pages of one size. Two *meta* pages are written alternately; the newer valid
+//! one points to the root of a B+ tree. Branches point to leaves, leaves hold keys and values, and
+//! a value can be a *bucket*: another tree, or a single leaf inlined in the value.
 //!
 //! ```text
 //! page     id u64, flags u16, count u16, overflow u32; elements; keys and values. With `overflow`

@@ -1,7 +1,7 @@
 //! Reads a file of bbolt.
 //!
-//! Everything in the file may be wrong, and pages carry no checksum: each page is read once at most, so a file that
-//! leads in circles ends, and nothing takes more memory than the file has bytes.
+//! The file is untrusted, and pages have no checksum. Each page is read at most once, so a cycle is
+//! detected, and no allocation is larger than the file.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -27,10 +27,10 @@ pub enum BoltError {
 pub struct Bolt<R> {
     file: R,
     page_bytes: u64,
-    /// In the file.
+    /// The number of pages in the file.
     pages: u64,
     transaction: u64,
-    /// Which pages were read.
+    /// A bitmap of the pages that were read.
     seen: Vec<u64>,
     buckets: BTreeMap<Vec<u8>, Bucket>,
 }
@@ -39,7 +39,7 @@ pub struct Bolt<R> {
 #[derive(Debug, Clone)]
 enum Bucket {
     Tree(u64),
-    /// In the page of this number.
+    /// An inline leaf, and the number of the page that contains it.
     Inline(Vec<u8>, u64),
 }
 
@@ -55,7 +55,7 @@ impl<R: Read + Seek> Bolt<R> {
     ///
     /// # Errors
     ///
-    /// A file that is not bbolt's, or whose outermost tree is damaged.
+    /// If this is not a bbolt file, or its root bucket is damaged.
     pub fn open(mut file: R, bytes: u64) -> Result<Bolt<R>, BoltError> {
         let meta = newest_meta(&mut file, bytes)?;
         let page_bytes = u64::from(meta.page_bytes);
@@ -84,12 +84,12 @@ impl<R: Read + Seek> Bolt<R> {
         self.buckets.contains_key(name)
     }
 
-    /// Calls `visit` with each pair of the outermost bucket `name`, in the order of their keys, until
-    /// it fails. An absent bucket has none. Each bucket can be read once.
+    /// Calls `visit` with each pair of the top-level bucket `name`, in key order, until it fails. A
+    /// missing bucket counts as empty. Each bucket can be read once.
     ///
     /// # Errors
     ///
-    /// Those of `visit`, and damage.
+    /// If `visit` fails or the file is damaged.
     pub fn read_bucket<E: From<BoltError>>(
         &mut self,
         name: &[u8],
@@ -104,7 +104,7 @@ impl<R: Read + Seek> Bolt<R> {
             Some(Bucket::Tree(root)) => self.walk_tree(root, &mut visit),
             Some(Bucket::Inline(page, number)) => {
                 if flags_of(&page) != LEAF {
-                    return Err(damaged(number, "a bucket within it is no leaf").into());
+                    return Err(damaged(number, "an inline bucket is not a leaf").into());
                 }
                 read_leaf(number, &page, &mut visit)
             }
@@ -127,7 +127,7 @@ impl<R: Read + Seek> Bolt<R> {
                         let element = element_at(number, &page, at)?;
                         to_read.push(u64_at(element, 8));
                     }
-                    // The first is read next.
+                    // The first child must be on top of the stack.
                     to_read[begin..].reverse();
                 }
                 _ => return Err(damaged(number, "neither a branch nor a leaf").into()),
@@ -136,14 +136,14 @@ impl<R: Read + Seek> Bolt<R> {
         Ok(())
     }
 
-    /// A page with those that belong to it, unless one of them was read before.
+    /// Reads a page with its overflow pages. Fails if any of them was read before.
     fn read_page(&mut self, number: u64) -> Result<Vec<u8>, BoltError> {
         self.mark(number)?;
         let start = number * self.page_bytes;
         let mut page = vec![0; usize::try_from(self.page_bytes).map_err(io::Error::other)?];
         self.read_at(start, &mut page)?;
         if u64_at(&page, 0) != number {
-            return Err(damaged(number, "another page stands there"));
+            return Err(damaged(number, "its header has a different page number"));
         }
         let further = u64::from(u32_at(&page, 12));
         if further >= self.pages - number {
@@ -183,8 +183,8 @@ struct Meta {
     transaction: u64,
 }
 
-/// The newer of the metas that are whole. The second stands where the first page ends, wherever
-/// that is.
+/// Returns the newer valid meta page. The offset of the second one is the page size, which is not
+/// known yet, so all sizes are tried.
 fn newest_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, BoltError> {
     let mut newest: Option<Meta> = None;
     let places = std::iter::once(0).chain(PAGE_SIZES.map(|power| 1_u64 << power));
@@ -208,13 +208,13 @@ fn newest_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, BoltEr
 fn meta(page: &[u8]) -> Option<Meta> {
     let meta = &page[PAGE_HEAD_BYTES..];
     let page_bytes = u32_at(meta, 8);
-    let is_one = flags_of(page) & META != 0
+    let is_valid = flags_of(page) & META != 0
         && u32_at(meta, 0) == MAGIC
         && u32_at(meta, 4) == VERSION
         && page_bytes.is_power_of_two()
         && PAGE_SIZES.contains(&page_bytes.trailing_zeros())
         && u64_at(meta, 56) == fnv_64a(&meta[..56]);
-    is_one.then(|| Meta { page_bytes, root: u64_at(meta, 16), transaction: u64_at(meta, 48) })
+    is_valid.then(|| Meta { page_bytes, root: u64_at(meta, 16), transaction: u64_at(meta, 48) })
 }
 
 fn bucket(page: u64, value: &[u8]) -> Result<Bucket, BoltError> {

@@ -1,7 +1,8 @@
-//! Writes a file of bbolt from its first byte to its last, whatever its size, in little memory.
+//! Writes a bbolt file of any size sequentially, in little memory.
 //!
-//! The metas at the beginning name the root, which is written last. So a file is made in two runs over the same
-//! pairs: the first finds out where everything will lie, by sizes alone, and the second writes.
+//! The meta pages at the start point to the root, which is written last. So writing takes two
+//! passes over the same pairs: the first computes the layout from sizes alone, and the second
+//! writes.
 //!
 //! ```text
 //! page 0, 1   metas
@@ -35,7 +36,7 @@ impl Plan {
 
 /// Plans or writes a file. Buckets come in any order, the pairs of each in ascending order of their keys.
 pub struct Writer {
-    /// `None` while it is planned.
+    /// `None` in the planning pass.
     plan: Option<Plan>,
     next_page: u64,
     /// The pages of the open tree that are not full yet: the leaf, and the branches above it.
@@ -49,9 +50,9 @@ pub struct Writer {
 struct Page {
     elements: Vec<Element>,
     first_key: Vec<u8>,
-    /// Keys and values.
+    /// The total size of keys and values.
     content_bytes: usize,
-    /// As many bytes as that, or none while the file is planned.
+    /// Keys and values. Empty in the planning pass.
     content: Vec<u8>,
 }
 
@@ -135,7 +136,7 @@ impl Writer {
     ///
     /// # Panics
     ///
-    /// If `write` appends another number of bytes than `value_bytes`.
+    /// If `write` does not append exactly `value_bytes`.
     pub fn put(&mut self, key: &[u8], value_bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
         self.put_element(0, key, value_bytes, write);
     }
@@ -158,11 +159,11 @@ impl Writer {
         std::mem::take(&mut self.written)
     }
 
-    /// Ends the file. The rest of it is to be taken.
+    /// Ends the file. [`Writer::take`] then returns its remaining bytes.
     ///
     /// # Panics
     ///
-    /// If the file has become another one than was planned.
+    /// If the layout differs from the plan.
     pub fn finish(&mut self) -> Plan {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort_unstable_by_key(|(name, _)| *name);

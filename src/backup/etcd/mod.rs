@@ -1,4 +1,4 @@
-//! What etcd keeps in its file, read and written.
+//! Reads and writes the schema of etcd's backend file.
 //!
 //! ```text
 //! bucket "key"        revision -> KeyValue: one pair a change. The key is main (u64, big-endian), '_', sub (u64),
@@ -9,7 +9,7 @@
 //! bucket "auth"       "authEnabled": a byte. "authRevision": u64, big-endian
 //! bucket "authUsers"  name -> User
 //! bucket "authRoles"  name -> Role
-//! bucket "holdfast"   of Holdfast alone: `writer.rs`
+//! bucket "holdfast"   specific to Holdfast: `writer.rs`
 //! ```
 //!
 //! Bucket and field names are those of etcd 3.4 to 3.7.
@@ -75,7 +75,7 @@ struct StoredLease {
     id: i64,
     #[prost(int64, tag = "2")]
     ttl_seconds: i64,
-    /// Zero: all of it.
+    /// Zero means the full TTL.
     #[prost(int64, tag = "3")]
     remaining_seconds: i64,
 }

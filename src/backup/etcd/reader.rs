@@ -32,20 +32,18 @@ pub enum EtcdError {
     Record { revision: i64, what: &'static str },
     #[error("damaged in bucket {bucket}: {what}")]
     Bucket { bucket: &'static str, what: &'static str },
-    #[error(
-        "there is no bucket \"key\" with changes and none of metadata: this is no state of etcd"
-    )]
+    #[error("not an etcd database: the buckets \"key\" and \"meta\" are missing or empty")]
     NoState,
 }
 
-/// A file of which all but the records was read.
+/// An open file. Everything except the records is in memory.
 pub struct EtcdFile<R> {
     file: R,
     bytes: u64,
     header: Header,
     /// Whether Holdfast has written it, and etcd has not changed it since.
     is_own: bool,
-    /// All pairs beside the records.
+    /// All pairs except the records.
     tables: Vec<Pair>,
     leases: BTreeSet<LeaseId>,
     /// Keys that name a lease which does not exist. They are read as keys without one.
@@ -57,7 +55,7 @@ impl<R: Read + Seek> EtcdFile<R> {
     ///
     /// # Errors
     ///
-    /// Anything that neither etcd nor Holdfast writes.
+    /// If the file has content that neither etcd nor Holdfast writes.
     pub fn open(mut file: R, bytes: u64) -> Result<EtcdFile<R>, EtcdError> {
         let mut bolt = Bolt::open(&mut file, bytes)?;
         let is_own =
@@ -91,7 +89,7 @@ impl<R: Read + Seek> EtcdFile<R> {
     ///
     /// # Errors
     ///
-    /// Those of `visit`, and damage.
+    /// If `visit` fails or the file is damaged.
     pub fn read<E: From<EtcdError>>(
         &mut self,
         mut visit: impl FnMut(Pair) -> Result<(), E>,
@@ -141,7 +139,7 @@ fn read_own_tables<R: Read + Seek>(bolt: &mut Bolt<R>) -> Result<(Header, Vec<Pa
     bolt.read_bucket(HOLDFAST.as_bytes(), |_, value| {
         if header.is_none() {
             let found = serde_json::from_slice(value);
-            header = Some(found.map_err(|_| damaged("the header does not read"))?);
+            header = Some(found.map_err(|_| damaged("the header is malformed"))?);
             return Ok(());
         }
         tables.extend(split_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
@@ -157,7 +155,7 @@ fn read_records<R: Read + Seek, E: From<EtcdError> + From<BoltError>>(
 ) -> Result<(), E> {
     let mut last = None;
     bolt.read_bucket(KEYS.as_bytes(), |key, value| {
-        let what = "a revision of another form";
+        let what = "a malformed revision";
         let (revision, is_tombstone) =
             parse_revision(key).ok_or(EtcdError::Bucket { bucket: KEYS, what })?;
         let damaged = |what| EtcdError::Record { revision: revision.main, what };
@@ -172,7 +170,8 @@ fn read_records<R: Read + Seek, E: From<EtcdError> + From<BoltError>>(
         if is_tombstone {
             return visit(revision, Some(Record::tombstone(&stored.key, revision)));
         }
-        let record = record(revision, stored).ok_or_else(|| damaged("numbers that cannot be"))?;
+        let record =
+            record(revision, stored).ok_or_else(|| damaged("invalid key, revision or version"))?;
         visit(revision, Some(record))
     })
 }
@@ -180,11 +179,11 @@ fn read_records<R: Read + Seek, E: From<EtcdError> + From<BoltError>>(
 /// `None` when its numbers contradict each other.
 fn record(revision: Revision, stored: StoredKeyValue) -> Option<Record> {
     let StoredKeyValue { key, create_revision, mod_revision, version, value, lease } = stored;
-    let is_one = mod_revision == revision.main
+    let is_valid = mod_revision == revision.main
         && (1..=mod_revision).contains(&create_revision)
         && version >= 1
         && !key.is_empty();
-    is_one.then(|| {
+    is_valid.then(|| {
         Record::new(Parts {
             key: &key,
             value: &value,
@@ -196,7 +195,7 @@ fn record(revision: Revision, stored: StoredKeyValue) -> Option<Record> {
     })
 }
 
-/// What is found in a file of etcd.
+/// The tables collected from a file that etcd wrote.
 struct Foreign {
     header: Header,
     tables: Vec<Pair>,
@@ -256,7 +255,7 @@ impl Foreign {
             fields += 1;
             let number = || value.first_chunk().map_or(0, |number| u64::from_be_bytes(*number));
             if key == SCHEDULED_COMPACTION.as_bytes() || key == FINISHED_COMPACTION.as_bytes() {
-                let what = "a compacted revision of another length";
+                let what = "a malformed compacted revision";
                 let (revision, _) =
                     parse_revision(value).ok_or(EtcdError::Bucket { bucket: META, what })?;
                 compacted = compacted.max(revision.main);
@@ -280,7 +279,7 @@ impl Foreign {
             let stored = StoredLease::decode(value).map_err(|_| damaged("not a lease"))?;
             let StoredLease { id, ttl_seconds, remaining_seconds } = stored;
             if id == 0 || ttl_seconds < 1 || remaining_seconds < 0 {
-                return Err(damaged("a lease with numbers that cannot be"));
+                return Err(damaged("a lease with an invalid id or TTL"));
             }
             let remaining = if remaining_seconds > 0 { remaining_seconds } else { ttl_seconds };
             let deadline = Timestamp(0).plus(Duration::from_secs(remaining.unsigned_abs()));

@@ -1,15 +1,15 @@
 //! The state of a cluster as a file that etcd, its tools and `holdfast restore` read.
 //!
-//! Keys, history, leases, users and roles lie where etcd has them. What etcd has no counterpart for, and what
-//! Holdfast keeps more exactly, is in a bucket that etcd ignores:
+//! Keys, history, leases, users and roles are in etcd's buckets. Data that etcd has no counterpart
+//! for, or that Holdfast stores more precisely, is in a bucket that etcd ignores:
 //!
 //! ```text
 //! bucket "holdfast"   0 -> Header, in JSON
 //!                     1 and up -> pairs of the state, all but the records, as in a block of `format.rs`
 //! ```
 //!
-//! The work is divided into steps, so that a running member does other things in between. It is done twice, see
-//! [`Writer`].
+//! The work is divided into steps, so that a running member can yield between them. It takes two
+//! passes, see [`Writer`].
 
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -27,8 +27,8 @@ use crate::machine::{
 };
 use crate::types::{KeyRange, Revision, Timestamp};
 
-/// Pairs beside the records that one step looks at.
-const PAIRS_A_STEP: usize = 500;
+/// How many table pairs one step processes.
+const PAIRS_PER_STEP: usize = 500;
 
 /// Plans or writes the file of an image.
 pub struct Encoder {
@@ -37,24 +37,24 @@ pub struct Encoder {
     header: Header,
     numbers: StateNumbers,
     next: Step,
-    /// The last record's.
+    /// The revision of the last record written.
     last: Revision,
-    /// Of what was written.
+    /// The hash of the output so far.
     hash: Sha256,
 }
 
-/// The bytes of a file with this layout, and the hash behind it.
+/// The size of a file with this layout, including the trailing hash.
 pub fn file_bytes(plan: Plan) -> u64 {
     plan.file_bytes() + HASH_BYTES as u64
 }
 
 enum Step {
-    /// What is of Holdfast alone: the pairs from this one on, after so many entries of the bucket.
+    /// The bucket "holdfast": the index of the next pair, and the number of entries written.
     Internal {
         pair: usize,
         entries: u64,
     },
-    /// The leases among the pairs from this one on, of one sign.
+    /// The leases with ids of one sign, starting at the index `pair`.
     Leases {
         pair: usize,
         negative: bool,
@@ -154,7 +154,7 @@ impl Encoder {
             return Step::Internal { pair, entries: 1 };
         }
         let tables = self.image.tables();
-        let pairs = &tables[pair..tables.len().min(pair + PAIRS_A_STEP)];
+        let pairs = &tables[pair..tables.len().min(pair + PAIRS_PER_STEP)];
         if pairs.is_empty() {
             self.writer.end_bucket(HOLDFAST);
             return Step::Leases { pair: 0, negative: false };
@@ -167,7 +167,7 @@ impl Encoder {
     /// etcd orders them by id as unsigned numbers, so negative ones come last.
     fn put_leases(&mut self, pair: usize, negative: bool) -> Result<Step, Fault> {
         let tables = self.image.tables();
-        let end = tables.len().min(pair + PAIRS_A_STEP);
+        let end = tables.len().min(pair + PAIRS_PER_STEP);
         if pair == end && !negative {
             return Ok(Step::Leases { pair: 0, negative: true });
         }
@@ -250,7 +250,8 @@ impl Encoder {
         if !records.is_empty() {
             return Step::Records;
         }
-        // etcd finds its revision in the last change. One without a key is what its tools write to skip revisions.
+        // etcd derives its revision from the last change. Its own tools also write an empty change
+        // to bump the revision.
         let StateNumbers { revision, compacted, .. } = self.numbers;
         if revision > self.last.main.max(compacted).max(1) {
             self.put(&revision_key(Revision::first_of(revision), false), &[]);
@@ -260,7 +261,7 @@ impl Encoder {
     }
 }
 
-/// Rounded up, and at least one: zero means all of it.
+/// Rounded up, and at least one, because zero means the full TTL.
 fn remaining_seconds(deadline: Timestamp, now: Timestamp) -> i64 {
     let seconds = deadline.since(now).as_millis().div_ceil(1_000);
     i64::try_from(seconds).unwrap_or(i64::MAX).max(1)
@@ -281,7 +282,8 @@ fn stored_permission(permission: Permission) -> StoredPermission {
     StoredPermission { kind, key, range_end }
 }
 
-/// A record as etcd's `mvccpb.KeyValue`, written without a copy of its own. A tombstone has its key only.
+/// Encodes a record as etcd's `mvccpb.KeyValue`, without an intermediate copy. A tombstone has only
+/// its key.
 struct KeyValue<'a>(&'a Record);
 
 impl KeyValue<'_> {
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_never_has_no_time_left() {
+    fn remaining_ttl_is_at_least_one_second() {
         let seconds = |left: u64| remaining_seconds(Timestamp(5_000 + left), Timestamp(5_000));
         assert_eq!([0, 1, 1_000, 1_001].map(seconds), [1, 1, 1, 2]);
     }
