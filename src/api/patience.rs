@@ -1,8 +1,8 @@
-//! When a call that waits for a lock must end, so that its caller hears of it in time.
+//! When a call that waits for a lock must end, so that the response reaches the client in time.
 //!
-//! A client whose deadline passes reports DEADLINE_EXCEEDED by itself. A grant that is on its way then would be a
-//! lock without a holder. So the wait ends earlier than the deadline, by the time that a message takes there and
-//! back: the member takes the place out of the queue and answers DEADLINE_EXCEEDED itself.
+//! A client whose deadline passes reports DEADLINE_EXCEEDED by itself. A grant that is in flight
+//! then would be a lock without a holder. So the wait ends one round trip before the deadline: the
+//! member removes the waiter from the queue and answers DEADLINE_EXCEEDED itself.
 //!
 //! ```text
 //! client  |--- request -->                             <-- answer ---| deadline
@@ -22,10 +22,10 @@ use super::calls;
 use super::connection::Connection;
 use crate::mutant;
 
-/// For what a busy member and its client do beside sending. At most a quarter of the patience.
+/// Allowance for processing on a busy member and its client. At most a quarter of the timeout.
 const SLACK: Duration = Duration::from_millis(30);
 
-/// When a call that arrives now must have ended in vain; `None` for a caller without a deadline.
+/// When a call that arrives now must stop waiting; `None` for a caller without a deadline.
 pub fn wait_until(metadata: &MetadataMap, extensions: &Extensions) -> Option<Instant> {
     let headers: &HeaderMap = metadata.as_ref();
     let patience = calls::patience(headers.get("grpc-timeout")?.as_bytes())?;
@@ -33,8 +33,8 @@ pub fn wait_until(metadata: &MetadataMap, extensions: &Extensions) -> Option<Ins
     Instant::now().checked_add(patience.saturating_sub(reserve(patience, round_trip)))
 }
 
-/// Time that a caller of this `patience` needs to hear of a grant. At most three quarters of the patience: a
-/// connection that was slow at its beginning may be fast now.
+/// The time reserved for a grant to reach a caller whose timeout is `patience`. At most three
+/// quarters of the timeout: a connection that was slow when it was opened may be fast now.
 fn reserve(patience: Duration, round_trip: Duration) -> Duration {
     if mutant::is("grant-at-the-deadline") {
         return Duration::ZERO;
