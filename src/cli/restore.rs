@@ -1,6 +1,6 @@
-//! `restore` and `import`: a member of a new cluster from a file.
+//! `restore` and `import`: create a member of a new cluster from a file.
 //!
-//! The flags that say who the member is are the server's, from the environment too: a member is
+//! The flags and environment variables that identify the member are the server's, so a member is
 //! restored and started with the same ones.
 
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ pub struct Options {
     #[command(flatten)]
     member: MemberArgs,
 
-    /// How many revisions to skip, more than were written since the file was made
+    /// How many revisions to skip; must exceed the number written since the file was saved
     #[arg(long, value_name = "COUNT", default_value_t = BUMP_REVISION)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: i64,
@@ -49,12 +49,12 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
     keep_revisions: bool,
 
-    /// Leave leases behind, and the keys on them. Locks are free then; otherwise a lock that was released since
-    /// the snapshot has its holder back for as long as that client keeps its lease alive
+    /// Omit leases and their keys, which frees all locks. Otherwise a lock that was released since
+    /// the snapshot returns to its old holder for as long as that client keeps its lease alive
     #[arg(long)]
     forget_leases: bool,
 
-    /// Take the file even if it is not as the hash at its end says, or has none
+    /// Accept the file even if the hash at its end does not match or is missing
     #[arg(long)]
     skip_hash_check: bool,
 }
@@ -83,7 +83,7 @@ impl Options {
     }
 }
 
-/// Returns exit code 1 for what is refused, 2 for wrong flags.
+/// Returns exit code 1 if the restore fails, 2 for wrong flags.
 pub fn restore(options: Options) -> ExitCode {
     let member = match options.new_member() {
         Ok(member) => member,
@@ -134,11 +134,11 @@ fn report(restored: &Restored, member: &NewMember) {
     }
 }
 
-/// What the operator should know beside the result, a line each.
+/// Prints warnings for the operator, one per line.
 fn remark(restored: &Restored, rebase: RestoreRebase) {
     let Restored { founded, is_of_etcd, hash_checked, orphans, .. } = restored;
     let bump_revision = rebase.bump_revision;
-    // Such a cluster cannot skip what another one from the same file has given out.
+    // Such a cluster cannot skip the revisions used by an earlier restore of the same file.
     if founded.summary.version == ClusterVersion::FIRST && !is_of_etcd {
         eprintln!(
             "holdfast: the file is of cluster version 0. To restore it a second time, give \
@@ -152,7 +152,7 @@ fn remark(restored: &Restored, rebase: RestoreRebase) {
         );
     }
     if *orphans > 0 {
-        eprintln!("holdfast: {orphans} keys named leases that are not there, and have none now");
+        eprintln!("holdfast: {orphans} keys referred to missing leases and now have no lease");
     }
 }
 

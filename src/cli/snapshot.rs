@@ -1,7 +1,7 @@
 //! `snapshot`: saves the state of a cluster in a file, and prints what a file holds.
 //!
-//! Columns and fields are those of `etcdutl snapshot status`. The hash is that of `HashKV`: members
-//! that were at this revision, and had compacted alike, tell the same.
+//! Columns and fields are those of `etcdutl snapshot status`. The hash equals the `HashKV` of a
+//! member with the same revision and compacted revision.
 
 use std::fs;
 use std::io;
@@ -51,15 +51,14 @@ With authentication, the user needs the role root.";
 
 #[derive(Debug, Clone, Args)]
 struct SaveOptions {
-    /// Save what a stopped member has in this data directory, which is not changed
+    /// Save the state of a stopped member from this data directory, which is not changed
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// The file to write. In an existing directory the file is named after the time
+    /// The file to write, or an existing directory, in which the file gets a timestamped name
     file: PathBuf,
 
-    /// Remove all but this many of the files that were named after their time, oldest first, once the new one is
-    /// whole
+    /// Keep only this many timestamped files: remove the oldest once the new one is complete
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
 
@@ -107,11 +106,11 @@ struct Status<'a> {
     applied_index: u64,
 }
 
-/// Returns exit code 1 if the file, or the member's data, is not whole.
+/// Returns exit code 1 on failure, for example if the file or the member's data is damaged.
 pub async fn run(options: Options) -> ExitCode {
     match options.action {
         Action::Save(options) => save(&options).await,
-        Action::Status { file, output } => tell(&file, output.is_json()),
+        Action::Status { file, output } => print_status(&file, output.is_json()),
     }
 }
 
@@ -145,7 +144,7 @@ async fn save(options: &SaveOptions) -> ExitCode {
 const DATED_PREFIX: &str = "holdfast-";
 const DATED_SUFFIX: &str = "Z.db";
 
-/// Names that order as the times do: `holdfast-20261231T235959Z.db`.
+/// A name that sorts chronologically: `holdfast-20261231T235959Z.db`.
 fn dated_name() -> String {
     let now = OffsetDateTime::now_utc();
     let (year, month, day) = now.to_calendar_date();
@@ -210,16 +209,16 @@ async fn save_stopped(data_dir: &Path, file: &Path, is_json: bool) -> Result<(),
         print!("{}", json_line(&saved));
         return Ok(());
     }
-    println!("saved all that {} has as {}", data_dir.display(), file.display());
+    println!("saved the state in {} as {}", data_dir.display(), file.display());
     println!(
         "{} keys, {} leases, revision {}, up to entry {index} of term {term}; the last {replayed} entries \
-         were in the log alone",
+         were replayed from the log",
         summary.keys, summary.leases, summary.revision
     );
     Ok(())
 }
 
-fn tell(file: &Path, is_json: bool) -> ExitCode {
+fn print_status(file: &Path, is_json: bool) -> ExitCode {
     let contents = match inspect(file) {
         Ok(contents) => contents,
         Err(error) => {
