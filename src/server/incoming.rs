@@ -1,5 +1,4 @@
-//! How connections come in: how many at a time, by TLS or plainly, and how the end of a silent one is
-//! noticed.
+//! Accepts connections: limits their number, performs TLS handshakes, and detects dead peers.
 
 mod authority;
 mod huffman;
@@ -27,14 +26,14 @@ use super::listeners::{Listener, Plain, Socket, Speaks};
 use crate::api::connection::Tracked;
 use crate::tls::Acceptor;
 
-/// File descriptors that a member keeps for itself: its log, its state, twice while that is replaced,
-/// the other members, and whoever reads its metrics.
+/// File descriptors that a member reserves for its log, its state (twice while that is replaced),
+/// connections to other members, and metrics scrapers.
 const OWN_FILES: u64 = 400;
-/// With room for fewer clients a member does not start.
+/// A member does not start if its descriptor limit allows fewer clients.
 const FEWEST_CLIENTS: u64 = 50;
 
-/// Connections that are at it at a time to agree on TLS. Others wait, unanswered, until one is done or
-/// its time is over.
+/// The maximum number of concurrent TLS handshakes. Further connections wait, unanswered, until one
+/// completes or times out.
 const HANDSHAKES: usize = 1_000;
 
 /// How long a new connection to a port with TLS may be silent.
@@ -42,27 +41,28 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Between two attempts after an error that is not the connection's, as when descriptors are used up.
+/// The pause after an accept error that is not specific to one connection, such as running out of
+/// descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Between two warnings that connections wait.
+/// The minimum interval between warnings that the connection limit is reached.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long the other end of a connection may be silent, and is then asked whether it is there.
+/// TCP keep-alive settings.
 #[derive(Debug, Clone, Copy)]
-struct Patience {
+struct KeepAlive {
     idle: Duration,
     probe_interval: Duration,
     probes: u32,
 }
 
-/// Who lost power or the network closes nothing. Until it is found out, its calls go on: it keeps its
-/// place in the queue of a lock, and the leases made for it are renewed. The pings of HTTP/2 would
-/// notice as well, but by default, which is etcd's, come after two hours.
-const PATIENCE: Patience =
-    Patience { idle: Duration::from_secs(15), probe_interval: Duration::from_secs(5), probes: 3 };
+/// A client that loses power or its network does not close its connection. Until that is detected,
+/// its calls continue: it keeps its place in a lock's queue, and the leases created for it are
+/// renewed. HTTP/2 pings would detect it too, but their default interval is two hours, as in etcd.
+const KEEP_ALIVE: KeepAlive =
+    KeepAlive { idle: Duration::from_secs(15), probe_interval: Duration::from_secs(5), probes: 3 };
 
-impl Patience {
-    fn whole(self) -> Duration {
+impl KeepAlive {
+    fn total(self) -> Duration {
         self.idle + self.probes * self.probe_interval
     }
 
@@ -71,31 +71,31 @@ impl Patience {
         let keepalive = TcpKeepalive::new().with_time(self.idle);
         let keepalive = keepalive.with_interval(self.probe_interval).with_retries(self.probes);
         socket.set_tcp_keepalive(&keepalive)?;
-        // Nobody is asked while something sent is not confirmed, an event for instance: that is
-        // repeated, for a quarter of an hour otherwise.
+        // TCP sends no probes while data, such as an event, is unacknowledged. Without this timeout
+        // it would retransmit for a quarter of an hour.
         #[cfg(target_os = "linux")]
-        socket.set_tcp_user_timeout(Some(self.whole()))?;
+        socket.set_tcp_user_timeout(Some(self.total()))?;
         Ok(())
     }
 }
 
-/// What a connection is made of: a socket, or TLS over one.
-type Wire = Either<Plain, Box<TlsStream<Plain>>>;
+/// A socket, with or without TLS.
+type PlainOrTls = Either<Plain, Box<TlsStream<Plain>>>;
 
-/// A connection that has come in.
-pub type Connection = Tracked<AnyAuthority<Wire>>;
+/// An accepted connection.
+pub type Connection = Tracked<AnyAuthority<PlainOrTls>>;
 
-/// The connections to `listener`, each with a permit of `room` for as long as it is open. Those that
-/// find none wait, unanswered, until another has closed. Who speaks something else than the listener is
-/// turned away.
+/// Accepts connections on `listener`. Each holds a permit of `room` while it is open. Without a
+/// free permit, new connections wait, unanswered, until another closes. A client whose use of TLS
+/// does not match the listener is rejected.
 pub fn incoming(
     listener: Listener,
     room: Arc<Semaphore>,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let door = Door { socket: listener.socket, room, warned: None };
-    let accepted = stream::unfold(door, |mut door| async move {
-        let (stream, permit) = door.next(PATIENCE).await;
-        Some(((stream, permit), door))
+    let limited = LimitedListener { socket: listener.socket, room, warned: None };
+    let accepted = stream::unfold(limited, |mut limited| async move {
+        let (stream, permit) = limited.next(KEEP_ALIVE).await;
+        Some(((stream, permit), limited))
     });
     match listener.speaks {
         Speaks::Plain => {
@@ -109,7 +109,7 @@ pub fn incoming(
 
 fn plain(stream: Plain) -> Connection {
     let peer = peer(&stream);
-    tracked(Wire::Left(stream), peer)
+    tracked(PlainOrTls::Left(stream), peer)
 }
 
 /// The address of a TCP client, in IPv4 form if it came by IPv4 to a listener for both. `None` for a Unix socket.
@@ -119,9 +119,9 @@ fn peer(stream: &Plain) -> Option<SocketAddr> {
     Some(SocketAddr::new(peer.ip().to_canonical(), peer.port()))
 }
 
-/// Those of `accepted` that agree with `tls`, and where `allows_plain` those that do not speak TLS. A thread
-/// of their own makes the signatures: with a thousand clients that come back at once heartbeats would wait
-/// for them.
+/// Yields the connections that complete a TLS handshake and, if `allows_plain`, those without TLS.
+/// Handshakes run on their own thread: otherwise the signatures for a thousand reconnecting clients
+/// would delay heartbeats.
 #[allow(clippy::disallowed_methods, reason = "simulations have no TLS")]
 fn secured(
     accepted: impl Stream<Item = (Plain, OwnedSemaphorePermit)> + Send + 'static,
@@ -135,8 +135,8 @@ fn secured(
             let (tls, agreed) = (&tls, &agreed);
             async move {
                 let peer = peer(&stream);
-                match agree(stream, tls, allows_plain).await {
-                    // Nobody listens when the member stops.
+                match handshake(stream, tls, allows_plain).await {
+                    // The send fails when the member stops.
                     Ok(stream) => _ = agreed.send(stream.holding(permit)).await,
                     Err(error) => {
                         tracing::warn!(peer = peer.map(display), %error, "rejected connection");
@@ -155,7 +155,7 @@ fn secured(
     stream::poll_fn(move |context| ready.poll_recv(context))
 }
 
-async fn agree(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Result<Connection> {
+async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Result<Connection> {
     let first = tokio::time::timeout(SILENCE_LIMIT, first_byte(&stream)).await??;
     if first != TLS_HANDSHAKE {
         if allows_plain {
@@ -166,10 +166,10 @@ async fn agree(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Result<
     }
     let peer = peer(&stream);
     let accepted = tls.accept(stream).await?;
-    Ok(tracked(Wire::Right(Box::new(accepted.stream)), peer).secured(accepted.user))
+    Ok(tracked(PlainOrTls::Right(Box::new(accepted.stream)), peer).secured(accepted.user))
 }
 
-fn tracked(wire: Wire, peer: Option<SocketAddr>) -> Connection {
+fn tracked(wire: PlainOrTls, peer: Option<SocketAddr>) -> Connection {
     let stream = AnyAuthority::new(wire);
     let (round_trip, answers) = (stream.round_trip(), stream.answers());
     Tracked::from_peer(stream, peer).filtered(round_trip, answers)
@@ -199,25 +199,25 @@ fn peek(socket: SockRef) -> io::Result<u8> {
     let mut first = [MaybeUninit::uninit()];
     match socket.peek(&mut first)? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        // SAFETY: the system has written as many bytes as it says, one at least.
+        // SAFETY: the kernel has initialized as many bytes as it reports, at least one.
         _ => Ok(unsafe { first[0].assume_init() }),
     }
 }
 
-struct Door {
+struct LimitedListener {
     socket: Socket,
     room: Arc<Semaphore>,
-    /// When it was last told that connections wait.
+    /// When the last warning about the connection limit was logged.
     warned: Option<Instant>,
 }
 
-impl Door {
-    async fn next(&mut self, patience: Patience) -> (Plain, OwnedSemaphorePermit) {
+impl LimitedListener {
+    async fn next(&mut self, keep_alive: KeepAlive) -> (Plain, OwnedSemaphorePermit) {
         let permit = match self.room.clone().try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => {
                 self.warn();
-                self.room.clone().acquire_owned().await.expect("nobody closes it")
+                self.room.clone().acquire_owned().await.expect("the semaphore is never closed")
             }
         };
         let mut failed = false;
@@ -227,16 +227,16 @@ impl Door {
                 // A Unix socket closes with its process, so it needs no keep-alive.
                 if let Either::Left(stream) = &stream {
                     stream.set_nodelay(true)?;
-                    patience.apply(stream)?;
+                    keep_alive.apply(stream)?;
                 }
                 Ok(stream)
             });
             match settled {
                 Ok(stream) => return (stream, permit),
-                Err(error) if is_of_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     if !std::mem::replace(&mut failed, true) {
-                        tracing::error!(%error, "no connection can be accepted; tried again");
+                        tracing::error!(%error, "cannot accept connections; retrying");
                     }
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -248,25 +248,26 @@ impl Door {
         if self.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
             tracing::warn!(
-                "as many connections are open as there are file descriptors for: others wait until \
-                 one closes; raise the limit (ulimit -n, LimitNOFILE) or find out who opens so many"
+                "connection limit reached, no file descriptors to spare: new connections wait until \
+                 one closes; raise the limit (ulimit -n, LimitNOFILE) or find the client that opens so many"
             );
         }
     }
 }
 
-/// Whether the other end has gone before it was let in.
-fn is_of_connection(error: &io::Error) -> bool {
+/// Whether the error concerns only this attempt, as when the client disconnected before the accept.
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
 }
 
-/// How many clients may be connected at a time: an idle connection takes a file descriptor, and a
-/// member that finds none for its log stops. Raises this process's limit as far as it may.
+/// Raises the limit of open files to the hard limit, and returns how many clients may be connected
+/// at a time. Even an idle connection takes a descriptor, and a member stops if none is left for
+/// its log.
 ///
 /// # Errors
 ///
-/// The limit, where it is too low for a member.
+/// If the limit is too low for a member.
 pub fn clients_at_once() -> Result<usize, TooFewFiles> {
     let found = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: found.maximum, maximum: found.maximum };
@@ -312,16 +313,16 @@ mod tests {
         tokio::time::timeout(SOON, future).await.expect("too late")
     }
 
-    async fn door(places: usize) -> (Door, std::net::SocketAddr) {
+    async fn limited(places: usize) -> (LimitedListener, std::net::SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let room = Arc::new(Semaphore::new(places));
-        (Door { socket: Socket::Tcp(listener), room, warned: None }, address)
+        (LimitedListener { socket: Socket::Tcp(listener), room, warned: None }, address)
     }
 
     #[tokio::test]
-    async fn who_finds_no_room_waits_until_another_has_closed() {
-        let (Door { socket, room, .. }, address) = door(2).await;
+    async fn a_connection_over_the_limit_waits_until_another_closes() {
+        let (LimitedListener { socket, room, .. }, address) = limited(2).await;
         let mut incoming = pin!(incoming(Listener { socket, speaks: Speaks::Plain }, room));
         let mut clients = Vec::new();
         for _ in 0..3 {
@@ -332,26 +333,26 @@ mod tests {
         let mut third = incoming.next();
         assert!(futures::poll!(&mut third).is_pending());
         clients[1].write_u8(7).await.unwrap();
-        assert_eq!(within(second.read_u8()).await.unwrap(), 7, "who is in is served");
+        assert_eq!(within(second.read_u8()).await.unwrap(), 7, "accepted clients are served");
         drop(first);
         let mut third = within(third).await.unwrap().unwrap();
         clients[2].write_u8(8).await.unwrap();
         assert_eq!(within(third.read_u8()).await.unwrap(), 8);
     }
 
-    /// The client's kernel drops whatever comes for it, as if the machine were gone.
+    /// The client's socket drops all incoming packets, as if its machine were down.
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn one_that_vanished_is_found_out_whether_or_not_it_was_sent_something() {
+    async fn a_dead_client_is_detected_with_or_without_unacknowledged_data() {
         let second = Duration::from_secs(1);
-        let patience = Patience { idle: second, probe_interval: second, probes: 2 };
-        let (mut door, address) = door(2).await;
+        let keep_alive = KeepAlive { idle: second, probe_interval: second, probes: 2 };
+        let (mut limited, address) = limited(2).await;
         let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
         let mut gone = Vec::new();
         let mut streams = Vec::new();
         for _ in 0..2 {
             let client = within(TcpStream::connect(address)).await.unwrap();
-            streams.push(within(door.next(patience)).await.0);
+            streams.push(within(limited.next(keep_alive)).await.0);
             SockRef::from(&client).attach_filter(&drop_all).unwrap();
             gone.push(client);
         }
@@ -364,7 +365,7 @@ mod tests {
 
     #[test]
     fn a_vanished_client_keeps_its_place_in_a_queue_for_half_a_minute() {
-        assert_eq!(PATIENCE.whole(), Duration::from_secs(30));
+        assert_eq!(KEEP_ALIVE.total(), Duration::from_secs(30));
     }
 
     #[test]

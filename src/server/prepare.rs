@@ -45,7 +45,7 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
             tracing::warn!(
                 data_dir = %config.data_dir.display(),
                 other = %default.display(),
-                "this member begins without data, though the default data directory has some of a member of this \
+                "this member begins without data, but the default data directory has data of a member of this \
                  name: if they are its own, move them to --data-dir"
             );
         }
@@ -108,7 +108,7 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
             revision = founded.summary.revision,
             keys = founded.summary.keys,
             "made a new cluster of this member and its data; what it had is in before-new-cluster/. Remove \
-             --force-new-cluster, and add the other members anew, with empty data directories"
+             --force-new-cluster, and add the other members again, with empty data directories"
         ),
         None => tracing::warn!(
             "--force-new-cluster has no effect: this member made a new cluster before; remove the flag, or \

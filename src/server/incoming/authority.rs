@@ -13,15 +13,15 @@
 //! Invariants:
 //!
 //! - A frame keeps its length, so only the payload of a HEADERS frame is ever held back, until it is whole.
-//! - A field that enters the table of the header compression (HPACK, RFC 7541) still enters it, in the same
-//!   order, and takes no more room there than in the client's table. So whatever the client refers to later
-//!   is there, and it is the replaced value.
-//! - Bytes that the filter does not understand pass unchanged. The library judges them.
+//! - A field that enters the HPACK dynamic table (RFC 7541) still enters it, in the same order, and
+//!   takes no more space there than in the client's table. So every entry that the client refers to
+//!   later exists, with the replaced value.
+//! - Bytes that the filter cannot parse pass unchanged. The library validates them.
 //!
-//! It also measures how long a message takes to the client and back: from the beginning until the client
-//! acknowledges the server's settings, which are the first that the library sends. And it reports which calls the client
-//! cancels and which answers have left, so that a grant can be undone whose client did not wait for it
-//! ([`Answers`]).
+//! The filter also measures the round-trip time: from the first read until the client acknowledges
+//! the server's SETTINGS, the first frame that the library sends. And it reports which calls the
+//! client cancels and which answers were sent, so that a grant can be undone if its client did not
+//! wait for it ([`Answers`]).
 
 use std::borrow::Cow;
 use std::io;
@@ -49,7 +49,7 @@ const ACK: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// Why a client resets the stream of a call that it cancels, also at its deadline.
+/// The RST_STREAM error code of a call that the client cancels, also at its deadline.
 const CANCEL: u32 = 8;
 
 /// The longest payload that is held back: HTTP/2's default, and the server announces no other. The library
@@ -64,16 +64,16 @@ pub struct AnyAuthority<S> {
     answers: Answers,
     /// The payload of a HEADERS frame that arrived in parts.
     held: Option<Held>,
-    /// When the reader first asked.
+    /// The time of the first read.
     begun: Option<Instant>,
     round_trip: RoundTrip,
 }
 
 struct Held {
-    /// As long as the whole payload.
+    /// Has the length of the complete payload.
     payload: Vec<u8>,
     arrived: usize,
-    /// How much the reader has got, once all has arrived.
+    /// How many bytes the reader has received. Delivery starts once the payload is complete.
     delivered: usize,
 }
 
@@ -147,8 +147,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
 }
 
 impl Held {
-    /// Reads the rest of the payload, and no byte behind it. When the stream ends before, what has arrived
-    /// is all there is.
+    /// Reads exactly the rest of the payload. If the stream ends early, the payload is truncated.
     fn poll_complete<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
@@ -169,7 +168,7 @@ impl Held {
         Poll::Ready(Ok(()))
     }
 
-    /// Moves what fits into `buffer`; whether that was the rest.
+    /// Copies as much as fits into `buffer`. Returns whether everything is delivered.
     fn deliver(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
         let rest = &self.payload[self.delivered..];
         let fitting = rest.len().min(buffer.remaining());
@@ -226,18 +225,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
     }
 }
 
-/// Where in the client's bytes the next one belongs.
+/// The parser's state: what the client's next byte belongs to.
 #[derive(Clone, Copy)]
 enum Next {
-    /// The preface, of which so many bytes have arrived.
+    /// The preface, with the number of bytes received.
     Preface(usize),
-    /// The head of a frame, of which so many bytes have arrived.
+    /// A frame header, with the number of bytes received.
     Head([u8; HEAD_BYTES], usize),
-    /// The payload of a frame without fields, of which so many bytes are still to come.
+    /// The payload of a frame without fields, with the number of bytes remaining.
     Payload(usize),
     /// The payload of a HEADERS frame of this length and with these flags.
     Fields(usize, u8),
-    /// Why this stream is reset, of which so many bytes have arrived.
+    /// An RST_STREAM payload: the stream, the error code, and the number of bytes received.
     Reason(u32, [u8; 4], usize),
     /// Not HTTP/2.
     Anything,
@@ -263,10 +262,11 @@ impl Default for Frames {
 }
 
 impl Frames {
-    /// Replaces what is to be replaced in the next `bytes`.
+    /// Parses the next `bytes`, and replaces invalid authorities in place.
     ///
-    /// `None` if they may all be read. Otherwise how many may, and the length of the HEADERS payload that
-    /// begins there and is incomplete: the next call must bring it whole.
+    /// Returns `None` if all of them may be delivered. Otherwise returns how many may, and the
+    /// length of the incomplete HEADERS payload that starts there: the next call must pass all of
+    /// it.
     fn pass(&mut self, bytes: &mut [u8]) -> Option<(usize, usize)> {
         let mut at = 0;
         while at < bytes.len() {
@@ -349,7 +349,7 @@ impl Next {
     }
 }
 
-/// The number of a stream in the head of a frame. Its first bit means nothing.
+/// The stream id in a frame header, without the reserved bit.
 pub(super) fn stream_id(bytes: [u8; 4]) -> u32 {
     u32::from_be_bytes(bytes) & (u32::MAX >> 1)
 }
@@ -372,15 +372,16 @@ const NEWEST: usize = 62;
 /// The field `from` in the static table, where its value is empty. It means nothing to a call.
 const FROM: u8 = 37;
 
-// How a field begins, in the order of these numbers. Below them are literals that do not enter the table.
+// The prefixes of field representations, in descending order. Lower first bytes start literals that
+// do not enter the table.
 const INDEXED: u8 = 0x80;
 const INSERTED: u8 = 0x40;
 const TABLE_SIZE: u8 = 0x20;
 
-/// Fields that stand in a table with their values, except for the empty `:authority`.
+/// Indexed fields of one byte, except for the empty `:authority`.
 const ONE_BYTE: Range<u8> = 0x82..0xff;
 
-/// What has to be known of the dynamic table.
+/// What the filter tracks of the dynamic table.
 #[derive(Default)]
 struct Table {
     /// Where the client's table has an empty `:authority`; the library's has a `from` there.
@@ -438,9 +439,9 @@ impl Table {
     }
 }
 
-/// Puts an empty `from` in the place of an empty `:authority` that enters the table. It goes behind the fields of
-/// the static table that follow, because pseudo-header fields must come first, but not behind one that enters the
-/// dynamic table or is found there: the order of those counts.
+/// Replaces an empty `:authority` that enters the table with an empty `from`. That moves after the
+/// static-table fields that follow, because pseudo-header fields must come first, but not past a
+/// field that enters or refers to the dynamic table, because their order matters.
 ///
 /// Returns false, and changes nothing, if another pseudo-header field enters the table next.
 fn postpone(block: &mut [u8], authority: Range<usize>) -> bool {
@@ -487,7 +488,7 @@ fn replace(block: &mut [u8], value: &Text) {
 pub(super) struct Field {
     pub(super) end: usize,
     name: Name,
-    /// For a field that stands in a table with its value.
+    /// The table index of an indexed field.
     index: Option<usize>,
     pub(super) value: Option<Text>,
     /// Whether it enters the dynamic table.
@@ -500,7 +501,8 @@ enum Name {
     /// Another pseudo-header field.
     Pseudo,
     Other,
-    /// One that stands in the dynamic table. It is not `:authority`, which clients find in the static one.
+    /// A name from the dynamic table. It is not `:authority`, which clients take from the static
+    /// one.
     Dynamic,
 }
 
@@ -556,9 +558,9 @@ impl Name {
 /// Set in the first byte of a text in Huffman code.
 const CODED: u8 = 0x80;
 
-/// Where a text is in a block.
+/// The position of a string literal in a block.
 pub(super) struct Text {
-    /// Its length comes first.
+    /// The offset of its length prefix.
     start: usize,
     bytes: Range<usize>,
     is_coded: bool,
@@ -585,7 +587,7 @@ impl Text {
     }
 }
 
-/// Reads a number that begins in the last `bits` of the byte at `at`.
+/// Reads an HPACK integer whose prefix is the low `bits` of the byte at `at`.
 fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let mut next = || {
         let byte = usize::from(*block.get(*at)?);
@@ -597,7 +599,7 @@ fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     if number < most {
         return Some(number);
     }
-    // Larger ones have no place in a frame.
+    // Larger numbers cannot be valid in a frame.
     for shift in [0, 7, 14, 21] {
         let byte = next()?;
         number += (byte & 0x7f) << shift;

@@ -1,7 +1,7 @@
 //! The Huffman code of HTTP/2's header compression (RFC 7541, appendix B).
 
-/// How many symbols have a code of so many bits. Codes of one length are consecutive numbers, and the first one
-/// follows the last shorter one.
+/// The number of symbols for each code length. Codes of one length are consecutive numbers, and the
+/// first one follows the last shorter one.
 const SYMBOLS_BY_BITS: [u32; 31] = [
     0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19,
     29, 0, 4,
@@ -19,10 +19,10 @@ const SHORT: &[u8] = b"012aceiost\
     ^}\
     <`{";
 
-/// The number of the symbol that must not occur: it means the end.
+/// The end-of-string symbol, which must not occur.
 const END: u32 = 256;
 
-/// The text with this code, a zero byte in the place of each symbol that is not in [`SHORT`]; `None` if the code is
+/// Decodes `code`, with a zero byte for each symbol that is not in [`SHORT`]; `None` if the code is
 /// malformed.
 pub fn decode(code: &[u8]) -> Option<Vec<u8>> {
     let mut bits =

@@ -7,19 +7,19 @@ use std::str;
 use super::authority::{Field, HEAD_BYTES, HEADERS, SETTINGS, Text, stream_id};
 use crate::api::answers::{Answers, MARK_HEADER};
 
-/// How the header compression begins a field that must not enter a table, and whose name it spells out.
+/// The first byte of an HPACK "never indexed" field with a literal name.
 const NEVER_INDEXED: u8 = 0x10;
 
-/// Where in the server's bytes the next one belongs.
+/// The parser's state: what the server's next byte belongs to.
 #[derive(Default)]
 pub struct Written {
     next: Next,
 }
 
 enum Next {
-    /// The head of a frame, of which so many bytes have passed. The first one is that of the server's settings.
+    /// A frame header, with the number of bytes seen. The first frame is the server's SETTINGS.
     Head { head: [u8; HEAD_BYTES], passed: usize, is_first: bool },
-    /// The payload of a frame that is not looked at, of which so many bytes are still to come.
+    /// A payload that is skipped, with the number of bytes remaining.
     Payload(usize),
     /// The payload of a HEADERS frame: what has passed of it, and its length.
     Fields { stream: u32, payload: Vec<u8>, length: usize },
@@ -36,7 +36,7 @@ impl Default for Next {
 const NEXT_HEAD: Next = Next::Head { head: [0; HEAD_BYTES], passed: 0, is_first: false };
 
 impl Written {
-    /// Follows the next `bytes`, and reports to `answers` which of them have left.
+    /// Parses the next `bytes`, and reports to `answers` which marked answers were sent.
     pub fn pass(&mut self, mut bytes: &[u8], answers: &Answers) {
         while !bytes.is_empty() {
             match &mut self.next {

@@ -1,4 +1,4 @@
-//! What the HTTP/2 library makes of the bytes that clients send, behind the filter.
+//! Tests of the filter together with the HTTP/2 library.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -234,7 +234,7 @@ async fn frames_may_be_padded_and_arrive_in_pieces() {
 }
 
 #[tokio::test]
-async fn fields_may_go_on_in_another_frame() {
+async fn fields_may_continue_in_another_frame() {
     let first = [&CALL[..], &[0x41], &plain(ENDPOINTS.as_bytes()), b"\x40\x01k"].concat();
     let mut bytes = connection(&[(0, first)]);
     bytes.extend(frame(9, END_HEADERS, 1, b"\x01v"));
@@ -243,7 +243,7 @@ async fn fields_may_go_on_in_another_frame() {
     assert_eq!(served[0].headers()["k"], "v");
 }
 
-/// A new one, or that of `HOLDFAST_FUZZ_SEED`.
+/// A random seed, or `HOLDFAST_FUZZ_SEED`.
 fn seed() -> u64 {
     let given = std::env::var("HOLDFAST_FUZZ_SEED").ok();
     given.map_or_else(|| SystemEntropy.random_u64(), |seed| seed.parse().expect("a number"))
