@@ -20,6 +20,8 @@ const PAGE_BYTES: usize = 4096;
 const FREELIST_PAGE: u64 = 2;
 /// bbolt counts the elements of a page in 16 bits.
 const MOST_ELEMENTS: usize = u16::MAX as usize;
+/// bbolt panics when it rebalances below a branch that has fewer children.
+const MIN_CHILDREN: usize = 2;
 
 /// The layout of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +52,8 @@ pub struct Writer {
 struct Page {
     elements: Vec<Element>,
     first_key: Vec<u8>,
+    /// The key of the last child of a branch.
+    last_key: Vec<u8>,
     /// The total size of keys and values.
     content_bytes: usize,
     /// Keys and values. Empty in the planning pass.
@@ -65,7 +69,9 @@ impl Page {
     fn has_room(&self, bytes: usize) -> bool {
         let elements = self.elements.len() + 1;
         let filled = PAGE_HEAD_BYTES + elements * ELEMENT_BYTES + self.content_bytes;
-        self.elements.is_empty() || elements <= MOST_ELEMENTS && filled + bytes <= PAGE_BYTES
+        // A full branch passes one child on to the next.
+        let always = if self.is_branch() { MIN_CHILDREN + 1 } else { 1 };
+        elements <= always || elements <= MOST_ELEMENTS && filled + bytes <= PAGE_BYTES
     }
 
     fn add(&mut self, element: Element, key: &[u8], value_bytes: usize) {
@@ -74,6 +80,15 @@ impl Page {
         }
         self.elements.push(element);
         self.content_bytes += key.len() + value_bytes;
+    }
+
+    /// Removes the last child of a branch, and returns its page and its key. `None` for a leaf.
+    fn pop_child(&mut self) -> Option<(u64, Vec<u8>)> {
+        let &Element::Child { page, key_bytes } = self.elements.last()? else { return None };
+        self.elements.pop();
+        self.content_bytes -= key_bytes;
+        self.content.truncate(self.content_bytes);
+        Some((page, std::mem::take(&mut self.last_key)))
     }
 
     /// Its length in pages.
@@ -201,8 +216,13 @@ impl Writer {
             self.levels.push(Page::default());
         }
         if !self.levels[level].has_room(bytes) {
+            // The next element may be the last one, which must not be alone in its branch.
+            let sibling = self.levels[level].pop_child();
             let (number, first_key) = self.end_page(level);
             self.add_child(level + 1, number, first_key);
+            if let Some((page, key)) = sibling {
+                self.add_child(level, page, key);
+            }
         }
         &mut self.levels[level]
     }
@@ -212,8 +232,9 @@ impl Writer {
         let parent = self.page_with_room(level, key.len());
         parent.add(Element::Child { page, key_bytes: key.len() }, &key, 0);
         if is_written {
-            parent.content.extend(key);
+            parent.content.extend(&key);
         }
+        parent.last_key = key;
     }
 
     /// Gives the page at `level` its place in the file. Returns its number and its first key.
@@ -319,6 +340,27 @@ mod tests {
                 read.expect("whole");
                 assert!(found == *expected, "{name}");
             }
+        }
+    }
+
+    #[test]
+    fn no_branch_has_a_single_child() {
+        // With long keys, few pairs make a tree of several levels.
+        for (key_bytes, count) in
+            [900, 5_000].into_iter().flat_map(|bytes| (2..70).map(move |n| (bytes, n)))
+        {
+            let pairs = (0..count).map(|n| (vec![n; key_bytes], vec![n; 3_000])).collect();
+            let buckets = [("key", pairs)];
+            let (_, file) = run(Writer::write(run(Writer::plan(), &buckets).0), &buckets);
+            let (mut rest, mut branches) = (&file[..], 0);
+            while !rest.is_empty() {
+                let [flags, elements, overflow] =
+                    [8, 10, 12].map(|at| u16::from_le_bytes([rest[at], rest[at + 1]]));
+                branches += usize::from(flags == BRANCH);
+                assert!(flags != BRANCH || elements >= 2, "{count} keys of {key_bytes} bytes");
+                rest = &rest[(1 + usize::from(overflow)) * PAGE_BYTES..];
+            }
+            assert!(branches > 0);
         }
     }
 }

@@ -25,7 +25,7 @@ use super::{
 use crate::machine::{
     Fault, Image, Pair, Permission, PermissionKind, Record, StateNumbers, StatePart, schema,
 };
-use crate::types::{KeyRange, Revision, Timestamp};
+use crate::types::{KeyRange, Revision};
 
 /// How many table pairs one step processes.
 const PAIRS_PER_STEP: usize = 500;
@@ -176,11 +176,12 @@ impl Encoder {
             return Ok(Step::Auth);
         }
         for pair in &tables[pair..end] {
-            if let StatePart::Lease { id, ttl_seconds, deadline } = StatePart::decode(pair)?
+            if let StatePart::Lease { id, ttl_seconds, .. } = StatePart::decode(pair)?
                 && (id.0 < 0) == negative
             {
-                let remaining_seconds = remaining_seconds(deadline, self.numbers.now);
-                let lease = StoredLease { id: id.0, ttl_seconds, remaining_seconds };
+                // The remaining time is only in our own bucket. Without lease checkpoints, which are off by default,
+                // etcd would use it for every later renewal too, while it reports the full TTL to the client.
+                let lease = StoredLease { id: id.0, ttl_seconds, remaining_seconds: 0 };
                 let value = lease.encode_to_vec();
                 self.writer.put(&id.0.to_be_bytes(), value.len(), |to| to.extend(&value));
             }
@@ -259,12 +260,6 @@ impl Encoder {
         self.writer.end_bucket(KEYS);
         Step::Done { is_written: false }
     }
-}
-
-/// Rounded up, and at least one, because zero means the full TTL.
-fn remaining_seconds(deadline: Timestamp, now: Timestamp) -> i64 {
-    let seconds = deadline.since(now).as_millis().div_ceil(1_000);
-    i64::try_from(seconds).unwrap_or(i64::MAX).max(1)
 }
 
 fn stored_permission(permission: Permission) -> StoredPermission {
@@ -367,12 +362,6 @@ mod tests {
         let mut written = Vec::new();
         KeyValue(&Record::tombstone(b"k", Revision::new(9, 0))).write(&mut written);
         assert_eq!(written, [10, 1, b'k'], "etcd writes the key only");
-    }
-
-    #[test]
-    fn remaining_ttl_is_at_least_one_second() {
-        let seconds = |left: u64| remaining_seconds(Timestamp(5_000 + left), Timestamp(5_000));
-        assert_eq!([0, 1, 1_000, 1_001].map(seconds), [1, 1, 1, 2]);
     }
 
     /// Writes LARGE_FILE with LARGE_FILE_KEYS keys of 10 kB each, as etcd would, to measure `holdfast restore` with.

@@ -14,7 +14,7 @@ use holdfast_client_tests::check::{SOON, silent};
 use holdfast_client_tests::etcd_server::{Etcd, fill};
 use holdfast_client_tests::process::{Exit, Finished, run_to_end};
 use holdfast_client_tests::program::etcd;
-use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd, within};
+use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd, within};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -139,4 +139,70 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
     assert!(left.ttl() > 500, "{left:?}");
     client.lease_revoke(leases[3]).await.expect("revoked");
     within(SOON, "the lock", waiting).await.expect("the lock");
+}
+
+/// Starts one member, and waits until it saves snapshots in etcd's format.
+async fn member_at_latest_version() -> Cluster {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.spawn(0);
+    cluster.serving(0).await;
+    let file = cluster.dir().join("probe.db").display().to_string();
+    eventually(LIMIT, "a snapshot in etcd's format", || async {
+        Etcdctl::member(&cluster, 0).ok(&["snapshot", "save", &file]);
+        // bbolt begins with the number of page zero.
+        std::fs::read(&file).expect("a file").starts_with(&[0; 8]).then_some(())
+    })
+    .await;
+    cluster
+}
+
+/// Starts an etcd from a snapshot of `cluster`.
+async fn move_to_etcd(cluster: &Cluster, (program, etcdutl): (&Path, PathBuf)) -> Etcd {
+    let file = cluster.dir().join("back.db").display().to_string();
+    Etcdctl::member(cluster, 0).ok(&["snapshot", "save", &file]);
+    let restore = [etcdutl.to_str().expect("text"), "snapshot", "restore", &file];
+    let etcd = Etcd::start(program, cluster.dir(), &restore);
+    etcd.serving().await;
+    etcd
+}
+
+#[tokio::test]
+async fn etcd_renews_a_restored_lease_for_its_full_ttl() {
+    let Some(programs) = programs() else { return eprintln!("skipped: ETCD names no etcd") };
+    let cluster = member_at_latest_version().await;
+    let client = cluster.client(0).await;
+    let lease = client.clone().lease_grant(100, None).await.expect("a lease").id();
+    let remaining = async |mut client: Client| {
+        client.lease_time_to_live(lease, None).await.expect("a TTL").ttl()
+    };
+    let has_aged = || async { (remaining(client.clone()).await <= 93).then_some(()) };
+    eventually(LIMIT, "the lease ages", has_aged).await;
+
+    let etcd = move_to_etcd(&cluster, programs).await;
+    let client = connect(&etcd.endpoint).await;
+    eventually(SOON, "a renewal for the full TTL", || async {
+        Etcdctl::at(&etcd.endpoint).ok(&["lease", "keep-alive", "--once", &format!("{lease:x}")]);
+        (remaining(client.clone()).await >= 98).then_some(())
+    })
+    .await;
+}
+
+/// A branch of the file has room for 123 leaves. bbolt panics if the 124th is alone in its branch and shrinks.
+#[tokio::test]
+async fn etcd_compacts_a_restored_history_that_just_overflows_a_branch() {
+    let Some(programs) = programs() else { return eprintln!("skipped: ETCD names no etcd") };
+    let cluster = member_at_latest_version().await;
+    let mut client = cluster.client(0).await;
+    for leaf in 0..123 {
+        client.put(format!("{leaf}"), vec![0; 5_000], None).await.expect("a put");
+    }
+    client.put("last", "old", None).await.expect("a put");
+    let put = client.put("last", "new", None).await.expect("a put");
+    let revision = put.header().expect("a header").revision().to_string();
+
+    let etcd = move_to_etcd(&cluster, programs).await;
+    let etcdctl = Etcdctl::at(&etcd.endpoint);
+    etcdctl.ok(&["compact", "--physical", &revision]);
+    etcdctl.ok(&["defrag"]);
+    assert_eq!(etcdctl.lines(&["get", "last"]), ["last", "new"]);
 }
