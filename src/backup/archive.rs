@@ -1,7 +1,7 @@
 //! A file with the state of a cluster, in any format that can be restored: a snapshot of Holdfast or etcd, or the
 //! `db` of an etcd member.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
@@ -24,6 +24,10 @@ pub enum ArchiveError {
         "the content is not what the hash at the end says: the file is damaged; use another copy"
     )]
     WrongHash,
+    #[error("the hash at the end is missing: the file is truncated; use another copy")]
+    MissingHash,
+    #[error("a running etcd has this file open: stop it first, or use `etcdctl snapshot save`")]
+    InUse,
 }
 
 /// An open file, which can be read any number of times.
@@ -51,6 +55,10 @@ impl Archive {
     /// If the file is damaged or has an unknown format.
     pub fn open(path: &Path, check_hash: bool) -> Result<Archive, ArchiveError> {
         let mut file = File::open(path)?;
+        // etcd locks its db. Other errors mean a file system without locks, on which etcd cannot run.
+        if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
+            return Err(ArchiveError::InUse);
+        }
         let bytes = file.metadata()?.len();
         let mut magic = Vec::new();
         (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic)?;
@@ -77,6 +85,10 @@ impl Archive {
             return Err(ArchiveError::WrongHash);
         }
         let file = EtcdFile::open(file, content_bytes)?;
+        // Only the db of an etcd member comes without a hash.
+        if check_hash && !has_hash && file.is_own() {
+            return Err(ArchiveError::MissingHash);
+        }
         Ok(Archive { format: Format::Etcd(Box::new(file)), hash_checked, content })
     }
 

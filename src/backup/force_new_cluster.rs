@@ -56,21 +56,18 @@ pub async fn force(member: &NewMember) -> Result<Option<Founded>, ForceError> {
     }
     let snapshot = data_dir.join(SNAPSHOT);
     let made = data_dir.join(MADE);
-    // Left by an interrupted attempt.
-    for path in [data_dir.join(format!("{SNAPSHOT}.unfinished")), made.clone()] {
-        if path.exists() {
-            fs::remove_dir_all(path).map_err(failed)?;
-        }
-    }
     offline::save(data_dir, &snapshot).await?;
-    let lock = OsVfs.lock(&data_dir.join("LOCK")).map_err(failed)?;
-    let _lock = lock.ok_or_else(|| ForceError::InUse(data_dir.clone()))?;
+    let _lock = lock(data_dir)?;
+    // Left by an interrupted attempt.
+    if made.exists() {
+        fs::remove_dir_all(&made).map_err(failed)?;
+    }
     let rebase =
         RestoreRebase { bump_revision: BUMP_REVISION, mark_compacted: true, forget_leases: false };
     let new = NewMember { data_dir: made, ..member.clone() };
     let Restored { founded, .. } = restore(&snapshot, true, rebase, &new, &mut |_| {})?;
     fs::remove_file(&snapshot).map_err(failed)?;
-    complete(data_dir)?;
+    swap(data_dir)?;
     Ok(Some(founded))
 }
 
@@ -80,6 +77,20 @@ pub async fn force(member: &NewMember) -> Result<Option<Founded>, ForceError> {
 ///
 /// If a disk operation fails.
 pub fn complete(data_dir: &Path) -> Result<(), ForceError> {
+    if !data_dir.join(MADE).exists() && !data_dir.join(MOVING).exists() {
+        return Ok(());
+    }
+    let _lock = lock(data_dir)?;
+    swap(data_dir)
+}
+
+fn lock(data_dir: &Path) -> Result<impl Sized, ForceError> {
+    let lock = OsVfs.lock(&data_dir.join("LOCK"));
+    let lock = lock.map_err(|source| ForceError::Io { path: data_dir.to_owned(), source })?;
+    lock.ok_or_else(|| ForceError::InUse(data_dir.to_owned()))
+}
+
+fn swap(data_dir: &Path) -> Result<(), ForceError> {
     let done = move_old(data_dir).and_then(|()| move_new(data_dir));
     done.map_err(|source| ForceError::Io { path: data_dir.to_owned(), source })
 }

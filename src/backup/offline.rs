@@ -2,8 +2,9 @@
 //! what it includes.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::etcd;
@@ -40,29 +41,30 @@ pub struct Saved {
 /// As [`StoppedMember::read`], or if a disk operation fails. No new `file` exists then.
 pub async fn save(data_dir: &Path, file: &Path) -> Result<Saved, SaveError> {
     let scratch = Scratch::beside(file)?;
-    let survivor = StoppedMember::read(data_dir, &scratch.0.join("state")).await?;
-    let draft = scratch.0.join("file");
-    write(&survivor, &draft).map_err(|source| SaveError::File { path: draft.clone(), source })?;
+    let member = StoppedMember::read(data_dir, &scratch.path.join(STATE_COPY)).await?;
+    let draft = scratch.path.join(DRAFT);
+    write(&member, &draft).map_err(|source| SaveError::File { path: draft.clone(), source })?;
     let named = fs::rename(&draft, file)
         .and_then(|()| OsVfs.sync_dir(file.parent().unwrap_or(Path::new(""))));
     named.map_err(|source| SaveError::File { path: file.to_owned(), source })?;
-    let StoppedMember { machine, index, term, replayed, .. } = &survivor;
+    let StoppedMember { machine, index, term, replayed, .. } = &member;
     let summary = StateSummary::of(machine);
     Ok(Saved { summary, index: *index, term: *term, replayed: *replayed })
 }
 
-fn write(survivor: &StoppedMember, path: &Path) -> io::Result<()> {
-    let image = survivor.machine.image();
+fn write(member: &StoppedMember, path: &Path) -> io::Result<()> {
+    let image = member.machine.image();
     let header = Header {
         release: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster_id: survivor.cluster_id.to_string(),
+        cluster_id: member.cluster_id.to_string(),
         revision: image.revision(),
-        applied_index: survivor.index,
-        term: survivor.term,
-        members: survivor.members.iter().cloned().map(SavedMember::from).collect(),
+        applied_index: member.index,
+        term: member.term,
+        members: member.members.iter().cloned().map(SavedMember::from).collect(),
     };
-    let mut file = BufWriter::new(File::create_new(path)?);
-    if survivor.machine.version().number >= ETCD_FORMAT_SINCE {
+    let mut file =
+        BufWriter::new(File::options().write(true).create_new(true).mode(0o600).open(path)?);
+    if member.machine.version().number >= ETCD_FORMAT_SINCE {
         write_in_etcd_format(image, header, &mut file)?;
         return file.into_inner()?.sync_all();
     }
@@ -92,24 +94,70 @@ fn write_in_etcd_format(image: Image, header: Header, file: &mut impl Write) -> 
     Ok(())
 }
 
-/// A directory for unfinished output, removed on drop.
-struct Scratch(PathBuf);
+/// The contents of a [`Scratch`].
+const STATE_COPY: &str = "state";
+const DRAFT: &str = "file";
+
+/// A directory for unfinished output, removed on drop. Only its owner can read it, because it has password hashes.
+struct Scratch {
+    path: PathBuf,
+    _lock: File,
+}
 
 impl Scratch {
     fn beside(file: &Path) -> Result<Scratch, SaveError> {
         let mut path = OsString::from(file);
         path.push(".unfinished");
         let path = PathBuf::from(path);
-        match fs::create_dir(&path) {
-            Ok(()) => Ok(Scratch(path)),
+        match Scratch::create(&path) {
+            Ok(_lock) => Ok(Scratch { path, _lock }),
             Err(source) => Err(SaveError::File { path, source }),
         }
+    }
+
+    /// Creates and locks the directory. Replaces one that a killed save has left.
+    fn create(path: &Path) -> io::Result<File> {
+        let lock = || {
+            let dir = File::open(path)?;
+            match dir.try_lock() {
+                Err(TryLockError::WouldBlock) => {
+                    Err(io::Error::other("another save is writing this file"))
+                }
+                // Some network file systems cannot lock a directory.
+                Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
+            }
+        };
+        let is_ours = |name: &String| name == STATE_COPY || name == DRAFT;
+        if OsVfs.list(path).is_ok_and(|names| names.iter().all(is_ours)) {
+            let _unused = lock()?;
+            fs::remove_dir_all(path)?;
+        }
+        DirBuilder::new().mode(0o700).create(path)?;
+        lock()
     }
 }
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // If this fails, the next save fails with an error that names the directory.
-        let _ = fs::remove_dir_all(&self.0);
+        // If this fails, the next save removes the directory.
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_directory_of_a_killed_save_is_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, left) = (folder.path().join("saved"), folder.path().join("saved.unfinished"));
+        fs::create_dir_all(left.join(STATE_COPY)).unwrap();
+        let running = Scratch::beside(&file).unwrap();
+        assert!(!left.join(STATE_COPY).exists());
+        assert!(Scratch::beside(&file).is_err() && left.exists());
+        drop(running);
+        fs::create_dir_all(left.join("foreign")).unwrap();
+        assert!(Scratch::beside(&file).is_err() && left.join("foreign").exists());
     }
 }

@@ -3,7 +3,7 @@
 //! A state may be larger than memory. So keys are counted by their hashes, and only the data of
 //! leases, locks and users is kept and loaded as a member would load it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::ops::Bound;
@@ -40,10 +40,11 @@ impl StateSummary {
 /// Builds a summary from the pairs of a state. The tables must come first.
 #[derive(Default)]
 pub struct Summarizer {
-    /// The tables, and the records of `attached`, without their values.
-    pairs: Pairs,
-    /// Keys that are or were on a lease or in a queue.
-    attached: HashSet<Vec<u8>>,
+    tables: Pairs,
+    /// The keys that the tables of queues refer to.
+    places: HashSet<Vec<u8>>,
+    /// The newest record so far, without its value, of each key that is on a lease or in a queue.
+    attached: HashMap<Vec<u8>, Record>,
     /// The hash of each key that exists after the records so far.
     live: HashSet<u64>,
     hasher: RandomState,
@@ -58,9 +59,9 @@ impl Summarizer {
         let (key, value) = pair;
         if key.first() != Some(&schema::RECORD_PREFIX) {
             if schema::subject(key) == Some(schema::Subject::Place) {
-                self.attached.insert(key[1..].to_vec());
+                self.places.insert(key[1..].to_vec());
             }
-            self.pairs.0.insert(key.clone(), value.clone());
+            self.tables.0.insert(key.clone(), value.clone());
             return Ok(());
         }
         let StatePart::Record(record) = StatePart::decode(pair)? else { return Ok(()) };
@@ -70,13 +71,12 @@ impl Summarizer {
             true => self.live.remove(&hash),
             false => self.live.insert(hash),
         };
-        let is_on_lease = !record.lease().is_none();
-        if is_on_lease || self.attached.contains(record.key()) {
-            if is_on_lease && !self.attached.contains(record.key()) {
-                self.attached.insert(record.key().to_vec());
-            }
+        if !record.lease().is_none() || !record.is_tombstone() && self.places.contains(record.key())
+        {
             let bare = Record::new(Parts { value: &[], ..record.parts() });
-            self.pairs.0.extend(StatePart::Record(bare).encode());
+            self.attached.insert(record.key().to_vec(), bare);
+        } else {
+            self.attached.remove(record.key());
         }
         Ok(())
     }
@@ -84,8 +84,10 @@ impl Summarizer {
     /// # Errors
     ///
     /// If a member could not start with the state.
-    pub fn finish(self) -> Result<StateSummary, Fault> {
-        let machine = Machine::load(&self.pairs)?;
+    pub fn finish(mut self) -> Result<StateSummary, Fault> {
+        let records = self.attached.into_values().map(StatePart::Record);
+        self.tables.0.extend(records.filter_map(|record| record.encode()));
+        let machine = Machine::load(&self.tables)?;
         let summary = StateSummary::of(&machine);
         if self.newest > summary.revision {
             return Err(Fault::Corrupt {
@@ -133,5 +135,29 @@ impl Engine for Pairs {
 
     fn size_bytes(&self) -> u64 {
         0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::Command;
+    use crate::machine::tests::{Member, delete, grant, one, put_on};
+
+    #[test]
+    fn the_history_of_locks_takes_no_memory() {
+        let mut member = Member::new();
+        member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+        member.apply(grant(7, 60));
+        for round in 0..50 {
+            let released = format!("released-{round}/7");
+            member.apply(Command::Put(put_on(&released, "", 7)));
+            member.apply(Command::DeleteRange(delete(one(&released))));
+            member.apply(Command::Put(put_on("held/7", "", 7)));
+        }
+        let mut summarizer = Summarizer::default();
+        member.machine.image().flatten().for_each(|pair| summarizer.note(&pair).unwrap());
+        assert_eq!(summarizer.attached.len(), 1);
+        assert_eq!(summarizer.finish().unwrap(), StateSummary::of(&member.machine));
     }
 }

@@ -616,3 +616,23 @@ fn a_damaged_etcd_file_is_an_error_at_worst() {
     assert!(reads > 100, "{reads} of the files were read");
     assert!(errors.len() > 8, "{errors:#?}");
 }
+
+#[test]
+fn a_snapshot_that_lost_its_hash_is_refused() {
+    let mut scene = Scene::new();
+    let bytes = in_etcd_format(&with_lock().machine);
+    let truncated = scene.file(&bytes[..bytes.len() - HASH_BYTES]);
+    let refused = check(&truncated).expect_err("no hash").to_string();
+    assert!(refused.contains("truncated"), "{refused}");
+    restore(&truncated, false, DEFAULT, &scene.member(), &mut |_| {}).expect("on request");
+}
+
+#[test]
+fn the_db_of_a_running_etcd_is_refused() {
+    let mut scene = Scene::new();
+    let db = scene.file(&etcd_3_6());
+    let opened_by_etcd = fs::File::open(&db).expect("a file");
+    opened_by_etcd.lock().expect("not locked yet");
+    let refused = attempt(&db, DEFAULT, &scene.member()).expect_err("in use").to_string();
+    assert!(refused.contains("a running etcd"), "{refused}");
+}

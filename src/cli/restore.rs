@@ -46,7 +46,7 @@ pub struct Options {
 
     /// Continue at the revision of the file, with its history, so that watches continue too. Only for a move, where
     /// nothing was written to the old cluster after the file was made
-    #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
+    #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted", "forget_leases"])]
     keep_revisions: bool,
 
     /// Omit leases and their keys, which frees all locks. Otherwise a lock that was released since
@@ -139,9 +139,9 @@ fn remark(restored: &Restored, rebase: RestoreRebase) {
     let Restored { founded, is_of_etcd, hash_checked, orphans, .. } = restored;
     let bump_revision = rebase.bump_revision;
     // Such a cluster cannot skip the revisions used by an earlier restore of the same file.
-    if founded.summary.version == ClusterVersion::FIRST && !is_of_etcd {
+    if founded.summary.version == ClusterVersion::FIRST && (!is_of_etcd || bump_revision > 0) {
         eprintln!(
-            "holdfast: the file is of cluster version 0. To restore it a second time, give \
+            "holdfast: the file is from etcd or of cluster version 0. To restore it a second time, give \
              --bump-revision {}, and more each further time: otherwise fencing tokens repeat",
             bump_revision.saturating_mul(2)
         );
@@ -149,6 +149,12 @@ fn remark(restored: &Restored, rebase: RestoreRebase) {
     if !hash_checked {
         eprintln!(
             "holdfast: no hash was checked: the file has none, or --skip-hash-check was given"
+        );
+    }
+    if *is_of_etcd && !hash_checked && bump_revision == 0 {
+        eprintln!(
+            "holdfast: the db of an etcd member that crashed or lagged lacks the last writes, whose revisions would \
+             be used again; prefer a file of `etcdctl snapshot save`"
         );
     }
     if *orphans > 0 {

@@ -127,7 +127,7 @@ async fn save(options: &SaveOptions) -> ExitCode {
         None => save_cluster(&options.cluster, &file, is_json).await,
     };
     let removed = saved.and_then(|()| match options.keep {
-        Some(keep) => remove_old(&options.file, keep.into()).map_err(|error| {
+        Some(keep) => remove_old(&options.file, &file, keep.into()).map_err(|error| {
             format!("{}: old files cannot be removed: {error}", options.file.display())
         }),
         None => Ok(()),
@@ -155,21 +155,30 @@ fn dated_name() -> String {
     )
 }
 
-/// Removes all but the newest `keep` files of `dir` that were named by [`dated_name`].
-fn remove_old(dir: &Path, keep: usize) -> io::Result<()> {
-    let is_dated = |name: &String| {
+/// Keeps `keep` of the files in `dir` that [`dated_name`] has named: `saved`, even if the clock was set back, and the
+/// newest others. Also removes what killed saves have left before `saved`.
+fn remove_old(dir: &Path, saved: &Path, keep: usize) -> io::Result<()> {
+    let is_dated = |name: &str| {
         let time = name.strip_prefix(DATED_PREFIX).and_then(|it| it.strip_suffix(DATED_SUFFIX));
         time.is_some_and(|time| {
             time.len() == 15 && time.bytes().all(|byte| byte.is_ascii_digit() || byte == b'T')
         })
     };
-    let mut names = Vec::new();
+    let mut others = Vec::new();
     for entry in fs::read_dir(dir)? {
-        names.extend(entry?.file_name().into_string().ok().filter(is_dated));
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if is_dated(name) && path != saved {
+            others.push(path);
+        } else if name.strip_suffix(".unfinished").is_some_and(is_dated)
+            && path.as_path() < saved
+            && path.is_file()
+        {
+            fs::remove_file(path)?;
+        }
     }
-    names.sort_unstable();
-    let old = names.len().saturating_sub(keep);
-    names[..old].iter().try_for_each(|name| fs::remove_file(dir.join(name)))
+    others.sort_unstable();
+    others.iter().rev().skip(keep - 1).try_for_each(fs::remove_file)
 }
 
 /// Saves the state that a member of the cluster has applied. The file is checked before it gets its name.
@@ -262,4 +271,23 @@ fn table(contents: &Contents) -> String {
         })
         .unzip();
     format!("{line}+\n{}|\n{line}+\n{}|\n{line}+\n", titles.concat(), values.concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotation_keeps_the_new_file_and_foreign_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let dated = |year: u32| format!("holdfast-{year}0101T000000Z.db");
+        let killed = dated(2020) + ".unfinished";
+        for name in [killed, dated(2021), dated(2022), dated(2030), dated(2031), "notes".into()] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        remove_old(dir.path(), &dir.path().join(dated(2022)), 2).unwrap();
+        let mut left = OsVfs.list(dir.path()).unwrap();
+        left.sort();
+        assert_eq!(left, [dated(2022), dated(2031), "notes".into()]);
+    }
 }

@@ -300,8 +300,8 @@ impl Foreign {
             }
             Ok::<(), EtcdError>(())
         })?;
-        if revision > 0 {
-            self.add(StatePart::AuthNumbers { enabled, revision });
+        if enabled || revision > 0 {
+            self.add(StatePart::AuthNumbers { enabled, revision: revision.max(1) });
         }
         bolt.read_bucket(USERS.as_bytes(), |_, value| {
             let stored = StoredUser::decode(value).ok().filter(|user| !user.name.is_empty());
