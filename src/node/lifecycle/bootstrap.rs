@@ -208,7 +208,7 @@ async fn assemble(
         writer,
         stopping: watch::Sender::new(false),
         background: TaskTracker::new(),
-        reader: Reader::new(confirmations),
+        reader: Reader::new(confirmations, consistency.clone()),
         renewals: Default::default(),
         membership: MembershipState::new(settings.change_rules),
         leadership: LeadershipState { failover: failover.clone(), has_leader },

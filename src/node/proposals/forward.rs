@@ -189,14 +189,16 @@ impl Node {
         self.with_timeout(call.answer()).await.map(drop)
     }
 
-    /// Requests a read point from `leader`.
+    /// Requests a read point from `leader`. For `follows_term` see [`Node::confirm_for_follower`].
     pub(in crate::node) async fn ask_read_point(
         &self,
         leader: MemberId,
+        follows_term: u64,
     ) -> Result<ReadPoint, Failure> {
         let peer = self.links_to(leader).ok_or(Failure::NoLeader)?;
         let mut client = peer.forward();
         let question = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
+        let question = Frame { follows_term, ..question };
         match tokio::time::timeout(ANSWER_DEADLINE, client.read_index(question)).await {
             Ok(Ok(answer)) => frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader),
             Ok(Err(_)) | Err(_) => Err(Failure::NoLeader),
@@ -283,7 +285,8 @@ impl forward_server::Forward for ForwardService {
 
     async fn read_index(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        let point = self.node.confirm_leadership().await;
+        let (follower, term) = (links::origin_of(&request), request.get_ref().follows_term);
+        let point = self.node.confirm_for_follower(follower, term).await;
         let point = point.map_err(|failure| Status::unavailable(failure.to_string()))?;
         frame::encode(&point).map(Response::new)
     }

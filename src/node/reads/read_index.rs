@@ -3,6 +3,9 @@
 //! All reads that wait on this member share one confirmation of leadership. Reads that arrive during a round
 //! wait for the next one, because a confirmation that was requested before a read began proves nothing for
 //! that read.
+//!
+//! A confirmation shows that a majority had not voted in a later term when the reads began. A follower's request is
+//! such a proof for the follower itself. So among three voters, its reads need no heartbeats.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +18,9 @@ use crate::mutant;
 use crate::node::proposals::forward::ReadPoint;
 use crate::node::{Failure, Node, Role, locked};
 use crate::raft::confirmations::{Confirmations, RequestNumber};
-use crate::types::Timestamp;
+use crate::raft::consistency::ConsistencyCheck;
+use crate::raft::types::{Vote, has_majority};
+use crate::types::{MemberId, Timestamp};
 
 /// The pause between two rounds that found no leader, unless a leader is elected earlier.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -31,11 +36,12 @@ pub struct Reader {
     waiting: Mutex<Vec<Waiting>>,
     arrived: Notify,
     pub confirmations: Arc<Confirmations>,
+    consistency: Arc<ConsistencyCheck>,
 }
 
 impl Reader {
-    pub fn new(confirmations: Arc<Confirmations>) -> Reader {
-        Reader { waiting: Mutex::default(), arrived: Notify::new(), confirmations }
+    pub fn new(confirmations: Arc<Confirmations>, consistency: Arc<ConsistencyCheck>) -> Reader {
+        Reader { waiting: Mutex::default(), arrived: Notify::new(), confirmations, consistency }
     }
 }
 
@@ -117,7 +123,7 @@ impl Node {
             let mut changes = self.shared.role.subscribe();
             let other = |now: &Role| now.term != role.term || now.leader != role.leader;
             tokio::select! {
-                point = self.ask_read_point(leader) => point?,
+                point = self.ask_read_point(leader, self.follows_term(leader, role.term)) => point?,
                 _ = changes.wait_for(other) => return Err(Failure::NoLeader),
             }
         };
@@ -127,8 +133,44 @@ impl Node {
         Ok(point)
     }
 
-    /// Confirms with a quorum that this member leads. Used for reads on this member and on followers.
-    pub(in crate::node) async fn confirm_leadership(&self) -> Result<ReadPoint, Failure> {
+    /// `term` if this member would answer a heartbeat that `leader` sends in it now, otherwise zero.
+    fn follows_term(&self, leader: MemberId, term: u64) -> u64 {
+        // A member that may have lost votes accepts no heartbeats, and so has no leader.
+        let follows = self.leader() == Some(leader)
+            && self.reader.consistency.follows(&Vote::new_committed(term, leader.0));
+        if follows { term } else { 0 }
+    }
+
+    /// The read point for `follower`, which followed this member in `term` after its reads began. Asks other members
+    /// only if the two are not a majority of that term.
+    pub(crate) async fn confirm_for_follower(
+        &self,
+        follower: MemberId,
+        term: u64,
+    ) -> Result<ReadPoint, Failure> {
+        let role = self.role();
+        let Some(leading) = role.leading.filter(|_| role.term == term) else {
+            return self.confirm_leadership().await;
+        };
+        let (me, now) = (self.identity.member_id.0, leading.now(self.clock.as_ref()));
+        // openraft's metrics may lag behind its vote, its membership and its commits.
+        let committed = self.raft.with_raft_state(move |state| {
+            let voters = state.membership_state.effective().membership().get_joint_config();
+            let is_confirmed = *state.vote_ref() == Vote::new_committed(term, me)
+                && (has_majority(voters, &[me, follower.0].into())
+                    || mutant::is("read-on-a-minority"));
+            // It covers all earlier terms, because a member that is `leading` has applied an entry of its own.
+            let committed = state.cluster_committed().max(state.local_committed());
+            committed.filter(|_| is_confirmed).map(|committed| committed.index)
+        });
+        match committed.await.map_err(|_| Failure::Stopping)? {
+            Some(index) => Ok(ReadPoint { index, now }),
+            None => self.confirm_leadership().await,
+        }
+    }
+
+    /// Confirms with a quorum that this member leads.
+    async fn confirm_leadership(&self) -> Result<ReadPoint, Failure> {
         let role = self.role();
         let leading = role.leading.ok_or(Failure::NoLeader)?;
         let now = leading.now(self.clock.as_ref());

@@ -9,7 +9,7 @@ use crate::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
 use crate::raft::types::Vote;
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 /// The follower accepts two entries, then votes for another leader, and its answers arrive late. The commit
 /// index that was sent between them has the same last entry as the second one. If the second answer counted
@@ -53,6 +53,31 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
     cluster.settle().await;
     assert!(!read.is_finished());
     read.abort();
+    cluster.member.stop().await;
+}
+
+#[tokio::test]
+async fn a_follower_confirms_its_own_read_only_as_a_voter_of_the_same_term() {
+    let cluster = ScriptedCluster::new().await;
+    let node = &cluster.member.node;
+    let (term, last) = (node.role().term, node.applied_index());
+    cluster
+        .second
+        .script
+        .send_modify(|script| (script.entries_up_to, script.heartbeats) = (last, false));
+    let mut members = node.members().into_iter().map(|member| member.id);
+    let voter = members.find(|id| *id != node.identity().member_id).unwrap();
+    let unconfirmed = [(voter, 0), (voter, term + 1), (MemberId(7), term)].map(|(member, term)| {
+        let node = node.clone();
+        tokio::spawn(async move { node.confirm_for_follower(member, term).await })
+    });
+    let point = within("a read without heartbeats", node.confirm_for_follower(voter, term)).await;
+    assert!(point.unwrap().index >= last);
+    cluster.settle().await;
+    for read in unconfirmed {
+        assert!(!read.is_finished(), "no majority has confirmed it");
+        read.abort();
+    }
     cluster.member.stop().await;
 }
 
