@@ -1,5 +1,5 @@
-//! Turns `proto/` into Rust, without a `protoc` on the machine, and etcd's part of it into tables for
-//! the JSON gateway.
+//! Compiles `proto/` to Rust without `protoc`, and generates the JSON gateway's tables from etcd's
+//! part of it.
 //!
 //! Paths are relative: cargo runs this in the folder of the package.
 
@@ -48,7 +48,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     share_code(Path::new(&env::var("OUT_DIR")?))
 }
 
-/// Puts the types of `src/codec/calls.rs` in the place of tonic's, which the compiler copies for each method.
+/// Replaces tonic's call types, which are monomorphized for each method, with those of
+/// `src/codec/calls.rs`.
 fn share_code(folder: &Path) -> Result<(), Box<dyn Error>> {
     for file in fs::read_dir(folder)? {
         let path = file?.path();
@@ -60,7 +61,7 @@ fn share_code(folder: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The methods of etcd's services and what they take and answer, in the types of
+/// Generates the methods of etcd's services with their requests and responses, in the types of
 /// `src/api/gateway/schema.rs`.
 fn tables(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let mut text = String::from("pub static METHODS: &[Method] = &[\n");
