@@ -10,8 +10,8 @@
 #   HOLDFAST_CONTEXT=../target/static HOLDFAST_DOCKERFILE=Dockerfile \
 #       docker-compose --file deploy/docker-compose.yml up --detach --build
 #
-# As set up here, nothing on either port asks who is calling: the client ports are published on loopback only.
-# Three members on one host survive the loss of a container, not of the host.
+# In this setup neither port authenticates callers, so the client ports are published on loopback
+# only. Three members on one host survive the loss of a container, not of the host.
 version: "3.4"
 
 x-member: &member

@@ -3,8 +3,9 @@
 #   kubectl apply --filename deploy/kubernetes/holdfast.yaml
 #   kubectl exec holdfast-0 -- /usr/local/bin/holdfast health
 #
-# Clients inside the cluster use http://holdfast:2379. Replace the image by one that your registry has. Without
-# TLS whoever reaches port 2380 can take part in the cluster: docs/operations.md, "TLS".
+# Clients inside the cluster use http://holdfast:2379. Replace the image with one from your
+# registry. Without TLS, any process that reaches port 2380 can act as a member: docs/operations.md,
+# "TLS".
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +16,7 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# Gives each member a name that the others find before it is ready.
+# Gives each member a DNS name that resolves before the member is ready.
 apiVersion: v1
 kind: Service
 metadata:
