@@ -6,10 +6,10 @@ use std::str::FromStr;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// How many members a cluster has if nothing is said.
+/// The default cluster size.
 pub const USUAL_MEMBERS: usize = 3;
 
-/// How the name of a cell ends whose members are of two versions.
+/// The name suffix of a cell whose members run two versions.
 const MIXED: &str = "+mixed";
 
 /// What clients do.
@@ -43,11 +43,11 @@ pub enum Fault {
     Pause,
     /// The leader is cut off from the others.
     PartitionLeader,
-    /// A follower, of five members two of them, cut off from the others.
+    /// One follower, or two of five members, is cut off from the others.
     PartitionMinority,
-    /// The leader's packets reach nobody, or nobody's reach the leader.
+    /// All packets from the leader to its peers are dropped, or all in the other direction.
     PartitionOneWay,
-    /// Each member still talks with two others, of three members only one does.
+    /// Each member reaches only two others; with three members, only one reaches both others.
     PartitionRing,
     /// A fifth of all packets between members is lost.
     Lossy,
@@ -61,7 +61,7 @@ pub enum Fault {
     IoError,
     /// The leader or a follower loses its power, and what it had not synced.
     PowerCut,
-    /// All of them do, at one moment.
+    /// All members lose power at once.
     PowerCutAll,
     /// The leader or a follower is removed, and a new member takes its place.
     Member,
@@ -71,19 +71,20 @@ pub enum Fault {
     Corruption,
     /// A member comes back so late that it must be sent a snapshot, while the history is compacted.
     Snapshot,
-    /// The leader or a follower goes on with the other program, the released one or the one under test.
+    /// The leader or a follower restarts with the other binary: the released one or the one under
+    /// test.
     Upgrade,
-    /// One of those after the other, at random.
+    /// These faults one after another, in random order.
     All,
 }
 
-/// A workload under a fault: `lock:partition-leader`; with so many members: `lock:kill@5`; with some of
-/// them of the released version: `lock:kill+mixed` or `lock:kill@5+mixed`.
+/// A workload under a fault: `lock:partition-leader`; with a cluster size: `lock:kill@5`; with some
+/// members of the released version: `lock:kill+mixed` or `lock:kill@5+mixed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cell {
     pub workload: Workload,
     pub fault: Fault,
-    /// As many as the command line says, if not given.
+    /// `None`: the size from the command line.
     pub members: Option<usize>,
     /// Some members, by the seed, run the released program.
     pub mixed: bool,
@@ -135,7 +136,7 @@ impl Cell {
 }
 
 impl Fault {
-    /// Whether it happens to a disk, of which each member then has its own.
+    /// Whether this is a disk fault, for which each member needs its own disk.
     pub fn needs_disks(self) -> bool {
         matches!(
             self,
@@ -150,8 +151,8 @@ impl Fault {
 }
 
 impl Workload {
-    /// How many operations that were done a second, while nothing is wrong, make a run a run. Leases
-    /// mostly wait for time to pass, and of the transfers most find that something has changed.
+    /// The minimum of successful operations per second, before any fault, for a valid run. Lease
+    /// clients mostly wait, and most transfers fail their comparison.
     pub fn least_rate(self) -> f64 {
         match self {
             Workload::Lease | Workload::Txn => 200.0,
@@ -169,12 +170,12 @@ pub struct Setup {
     pub members: usize,
     pub seed: u64,
     pub least_rate: f64,
-    /// The reads of `register` are serializable, but are held to be linearizable.
+    /// The reads of `register` are serializable, but are checked as if they were linearizable.
     pub treat_serializable_as_linearizable: bool,
-    /// Clients make no more than so many calls a second.
+    /// The maximum number of client calls per second.
     #[serde(default)]
     pub rate: Option<u32>,
-    /// A long run: the members compact their history to so many revisions.
+    /// For long runs: the number of revisions that members keep when they compact.
     #[serde(default)]
     pub retention: Option<u32>,
     pub binary: String,

@@ -1,4 +1,5 @@
-//! A file system for each member's data, small and in a file: it can be made slow, filled, and cut off.
+//! A small loop-mounted file system for each member's data. It can be throttled, filled, and
+//! powered off.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
@@ -14,13 +15,13 @@ use crate::shell::run;
 /// How often [`Disk::sync_time`] syncs.
 const SYNCS: u32 = 2;
 
-/// Where writes of a device are limited; a kernel that manages all resources by cgroup v2 has not.
+/// The write throttle of block devices. A kernel that uses only cgroup v2 does not have it.
 const THROTTLE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
 
-/// A file system that nobody uses any more can be unmounted by then.
+/// The timeout for unmounting a file system that is no longer in use.
 const RELEASED: Duration = Duration::from_secs(10);
 
-/// What fills a disk.
+/// The file that fills a disk.
 const BALLAST: &str = "ballast";
 
 /// Removed and unmounted with the runner's mount namespace.
@@ -28,12 +29,12 @@ const BALLAST: &str = "ballast";
 pub struct Disk {
     image: PathBuf,
     mount: PathBuf,
-    /// Another one after each mount.
+    /// The device number, which changes with each mount.
     device: Mutex<String>,
 }
 
 impl Disk {
-    /// Makes a file system of so many MiB in `image` and mounts it at `mount`.
+    /// Creates a file system of `mib` MiB in `image` and mounts it at `mount`.
     pub fn make(image: &Path, mount: &Path, mib: u64) -> Result<Disk, String> {
         let io = |e: std::io::Error| format!("{}: {e}", image.display());
         File::create(image).map_err(io)?.set_len(mib << 20).map_err(io)?;
@@ -64,11 +65,12 @@ impl Disk {
         disks::shut_down(&self.mount).map_err(|e| format!("{}: {e}", self.mount.display()))
     }
 
-    /// Mounts it again. Nobody may use it any more. Whether a write was lost that was not synced.
+    /// Mounts the disk again; no process may be using it. Returns whether an unsynced write was
+    /// lost.
     pub fn restore_power(&self) -> Result<bool, String> {
         let place = self.mount.to_string_lossy();
         let deadline = Instant::now() + RELEASED;
-        // A process that was killed may still be about to let go of it.
+        // A killed process may not have closed its files yet.
         while let Err(why) = run("umount", &[&place]) {
             if Instant::now() > deadline {
                 return Err(why);
@@ -86,15 +88,15 @@ impl Disk {
         Ok(disks::has_lost(&self.mount))
     }
 
-    /// Lets through so many writes a second, all of them with 0.
+    /// Limits the writes per second; 0 removes the limit.
     pub fn limit(&self, writes_a_second: u32) -> Result<(), String> {
         let device = self.device.lock().expect("nothing panics with it").clone();
         let text = format!("{device} {writes_a_second}");
         fs::write(THROTTLE, text).map_err(|e| format!("{THROTTLE}: {e}"))
     }
 
-    /// How long it takes to make a small write durable, in the mean of two: after a rest, a disk with a
-    /// limit lets the first writes through at once.
+    /// The time to make a small write durable, averaged over two: after an idle period, a throttled
+    /// disk lets the first writes through at once.
     pub fn sync_time(&self) -> Result<Duration, String> {
         let path = self.mount.join("probe");
         let io = |e: std::io::Error| format!("{}: {e}", path.display());
@@ -107,7 +109,7 @@ impl Disk {
         Ok(began.elapsed() / SYNCS)
     }
 
-    /// Takes all the space there is, and makes sure that there is none.
+    /// Allocates all free space, and verifies that none is left.
     pub fn fill(&self) -> Result<String, String> {
         let path = self.mount.join(BALLAST);
         let io = |e: std::io::Error| format!("{}: {e}", path.display());
@@ -135,7 +137,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Left over, the limit would meet whoever has the device next; the mount goes by itself.
+        // A leftover limit would affect the next user of the device. The mount ends with the
+        // namespace.
         if Path::new(THROTTLE).exists()
             && let Err(complaint) = self.limit(0)
         {

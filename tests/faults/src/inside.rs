@@ -1,8 +1,8 @@
-//! A network and a mount namespace of the run's own.
+//! A private network namespace and mount namespace for the run.
 //!
-//! The bridge, its rules, the mounts and the namespaces of the members hang on these, and the members
-//! end with the runner. So nothing has a name that another run could have taken, and when the runner
-//! goes, however it goes, the kernel removes all of it.
+//! The bridge, its rules, the mounts and the members' namespaces belong to these, and the members
+//! exit with the runner. So no name can collide with another run, and the kernel removes everything
+//! however the runner ends.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -11,12 +11,12 @@ use std::process::Command;
 /// Set in the environment of a runner that is inside.
 const INSIDE: &str = "HOLDFAST_FAULTS_INSIDE";
 
-/// Starts this program again inside, in this process, unless it is there already. The checks learn by
-/// `HOLDFAST_BIN` what the program under test is.
+/// Re-executes this program inside the namespaces, unless it already runs in them. `HOLDFAST_BIN`
+/// passes the program under test to the checks.
 ///
 /// # Errors
 ///
-/// If that is not possible, as without being root.
+/// If that fails, for example without root.
 pub fn enter(binary: &Path) -> Result<(), String> {
     if std::env::var_os(INSIDE).is_some() {
         return crate::shell::run("ip", &["link", "set", "lo", "up"]).map(|_| ());

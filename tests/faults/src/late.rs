@@ -1,8 +1,8 @@
-//! Frames that arrive late, some of them twice and some before others that were sent earlier.
+//! Delays, duplicates and reorders Ethernet frames.
 //!
-//! The kernel this is for has no `netem`. While the fault is there, packet filters hand what members
-//! send each other to a tap device in the bridge, and a thread puts it back by the same device when it
-//! is due. The bridge does not learn from that device, so everything else goes as it always does.
+//! The target kernel has no `netem`. During the fault, packet filters redirect traffic between
+//! members to a tap device in the bridge, and a thread writes each frame back to that device when
+//! it is due. Address learning is off for the device, so other traffic is unaffected.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -27,28 +27,28 @@ use crate::shell::run;
 /// The device, in the network namespace of the run.
 pub const DEVICE: &str = "late";
 
-/// How late frames are, one way.
+/// The one-way delay.
 const DELAY_MS: Range<u64> = 20..80;
-/// No frame is less late than this.
+/// The minimum delay.
 pub const LEAST: Duration = Duration::from_millis(DELAY_MS.start);
-/// A link is as late as it is for so long, then it is drawn anew: drawn for each frame, a busy link
-/// would always be as late as its latest.
-const DRAWN_ANEW: Duration = Duration::from_millis(50);
-/// Of all frames so many come twice, and so many do not wait for those before them.
+/// How long a link keeps its delay before a new one is drawn. If it were drawn per frame, a busy
+/// link would always have the maximum delay.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(50);
+/// The fractions of frames that are duplicated, and that may overtake earlier ones.
 const DOUBLED: f64 = 0.01;
 const HURRIED: f64 = 0.04;
 
 /// Frames that are held at most; further ones are lost, as in any switch.
 const MOST_HELD: usize = 20_000;
-/// Larger than any frame: a device that promises nothing gets large segments in pieces.
+/// Larger than any frame: the kernel splits large segments for a device without offloads.
 const FRAME_BYTES: usize = 4096;
 
 const TUN: &str = "/dev/net/tun";
 const TUNSETIFF: Opcode = opcode::write::<i32>(b'T', 202);
-/// `IFF_TAP | IFF_NO_PI`: frames, and nothing before them.
+/// `IFF_TAP | IFF_NO_PI`: Ethernet frames without a packet information header.
 const TAP: u16 = 0x0002 | 0x1000;
 
-/// What has become of the frames.
+/// Frame statistics.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Counts {
     pub late: u64,
@@ -65,7 +65,7 @@ impl fmt::Display for Counts {
     }
 }
 
-/// The device and the thread behind it. Both go when this is dropped; what is held then comes at once.
+/// The tap device and its thread. Dropping this delivers all held frames at once and removes both.
 #[derive(Debug)]
 pub struct Relay {
     stop: Arc<AtomicBool>,
@@ -110,7 +110,7 @@ impl Drop for Relay {
     }
 }
 
-/// Whether frames can be made late here.
+/// Whether this machine can delay frames.
 pub fn can_be_had() -> bool {
     Path::new(TUN).exists()
 }
@@ -176,7 +176,7 @@ struct Link {
     last: Instant,
 }
 
-/// What is held of all links, each from one hardware address to another.
+/// The held frames of all links. A link is a pair of source and destination MAC addresses.
 #[derive(Debug)]
 struct Links {
     random: StdRng,
@@ -197,9 +197,10 @@ impl Links {
         }
     }
 
-    /// Takes a frame that came now, and settles when it is due.
+    /// Queues a frame that arrived at `now`, and decides when it is due.
     fn hold(&mut self, frame: &[u8], now: Instant) {
-        // Only IPv4 was sent here by the members; what else there is, the device itself says.
+        // Only the members' IPv4 traffic is redirected here; anything else comes from the device
+        // itself.
         let (Some(addresses), Some([0x08, 0x00])) = (frame.first_chunk::<12>(), frame.get(12..14))
         else {
             return;
@@ -215,7 +216,7 @@ impl Links {
             drawn: now,
             last: now,
         });
-        if now.saturating_duration_since(link.drawn) >= DRAWN_ANEW {
+        if now.saturating_duration_since(link.drawn) >= REDRAW_INTERVAL {
             (link.delay, link.drawn) = (draw(random), now);
         }
         let due = if random.random_bool(HURRIED) {
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_late_some_twice_and_some_before_others() {
+    fn frames_are_delayed_duplicated_and_reordered() {
         let began = Instant::now();
         let mut links = Links::new(7);
         let (mut arrived, mut now) = (Vec::new(), began);
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ipv4_is_left_alone() {
+    fn frames_other_than_ipv4_are_ignored() {
         let mut links = Links::new(7);
         links.hold(&[0xff; 60], Instant::now());
         links.hold(&[8], Instant::now());

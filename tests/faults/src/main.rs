@@ -1,5 +1,5 @@
-//! Real members, real faults: one command that runs a cluster in network namespaces, does to it what
-//! happens in data centers, and checks what clients were told.
+//! Runs a real cluster in network namespaces, injects the faults that occur in data centers, and
+//! checks the responses that clients received.
 //!
 //! ```text
 //! faults run --workload lock --fault partition-leader --seconds 45 --out DIR
@@ -11,8 +11,8 @@
 //! faults report DIR
 //! ```
 //!
-//! Exit codes: 0 passed, 1 violated, 2 wrong command line, 3 invalid (it was no test: too little
-//! load, or a fault that did not take hold), 4 it could not be run.
+//! Exit codes: 0 passed, 1 violated, 2 wrong command line, 3 invalid (too little load, or a fault
+//! that had no effect), 4 it could not be run.
 //!
 //! It needs root, `ip`, `nft`, `mkfs.ext4`, `setpriv`, `nsenter` and `unshare`; `slow-net` also `/dev/net/tun` and
 //! nftables with `fwd`, `slow-disk` the blkio controller of cgroup v1, and `clock-jump` libfaketime and a program that
@@ -54,7 +54,9 @@ use verdict::{Judgement, VERDICT, Verdict};
 const COULD_NOT_RUN: u8 = 4;
 
 #[derive(Parser)]
-#[command(about = "Runs a cluster under real faults and checks what clients were told")]
+#[command(
+    about = "Runs a cluster under real faults and checks the responses that clients received"
+)]
 struct Cli {
     #[command(subcommand)]
     what: Command,
@@ -68,7 +70,7 @@ enum Command {
         workload: Workload,
         #[arg(long)]
         fault: Fault,
-        /// Have some members, by the seed, run the released program: HOLDFAST_RELEASED_BIN.
+        /// Run the released program, HOLDFAST_RELEASED_BIN, on some members, chosen by the seed.
         #[arg(long)]
         mixed: bool,
         /// Where the record goes.
@@ -77,11 +79,11 @@ enum Command {
         #[command(flatten)]
         options: Options,
     },
-    /// Runs several cells and says of each what came out.
+    /// Runs several cells and prints the outcome of each.
     Matrix(Matrix),
     /// One long cell under all faults, and the cells of the rotation beside it; a table of both.
     Soak(Soak),
-    /// Judges a record again.
+    /// Checks a record again.
     Check { dir: PathBuf },
     /// Writes the page about a record again.
     Report { dir: PathBuf },
@@ -94,23 +96,24 @@ pub struct Options {
     seconds: u64,
     #[arg(long, default_value_t = cell::USUAL_MEMBERS)]
     members: usize,
-    /// Of all choices; a new one if not given.
+    /// The seed for all random choices; random if not given.
     #[arg(long)]
     seed: Option<u64>,
     /// The program under test: HOLDFAST_BIN or the newest build, if not given.
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// Acknowledged operations a second before the first fault, below which it is no test; depends on
-    /// the workload, if not given.
+    /// Acknowledged operations per second before the first fault, below which the run is invalid;
+    /// the default depends on the workload.
     #[arg(long)]
     least_rate: Option<f64>,
-    /// No more calls a second than these; `register` only.
+    /// The maximum number of calls per second; `register` only.
     #[arg(long)]
     rate: Option<u32>,
-    /// A long run: have the members compact their history to so many revisions.
+    /// For long runs: the number of revisions that members keep when they compact.
     #[arg(long)]
     retention: Option<u32>,
-    /// Hold serializable reads to be linearizable, which they are not: shows that the check finds it.
+    /// Check serializable reads as if they were linearizable, to show that the check finds stale
+    /// reads.
     #[arg(long)]
     treat_serializable_as_linearizable: bool,
 }
@@ -196,7 +199,7 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     print(&judgement);
     println!("    {}", out.display());
     if judgement.verdict != Verdict::Violated {
-        // What the members kept is of use only with a violation, and large.
+        // The members' data is large, and useful only after a violation.
         remove_data(&out)?;
     }
     Ok(judgement.verdict.code())
@@ -222,7 +225,7 @@ fn judge(dir: &Path) -> Result<Judgement, String> {
     verdict::judge(&lines, &record::read(&dir.join(NEMESIS))?, &samples(dir)?)
 }
 
-/// None in records of a time before there were any.
+/// Empty for a record without samples.
 fn samples(dir: &Path) -> Result<Vec<Sample>, String> {
     let path = dir.join(RESOURCES);
     if path.exists() { record::read(&path) } else { Ok(Vec::new()) }

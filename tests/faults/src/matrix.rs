@@ -11,7 +11,7 @@ use crate::cell::{Cell, Fault, Workload};
 use crate::verdict::Judgement;
 use crate::{Options, nemesis, rotation};
 
-/// The exit code of a run that was no test: too little load, or a fault that did not take hold.
+/// The exit code of an invalid run: too little load, or a fault that had no effect.
 pub const INVALID: u8 = 3;
 
 #[derive(Args)]
@@ -19,7 +19,7 @@ pub struct Matrix {
     /// WORKLOAD:FAULT[@MEMBERS][+mixed], with spaces between them.
     #[arg(long, required_unless_present = "turn", default_value = "")]
     cells: String,
-    /// Without cells: twelve of all there are, those of this turn.
+    /// Without --cells: run the twelve cells of this turn of the rotation.
     #[arg(long)]
     turn: Option<usize>,
     /// Where the records go, a directory each.
@@ -31,22 +31,22 @@ pub struct Matrix {
     /// How many acknowledged operations all cells together must have checked.
     #[arg(long, default_value_t = 0)]
     least_operations: usize,
-    /// WORKLOAD:RULE, with spaces between them, for a server that is known to break promises: each cell must
-    /// find this rule violated, or it is this program that is wrong.
+    /// WORKLOAD:RULE, separated by spaces, for a server with known violations: each cell must find
+    /// this rule violated, or the check is defective.
     #[arg(long, default_value = "")]
     expect_violated: String,
     #[command(flatten)]
     options: Options,
 }
 
-/// Runs the cells and gives the exit code of the worst: a violation, then one that could not be run,
-/// then one that was no test. A cell that was no test is run once more, in a folder of its own and with
-/// no other beside it: the machine may have been too slow for several. If violations are expected, it is
-/// 0 when every cell has its own and else 1.
+/// Runs the cells and returns the worst exit code: violated, then could not be run, then invalid.
+/// An invalid cell is run once more, alone and in its own folder, because the machine may have been
+/// too slow for several. If violations are expected, returns 0 when every cell has its expected
+/// ones, and otherwise 1.
 ///
 /// # Errors
 ///
-/// If the cells are none, or this program cannot be started again.
+/// If the list of cells is invalid, or this program cannot be started again.
 pub fn run(matrix: &Matrix) -> Result<u8, String> {
     let cells: Result<Vec<Cell>, String> =
         matrix.cells.split_whitespace().map(str::parse).collect();
@@ -89,7 +89,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
                 outcomes.push((cell, code, Judgement::left_in(&dir(cell, again))));
             }
         }
-        // There is no event for the end of any one of several children without more machinery.
+        // Polls, because the standard library cannot wait for any one of several children.
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
     println!("\n{:<32} {:<17} acknowledged", "cell", "outcome");
@@ -110,7 +110,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     if !expected.is_empty() {
         let missed = outcomes.iter().filter(|(cell, _, judgement)| {
             let violations = judgement.as_ref().map_or(&[][..], |j| &j.violations);
-            !is_found_out(cell.workload, violations, &expected)
+            !has_expected_violations(cell.workload, violations, &expected)
         });
         let missed: Vec<String> = missed.map(|(cell, ..)| cell.to_string()).collect();
         match missed.is_empty() {
@@ -144,8 +144,12 @@ impl FromStr for Expected {
     }
 }
 
-/// Whether these are the violations that are expected of a workload: something must be.
-fn is_found_out(workload: Workload, violations: &[String], expected: &[Expected]) -> bool {
+/// Whether violations are expected of `workload`, and all of them were found.
+fn has_expected_violations(
+    workload: Workload,
+    violations: &[String],
+    expected: &[Expected],
+) -> bool {
     let mut rules = expected.iter().filter(|e| e.workload == workload).peekable();
     let is_broken = |e: &Expected| {
         violations.iter().any(|v| v.split_once(':').is_some_and(|(rule, _)| rule == e.rule))
@@ -153,7 +157,7 @@ fn is_found_out(workload: Workload, violations: &[String], expected: &[Expected]
     rules.peek().is_some() && rules.all(is_broken)
 }
 
-/// The exit code of the worst of these: a violation, then what could not be run, then no test.
+/// The worst of these exit codes: violated, then could not be run, then invalid.
 pub fn worst(codes: &[Option<i32>]) -> u8 {
     let any = |wanted| codes.contains(&Some(wanted));
     let broken = codes.iter().any(|code| !matches!(code, Some(0 | 1 | 3)));
@@ -208,10 +212,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_rule_that_is_expected_finds_a_server_out() {
+    fn only_a_violation_of_the_expected_rule_counts() {
         let expected = ["lock:NoGhost", "register:stale"].map(|text| text.parse().expect("a rule"));
-        let found =
-            |workload, violation: &str| is_found_out(workload, &[violation.to_owned()], &expected);
+        let found = |workload, violation: &str| {
+            has_expected_violations(workload, &[violation.to_owned()], &expected)
+        };
         assert!(found(Workload::Lock, "NoGhost: h/q/3/7 stayed"));
         assert!(!found(Workload::Lock, "Fencing: NoGhost"));
         assert!(found(Workload::Register, "stale: a read"));

@@ -16,10 +16,10 @@ use crate::net::{Net, address};
 
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
-/// Of a member, in its mount.
+/// A member's data directory, within its mount.
 const DATA_DIR: &str = "member-data";
 
-/// They end with the runner, or when this is dropped.
+/// The processes end with the runner, or when this is dropped.
 #[derive(Debug)]
 pub struct Members {
     addresses: Addresses,
@@ -28,7 +28,7 @@ pub struct Members {
     processes: Processes,
 }
 
-/// The number of each member's process, 0 without one, for who looks on while the members come and go.
+/// Each member's process id, or 0 while it is down. Shared with observers across restarts.
 #[derive(Debug, Clone)]
 pub struct Processes(Arc<Vec<AtomicU32>>);
 
@@ -44,7 +44,7 @@ impl Processes {
 
 #[derive(Debug)]
 struct Member {
-    /// Its place among the programs.
+    /// An index into the programs.
     program: usize,
     namespace: String,
     data: PathBuf,
@@ -55,8 +55,8 @@ struct Member {
 }
 
 impl Members {
-    /// Settles flags and directories below `dir`, and starts nothing. Each member runs the first of the
-    /// programs until [`Members::change_program`] gives it another.
+    /// Chooses flags and directories below `dir`, and starts nothing. Each member runs the first
+    /// program until [`Members::change_program`] is called.
     pub fn prepare(
         dir: &Path,
         programs: Vec<PathBuf>,
@@ -139,7 +139,7 @@ impl Members {
         &self.members[member].data
     }
 
-    /// What the member itself keeps there.
+    /// The member's `--data-dir`.
     pub fn data_dir(&self, member: usize) -> PathBuf {
         self.data(member).join(DATA_DIR)
     }
@@ -167,7 +167,7 @@ impl Members {
         let io = |e: std::io::Error| format!("{}: {e}", m.data.display());
         std::fs::create_dir_all(&m.data).map_err(io)?;
         let log = File::options().create(true).append(true).open(&m.log).map_err(io)?;
-        // Each of these becomes the next, so the child's number is the member's.
+        // Each of these programs execs the next, so the child's pid is the member's.
         let child = command(Path::new("setpriv"))
             .args(["--pdeathsig", "KILL", "nsenter"])
             .arg(format!("--net={}", m.namespace))
@@ -230,8 +230,8 @@ impl Members {
         tokio::time::timeout(limit, leader).await.ok()
     }
 
-    /// Waits until each of these has answered a linearizable read, at most for `limit`; those that
-    /// did not.
+    /// Waits up to `limit` until each of `among` has answered a linearizable read. Returns those
+    /// that did not.
     pub async fn not_serving(&self, among: &[usize], limit: Duration) -> Vec<usize> {
         let deadline = tokio::time::Instant::now() + limit;
         let mut left = Vec::new();

@@ -1,4 +1,4 @@
-//! The network between the members: a namespace for each, one bridge, and what is cut of it.
+//! The network between the members: a namespace for each, one bridge, and filter rules.
 //!
 //! Clients run in the runner and reach every member over the bridge, whatever is cut between the
 //! members: rules are on what the bridge forwards from one port to another.
@@ -15,10 +15,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::late::{self, Relay};
 use crate::shell::{run, run_with_input};
 
-/// How long a new namespace may take to be there.
+/// The timeout for a new namespace to appear.
 const NAMESPACE: Duration = Duration::from_secs(5);
 
-/// Packets sent back and forth to take the time of one, and how long one may take.
+/// How many echoes measure a round trip, and the timeout of each.
 const ECHOES: u32 = 5;
 const ECHO: Duration = Duration::from_secs(2);
 
@@ -29,7 +29,7 @@ pub type Way = (usize, usize);
 pub struct Net {
     /// Each holds the namespace of a member, which thereby outlives the member's process.
     holders: Vec<Child>,
-    /// There while packets come late.
+    /// Set while packets are delayed.
     relay: Mutex<Option<Relay>>,
 }
 
@@ -61,7 +61,7 @@ impl Net {
         self.holders.push(holder);
         let own = std::fs::read_link("/proc/self/ns/net").map_err(|e| e.to_string())?;
         let deadline = Instant::now() + NAMESPACE;
-        // It is there as soon as the holder has left ours.
+        // The namespace exists once the holder has left ours.
         while std::fs::read_link(self.namespace(member)).map_or(true, |theirs| theirs == own) {
             if Instant::now() > deadline {
                 return Err(format!("no namespace of its own for member {member}"));
@@ -83,12 +83,12 @@ impl Net {
         Ok(())
     }
 
-    /// The file that stands for a member's namespace.
+    /// The path of a member's namespace.
     pub fn namespace(&self, member: usize) -> String {
         format!("/proc/{}/ns/net", self.holders[member].id())
     }
 
-    /// From now on nothing passes these ways.
+    /// Drops all packets on these links from now on.
     pub fn cut(&self, ways: &[Way]) -> Result<(), String> {
         let rule = |(from, to): &Way| {
             let (from, to) = (port(*from), port(*to));
@@ -97,21 +97,21 @@ impl Net {
         run_with_input("nft", &["-f", "-"], &ways.iter().map(rule).collect::<String>()).map(|_| ())
     }
 
-    /// From now on this part of what members send each other is lost, at random.
+    /// Drops this percentage of the packets between members from now on, at random.
     pub fn lose(&self, percent: u32) -> Result<(), String> {
         let rule =
             format!("add rule bridge faults cut numgen random mod 100 < {percent} counter drop\n");
         run_with_input("nft", &["-f", "-"], &rule).map(|_| ())
     }
 
-    /// From now on what takes these ways comes late, some of it twice and some out of order.
+    /// Delays packets on these links from now on, and duplicates and reorders some.
     pub fn delay(&self, ways: &[Way], seed: u64) -> Result<(), String> {
         let relay = Relay::start("bridge", seed)?;
         *self.relay.lock().expect("nothing panics with it") = Some(relay);
         let mut rules = "add table netdev faults\n".to_owned();
         for (from, to) in ways {
             let (chain, to) = (port(*from), address(*to));
-            // Added again, a chain that is there stays as it is.
+            // Adding an existing chain has no effect.
             rules += &format!(
                 "add chain netdev faults {chain} {{ type filter hook ingress device \"{chain}\" priority 0; }}\n\
                  add rule netdev faults {chain} ip daddr {to} fwd to \"{}\"\n",
@@ -121,7 +121,7 @@ impl Net {
         run_with_input("nft", &["-f", "-"], &rules).map(|_| ())
     }
 
-    /// What has become of the packets since they come late.
+    /// Frame statistics since the delay began.
     pub fn late(&self) -> late::Counts {
         let relay = self.relay.lock().expect("nothing panics with it");
         relay.as_ref().map(Relay::counts).unwrap_or_default()
@@ -143,7 +143,7 @@ impl Net {
         shortest.ok_or_else(|| "nothing was sent".to_owned())
     }
 
-    /// A socket in the namespace of a member, where it stays whoever uses it.
+    /// Opens a socket in a member's namespace. It stays there whichever thread uses it.
     fn socket(&self, member: usize) -> Result<UdpSocket, String> {
         let namespace = self.namespace(member);
         let opened = std::thread::spawn(move || {
@@ -157,7 +157,7 @@ impl Net {
         opened.map_err(|e| format!("no socket in the namespace of {member}: {e}"))
     }
 
-    /// How many packets have been dropped since the network was whole.
+    /// How many packets were dropped since the network was last healed.
     pub fn dropped(&self) -> Result<u64, String> {
         let listed = run("nft", &["-j", "list", "table", "bridge", "faults"])?;
         let listed: serde_json::Value =
@@ -167,7 +167,7 @@ impl Net {
         Ok(expressions.filter_map(|e| e["counter"]["packets"].as_u64()).sum())
     }
 
-    /// Makes it whole, and what comes late comes at once.
+    /// Removes all faults, and delivers delayed packets at once.
     pub fn heal(&self) -> Result<(), String> {
         if let Some(relay) = self.relay.lock().expect("nothing panics with it").take() {
             run("nft", &["delete", "table", "netdev", "faults"])?;
@@ -203,14 +203,14 @@ fn port(member: usize) -> String {
     format!("member{member}")
 }
 
-/// Both ways between each of these and each of those.
+/// The links in both directions between each of `these` and each of `those`.
 pub fn between(these: &[usize], those: &[usize]) -> Vec<Way> {
     let pairs = these.iter().flat_map(|a| those.iter().map(|b| (*a, *b)));
     pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
 }
 
-/// What to cut so that each member still talks with its neighbours in a ring: of three members one
-/// link goes, beside `keep`, which still talks with both.
+/// The links to cut so that each member reaches only its neighbours in a ring. With three members
+/// one link is cut, and `keep` still reaches both others.
 pub fn ring(members: usize, keep: usize) -> Vec<Way> {
     let place = |m: usize| (m + members - keep) % members;
     let mut ways = Vec::new();
@@ -218,7 +218,8 @@ pub fn ring(members: usize, keep: usize) -> Vec<Way> {
         for b in 0..a {
             let (near, far) = (place(a).min(place(b)), place(a).max(place(b)));
             let neighbours = far - near == 1 || (near == 0 && far == members - 1);
-            // With three all are neighbours: then the two that are not kept part.
+            // With three members all are neighbours, so cut the link between the two other than
+            // `keep`.
             if !neighbours || (members == 3 && near != 0) {
                 ways.extend([(a, b), (b, a)]);
             }
@@ -232,14 +233,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ring_of_five_cuts_what_are_no_neighbours() {
+    fn a_ring_of_five_keeps_only_links_between_neighbours() {
         let mut links: Vec<Way> = ring(5, 0).into_iter().filter(|(a, b)| a < b).collect();
         links.sort_unstable();
         assert_eq!(links, [(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)]);
     }
 
     #[test]
-    fn of_three_the_kept_one_talks_with_both() {
+    fn in_a_ring_of_three_the_kept_member_reaches_both_others() {
         let links: Vec<Way> = ring(3, 1).into_iter().filter(|(a, b)| a < b).collect();
         assert_eq!(links, [(0, 2)]);
     }

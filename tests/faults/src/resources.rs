@@ -1,5 +1,5 @@
-//! What each member's process uses: memory, file descriptors, disk. And the rule that a run of some
-//! length, whose history is compacted, uses no more towards its end than when it was well under way.
+//! Samples each member's memory, file descriptors and disk space, and checks that a long run with
+//! compaction uses no more near its end than after its warm-up.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -16,13 +16,13 @@ use crate::members::{Members, Processes};
 
 pub const RESOURCES: &str = "resources.jsonl";
 
-/// Between two samples of a member.
+/// The interval between samples.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the median of the last quarter may be above that of the second, beside the slack.
+/// How far the median of the last quarter may exceed that of the second, in addition to the slack.
 const GROWTH_PERCENT: u64 = 25;
-/// A store that holds more for a while; one more connection each way and their streams; the log
-/// segments and files of the state that wait for their removal.
+/// Slack for a temporarily larger store; for one more connection each way, with its streams; and
+/// for log segments and state files that await removal.
 const MEMORY_SLACK_BYTES: u64 = 32 << 20;
 const DESCRIPTORS_SLACK: u64 = 64;
 const DISK_SLACK_BYTES: u64 = 128 << 20;
@@ -40,7 +40,7 @@ pub struct Sample {
     pub disk_bytes: u64,
 }
 
-/// How one quantity went in one member. Medians, `None` where the member never ran.
+/// One quantity of one member over time. Medians; `None` if the member never ran in that quarter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Course {
     pub first_quarter: Option<u64>,
@@ -49,7 +49,7 @@ pub struct Course {
     pub peak: u64,
 }
 
-/// How all of them went in one member.
+/// The resource use of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Use {
     pub member: usize,
@@ -76,7 +76,7 @@ impl Sampler {
             (0..members.size()).map(|member| members.data_dir(member)).collect();
         let programs = members.programs().to_vec();
         let (stop, stopped) = mpsc::channel();
-        // A thread: looking into the files of a slow disk takes as long as it takes.
+        // A thread, because reading a slow disk may block for a long time.
         let thread = std::thread::spawn(move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 for (member, data) in directories.iter().enumerate() {
@@ -109,7 +109,7 @@ fn sample(
     data: &Path,
 ) -> Option<Sample> {
     let process = PathBuf::from(format!("/proc/{}", processes.pid(member)?));
-    // On its way to becoming the member it is other programs for a moment.
+    // The process briefly runs other programs before it execs the member.
     if !programs.contains(&fs::read_link(process.join("exe")).ok()?) {
         return None;
     }
@@ -134,7 +134,7 @@ fn allocated(dir: &Path) -> std::io::Result<u64> {
             Ok(data) if data.is_dir() => allocated(&entry.path())?,
             // `st_blocks` counts these, whatever the blocks of the file system are.
             Ok(data) => data.blocks() * 512,
-            // Files go while one looks.
+            // Files may be removed during the scan.
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => 0,
             Err(e) => return Err(e),
         };
@@ -142,7 +142,7 @@ fn allocated(dir: &Path) -> std::io::Result<u64> {
     Ok(bytes)
 }
 
-/// How the members fared between two moments.
+/// Each member's resource use between `from` and `until`.
 pub fn uses(samples: &[Sample], from: Instant, until: Instant) -> Vec<Use> {
     let members = samples.iter().map(|s| s.member + 1).max().unwrap_or(0);
     let within = |s: &&Sample| (from..=until).contains(&s.at);
@@ -180,7 +180,7 @@ fn median(mut values: Vec<u64>) -> Option<u64> {
     values.get(values.len() / 2).copied()
 }
 
-/// The rule "flat": what grew, a sentence each.
+/// Checks the rule "flat". Returns a sentence for each quantity that grew.
 ///
 /// # Errors
 ///
@@ -246,7 +246,8 @@ mod tests {
 
     #[test]
     fn what_stays_within_a_quarter_more_and_the_slack_is_flat() {
-        // Up to its level by the second quarter; one moment far above it; 25 % and 32 MiB more.
+        // A warm-up that ends before the second quarter; a single spike; growth of 25 % plus 32
+        // MiB.
         for memory in [
             |s: u64| if s < 300 { 10 * MIB } else { 200 * MIB },
             |s: u64| if s == 1500 { 2000 * MIB } else { 200 * MIB },
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn without_samples_nothing_can_be_told() {
+    fn missing_samples_are_an_error() {
         assert!(grown(&[]).is_err());
         assert!(grown(&samples(|_| 1)[..200]).is_err());
     }

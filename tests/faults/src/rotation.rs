@@ -1,6 +1,6 @@
-//! All cells in an order of turns, twelve each: whoever runs every turn runs everything, and each turn
-//! has all workloads, twelve faults, clusters of three members and of five, and clusters in which members
-//! of the released version take part.
+//! Divides all cells into turns of twelve, so that running every turn covers everything. Each turn
+//! has all workloads, twelve faults, clusters of three and five members, and clusters with members
+//! of the released version.
 
 use clap::ValueEnum;
 use holdfast_client_tests::program::RELEASED_BIN;
@@ -10,18 +10,18 @@ use crate::{disks, late, nemesis};
 
 /// Cells of one turn.
 const TURN: usize = 12;
-/// Every so many-th cell has five members; in the next cycle, it is others.
+/// One cell in this many has five members; which ones changes with each cycle.
 const FIVE: usize = 4;
 /// The same for members of two versions.
 const MIXED: usize = 3;
 
-/// The cells of the turn with this number, whatever it is.
+/// The cells of turn `number`. Any number is valid.
 pub fn turn(number: usize) -> Vec<Cell> {
     let faults: Vec<Fault> = Fault::value_variants().iter().copied().filter(belongs).collect();
     (number * TURN..(number + 1) * TURN).map(|place| cell(&faults, place)).collect()
 }
 
-/// What can be done on this machine, and with the program that there is for it.
+/// Whether this machine and the available binaries support `fault`.
 fn belongs(fault: &Fault) -> bool {
     match fault {
         Fault::None => false,

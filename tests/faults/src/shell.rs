@@ -1,13 +1,13 @@
-//! The system's own tools, run to their end.
+//! Runs system tools to completion.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Runs a program and gives what it printed.
+/// Runs a program and returns its output.
 ///
 /// # Errors
 ///
-/// If it is not there or does not end with 0, with what it said.
+/// If it is missing or does not exit with 0. The error includes its standard error.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     run_with_input(program, arguments, "")
 }
@@ -23,7 +23,7 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
         .spawn()
         .map_err(|e| format!("{}: {e}", what()))?;
     let mut stdin = child.stdin.take().expect("piped");
-    // One that does not read its input says itself why.
+    // If the program does not read its input, its own error explains why.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child.wait_with_output().map_err(|e| format!("{}: {e}", what()))?;

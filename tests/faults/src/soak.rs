@@ -1,8 +1,8 @@
-//! Hours of it: one cluster under all faults for the whole time, and beside it one cell of the rotation
-//! after the other, until the time is over.
+//! A soak test: one cluster runs under all faults for hours, while cells of the rotation run beside
+//! it one after another.
 //!
-//! What comes out is one table, `soak.md`, written anew after every cell, so that it is there however
-//! the soak ends.
+//! The result is one table, `soak.md`. It is rewritten after every cell, so it exists however the
+//! soak ends.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -26,12 +26,12 @@ const TABLE: &str = "soak.md";
 const LONG: Cell =
     Cell { workload: Workload::Register, fault: Fault::All, members: None, mixed: false };
 
-/// Revisions that the long cell's members keep: more than are written while one of them is away and a
-/// witness of its own misses them.
+/// How many revisions the long cell's members keep: more than a member's witness misses while that
+/// member is down.
 const RETENTION: u32 = 30_000;
 
-/// What a cell takes at least beside the time of its clients, to be set up and judged. What the longest
-/// one took counts as soon as it is more.
+/// The initial estimate of the time to set up and check a cell. The longest measured time replaces
+/// it once that is larger.
 const AROUND: Duration = Duration::from_secs(20);
 
 #[derive(Args, Clone)]
@@ -51,19 +51,19 @@ pub struct Soak {
     /// The turn of the rotation that the other cells begin with.
     #[arg(long, default_value_t = 0)]
     turn: usize,
-    /// Of all choices; a new one for each cell if not given.
+    /// The seed for all random choices; random for each cell if not given.
     #[arg(long)]
     seed: Option<u64>,
     /// The program under test: HOLDFAST_BIN or the newest build, if not given.
     #[arg(long)]
     binary: Option<std::path::PathBuf>,
-    /// As of `run`, for the other cells. They share the machine with the long one.
+    /// As in `run`, for the other cells. They share the machine with the long one.
     #[arg(long)]
     least_rate: Option<f64>,
 }
 
-/// Runs it and gives the exit code of the worst cell, as `matrix` does. A cell that was no test is run
-/// once more at the end of its turn; if that does not fit in, it stays what it was.
+/// Runs the soak and returns the worst exit code, as `matrix` does. An invalid cell is run once
+/// more at the end of its turn, if time remains; otherwise it stays invalid.
 ///
 /// # Errors
 ///
@@ -124,7 +124,7 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
     Ok(table.code())
 }
 
-/// What came of all runs of one cell.
+/// The results of all runs of one cell.
 #[derive(Debug)]
 struct Row {
     cell: Cell,
@@ -137,7 +137,7 @@ struct Row {
 #[derive(Debug, Default)]
 struct Table {
     long: Option<Judgement>,
-    /// There as soon as the long cell has ended, whatever it has left.
+    /// Set once the long cell has ended, even if it left no verdict.
     long_code: Option<Option<i32>>,
     rows: Vec<Row>,
 }
@@ -154,7 +154,7 @@ impl Table {
         row.faults += judgement.map_or(0, |j| j.faults);
     }
 
-    /// Of a cell that was no test and then was one, only what it then was counts.
+    /// The worst exit code. An invalid run does not count if a later run of its cell was valid.
     fn code(&self) -> u8 {
         let mut codes: Vec<Option<i32>> = self.long_code.into_iter().collect();
         for row in &self.rows {
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_that_was_no_test_at_first_counts_as_what_it_then_was() {
+    fn the_rerun_of_an_invalid_cell_decides() {
         let mut table = Table { long_code: Some(Some(0)), ..Table::default() };
         table.add(cell("lock:kill"), Some(0), None);
         table.add(cell("txn:kill@5"), Some(3), None);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_ended_without_a_word_is_told() {
+    fn a_run_without_a_verdict_is_reported() {
         let mut table = Table { long_code: Some(None), ..Table::default() };
         table.add(cell("lock:kill"), Some(0), None);
         assert_eq!(table.code(), 4);

@@ -1,4 +1,4 @@
-//! Jumps of a member's wall clock, by libfaketime. The monotonic clock goes on as it does.
+//! Makes a member's wall clock jump, with libfaketime. The monotonic clock is unaffected.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ pub fn dynamic_program() -> Option<PathBuf> {
     std::env::var_os("HOLDFAST_DYNAMIC_BIN").map(PathBuf::from)
 }
 
-/// Whether the fault belongs to what is run in turns.
+/// Whether this fault is available for the rotation.
 pub fn clocks_can_jump() -> bool {
     dynamic_program().is_some() && library().is_ok()
 }
@@ -75,7 +75,7 @@ impl Nemesis<'_> {
         Ok(Injected { targets: vec![target], how, well, should, undo: Undo::SetClock(target) })
     }
 
-    /// A program that runs with the same clock tells the time of it.
+    /// Confirms the jump by running `date` with the member's clock settings.
     pub(super) fn confirm_jumped(&self, member: usize) -> Result<String, String> {
         let seconds = |printed: String| printed.trim().parse::<i64>().map_err(|e| e.to_string());
         let now = seconds(run("date", &["+%s"])?)?;

@@ -1,5 +1,5 @@
-//! Changes of who is a member: one is removed and another takes its place, with nothing on its disk.
-//! Sometimes the leader dies between the two changes.
+//! Membership changes: a member is removed and replaced by one with an empty disk. Sometimes the
+//! leader is killed between the two changes.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::{Injected, Nemesis, Undo};
 use crate::members::name;
 use crate::shell::run;
 
-/// A change is made by then: a cluster takes one once its members have been connected for five
-/// seconds, and has an election to get over where the leader died.
+/// The timeout for a change. A cluster accepts one once its members have been connected for five
+/// seconds, and needs an election first if the leader was killed.
 const CHANGED: Duration = Duration::from_secs(20);
-/// One that may not join has ended by then.
+/// A member that may not join exits within this time.
 const JOINED: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ impl Nemesis<'_> {
         loop {
             let mut client = self.members.client(asked).await;
             let told = tokio::time::timeout(PATIENCE, client.member_remove(old)).await;
-            // Whatever was answered, what the members know counts.
+            // The member list decides, whatever the response was.
             if self.listed(asked).await.is_some_and(|list| list.iter().all(|m| m.id != old)) {
                 break;
             }
@@ -65,8 +65,9 @@ impl Nemesis<'_> {
         Ok(Injected { targets: vec![target], how, well, should, undo })
     }
 
-    /// Starts the new member in the place of `target`. It must name all members there are, also those
-    /// that clients have added: if these change before it has asked, it ends, and is started again.
+    /// Starts the member that replaces `target`. Its flags must list all members, including those
+    /// that clients have added. If the list changes before the member has checked it, the member
+    /// exits and is started again.
     async fn join(&mut self, target: usize, asked: usize) -> Result<(), String> {
         let deadline = Instant::now() + CHANGED;
         let data = self.members.data(target).to_string_lossy().into_owned();
@@ -103,7 +104,8 @@ impl Nemesis<'_> {
         Err(format!("the members changed whenever one joined in the place of {target}"))
     }
 
-    /// These as `--initial-cluster` names them, with any names for members that have not started.
+    /// Formats `listed` for `--initial-cluster`, with placeholder names for members that have not
+    /// started.
     fn named(&self, listed: &[Listed]) -> String {
         let ours = (0..self.members.size()).map(|m| (name(m), self.members.peer_url(m)));
         let mut named: Vec<(String, String)> = ours.collect();
@@ -134,7 +136,7 @@ impl Nemesis<'_> {
         self.listed(asked).await?.into_iter().find(|m| m.urls.contains(&url)).map(|m| m.id)
     }
 
-    /// The members as `asked` knows them for certain.
+    /// The member list, as `asked` reports it.
     async fn listed(&self, asked: usize) -> Option<Vec<Listed>> {
         let list = async { self.members.client(asked).await.member_list().await.ok() };
         let list = tokio::time::timeout(PATIENCE, list).await.ok()??;

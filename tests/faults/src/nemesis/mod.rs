@@ -1,13 +1,13 @@
-//! What is done to the members: one fault after the other, each begun, shown to be there, undone, and
-//! followed by the members serving again.
+//! Injects one fault after another. Each is started, confirmed and healed, and then all members
+//! must serve again.
 //!
 //! ```text
 //! began -> took hold -> meanwhile -> healed -> serving -> quiet -> began ...
 //! ```
 //!
-//! Everything is noted as it happens. A fault that cannot be shown to be there makes the run invalid.
+//! Every step is recorded as it happens. A fault that cannot be confirmed makes the run invalid.
 //!
-//! | fault | shown to be there by |
+//! | fault | confirmed by |
 //! | --- | --- |
 //! | `kill`, `upgrade` | no process |
 //! | `pause` | process state `T` |
@@ -48,15 +48,15 @@ use crate::witness::Witnesses;
 
 /// How long a fault lasts at least, in milliseconds.
 const HOLD_MS: std::ops::Range<u64> = 2500..4500;
-/// Between two faults.
+/// The pause between two faults.
 const BETWEEN_MS: std::ops::Range<u64> = 500..1500;
-/// While a majority is well, it serves within this time: two election timeouts and a second are
-/// promised, and the rest is for connections that must notice and a machine that is busy.
+/// A healthy majority must serve within this time. Two election timeouts plus a second are
+/// promised; the rest allows for detecting broken connections and for a busy machine.
 const MEANWHILE: Duration = Duration::from_secs(10);
-/// All members serve this soon after the fault has gone.
+/// All members must serve within this time after the fault is healed.
 const RECOVERY: Duration = Duration::from_secs(20);
 
-/// The next one under `all`.
+/// The faults that `all` chooses from.
 const EACH: &[Fault] = &[
     Fault::Kill,
     Fault::Pause,
@@ -86,18 +86,18 @@ pub struct Nemesis<'a> {
     random: StdRng,
     setup: &'a Setup,
     rounds: usize,
-    /// What `all` still has to do before it begins anew.
+    /// The faults that remain in the current cycle of `all`.
     left: Vec<Fault>,
 }
 
-/// A fault that is there.
+/// An active fault.
 struct Injected {
     targets: Vec<usize>,
     how: String,
-    /// Of these members at least so many should serve meanwhile.
+    /// At least `should` of these members must serve during the fault.
     well: Vec<usize>,
     should: usize,
-    /// To be done to end it.
+    /// How to heal the fault.
     undo: Undo,
 }
 
@@ -116,11 +116,11 @@ enum Undo {
     Power(Vec<usize>),
     /// This member has a disk that works.
     Repair(usize),
-    /// Nothing: a new member is in the place of this one, whose id was this.
+    /// Nothing to undo: this member, which had this id, was replaced.
     Replaced(usize, u64),
-    /// A member of which these files were damaged: if it refused to start, it gets all back from here.
+    /// A member, its damaged files, and the copy to restore from if it refused to start.
     Restore(usize, Vec<String>, std::path::PathBuf),
-    /// A member that has to be sent a snapshot when it comes back, and what it has now.
+    /// A member that needs a snapshot when it returns, and the name of its current state.
     Snapshot(usize, String),
 }
 
@@ -147,7 +147,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// One fault from its beginning to when all members serve again; whether another makes sense.
+    /// Runs one fault until all members serve again. Returns whether to run another.
     pub async fn round(&mut self) -> bool {
         let fault = match self.setup.fault {
             Fault::All => self.next_of_all(),
@@ -159,7 +159,7 @@ impl<'a> Nemesis<'a> {
             self.deeds.note(What::NotServing { members: everyone, limit_ms });
             return false;
         };
-        // Also a fault that is only half there has begun.
+        // Recorded first, because an injection may fail halfway.
         self.deeds.note(What::Begins { fault, leader });
         let injected = match self.inject(fault, leader).await {
             Ok(injected) => injected,
@@ -205,12 +205,13 @@ impl<'a> Nemesis<'a> {
         self.rounds += 1;
         let between = self.random.random_range(BETWEEN_MS);
         tokio::time::sleep(Duration::from_millis(between)).await;
-        // Who has sent a snapshot keeps its log for half a minute: a second one would be chance.
+        // A member keeps its log for half a minute after sending a snapshot, so a second one cannot
+        // be forced reliably.
         served && self.setup.fault != Fault::Snapshot
     }
 
-    /// After a fault that could not be had, which makes most runs invalid: a long one goes on, with
-    /// whatever was left half done undone. Whether it can.
+    /// Cleans up after a failed injection, which makes most runs invalid; only a long run
+    /// continues. Returns whether it can.
     async fn mend(&mut self) -> bool {
         let everyone = self.others(&[]);
         if self.setup.retention.is_none() || self.net.heal().is_err() {
@@ -269,7 +270,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// How many of these answer a linearizable read, as soon as it is enough or the time is up.
+    /// How many of `well` answer a linearizable read. Returns once `should` do, or at the timeout.
     async fn served(&self, well: &[usize], should: usize) -> usize {
         let deadline = tokio::time::Instant::now() + MEANWHILE;
         loop {
@@ -284,7 +285,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Notes what shows that the fault is there, while it is.
+    /// Records evidence that the fault is in effect.
     async fn confirm(&mut self, fault: Fault, targets: &[usize], undo: &Undo) {
         let shown = match undo {
             Undo::Restart(_) | Undo::Power(_) => self.confirm_killed(targets),
@@ -297,7 +298,7 @@ impl<'a> Nemesis<'a> {
             Undo::Repair(member) => self.confirm_broken(*member),
             Undo::Replaced(member, old) => self.confirm_replaced(*member, *old).await,
             Undo::Restore(member, files, _) => Ok(self.confirm_corrupted(*member, files)),
-            // It shows when the member is back.
+            // Confirmed when the member is back.
             Undo::Snapshot(..) => return,
         };
         self.note_shown(shown.map_err(|why| format!("{fault:?}: {why}")));
@@ -310,7 +311,8 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Ends it; what was done, and of a snapshot the member and what it had before.
+    /// Heals the fault. Returns a description and, for a snapshot, the member and its previous
+    /// state.
     async fn undo(&mut self, undo: Undo) -> Result<(String, Option<(usize, String)>), String> {
         let how = match undo {
             Undo::Restart(members) => {
@@ -354,8 +356,8 @@ impl<'a> Nemesis<'a> {
         Ok((how, None))
     }
 
-    /// Notes every member's hash of the store at one revision. Asks again while one does not answer, or
-    /// compaction has come farther on some than on others.
+    /// Records every member's hash of the store at one revision. Retries while a member does not
+    /// answer or the compacted revisions differ.
     pub async fn hashes(&self) {
         let deadline = tokio::time::Instant::now() + RECOVERY;
         loop {
@@ -400,7 +402,7 @@ impl<'a> Nemesis<'a> {
         *self.others(&[leader]).choose(&mut self.random).expect("there are followers")
     }
 
-    /// The leader first, then one or the other.
+    /// The leader in the first round, afterwards the leader or a follower at random.
     fn leader_or_follower(&mut self, leader: usize) -> usize {
         if self.rounds == 0 || self.random.random_bool(0.5) {
             leader
@@ -409,7 +411,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// How many members may be gone with the others still a majority.
+    /// How many members may fail without loss of quorum.
     fn minority(&self) -> usize {
         (self.members.size() - 1) / 2
     }

@@ -36,8 +36,8 @@ impl Nemesis<'_> {
                 (vec![leader], ways, format!("leader {leader} {what}"))
             }
             Fault::PartitionRing => {
-                // Followers have nothing to say to each other: a leader that kept all its links would
-                // not notice.
+                // Followers do not talk to each other, so the fault has no effect if the leader
+                // keeps all its links.
                 let keep = self.a_follower(leader);
                 let how = format!("{keep} keeps its links, leader {leader} does not");
                 (everyone.clone(), ring(size, keep), how)
@@ -51,7 +51,7 @@ impl Nemesis<'_> {
             other => unreachable!("{other:?} is no fault of the network"),
         };
         self.net.cut(&ways)?;
-        // In a ring the leader has a majority, but not everybody reaches the leader.
+        // In a ring the leader has a majority, but not every member reaches the leader.
         let (well, should) = match fault {
             Fault::PartitionRing => (everyone, size / 2 + 1),
             _ => (self.others(&targets), size - targets.len()),

@@ -5,7 +5,7 @@ use super::{Injected, Nemesis, Undo};
 use crate::cell::Fault;
 
 impl Nemesis<'_> {
-    /// Takes the power from the disks first, whatever the processes still do.
+    /// Cuts the power of the disks before it kills the processes.
     pub(super) fn cut_power(&mut self, fault: Fault, leader: usize) -> Result<Injected, String> {
         let targets = match fault {
             Fault::PowerCutAll => self.others(&[]),
@@ -23,7 +23,7 @@ impl Nemesis<'_> {
         Ok(Injected { undo: Undo::Power(targets.clone()), targets, how, well, should })
     }
 
-    /// How many of these had lost a write that was not synced.
+    /// Restarts `members`. Returns how many of them lost an unsynced write.
     pub(super) fn restore_power(&mut self, members: &[usize]) -> Result<usize, String> {
         let mut lost = 0;
         for member in members {

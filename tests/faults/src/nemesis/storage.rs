@@ -14,7 +14,7 @@ use super::{Injected, Nemesis, RECOVERY, Undo};
 use crate::record::What;
 use crate::shell::run;
 
-/// What a slow disk lets through.
+/// The write limit of a slow disk.
 const WRITES_A_SECOND: u32 = 20;
 /// The least time that a sync then takes; a fast one takes a few milliseconds.
 const SLOW_SYNC: Duration = Duration::from_millis(40);
@@ -25,7 +25,7 @@ const REFUSAL: Duration = Duration::from_secs(8);
 /// More entries than the others keep behind a snapshot, which is 5,000.
 const ENTRIES_BEHIND: usize = 8000;
 const FILLERS: usize = 32;
-/// In which a follower makes the snapshots that are due and drops its log behind them.
+/// The time for a follower to take the snapshots that are due and purge its log.
 const UNTIL_PURGED: Duration = Duration::from_millis(2500);
 
 impl Nemesis<'_> {
@@ -52,7 +52,7 @@ impl Nemesis<'_> {
         let target = self.leader_or_follower(leader);
         let seen = self.disks[target].fill()?;
         let how = format!("no space for {target}, leader {leader}; {seen}");
-        // It may go on for as long as it finds space in its files: the others serve all the same.
+        // The member may continue while its files have space. The others must serve in any case.
         let well = self.others(&[target]);
         let should = well.len();
         Ok(Injected { targets: vec![target], how, well, should, undo: Undo::Free(target) })
@@ -117,8 +117,8 @@ impl Nemesis<'_> {
         })
     }
 
-    /// Flips some bits of a file, or cuts it, before its end of nothing but zeros. `None` for a file of
-    /// nothing else.
+    /// Flips some bits of a file, or truncates it, before its trailing zeros. `None` if it has only
+    /// zeros.
     fn damage(&mut self, path: &Path) -> Result<Option<String>, String> {
         let io = |e: std::io::Error| format!("{}: {e}", path.display());
         let mut bytes = fs::read(path).map_err(io)?;
@@ -140,8 +140,8 @@ impl Nemesis<'_> {
         Ok(Some(format!("bits of {} at {at:?} of {written}", path.display())))
     }
 
-    /// The damage was done before the member was started. Whether it was noticed is for the verdict on the
-    /// whole run: a single one may be where nothing is kept any more.
+    /// The files were damaged before the member started. Detection is judged over the whole run,
+    /// because a single corruption may hit unused bytes.
     pub(super) fn confirm_corrupted(&mut self, member: usize, files: &[String]) -> String {
         let refused = self.members.ended(member).is_some();
         self.deeds.note(What::Damaged { files: files.to_vec(), refused });
@@ -170,8 +170,8 @@ impl Nemesis<'_> {
         })
     }
 
-    /// Stops a follower, has the others go so far on that they no longer keep what it misses, and
-    /// compacts the history behind the witnesses.
+    /// Stops a follower, advances the others until they have purged the entries it lacks, and
+    /// compacts the history that the witnesses have seen.
     pub(super) async fn leave_behind(&mut self, leader: usize) -> Result<Injected, String> {
         let target = self.a_follower(leader);
         let before = self.state_of(target)?;
@@ -183,7 +183,7 @@ impl Nemesis<'_> {
             let wire = Wire::lazy(&self.members.endpoint(leader));
             fillers.spawn(async move {
                 for _ in 0..ENTRIES_BEHIND / FILLERS + 1 {
-                    // An entry without a revision: nobody has this key.
+                    // Adds a log entry but no revision, because the key does not exist.
                     wire.delete("nobody has this key", "").await.map_err(|e| e.to_string())?;
                 }
                 Ok::<(), String>(())
@@ -198,10 +198,10 @@ impl Nemesis<'_> {
             compacted.map_err(|e| format!("compaction: {e}"))?;
             how += &format!(", compacted to {revision}");
         }
-        // Nothing tells from outside how far a member's log goes back.
+        // The start of a member's log cannot be observed from outside.
         tokio::time::sleep(UNTIL_PURGED).await;
-        // The leader may keep for the target what it still tries to send. Another, which was a follower
-        // until now, has kept nothing.
+        // The leader may retain the entries that it still tries to send to the target. A former
+        // follower has retained none.
         self.hand_over(leader).await?;
         let well = self.others(&[target]);
         let should = well.len();
@@ -209,7 +209,7 @@ impl Nemesis<'_> {
         Ok(Injected { targets: vec![target], how, well, should, undo })
     }
 
-    /// Has the leader hand over and go, and starts it again.
+    /// Stops the leader gracefully, so that it transfers leadership, and starts it again.
     async fn hand_over(&mut self, leader: usize) -> Result<(), String> {
         self.members.signal(leader, Signal::TERM)?;
         let deadline = tokio::time::Instant::now() + RECOVERY;
@@ -222,7 +222,7 @@ impl Nemesis<'_> {
         self.members.start(leader)
     }
 
-    /// Which state a member uses. A snapshot makes it use another.
+    /// The name of the member's current state. Installing a snapshot changes it.
     fn state_of(&self, member: usize) -> Result<String, String> {
         if target_is_etcd() {
             let count = self.members.printed(member).matches("applied snapshot").count();

@@ -7,8 +7,8 @@ use rand::{Rng, SeedableRng};
 use super::{Injected, Nemesis, Undo};
 use crate::members::Members;
 
-/// Gives half of the members, chosen by the seed, the other program. The cluster version is held, so that
-/// either program can go on with what the other one has written.
+/// Gives half of the members, chosen by the seed, the other program. The cluster version is held,
+/// so that either program can read what the other has written.
 pub fn mix(members: &mut Members, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut all: Vec<usize> = (0..members.size()).collect();
@@ -16,7 +16,7 @@ pub fn mix(members: &mut Members, seed: u64) {
         members.set(*member, "HOLDFAST_HOLD_VERSION", "true");
     }
     all.shuffle(&mut random);
-    // The larger half of an odd number every other time.
+    // For an odd number, rounds up or down at random.
     let half = (all.len() + random.random_range(0..2)) / 2;
     for member in &all[..half] {
         members.change_program(*member);
@@ -30,7 +30,7 @@ impl Nemesis<'_> {
         self.members.kill(target);
         self.members.change_program(target);
         let program = self.members.program(target).display();
-        let how = format!("member {target} goes on with {program}, leader {leader}");
+        let how = format!("member {target} restarts with {program}, leader {leader}");
         let well = self.others(&[target]);
         let should = well.len();
         Injected { targets: vec![target], how, well, should, undo: Undo::Restart(vec![target]) }
