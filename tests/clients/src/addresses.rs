@@ -1,4 +1,4 @@
-//! Where the members of a cluster answer clients, whoever runs them.
+//! The client addresses of a cluster, however its members are run.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use tokio::net::TcpStream;
 
 use crate::check::{AFTER_ELECTION, eventually};
 
-/// What a member says that has authentication on.
-const ASKS_WHO: &str = "etcdserver: user name is empty";
+/// The error for an anonymous call while authentication is enabled.
+const USER_REQUIRED: &str = "etcdserver: user name is empty";
 
 /// The client URLs of the members, numbered from zero.
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ impl Addresses {
         self.urls.push(url);
     }
 
-    /// These members only, numbered anew in this order.
+    /// These members only, renumbered in this order.
     pub fn only(&self, members: &[usize]) -> Addresses {
         Addresses::new(members.iter().map(|member| self.urls[*member].clone()).collect())
     }
@@ -59,8 +59,8 @@ impl Addresses {
             let options = GetOptions::new().with_count_only();
             match self.client(member).await.get("holdfast-test-ready", Some(options)).await {
                 Ok(_) => true,
-                // Who calls is asked when it could be answered.
-                Err(Error::GRpcStatus(refusal)) => refusal.message() == ASKS_WHO,
+                // The caller is checked only once the read could be served.
+                Err(Error::GRpcStatus(refusal)) => refusal.message() == USER_REQUIRED,
                 Err(_) => false,
             }
         };

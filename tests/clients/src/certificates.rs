@@ -1,4 +1,4 @@
-//! Certificates for a test, of an authority of its own.
+//! Test certificates, signed by a private authority.
 
 use std::path::PathBuf;
 

@@ -63,11 +63,11 @@ pub fn eventually_now<T>(limit: Duration, what: &str, mut attempt: impl FnMut() 
     }
 }
 
-/// Nothing comes out of `future` for `time`: how a test shows that something waits.
+/// Asserts that `future` stays pending for `time`.
 ///
 /// # Panics
 ///
-/// If something comes.
+/// If it completes.
 pub async fn silent<F: Future>(time: Duration, what: &str, future: F)
 where
     F::Output: Debug,
@@ -114,9 +114,9 @@ pub fn spread(times: &[Duration]) -> String {
     )
 }
 
-/// Says something on standard error even when the test passes: measurements, seeds.
+/// Prints to standard error even when the test passes: measurements, seeds.
 pub fn report(text: &str) {
     use std::io::Write;
-    // Printing through the macros would be kept back; failing to print is no reason to fail.
+    // The test harness would capture the print macros. A failure to print must not fail the test.
     let _ = writeln!(std::io::stderr().lock(), "    {text}");
 }

@@ -14,7 +14,7 @@ use crate::check::{AFTER_ELECTION, SOON, eventually};
 use crate::ports::Port;
 use crate::program::{command, program};
 
-/// How the compose file calls its services.
+/// The service names in the compose file.
 const MEMBERS: [&str; 3] = ["member1", "member2", "member3"];
 
 /// What is done to a container, and undone.
@@ -63,7 +63,7 @@ impl Compose {
         .await;
     }
 
-    /// Waits until Docker's own health check calls a member so.
+    /// Waits until Docker's health check reports `health` for a member.
     pub async fn health_is(&self, member: usize, health: &str) {
         let what = format!("{} is {health}", MEMBERS[member]);
         eventually(Duration::from_secs(40), &what, || async move {
@@ -95,7 +95,7 @@ impl Compose {
         };
     }
 
-    /// Takes the containers away, and brings others up on the volumes that they leave.
+    /// Replaces the containers with new ones on the same volumes.
     pub async fn replace_all(&self) {
         self.compose(&["down"]);
         self.compose(&["up", "--detach"]);

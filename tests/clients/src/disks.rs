@@ -16,12 +16,12 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use crate::check::{SOON, eventually_now, report};
 use crate::process::Cluster;
 
-/// Takes as much as a member asks for and costs as much as is written.
+/// The size of a disk: enough for any member. The file is sparse, so only written data takes space.
 const DISK_MIB: u64 = 1024;
 
-/// `EXT4_IOC_SHUTDOWN`: from now on the file system does nothing but fail.
+/// `EXT4_IOC_SHUTDOWN`: every later operation on the file system fails.
 const EXT4_SHUTDOWN: u32 = 0x8004_587D;
-/// Is there when the power goes, and not synced.
+/// A file that is written, and not synced, just before a power cut.
 const CANARY: &str = "canary";
 /// Without writing the journal first.
 const NO_LOG_FLUSH: u32 = 2;
@@ -52,7 +52,7 @@ impl Disk {
     ///
     /// # Panics
     ///
-    /// If that does not work; [`Disk::available`] tells beforehand.
+    /// If that fails; check [`Disk::available`] first.
     pub fn new(mount: &Path) -> Disk {
         Disk::make(mount)
             .unwrap_or_else(|reason| panic!("no disk at {}: {reason}", mount.display()))
@@ -87,13 +87,13 @@ impl Disk {
     ///
     /// # Panics
     ///
-    /// If the fault does not take hold.
+    /// If the fault has no effect.
     pub fn cut_power(&self) {
         shut_down(&self.mount).expect("its power can be cut");
     }
 
-    /// Mounts it again after its power was cut. No process may use it. Returns whether a write was
-    /// lost that nobody had synced. Mostly one is, but somebody else's sync may have taken it along.
+    /// Mounts the disk again after a power cut. No process may be using it. Returns whether an
+    /// unsynced write was lost. Usually it is, but another process's sync may have made it durable.
     pub fn restore_power(&mut self) -> bool {
         self.unmount();
         self.mount().expect("the disk can be mounted");
@@ -140,7 +140,7 @@ impl Disk {
 
     fn unmount(&mut self) {
         let mount = self.mount.to_string_lossy().into_owned();
-        // A child of a killed member may be about to begin its own program.
+        // A child of a killed member may still be between fork and exec.
         eventually_now(SOON, "the disk is not in use", || run("umount", &[&mount]).ok());
         self.mounted = false;
         // While anything still holds it, in whichever mount namespace, mounting it again would give
@@ -156,7 +156,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         let mount = self.mount.to_string_lossy().into_owned();
-        // A test that failed may leave it in use: then it goes with its last user.
+        // A failed test may leave the disk in use; it is then unmounted lazily.
         if self.mounted
             && run("umount", &[&mount]).or_else(|_| run("umount", &["-l", &mount])).is_err()
         {
@@ -167,12 +167,12 @@ impl Drop for Disk {
     }
 }
 
-/// Has the ext4 file system at `mount` do nothing but fail from now on, and forget what was not
-/// synced. Leaves a file behind for [`has_lost`].
+/// Shuts down the ext4 file system at `mount`: unsynced data is lost, and every later operation
+/// fails. Writes a canary file for [`has_lost`] first.
 ///
 /// # Errors
 ///
-/// If the fault does not take hold.
+/// If the fault has no effect.
 pub fn shut_down(mount: &Path) -> Result<(), String> {
     std::fs::write(mount.join(CANARY), "not synced").map_err(|e| e.to_string())?;
     let dir = std::fs::File::open(mount).map_err(|e| e.to_string())?;
@@ -185,14 +185,14 @@ pub fn shut_down(mount: &Path) -> Result<(), String> {
     }
 }
 
-/// Whether [`shut_down`] lost a write that nobody had synced, once the file system is mounted again.
-/// Mostly it did, but somebody else's sync may have taken it along.
+/// Whether [`shut_down`] lost an unsynced write; call it after mounting again. Usually it did, but
+/// another process's sync may have made the write durable.
 pub fn has_lost(mount: &Path) -> bool {
     std::fs::remove_file(mount.join(CANARY)).is_err()
 }
 
-/// Gives this thread mounts of its own, and with it what it starts. A namespace that somebody else
-/// makes meanwhile would get a copy of ours, and hold on to a file system that we unmount.
+/// Gives this thread and its children a private mount namespace. Otherwise a namespace that another
+/// process creates would copy our mounts, and keep a file system alive after we unmount it.
 fn own_mounts() -> Result<(), String> {
     thread_local! {
         static DONE: Cell<bool> = const { Cell::new(false) };
@@ -208,7 +208,7 @@ fn own_mounts() -> Result<(), String> {
     Ok(())
 }
 
-/// Runs a program to its end; the error is what it said.
+/// Runs a program to completion. The error contains its standard error.
 fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     match output {
@@ -260,7 +260,8 @@ impl Machines {
 
     /// # Panics
     ///
-    /// If less than half of the power cuts lost what was not synced: then they were none.
+    /// If fewer than half of the power cuts lost an unsynced write, which means they were
+    /// ineffective.
     pub fn assert_cuts_were_real(&self) {
         let Machines { cuts, losses, .. } = self;
         report(&format!("{losses} of {cuts} power cuts lost a write that was not synced"));

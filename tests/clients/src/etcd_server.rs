@@ -1,4 +1,4 @@
-//! A real etcd of one member, to take data from and to give them back to.
+//! A real single-member etcd, as the source and target of migrations.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,7 @@ impl Etcd {
         Etcd { child, endpoint: client, data, _ports: ports }
     }
 
-    /// Waits until it answers, if only that it wants to know the caller.
+    /// Waits until etcd answers, even if only to demand authentication.
     pub async fn serving(&self) {
         let ready = || async {
             match connect(&self.endpoint).await.get("x", None).await {
@@ -86,7 +86,7 @@ impl Etcd {
 
 impl Drop for Etcd {
     fn drop(&mut self) {
-        // Both fail when it has ended, which is as good.
+        // Both may fail if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -33,7 +33,7 @@ impl Etcdctl {
         Etcdctl { endpoints: cluster.endpoint(member) }
     }
 
-    /// For whoever serves at `endpoint`.
+    /// For the server at `endpoint`.
     pub fn at(endpoint: &str) -> Etcdctl {
         Etcdctl { endpoints: endpoint.to_owned() }
     }
@@ -44,7 +44,7 @@ impl Etcdctl {
         Etcdctl { endpoints: endpoints.join(",") }
     }
 
-    /// Runs to the end, whatever that is.
+    /// Runs to completion, with any exit code.
     pub fn run<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Output {
         self.run_with_input(arguments, "")
     }
@@ -105,7 +105,7 @@ impl Etcdctl {
         output.stderr
     }
 
-    /// Starts a run that is read line by line while it goes on.
+    /// Starts a run whose output is read line by line.
     pub fn spawn<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Running {
         let mut child = self.command(arguments).spawn().expect("etcdctl runs");
         let stdin = child.stdin.take();
@@ -135,7 +135,7 @@ impl Etcdctl {
     }
 }
 
-/// A run of `etcdctl` that is still going on. Dropping it kills it.
+/// A running `etcdctl`. Dropping it kills it.
 #[derive(Debug)]
 pub struct Running {
     child: Child,
@@ -174,7 +174,7 @@ impl Running {
         }
     }
 
-    /// Closes its standard input, or writes to it first.
+    /// Writes `text` to its standard input and closes it.
     pub fn finish_input(&mut self, text: &str) {
         let mut stdin = self.stdin.take().expect("the input is closed once");
         stdin.write_all(text.as_bytes()).expect("it reads its input");
@@ -196,13 +196,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Both fail when it has ended, which is as good.
+        // Both may fail if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The text behind a base64 field of etcdctl's JSON; empty when the field is left out.
+/// Decodes a base64 field of etcdctl's JSON; empty if the field is absent.
 ///
 /// # Panics
 ///

@@ -1,4 +1,5 @@
-//! `holdfast lock` and `holdfast elect` as processes that hold what they were granted until told to end.
+//! `holdfast lock` and `holdfast elect` as processes that hold their grant until they are
+//! signalled.
 
 use std::io::{BufRead, BufReader, Lines};
 use std::path::Path;
@@ -45,8 +46,8 @@ impl LockCommand {
         self.child.try_wait().expect("a child can be waited for").is_none()
     }
 
-    /// Tells the command to end, blocks until it has, and returns its exit code: 0 if it held the lock
-    /// until then.
+    /// Sends SIGTERM, waits for the command, and returns its exit code: 0 if it held the lock until
+    /// then.
     pub fn release(mut self) -> Option<i32> {
         if self.runs() {
             kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it can be signalled");

@@ -13,7 +13,7 @@ pub struct Resident {
     before_bytes: u64,
 }
 
-/// What a process held before at most, holds now, and held at most between.
+/// A process's earlier peak, its current memory, and its peak since watching began.
 #[derive(Debug, Clone, Copy)]
 pub struct Growth {
     pub before_bytes: u64,
@@ -22,8 +22,8 @@ pub struct Growth {
 }
 
 impl Resident {
-    /// Takes the most that the process has held so far as the baseline, and lets its peak begin here.
-    /// What it holds at this moment depends on whether it has just returned memory that it needs again.
+    /// Takes the process's peak so far as the baseline, and resets the peak. Its current size would
+    /// be a poor baseline: it may just have returned memory that it needs again.
     ///
     /// # Panics
     ///
@@ -35,7 +35,7 @@ impl Resident {
         Resident { pid, before_bytes }
     }
 
-    /// What became of it.
+    /// The memory use since [`Resident::watch`].
     pub fn growth(&self) -> Growth {
         Growth {
             before_bytes: self.before_bytes,
@@ -44,12 +44,12 @@ impl Resident {
         }
     }
 
-    /// Asserts that the process never held more than `bytes` above its baseline, and gives what it
-    /// did hold.
+    /// Asserts that the process never exceeded its baseline by more than `bytes`, and returns the
+    /// measurements.
     ///
     /// # Panics
     ///
-    /// If it held more; `what` says meanwhile what.
+    /// If it did; `what` names the activity.
     pub fn within(&self, bytes: u64, what: &str) -> Growth {
         let growth = self.growth();
         let above = growth.peak_bytes.saturating_sub(growth.before_bytes);

@@ -22,7 +22,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// Reserves a port that nobody listens on.
+    /// Reserves a port that no process listens on.
     ///
     /// # Panics
     ///
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_port_is_given_to_nobody_else() {
+    fn a_port_cannot_be_reserved_twice() {
         let ports: Vec<Port> = (0..50).map(|_| Port::reserve()).collect();
         let mut numbers: Vec<u16> = ports.iter().map(Port::number).collect();
         numbers.sort_unstable();

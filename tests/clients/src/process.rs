@@ -62,7 +62,7 @@ struct Member {
     client: Port,
     peer: Port,
     arguments: Vec<String>,
-    /// Beside the arguments.
+    /// Additional environment variables.
     environment: Vec<(String, String)>,
     log: PathBuf,
     child: Option<Child>,
@@ -91,7 +91,7 @@ impl Cluster {
         }
     }
 
-    /// Settles ports, directories and flags, and starts nothing.
+    /// Chooses ports, directories and flags, and starts nothing.
     pub fn prepare(size: usize, flags: &[&str]) -> Cluster {
         let places = Places::take(size);
         let dir =
@@ -139,8 +139,8 @@ impl Cluster {
         Cluster { addresses, members, dir, watchdog, _places: places }
     }
 
-    /// Settles ports and a directory for one more member, which knows nothing of a cluster yet: its
-    /// name and the initial cluster come with [`Cluster::introduce`]. Starts nothing.
+    /// Chooses ports and a directory for one more member, and starts nothing.
+    /// [`Cluster::introduce`] sets its name and initial cluster.
     pub fn prepare_another(&mut self, flags: &[&str]) -> usize {
         let name = format!("m{}", self.members.len() + 1);
         let (client, peer) = (Port::reserve(), Port::reserve());
@@ -199,7 +199,7 @@ impl Cluster {
         &self.members[member].name
     }
 
-    /// Waits until a member's process has ended by itself, and gives how.
+    /// Waits until a member's process exits by itself, and returns its status.
     pub async fn ended(&mut self, member: usize, limit: Duration) -> Exit {
         let what = format!("{} ends by itself", self.members[member].name);
         within(limit, &what, async {
@@ -237,7 +237,7 @@ impl Cluster {
         &self.members[member].arguments
     }
 
-    /// The flags of a member that say who it is: those that `restore` and `import` take, too.
+    /// The flags that identify a member, which `restore` and `import` also take.
     pub fn identity(&self, member: usize) -> Vec<String> {
         let wanted = [
             "--name",
@@ -269,7 +269,7 @@ impl Cluster {
         self.members[member].child.as_ref().expect("the member runs").id()
     }
 
-    /// Whether a member's process is there.
+    /// Whether a member's process is running.
     pub fn runs(&mut self, member: usize) -> bool {
         let Some(child) = self.members[member].child.as_mut() else { return false };
         let runs = child.try_wait().expect("a child can be waited for").is_none();
@@ -324,7 +324,7 @@ impl Cluster {
         assert!(serves, "{} ended at start", self.members[member].name);
     }
 
-    /// As [`Cluster::serving`], and tells whether it serves: it may have ended instead.
+    /// As [`Cluster::serving`], but returns false if the process exits instead.
     pub async fn serves_or_ends(&mut self, member: usize) -> bool {
         let what = format!("{} serves linearizable reads", self.members[member].name);
         let serves = within(AFTER_ELECTION + SOON, &what, async {
@@ -372,12 +372,12 @@ impl Cluster {
         self.serving(member).await;
     }
 
-    /// Makes a member stand still with SIGSTOP.
+    /// Pauses a member with SIGSTOP.
     pub fn pause(&self, member: usize) {
         self.signal(member, Signal::STOP);
     }
 
-    /// Lets a member go on that was paused.
+    /// Resumes a paused member.
     pub fn resume(&self, member: usize) {
         self.signal(member, Signal::CONT);
     }
@@ -387,7 +387,7 @@ impl Cluster {
         kill_process(Pid::from_child(child), signal).expect("a child can be signalled");
     }
 
-    /// Asks a member to end with SIGTERM, and waits up to `limit` for how it does.
+    /// Sends SIGTERM to a member, and waits up to `limit` for its exit status.
     pub async fn terminate(&mut self, member: usize, limit: Duration) -> Exit {
         let mut child = self.members[member].child.take().expect("the member runs");
         let pid = Pid::from_child(&child);
@@ -538,7 +538,7 @@ impl Watchdog {
             }
             eprintln!("the test takes too long: killing its members");
             for pid in watched.lock().expect("listing does not panic").drain(..) {
-                // Not waited for before it is released, so the number is still its own.
+                // A child is not reaped before it is released, so the pid is still its own.
                 kill_process(pid, Signal::KILL).expect("a child can be signalled");
             }
         });
@@ -549,19 +549,19 @@ impl Watchdog {
         self.guarded.lock().expect("listing does not panic").push(pid);
     }
 
-    /// To be called before a child is waited for: afterwards its number may be another's.
+    /// Call this before reaping a child: afterwards its pid may be reused.
     fn release(&self, child: &Child) {
         let pid = Pid::from_child(child);
         self.guarded.lock().expect("listing does not panic").retain(|p| *p != pid);
     }
 
     fn put_off(&self, time: Duration) {
-        // When it has struck already there is nothing to put off.
+        // The send fails if the watchdog has already fired.
         let _ = self.put_off.send(time);
     }
 }
 
-/// Leave to run some members, given back when dropped.
+/// A permit to run some members, returned on drop.
 #[derive(Debug)]
 struct Places(usize);
 

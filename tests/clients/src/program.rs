@@ -98,7 +98,7 @@ pub fn etcd() -> Option<&'static Path> {
     found.as_deref()
 }
 
-/// A command that runs `path` without what the environment would configure it with: these tests set
+/// A command that runs `path` without inherited `ETCD*` and `HOLDFAST*` variables: these tests set
 /// everything by flags.
 pub fn command(path: &Path) -> Command {
     let mut command = Command::new(path);

@@ -63,7 +63,7 @@ pub struct RangeRequest {
     pub sort_target: i32,
 }
 
-/// Stands for any answer of which only success matters.
+/// Any response of which only success matters.
 #[derive(Clone, PartialEq, Message)]
 pub struct AnyResponse {}
 
@@ -87,8 +87,8 @@ pub async fn channel(endpoint: &str) -> Channel {
     endpoint.connect().await.expect("the member listens")
 }
 
-/// As [`channel`], of a client that takes no more than `bytes` before it has read them: what it does
-/// not read is the member's affair.
+/// As [`channel`], with flow-control windows of `bytes`, so that further unread data stays on the
+/// member.
 ///
 /// # Errors
 ///
@@ -201,7 +201,7 @@ pub struct RawConnection {
     authority: String,
 }
 
-/// A call of which the server knows only that it has begun.
+/// A call that has sent only its headers.
 #[derive(Debug)]
 pub struct HalfOpen {
     _response: h2::client::ResponseFuture,
@@ -224,8 +224,9 @@ impl RawConnection {
         RawConnection { sender, authority: format!("127.0.0.1:{port}") }
     }
 
-    /// Calls a stream method and sends `message` so many times, each in a DATA frame of its own as Go's
-    /// clients do, as fast as they are taken, while it reads as many answers. Gives how many came.
+    /// Calls a streaming method and sends `message` `times` times, each in its own DATA frame as
+    /// Go's clients do, as fast as flow control allows, while reading the responses. Returns how
+    /// many arrived.
     ///
     /// # Errors
     ///
@@ -246,7 +247,7 @@ impl RawConnection {
                 while stream.capacity() < frame.len() {
                     let capacity = std::future::poll_fn(|cx| stream.poll_capacity(cx)).await;
                     if !matches!(capacity, Some(Ok(_))) {
-                        // Why it broke is what the other half is told.
+                        // The reading half receives the error.
                         return;
                     }
                 }
@@ -310,7 +311,7 @@ impl RawConnection {
     ///
     /// # Errors
     ///
-    /// As there.
+    /// As [`RawConnection::call`].
     pub async fn call_with(
         &mut self,
         path: &str,

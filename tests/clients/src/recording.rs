@@ -1,7 +1,7 @@
 //! What a program does to the files below a directory, recorded by `strace`.
 //!
-//! Calls stand in the order in which they took effect. A write counts from its end and a sync from its
-//! beginning, so a sync covers only what was certainly written before it.
+//! Calls are in the order in which they took effect. A write counts from its end and a sync from
+//! its beginning, so a sync covers only what was certainly written before it.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::check::{SOON, eventually_now, report};
 use crate::program;
 
-/// Calls that are looked at, or must not be made on what is recorded.
+/// The system calls that are interpreted, or that must not occur on the recorded files.
 const CALLS: &str = "trace=open,openat,creat,fcntl,dup,dup2,dup3,lseek,\
     mkdir,mkdirat,rename,renameat,renameat2,unlink,unlinkat,rmdir,\
     write,pwrite64,ftruncate,truncate,fallocate,fsync,fdatasync,sync,syncfs,\
@@ -33,7 +33,7 @@ pub struct Recorded {
 /// Paths are relative to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// Of an empty file, unless there is one.
+    /// Creates an empty file, unless it exists.
     Create(PathBuf),
     MakeDir(PathBuf),
     Write {
@@ -42,7 +42,7 @@ pub enum Operation {
         bytes: Vec<u8>,
     },
     Resize(PathBuf, u64),
-    /// To be no shorter than this.
+    /// Extends the file to at least this length.
     Reserve(PathBuf, u64),
     Rename(PathBuf, PathBuf),
     Remove(PathBuf),
@@ -63,8 +63,8 @@ pub fn available() -> bool {
     })
 }
 
-/// A command that runs the program under test and records it in `file`. The process is the program's
-/// own; the recorder ends behind it.
+/// A command that runs the program under test and records it in `file`. The child process is the
+/// program itself; strace exits after it.
 pub fn command(file: &Path) -> Command {
     let mut command = program::command(Path::new("strace"));
     command.args(["-D", "-f", "-q", "-ttt", "-y", "-xx", "-s", "16777216", "-e", CALLS, "-o"]);
@@ -94,7 +94,7 @@ pub fn read(file: &Path, pid: u32, root: &Path) -> Vec<Recorded> {
 
 struct Reader<'a> {
     root: &'a Path,
-    /// Where the next `write` goes, of file descriptors.
+    /// The write offset of each file descriptor.
     positions: HashMap<u32, Rc<Cell<u64>>>,
     /// Calls that have begun, by thread.
     begun: HashMap<&'a str, &'a str>,
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
         let (call, result) = call.rsplit_once(" = ").unwrap_or_else(|| panic!("no result: {call}"));
         let (name, arguments) = call.split_once('(').expect("a call");
         let arguments = arguments.trim_end().strip_suffix(')').expect("its end");
-        // `?` is said of a process that was killed in the call: whatever it was, it may not have been.
+        // `?` marks a call in which the process was killed, so it may not have taken effect.
         if result.starts_with(['-', '?']) {
             return None;
         }
@@ -232,7 +232,7 @@ impl<'a> Reader<'a> {
         self.below_root(Path::new(&OsString::from_vec(dir?)).join(name))
     }
 
-    /// A file that was removed while it is open is nobody's any more.
+    /// The path relative to the root. Files that were removed while open are ignored.
     fn below_root(&self, path: PathBuf) -> Option<PathBuf> {
         let is_removed = path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
         path.strip_prefix(self.root).ok().filter(|_| !is_removed).map(Path::to_owned)
@@ -243,10 +243,10 @@ fn is_sync(name: &str) -> bool {
     ["fsync", "fdatasync", "sync", "syncfs"].contains(&name)
 }
 
-/// Of a file descriptor.
+/// The number of a file descriptor.
 fn number(word: &str) -> u32 {
     let digits = word.split('<').next().unwrap_or_default();
-    // Directories that calls are relative to have a name.
+    // `AT_FDCWD` is printed by name.
     digits.parse().unwrap_or(u32::MAX)
 }
 

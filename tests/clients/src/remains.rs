@@ -1,8 +1,8 @@
-//! What a disk holds after the power failed: files and names as they were at their last sync, and of
-//! what came later anything from nothing to all.
+//! A model of a disk after a power failure: files and names as of their last sync, plus none, some
+//! or all of the later changes.
 //!
-//! As ext4, XFS and Btrfs have it: a file's sync makes the names on the way to it durable, too. In each
-//! directory names change in order; each sector, and the length of a file, is what it was at any one
+//! As in ext4, XFS and Btrfs, syncing a file also makes the names on its path durable. In each
+//! directory names change in order; each sector, and the length of a file, has its value from some
 //! moment since the last sync.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::recording::Operation;
 
 const SECTOR_BYTES: u64 = 512;
 
-/// What of that which was not synced is there.
+/// How much of the unsynced data survives.
 #[derive(Debug, Clone, Copy)]
 pub enum Survival {
     Nothing,
@@ -123,7 +123,7 @@ impl Disk {
         }
     }
 
-    /// Writes into the empty directory `dir` what is there when the power fails now.
+    /// Writes the files that would survive a power failure now into the empty directory `dir`.
     pub fn write_to(&self, dir: &Path, survival: Survival) {
         let seed = if let Survival::Some(seed) = survival { seed } else { 0 };
         self.write_node(0, dir, survival, &mut StdRng::seed_from_u64(seed));
@@ -194,7 +194,7 @@ impl Disk {
         for (step, name) in way.windows(2).zip(path.components()) {
             let [dir, node] = step else { unreachable!("windows of two") };
             let Node::Dir(moments) = &mut self.nodes[*dir] else { unreachable!("it has entries") };
-            // The names as they were when this one came about, and what came after.
+            // Keep only the directory's states since this name was created.
             let name = name.as_os_str();
             let without = moments.iter().rposition(|names| names.get(name) != Some(node));
             moments.drain(..without.map_or(0, |last| last + 1));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_is_there_and_the_rest_may_be() {
+    fn synced_data_survives_and_unsynced_data_may() {
         let mut disk = Disk::default();
         disk.apply(&Operation::Create("old".into()));
         disk.apply(&write("old", 0, b"one"));

@@ -1,9 +1,9 @@
 //! etcd's messages for key-values, watches, leases and lists of members, and calls that send them as
 //! they are.
 //!
-//! The etcd-client crate reads a watch stream on its own account and limits what it receives. The
-//! tests that must not read, or that open very many streams and watches, speak through these.
-//! Answers may be of any size.
+//! The etcd-client crate reads a watch stream by itself and limits message sizes. Tests that must
+//! not read, or that open very many streams and watches, use these instead. Responses may be of any
+//! size.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
@@ -326,7 +326,7 @@ impl WatchResponse {
     }
 }
 
-/// What follows `prefix` and everything under it: the range end of a prefix.
+/// The range end of `prefix`.
 ///
 /// # Panics
 ///
@@ -344,7 +344,7 @@ pub fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
     RequestOp { request: Some(Op::Put(put)) }
 }
 
-/// A creation of a watch as the stream takes it.
+/// A request that creates a watch.
 pub fn create(create: WatchCreate) -> WatchRequest {
     WatchRequest { union: Some(WatchUnion::Create(create)) }
 }
@@ -361,7 +361,7 @@ impl Wire {
         Wire { channel: raw::channel(endpoint).await }
     }
 
-    /// As [`Wire::connect`], for a client that takes in at most so many bytes that it does not read.
+    /// As [`Wire::connect`], for a client that buffers at most `bytes` of unread data.
     ///
     /// # Errors
     ///
@@ -380,7 +380,7 @@ impl Wire {
         &self.channel
     }
 
-    /// Gives the revision of the write.
+    /// Returns the revision of the write.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Status> {
         self.put_leased(key, value, 0).await
     }
@@ -449,7 +449,7 @@ impl Wire {
         Ok(answer.leases.iter().map(|l| l.id).collect())
     }
 
-    /// The members, as the asked one knows them or, if `linearizable`, as they are.
+    /// The member list: the local view or, if `linearizable`, the current one.
     pub async fn member_list(&self, linearizable: bool) -> Result<Vec<Member>, Status> {
         let answer: MemberListResponse = self
             .call("/etcdserverpb.Cluster/MemberList", MemberListRequest { linearizable })
@@ -483,7 +483,7 @@ impl Wire {
     }
 }
 
-/// An open watch stream, of which nothing is read but what [`WatchCall::next`] is asked for.
+/// An open watch stream, which is read only by [`WatchCall::next`].
 #[derive(Debug)]
 pub struct WatchCall {
     requests: mpsc::UnboundedSender<WatchRequest>,
@@ -491,7 +491,7 @@ pub struct WatchCall {
 }
 
 impl WatchCall {
-    /// Sends a request; whether the stream is still there shows in the answers.
+    /// Sends a request. If the stream has ended, the next read reports that.
     pub fn ask(&self, union: WatchUnion) {
         // A stream that has ended takes nothing more.
         let _ = self.requests.send(WatchRequest { union: Some(union) });

@@ -1,6 +1,6 @@
 //! Users, roles and logins, as etcd's command line and a client library see them.
 //!
-//! The same against etcd, but for what a caller that went away leaves behind.
+//! etcd passes the same tests, except for the cleanup after a caller that disconnects.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use holdfast_client_tests::check::{Code, SOON, eventually, refused, silent};
 use holdfast_client_tests::etcdctl::Output;
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd, within};
 
-/// Long enough for something that must not happen to happen.
+/// How long a test waits to show that something does not happen.
 const A_WHILE: Duration = Duration::from_millis(500);
 
 /// Cheap hashes, so that the tests spend no time on them.
@@ -24,7 +24,8 @@ async fn as_user(cluster: &Cluster, member: usize, name: &str) -> Client {
     within(SOON, "a login", connected).await.expect("a client")
 }
 
-/// A cluster that asks who calls, with root and with alice, who may read and write under `app/`.
+/// A cluster with authentication and two users: root, and alice, who may read and write under
+/// `app/`.
 async fn guarded(size: usize) -> Cluster {
     let cluster = Cluster::start_with(size, &FLAGS).await;
     let mut client = cluster.client(0).await;
@@ -134,7 +135,7 @@ async fn a_library_logs_in_and_keeps_to_its_rights_on_every_member() {
         denied(alice.user_list().await.map(drop));
         let nobody = cluster.client(member).await.put("app/k", "v", None).await;
         refused(nobody, Code::InvalidArgument, "etcdserver: user name is empty");
-        // What is cancelled at its creation shows no watch.
+        // A watch that is cancelled at its creation may be reported as an error.
         let watch = alice.watch("other", Some(WatchOptions::new())).await;
         let reason = match watch {
             Err(error) => error.to_string(),
@@ -187,7 +188,7 @@ async fn users_and_their_rights_survive_members_that_are_killed() {
     cluster.client(0).await.put("other", "v", None).await.expect("nobody is asked");
 }
 
-/// etcd takes back what a caller has made in the caller's name, with a call that has no token.
+/// etcd deletes the key in the caller's name, but with a call that has no token.
 #[tokio::test]
 async fn the_queue_key_of_a_caller_that_went_away_goes_with_auth_on_too() {
     let cluster = guarded(1).await;

@@ -1,8 +1,8 @@
-//! Backup and restore, and the way over from etcd: real processes, real files.
+//! Backup, restore, and migration from etcd, with real processes and files.
 //!
-//! Restoring is done by commands of Holdfast's own, so with etcd as the program under test only the
-//! saving is looked at. The import takes its file from a real etcd, which the variable `ETCD` names;
-//! without it that test says so and does nothing.
+//! Restoring uses Holdfast's own commands, so with etcd as the program under test only saving is
+//! checked. The import takes its file from a real etcd, which the variable `ETCD` names; without it
+//! that test is skipped with a message.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ use holdfast_client_tests::program::{command, etcd, program};
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd, within};
 use serde_json::Value;
 
-/// What `restore` and `import` skip unless told otherwise.
+/// How many revisions `restore` and `import` skip by default.
 const BUMP: i64 = 1_000_000_000;
 
 /// A restore writes and syncs a few files.
@@ -70,7 +70,7 @@ fn cluster_id(etcdctl: &Etcdctl) -> u64 {
     etcdctl.json(&["get", "nothing"])["header"]["cluster_id"].as_u64().expect("an id")
 }
 
-/// Puts without end, until it is told to stop; the number of them.
+/// Puts until `stop` is set. Returns the number of puts.
 async fn load(mut client: Client, stop: Arc<AtomicBool>) -> usize {
     let mut puts = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -82,7 +82,7 @@ async fn load(mut client: Client, stop: Arc<AtomicBool>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_restored_from_a_snapshot_goes_on_with_what_was_saved() {
+async fn a_restored_cluster_continues_from_the_saved_state() {
     let mut cluster = Cluster::start(3).await;
     cluster.may_live(Duration::from_secs(240));
     let all = Etcdctl::all(&cluster);
@@ -135,7 +135,7 @@ async fn a_cluster_restored_from_a_snapshot_goes_on_with_what_was_saved() {
     for member in 0..3 {
         fs::remove_dir_all(cluster.data_dir(member)).expect("a folder");
     }
-    // One member is restored, another one forgotten: they are no cluster together.
+    // A restored member and one that was not restored do not form a cluster.
     succeeded(&make(&cluster, 0, "restore", &file, &[]).await);
     cluster.spawn(0);
     cluster.spawn(1);
@@ -191,7 +191,7 @@ async fn a_cluster_restored_from_a_snapshot_goes_on_with_what_was_saved() {
     client.lease_revoke(lock_lease).await.expect("revoked");
     within(SOON, "the lock", waiting.lock("held", None)).await.expect("the lock");
 
-    // What a member has confirmed since is not in the file: it must not come back from it.
+    // The file lacks what a member has acknowledged since, so the member must not rejoin from it.
     cluster.kill(2);
     let aside = cluster.dir().join("aside");
     fs::rename(cluster.data_dir(2), &aside).expect("a folder");
@@ -217,7 +217,7 @@ async fn a_cluster_restored_from_a_snapshot_goes_on_with_what_was_saved() {
         answer.kvs().is_empty().then(Instant::now)
     };
     let gone_at = eventually(Duration::from_secs(60), "the end of a lease", gone).await;
-    // What was left when the file was made began to run again when the cluster had a leader.
+    // The lease's remaining time at the save started to run again when the cluster had a leader.
     let most = Duration::from_secs(30).saturating_sub(since_grant) + SOON;
     assert!(gone_at - restored_at < most, "{:?} of {most:?}", gone_at - restored_at);
 
@@ -271,7 +271,7 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
     let wrong = make(&cluster, 0, "restore", &file, &["--bump-revision", "-1"]).await;
     assert_eq!(wrong.exit, Exit::Code(2), "{wrong:?}");
 
-    // The history stays readable for who asks for that.
+    // The history stays readable on request.
     let more = ["--bump-revision=0", "--mark-compacted=false"];
     succeeded(&make(&cluster, 0, "restore", &file, &more).await);
     cluster.spawn(0);
@@ -280,7 +280,7 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
     assert_eq!(etcdctl.ok(&["get", "a", "--rev=2", "--print-value-only"]), "1\n");
 }
 
-/// A command that is killed leaves nothing that counts, and does its work when it is run again.
+/// A killed command leaves no output that looks valid, and succeeds when it is run again.
 #[tokio::test]
 async fn a_killed_save_or_restore_is_repeated() {
     if target_is_etcd() {
@@ -303,7 +303,7 @@ async fn a_killed_save_or_restore_is_repeated() {
         tokio::time::sleep(Duration::from_millis(20 * kills)).await;
         running.kill().expect("a child can be killed");
         running.wait().expect("a child can be waited for");
-        // It may have been quicker.
+        // The command may have finished before the kill.
         if fs::remove_file(&file).is_ok() {
             break;
         }
@@ -380,7 +380,7 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     assert_eq!(listed, leases.len());
     let put = client.put("key/00000", "now", None).await.expect("a put");
     assert_eq!(put.header().expect("a header").revision(), at + BUMP + 1);
-    // A key goes with the lease that etcd gave it.
+    // A key is deleted with the lease that it had in etcd.
     let on_lease = client.lease_time_to_live(
         leases[1],
         Some(etcd_client::LeaseTimeToLiveOptions::new().with_keys()),

@@ -1,5 +1,5 @@
-//! Much of everything, and clients that do not keep up: memory stays bounded, the others are served,
-//! and nothing is lost.
+//! Large volumes and slow clients: memory stays bounded, other clients are served, and nothing is
+//! lost.
 //!
 //! Each test prints what it measured. Sizes are set by environment variables, for longer runs:
 //! `SLOW_MIB`, `WATCHERS`, `RANGE_KEYS`, `LEASES`, `DISCONNECTS`, `KEEP_ALIVES`, `BURST`.
@@ -30,8 +30,8 @@ const LARGE: Duration = Duration::from_secs(60);
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// What one stream may cost a member: its queue and an answer in the making of 1 MiB each, what waits
-/// in the connection, and as much again for the memory's own fragments. Go collects its garbage when
+/// The memory that one stream may cost a member: 1 MiB each for its queue and the response being
+/// built, the connection's buffer, and as much again for fragmentation. Go collects garbage when
 /// the heap has doubled, so etcd gets more.
 fn stream_bytes() -> u64 {
     if target_is_etcd() { 1024 * MIB } else { 64 * MIB }
@@ -53,7 +53,7 @@ fn under(prefix: &'static str) -> RangeRequest {
     RangeRequest { key: prefix.into(), range_end, ..RangeRequest::default() }
 }
 
-/// A watch alone on a connection of its own, created, of a client that takes in little unread.
+/// Creates a watch on its own connection, which has a small flow-control window.
 async fn watching(cluster: &Cluster, create: WatchCreate) -> WatchCall {
     let wire = Wire::narrow(&cluster.endpoint(0), 64 << 10).await.expect("it listens");
     let mut call = wire.watch(vec![wire::create(create)]).await.expect("a stream");
@@ -65,8 +65,8 @@ async fn answer(call: &mut WatchCall) -> wire::WatchResponse {
     within(SOON, "an answer of the watch", call.next()).await.expect("the stream goes on")
 }
 
-/// The revisions of the events it gives, which must go up, until `last` or until it is cancelled:
-/// then with the revision it can go on from.
+/// Reads events until revision `last` or a cancellation, and returns their revisions, which must
+/// increase. After a cancellation it also returns the revision to resume from.
 async fn read_until(call: &mut WatchCall, last: i64) -> (Vec<i64>, Option<i64>) {
     let mut seen: Vec<i64> = Vec::new();
     while seen.last().is_none_or(|r| *r < last) {
@@ -87,7 +87,7 @@ async fn read_until(call: &mut WatchCall, last: i64) -> (Vec<i64>, Option<i64>) 
 async fn a_watcher_that_never_reads_costs_little_and_loses_nothing() {
     const VALUE_BYTES: usize = 256 << 10;
     const KEYS: usize = 8;
-    /// Compaction every so many puts, right behind the watcher that reads.
+    /// The number of puts between compactions, which closely follow the watcher that reads.
     const COMPACT_EVERY: usize = 16;
     let began = Instant::now();
     let puts = size("SLOW_MIB", 200) * (1 << 20) / VALUE_BYTES;
@@ -215,7 +215,7 @@ async fn a_thousand_watchers_of_one_key_see_each_event_once_and_in_order() {
     ));
 }
 
-/// Where a stamp stands: keys at the two ends of the range are always written together.
+/// The two keys of a stamp: they are at opposite ends of the range and always written together.
 fn mirrored(pair: usize, keys: usize) -> [Bytes; 2] {
     [range_key(pair), range_key(keys - 1 - pair)]
 }
@@ -226,7 +226,7 @@ fn range_key(n: usize) -> Bytes {
     format!("r/{n:08}").into()
 }
 
-/// Writers that put the same stamp to both ends of the range, and know at which revision.
+/// Writers that put the same stamp to both ends of the range, and record its revision.
 struct Stamps {
     stop: Arc<AtomicBool>,
     made: Arc<AtomicUsize>,
@@ -297,7 +297,7 @@ fn check_range(kvs: &[KeyValue], revision: i64, keys: usize, stamps: &[Vec<(i64,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_over_very_many_keys_is_one_moment_and_holds_nobody_up() {
+async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
     const OPS: usize = 125;
     let keys = size("RANGE_KEYS", 300_000) / OPS * OPS;
     let began = Instant::now();
@@ -313,7 +313,7 @@ async fn a_range_over_very_many_keys_is_one_moment_and_holds_nobody_up() {
     let stamps = Stamps::start(&cluster, keys).await;
     stamps.flow(8 * Stamps::PAIRS).await;
 
-    // The stream comes first: what a large answer took is not given back at once.
+    // The stream comes first, because the memory of a large response is not released at once.
     let others = Others::start(&cluster, 0).await;
     let resident = Resident::watch(cluster.pid(0));
     let asked = Instant::now();
@@ -350,7 +350,7 @@ async fn a_range_over_very_many_keys_is_one_moment_and_holds_nobody_up() {
     report(&format!("all in {:?}", began.elapsed()));
 }
 
-/// Reads a streamed range, pausing in the middle until the writers have gone on.
+/// Reads a streamed range, pausing in the middle until the writers have made progress.
 async fn stream_all(
     wire: &Wire,
     range: RangeRequest,
@@ -407,7 +407,8 @@ async fn a_transaction_at_each_limit_is_taken_and_one_above_is_refused() {
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, TOO_MANY));
     }
 
-    // A nested one has what the longest list around it leaves, however many stand beside it.
+    // A nested transaction's limit is what the longest enclosing list leaves, however many siblings
+    // it has.
     let outer = MOST / 2;
     let inner = MOST - outer;
     let full = |n: usize, ops| {
@@ -445,7 +446,7 @@ async fn request_sizes(wire: &Wire) {
     let envelope = if target_is_etcd() { 64 } else { 0 };
     let sized = |bytes: usize| {
         let put = wire::put_op("sized", vec![b'v'; bytes - 100]);
-        // An absent key as long as is still needed: its length takes one byte, whatever it is.
+        // Pads the request with an absent key, whose length prefix always takes one byte.
         let of = |len| TxnRequest {
             compare: vec![CompareVersion { key: vec![b'k'; len].into(), version: Some(0) }],
             success: vec![put.clone()],
@@ -476,7 +477,7 @@ fn ending_of(leases: usize) -> Duration {
     if target_is_etcd() { etcd + allowance } else { allowance }
 }
 
-/// Keeps all of them alive, and has the answers.
+/// Renews all leases, and waits for the responses.
 async fn keep_alive(wire: &Wire, ids: &[i64], ttl: i64) {
     let requests = tokio_stream::iter(ids.to_vec()).map(|id| KeepAliveRequest { id });
     let stream = raw::streaming::<_, KeepAliveResponse>(wire.channel(), KEEP_ALIVE, requests);
@@ -502,7 +503,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let member = cluster.others(leader)[0];
     let wire = Wire::connect(&cluster.endpoint(member)).await;
     let ids: Vec<i64> = (FIRST..).take(leases).collect();
-    // What was granted first must not end before the last is there.
+    // The first leases must not expire before the last one is granted.
     for batch in (0..leases).step_by(BATCH) {
         let batch = batch..leases.min(batch + BATCH);
         many(&cluster, member, batch.clone(), |wire, n| async move {
@@ -518,7 +519,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let mut call = watching(&cluster, watch_under("lease/", now + 1)).await;
     let others = Others::start(&cluster, member).await;
 
-    // A lease lives on from when its keep-alive is processed: that is after this moment.
+    // A TTL restarts when the keep-alive is processed, which is after this moment.
     let sent = Instant::now();
     keep_alive(&wire, &ids, TTL).await;
     let acknowledged = sent.elapsed();
@@ -553,7 +554,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     ));
 }
 
-/// The middle one of some puts to a key that very many watched.
+/// The median latency of puts to a key that had very many watchers.
 async fn put_time(wire: &Wire) -> Duration {
     let mut times = Vec::new();
     for _ in 0..51 {
@@ -565,14 +566,14 @@ async fn put_time(wire: &Wire) -> Duration {
     times[25]
 }
 
-/// Does the same thing three times: what it cost after the first must come back after the others.
+/// Runs `round` three times. Memory and put latency must return to their levels after the first.
 async fn leaves_nothing<F>(cluster: &Cluster, what: &str, mut round: impl FnMut() -> F)
 where
     F: Future<Output = ()>,
 {
-    /// Of memory that the allocator has not given back.
+    /// Allowance for memory that the allocator has not released.
     const SLACK: u64 = 24 * MIB;
-    /// A put is never slower than this for what is gone; ten thousand watchers would make it so.
+    /// Allowance for the latency of a put. Ten thousand leaked watchers would exceed it.
     const PUT: Duration = Duration::from_millis(4);
     let wire = Wire::connect(&cluster.endpoint(0)).await;
     round().await;
@@ -583,7 +584,7 @@ where
         round().await;
     }
     let took = began.elapsed() / 2;
-    // The member learns of a closed connection a little later than we close it.
+    // The member detects a closed connection shortly after we close it.
     let settled = async || {
         let (after, growth) = (put_time(&wire).await, resident.growth());
         let memory = growth.now_bytes <= growth.before_bytes + SLACK || target_is_etcd();
@@ -611,7 +612,7 @@ async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
             let path = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/Put"][n % 2];
             open.push(connection.half_open(path).await.expect("one more"));
         }
-        // A call that is whole gets through beside them.
+        // A complete call is still served.
         let call = connection.call("/etcdserverpb.KV/Range", raw::grpc_frame(&[0x0a, 1, b'k']));
         assert_eq!(within(SOON, "a call", call).await.expect("an answer").code, 0);
     })
@@ -639,7 +640,7 @@ async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
         while cancelled < WATCHES {
             cancelled += i64::from(answer(&mut call).await.canceled);
         }
-        // The id may be used again, and only the new watch is told of a put.
+        // The id may be used again, and only the new watch receives the put.
         call.ask(WatchUnion::Create(watch_of("hot", 0)));
         assert!(answer(&mut call).await.created);
         let revision = wire.put("hot", "v").await.expect("a put");
@@ -665,11 +666,11 @@ async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_keep_alives_whose_answers_nobody_reads_is_held_back() {
+async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
     /// Long on the wire, so that fewer fill the windows.
     const LEASE: i64 = i64::MAX;
     const TTL: i64 = 600;
-    /// It stands when nothing more is taken for so long.
+    /// The flood counts as blocked when no request is accepted for this long.
     const STILL: Duration = Duration::from_millis(500);
     let total = size("KEEP_ALIVES", 150_000);
     let began = Instant::now();

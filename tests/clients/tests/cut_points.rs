@@ -1,13 +1,14 @@
 //! The power fails at any one operation on a file: of a member's first start, its log, sled, a
 //! compaction, its end and its next start, and of `restore`.
 //!
-//! The program runs once and `strace` records it. Then its disk is made again as a power cut would have
-//! left it ([`remains`](holdfast_client_tests::remains)), at one operation after the other, and a
-//! member is started on that. `CUT_POINTS` says at how many, 40 by default and `all` for each; `SEED`
+//! The program runs once and `strace` records it. Then, for one operation after another, its disk
+//! is rebuilt as a power cut would have left it ([`remains`](holdfast_client_tests::remains)), and
+//! a member is started on it. `CUT_POINTS` sets the number of cuts, 40 by default or `all`; `SEED`
 //! chooses them and what survives.
 //!
-//! A member must have all writes up to one of them, at least those that were acknowledged by then, and take the next
-//! one. After half a `restore` it must refuse to start, or be new where nothing is left.
+//! The member must have a prefix of the writes that includes all acknowledged ones, and accept the
+//! next write. After an interrupted `restore` it must refuse to start, or start as a new member if
+//! nothing is left.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -40,11 +41,11 @@ async fn write(client: &mut Client, n: usize) {
     client.txn(Txn::new().and_then(puts)).await.expect("a write");
 }
 
-/// The last write that the member knows, and its revision.
+/// The last write that the member has, and its revision.
 ///
 /// # Panics
 ///
-/// If it is not all of the writes up to that one, and nothing else.
+/// Unless the member has exactly the writes up to that one.
 async fn last_write(client: &mut Client) -> (usize, i64) {
     let answer = client.get("", Some(GetOptions::new().with_all_keys())).await.expect("a read");
     let mut found: Vec<(String, usize)> = Vec::new();
@@ -69,7 +70,7 @@ struct Writes {
 }
 
 impl Writes {
-    /// The writes that may be the last one to be there when the power failed at `moment`.
+    /// The writes that may be the last to survive a power failure at `moment`.
     fn allowed(&self, moment: Duration) -> std::ops::RangeInclusive<usize> {
         let before = |times: &[Duration]| times.iter().filter(|time| **time < moment).count();
         before(&self.acknowledged)..=before(&self.sent)
@@ -117,8 +118,8 @@ impl Replay {
         Replay { disk, operations, done: 0 }
     }
 
-    /// Puts in the place of `dir` what is there when the power fails before operation `cut`. To be
-    /// called in the order of the cuts.
+    /// Replaces `dir` with what survives a power failure before operation `cut`. Cuts must come in
+    /// ascending order.
     fn cut(&mut self, cut: usize, survives: Survival, dir: &Path) {
         eprintln!("cut {cut} of {}, {survives:?}", self.operations.len());
         for recorded in &self.operations[self.done..cut] {
@@ -132,7 +133,7 @@ impl Replay {
     }
 }
 
-/// A member's first life, and what was written in it.
+/// Records a member's first run, and the writes made in it.
 async fn live(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
     let file = cluster.dir().join("recording");
     cluster.spawn_recorded(0, &file);
@@ -160,7 +161,8 @@ async fn live(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
     (operations, writes)
 }
 
-/// Starts the member on what there is, and leaves what a power cut during that start would have left.
+/// Starts the member on its current files, and leaves what a power cut during that start would have
+/// left.
 async fn cut_the_start(cluster: &mut Cluster, file: &Path, dice: &mut StdRng) {
     let dir = cluster.data_dir(0);
     let before = Disk::of(&dir);
@@ -223,7 +225,7 @@ async fn restored(cluster: &mut Cluster) -> Vec<Recorded> {
     recording::read(&file, child.id(), &dir)
 }
 
-/// Somebody may start the member although `restore` did not get to its end.
+/// An operator may start the member although `restore` did not finish.
 #[tokio::test]
 async fn half_a_restore_is_never_served() {
     if target_is_etcd() || !recording::available() {
@@ -240,7 +242,7 @@ async fn half_a_restore_is_never_served() {
     let (mut refused, mut new, mut whole) = (0, 0, 0);
     for cut in cuts {
         cluster.may_live(Duration::from_secs(60));
-        // Once it has said that it is done, nothing may be lost.
+        // Once `restore` has reported success, nothing may be lost.
         let survives = if cut == end { Survival::Nothing } else { survival(&mut dice) };
         replay.cut(cut, survives, &dir);
         let mut names = std::fs::read_dir(&dir).expect("a directory").map(|entry| entry.unwrap());

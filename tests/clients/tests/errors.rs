@@ -25,7 +25,7 @@ const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 const DUPLICATE: &str = "etcdserver: duplicate key given in txn request";
 const NOT_ELECTED: &str = "election: not leader";
 
-/// A lease nobody granted.
+/// A lease that was never granted.
 const UNKNOWN_LEASE: i64 = 0x1234_5678;
 
 async fn one_member() -> (Cluster, Client) {
@@ -87,7 +87,7 @@ async fn range_and_delete() {
     assert_eq!(client.delete("absent", None).await.expect("no error").deleted(), 0);
     assert_eq!(revision(&mut client).await, before);
 
-    // etcd 3.5.30 takes unknown orders for none, and crashes at an unknown sort target.
+    // etcd 3.5.30 treats an unknown order as NONE, and crashes on an unknown sort target.
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let range =
         |sort_order, sort_target| raw::RangeRequest { key: b"k".to_vec(), sort_order, sort_target };
@@ -302,7 +302,7 @@ async fn a_lock_past_its_deadline_leaves_no_key() {
     let (first, second) = (client.lease_grant(60, None).await, client.lease_grant(60, None).await);
     let (first, second) = (first.expect("a lease").id(), second.expect("a lease").id());
     client.lock("name", Some(LockOptions::new().with_lease(first))).await.expect("the lock");
-    // A client with a timer of its own might word it before the server does.
+    // A client with its own timer might report the deadline before the server does.
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
     let request = raw::LockRequest { name: b"name".to_vec(), lease: second };
     let (path, timeout) = ("/v3lockpb.Lock/Lock", [("grpc-timeout", "500m")]);
@@ -312,7 +312,7 @@ async fn a_lock_past_its_deadline_leaves_no_key() {
             (status.code, status.message.as_str()),
             (Code::DeadlineExceeded as i32, "context deadline exceeded")
         ),
-        // etcd breaks the stream off, and leaves the words to the client.
+        // etcd resets the stream, and leaves the error text to the client.
         Err(error) => assert!(target_is_etcd(), "{error}"),
     }
     let key = format!("name/{second:x}");
@@ -358,7 +358,7 @@ async fn election() {
     refused(client.proclaim("x", proclaim(stale)).await, Code::Unknown, NO_LEASE);
     client.resign(resign(leader.clone())).await.expect("resigned");
     refused(client.proclaim("x", proclaim(leader)).await, Code::Unknown, NOT_ELECTED);
-    // Nobody leads, so nothing comes, and etcd does not even begin to answer.
+    // Without a leader no message is sent, and etcd does not even send headers.
     let nobody = async {
         let mut observer = client.observe("job").await.expect("a stream");
         observer.message().await

@@ -10,7 +10,7 @@ use etcd_client::{
 use holdfast_client_tests::check::{SOON, eventually, silent};
 use holdfast_client_tests::{Cluster, within};
 
-/// Long enough for something that must not happen to happen.
+/// How long a test waits to show that something does not happen.
 const A_WHILE: Duration = Duration::from_millis(300);
 
 async fn one_member() -> (Cluster, Client) {
@@ -305,7 +305,7 @@ async fn progress_is_reported_when_asked_and_never_overtakes_events() {
     let mut event_seen = false;
     let progress = loop {
         watch.request_progress().await.expect("asked");
-        // etcd leaves a request out while the watch is still catching up.
+        // etcd ignores a request while the watch is still catching up.
         let next = tokio::time::timeout(Duration::from_secs(1), watch.message()).await;
         let Ok(message) = next else { continue };
         let message = message.expect("no error").expect("no end");
@@ -381,7 +381,7 @@ async fn a_lock_passes_in_the_order_of_asking() {
         let (who, key, revision) =
             within(SOON, "the next grant", grants.recv()).await.expect("one");
         assert_eq!(who, waiter);
-        // The grant tells the revision at which the last older key went away.
+        // The grant reports the revision at which the last older key was deleted.
         assert_eq!(revision, released.header().expect("a header").revision());
         held = key;
     }
@@ -465,7 +465,7 @@ async fn an_election_has_one_leader_at_a_time() {
     let won = within(SOON, "bob's turn", waits).await.expect("no panic").expect("elected");
     let bobs = won.leader().expect("a leader key").clone();
     assert_eq!(bobs.key(), format!("job/{bob:x}").as_bytes());
-    // Unlike a lock, the answer tells the candidate's own create revision.
+    // Unlike for a lock, the header has the candidate's own create revision.
     assert_eq!(won.header().expect("a header").revision(), bobs.rev());
     assert_eq!(observed("bob").await, ("bob".to_owned(), bobs.rev(), bobs.rev()));
     client.proclaim("too late", Some(options)).await.expect_err("alice leads no more");

@@ -1,8 +1,8 @@
-//! etcd's own command line does against this server what it does against etcd.
+//! etcdctl behaves against this server as it does against etcd.
 //!
-//! Each scenario is a test against one member. All of them run once more, one after the other,
-//! against three members, where every step asks the next member: whatever one member has answered,
-//! the others know.
+//! Each scenario is a test against one member. All of them run once more, in sequence, against
+//! three members, with every step sent to the next member: what one member has acknowledged must be
+//! visible on the others.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -300,7 +300,7 @@ fn lost_leases(ask: &Asking) {
     let key = running.line();
     let lease = key.rsplit('/').next().expect("the key names its lease");
     ask.ok(&["lease", "revoke", lease]);
-    // Somebody else has the lock, and the first job is at work still.
+    // Another client gets the lock while the first job is still running.
     ask.ok(&["lock", "lost/job", "--", "touch", gate.to_str().expect("it is text")]);
     assert_eq!(running.wait(), Some(0));
 

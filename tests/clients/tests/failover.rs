@@ -1,4 +1,4 @@
-//! How a leader that is gone is told from one that is only late.
+//! Followers distinguish a dead leader from a slow one.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +13,11 @@ async fn term(cluster: &Cluster, member: usize) -> u64 {
     cluster.client(member).await.status().await.expect("a status").raft_term()
 }
 
-/// The kernel ends a dead leader's connections, so nobody has to wait for a timeout. Both followers
-/// notice at the same time, and one of them leads.
+/// The kernel closes a dead leader's connections, so no member has to wait for a timeout. Both
+/// followers notice at the same time, and one of them becomes leader.
 #[tokio::test]
 async fn a_killed_leader_is_succeeded_before_any_timeout() {
-    /// After the last heartbeat nobody can be elected by timeout for nine seconds.
+    /// No election timeout fires within nine seconds of the last heartbeat.
     const TIMEOUT: Duration = Duration::from_secs(8);
     const KILLS: usize = 5;
     if target_is_etcd() {
@@ -50,9 +50,9 @@ async fn a_killed_leader_is_succeeded_before_any_timeout() {
     assert!(hung.iter().all(|time| *time < TIMEOUT), "{hung:?}");
 }
 
-/// The connections of a leader that stands still stand, too: it may go on at any moment.
+/// A paused leader's connections stay open, and it may resume at any moment.
 #[tokio::test]
-async fn a_leader_that_stands_still_is_succeeded_by_timeout_only() {
+async fn a_paused_leader_is_replaced_only_after_a_timeout() {
     /// Followers wait at least 900 ms from the last message they had, some of it before the fault.
     const PATIENCE: Duration = Duration::from_millis(300);
     let mut cluster = Cluster::start(3).await;

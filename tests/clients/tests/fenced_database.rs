@@ -1,4 +1,4 @@
-//! The fence of a database of one's own: the SQL of `docs/locks.md`, run by PostgreSQL with the tokens
+//! Fencing in an external database: the SQL of `docs/locks.md`, run by PostgreSQL with the tokens
 //! of real locks.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ const DOCUMENT: &str = include_str!("../../../docs/locks.md");
 /// Where Debian keeps PostgreSQL's programs, in a folder for each version.
 const VERSIONS: &str = "/usr/lib/postgresql";
 
-/// PostgreSQL refuses to run as root; everybody has this user and its group.
+/// PostgreSQL refuses to run as root. Every system has this unprivileged user and group.
 const NOBODY: u32 = 65_534;
 
 /// A server of its own, which listens on a socket in its own directory only.
@@ -78,7 +78,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // It ends at once and takes its processes and its shared memory along.
+        // SIGQUIT stops the server at once, with its child processes and shared memory.
         let asked = kill_process(Pid::from_child(&self.server), Signal::QUIT);
         if asked.is_ok() {
             let _ = self.server.wait();
@@ -86,7 +86,7 @@ impl Drop for Postgres {
     }
 }
 
-/// Those of the newest version that is installed.
+/// The programs of the newest installed version.
 fn programs() -> PathBuf {
     let versions = std::fs::read_dir(VERSIONS).into_iter().flatten().flatten();
     let programs = versions.map(|version| version.path().join("bin"));
@@ -128,7 +128,7 @@ async fn lock(wire: &Wire, name: &str) -> (i64, i64) {
 }
 
 #[tokio::test]
-async fn a_database_refuses_who_has_lost_the_lock() {
+async fn a_database_refuses_a_stale_holder() {
     let database = Postgres::start();
     let documented = documented();
     let names: Vec<&str> = documented.keys().map(String::as_str).collect();
@@ -146,7 +146,7 @@ async fn a_database_refuses_who_has_lost_the_lock() {
     let wire = Wire::connect(&cluster.endpoint(0)).await;
     let (lease, first) = lock(&wire, "account/alice").await;
     assert_eq!(write(first, 90), "UPDATE 1");
-    // Its time is over, and it does not know.
+    // The first holder loses its lease without noticing.
     wire.lease_revoke(lease).await.expect("the end of the lease");
     let (_, second) = lock(&wire, "account/alice").await;
     assert!(second > first, "{second} after {first}");

@@ -1,6 +1,6 @@
 //! Writes that carry a fencing token: `holdfast-fence: NAME=TOKEN`.
 //!
-//! etcd knows nothing of the header and writes whatever it says, which is what the tests expect of it.
+//! etcd ignores the header and always writes, which is what the tests expect of it.
 
 use std::fmt::Debug;
 
@@ -41,7 +41,7 @@ async fn write(
     ]
 }
 
-/// What is there now: the keys with their values.
+/// The current keys and values.
 async fn data(wire: &Wire) -> Vec<(Bytes, Bytes)> {
     let range =
         RangeRequest { key: "data/".into(), range_end: "data0".into(), ..RangeRequest::default() };
@@ -97,7 +97,7 @@ async fn only_the_present_holder_writes_on_whichever_member() {
         let written = [("data/put", "first"), ("data/txn", "first")];
         assert_eq!(data(&wire).await, pairs(&written), "the delete was done too");
 
-        // A second holder; the first goes on without having noticed.
+        // A second holder; the first continues without having noticed.
         wire.delete(key, Bytes::new()).await.expect("a delete");
         all_refused(write(&wire, &[&current], "nobody").await, Code::FailedPrecondition, STALE);
         let (_, second) = lock(&wire, &name).await;
@@ -130,7 +130,7 @@ async fn only_the_present_holder_writes_on_whichever_member() {
 const STALE: &str = "holdfast: stale fencing token";
 
 #[tokio::test]
-async fn what_is_no_fence_is_refused_and_writes_nothing() {
+async fn a_malformed_fence_is_refused_and_writes_nothing() {
     let cluster = Cluster::start(1).await;
     let wire = Wire::connect(&cluster.endpoint(0)).await;
     let (_, token) = lock(&wire, "jobs").await;
@@ -150,7 +150,7 @@ async fn what_is_no_fence_is_refused_and_writes_nothing() {
     assert_eq!(data(&wire).await, pairs(&[("data/put", "good"), ("data/txn", "good")]));
 }
 
-/// And whoever sends no fence is not asked for one.
+/// Writes without a fence are still accepted.
 #[tokio::test]
 async fn a_token_ends_with_its_lease() {
     let cluster = Cluster::start(1).await;
@@ -162,10 +162,10 @@ async fn a_token_ends_with_its_lease() {
     let lease = i64::from_str_radix(hex, 16).expect("hexadecimal");
     wire.lease_revoke(lease).await.expect("a revoke");
     all_refused(write(&wire, &[&fence], "late").await, Code::FailedPrecondition, STALE);
-    // Made anew by hand, with the same name but another create revision.
+    // The key is created again by a put, with the same name but another create revision.
     wire.put(key, "forged").await.expect("a put");
     all_refused(write(&wire, &[&fence], "forged").await, Code::FailedPrecondition, STALE);
     for answer in write(&wire, &[], "plain").await {
-        answer.expect("whoever does not ask is not refused");
+        answer.expect("a write without a fence is accepted");
     }
 }

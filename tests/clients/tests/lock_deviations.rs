@@ -1,7 +1,7 @@
 //! Where Holdfast's locks and elections differ from etcd's on purpose.
 //!
-//! Each test reproduces a defect of etcd when it talks to etcd, and its absence when it does not.
-//! The ones that need a minute are there in a short form too, and run when `LONG_WAITS` is set.
+//! Each test reproduces a defect against etcd, and shows its absence against Holdfast. Those that
+//! need a minute run only when `LONG_WAITS` is set, and also have a short form.
 
 use std::time::{Duration, Instant};
 
@@ -64,7 +64,7 @@ async fn a_candidate_without_a_lease_is_never_elected() {
 }
 
 #[tokio::test]
-async fn a_waiter_hears_at_once_that_its_lease_has_ended() {
+async fn a_waiter_fails_at_once_when_its_lease_ends() {
     let (_cluster, mut client) = one_member().await;
     let (holder, waiter) = (lease(&mut client).await, lease(&mut client).await);
     let held = lock(client.clone(), "m", holder).await.expect("the lock");
@@ -81,7 +81,7 @@ async fn a_waiter_hears_at_once_that_its_lease_has_ended() {
 }
 
 #[tokio::test]
-async fn a_lock_without_a_lease_tells_which_it_got() {
+async fn a_lock_without_a_lease_reports_the_one_it_got() {
     let (cluster, mut client) = one_member().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let request = LockRequest { name: b"m".to_vec(), lease: 0 };
@@ -171,7 +171,7 @@ async fn a_lock_does_not_wait_for_the_locks_below_its_name() {
     assert_eq!(key, format!("jobs/{above:x}").into_bytes());
 }
 
-/// Until there are at most 15 of the 20 seconds left.
+/// Grants a lease of 20 seconds and waits until at most 15 are left.
 async fn partly_used_lease(client: &mut Client) -> (i64, i64) {
     let id = client.lease_grant(20, None).await.expect("a lease").id();
     let left = eventually(SOON, "a few seconds of the lease have passed", || {
@@ -249,8 +249,8 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
 
 /// Waits for longer than the 60 s that a server-made lease lives: only when `LONG_WAITS` is set.
 ///
-/// etcd 3.5 refuses the waiter when its turn comes, and both lose an unattended lock without a word;
-/// Holdfast keeps it, where it is told to, for as long as the caller's connection lives.
+/// etcd 3.5 refuses the waiter when its turn comes, and both servers silently release an unattended
+/// lock. If configured to, Holdfast keeps it for as long as the caller's connection is open.
 #[tokio::test]
 async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     if std::env::var_os("LONG_WAITS").is_none() {
@@ -266,7 +266,7 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     let asked = Instant::now();
     let waits = tokio::spawn(lock(client.clone(), "m", 0));
     queued(&client, "m/", 2).await;
-    // Of another connection, so that it can be closed.
+    // Uses another connection, so that it can be closed.
     let unattended = lock(cluster.client(0).await, "gone", 0).await.expect("the lock");
     let attended = cluster.client(0).await;
     let kept = lock(attended.clone(), "kept", 0).await.expect("the lock");
@@ -274,7 +274,7 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     let there =
         async |key: &[u8]| client.clone().get(key, None).await.expect("a range").count() == 1;
     // Renewed last when its connection ended, so it has had its 60 s too.
-    assert!(!there(&unattended).await, "nobody is there to need it");
+    assert!(!there(&unattended).await, "its client has disconnected");
     assert_eq!(there(&kept).await, !target_is_etcd());
     drop(attended);
     client.clone().unlock(held).await.expect("unlocked");
@@ -292,7 +292,7 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
 }
 
 #[tokio::test]
-async fn a_candidacy_without_a_lease_tells_which_it_got() {
+async fn a_candidacy_without_a_lease_reports_the_one_it_got() {
     let (cluster, mut client) = one_member().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     // Name and lease have the same tags in both requests.

@@ -1,8 +1,9 @@
-//! Locks across the end of a leader, with the times that it takes.
+//! Locks across a leader failure, with timings.
 //!
-//! What must hold is asserted: nobody is granted before the lease of a dead holder could have ended,
-//! and everybody is granted in the end. How long it takes is printed, for `docs/performance.md`;
-//! `LOCK_FAILOVERS` says how often each is done. Against etcd the same is measured.
+//! The tests assert that no waiter is granted the lock before a dead holder's lease could have
+//! expired, and that every waiter is granted it eventually. They print the durations, for
+//! `docs/performance.md`; `LOCK_FAILOVERS` sets the number of repetitions. The same is measured
+//! against etcd.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use holdfast_client_tests::Cluster;
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, report, spread, within};
 use holdfast_client_tests::crowd::size;
 
-/// Of the holder that dies.
+/// The TTL of the holder that dies.
 const LEASE: Duration = Duration::from_secs(5);
 
 async fn lease(client: &mut Client, ttl: Duration) -> i64 {
@@ -50,7 +51,7 @@ fn waiter(
     })
 }
 
-/// The holder dies without a word, and right after it the leader.
+/// The holder dies silently, and the leader right after it.
 #[tokio::test]
 async fn the_lock_of_a_dead_holder_is_granted_after_its_lease_though_the_leader_dies_too() {
     let mut cluster = Cluster::start(3).await;
@@ -63,7 +64,7 @@ async fn the_lock_of_a_dead_holder_is_granted_after_its_lease_though_the_leader_
         let mut client = cluster.client(follower).await;
         let patient = lease(&mut client, Duration::from_secs(60)).await;
         let holders = lease(&mut client, LEASE).await;
-        // The lease is not renewed from here on: nothing of the holder is heard again.
+        // The holder never renews its lease from here on.
         let granted = Instant::now();
         let options = LockOptions::new().with_lease(holders);
         client.lock(name.as_str(), Some(options)).await.expect("the lock");
@@ -80,7 +81,7 @@ async fn the_lock_of_a_dead_holder_is_granted_after_its_lease_though_the_leader_
     report(&format!("holder and leader dead, lease of {LEASE:?}: next grant {}", spread(&took)));
 }
 
-/// Unlock and the leader's end cross.
+/// An Unlock races with the leader's death.
 #[tokio::test]
 async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
     let mut cluster = Cluster::start(3).await;
@@ -100,7 +101,7 @@ async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
         let key = held.key().to_vec();
         let waiter = waiter(&cluster, follower, &name, second);
         waits_in_line(&client, &name, 2).await;
-        // Sent first and not waited for, so that the two cross.
+        // Sent first and not awaited, so that the two race.
         let mut unlocker = client.clone();
         let sent = Instant::now();
         let unlocking = tokio::spawn(async move { unlocker.unlock(key).await });

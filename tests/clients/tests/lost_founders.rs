@@ -5,7 +5,7 @@ use std::time::Duration;
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, within};
 use holdfast_client_tests::{Cluster, Exit, target_is_etcd};
 
-/// Longer than founders take that begin a cluster.
+/// Longer than founders need to bootstrap a cluster.
 const A_WHILE: Duration = Duration::from_secs(5);
 const WAIT_FLAG: &str = "--holdfast-wait-for-founders";
 const BEGIN_AT_ONCE: [&str; 2] = [WAIT_FLAG, "0s"];
@@ -74,7 +74,7 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
     .await;
 }
 
-/// m1 and m2 have lost their data, and were told to begin without m3.
+/// m1 and m2 have lost their data, and are configured to start without m3.
 #[tokio::test]
 async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
     if target_is_etcd() {

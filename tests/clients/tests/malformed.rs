@@ -1,7 +1,7 @@
-//! Bytes that no client sends: the member goes on serving everybody else.
+//! Malformed input: the member continues to serve all other clients.
 //!
-//! After each assault the same process must answer a put and a get on a new connection. What the
-//! assailant is told does not matter, except where gRPC has a word for it.
+//! After each input the same process must answer a put and a get on a new connection. The response
+//! to the input itself does not matter, except where gRPC defines a status for it.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A connection that begins as it should and goes on with `rest`.
+/// A valid start of a connection, followed by `rest`.
 fn after_preface(rest: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = PREFACE.to_vec();
     bytes.extend(frame(SETTINGS, 0, 0, &[]));
@@ -256,7 +256,7 @@ async fn a_message_above_the_limit_is_refused_by_its_size() {
     let text = format!("grpc: received message larger than max ({size} vs. 2097152)");
     assert_eq!((status.code, status.message), (RESOURCE_EXHAUSTED, text));
 
-    // A frame that only claims to be large must not be waited for, nor room be made for it.
+    // The member must neither wait nor allocate for a frame that only claims to be large.
     let mut claims = vec![0];
     claims.extend(u32::MAX.to_be_bytes());
     claims.extend(b"little");
@@ -302,7 +302,7 @@ async fn frames_that_are_not_grpc_are_refused() {
 }
 
 #[tokio::test]
-async fn two_hundred_half_open_connections_keep_nobody_out() {
+async fn two_hundred_half_open_connections_block_no_client() {
     let mut cluster = Cluster::start(1).await;
     let mut open = Vec::new();
     for port in [cluster.client_port(0), cluster.peer_port(0)] {

@@ -7,7 +7,7 @@ use holdfast_client_tests::ports::Port;
 use holdfast_client_tests::process::{Exit, run_to_end};
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd};
 
-/// A start that must fail does so by then.
+/// The timeout for a start that must fail.
 const REFUSAL: Duration = Duration::from_secs(15);
 
 async fn member_id(cluster: &Cluster, member: usize) -> u64 {
@@ -15,7 +15,7 @@ async fn member_id(cluster: &Cluster, member: usize) -> u64 {
     status.header().expect("a header").member_id()
 }
 
-/// Announces that `member` is reached at `url` from now on, as `member` itself is told.
+/// Updates the peer URL of `member` to `url`, through `member` itself.
 async fn announce(cluster: &Cluster, member: usize, url: &str) {
     let id = member_id(cluster, member).await;
     let mut client = cluster.client(member).await;
@@ -111,7 +111,7 @@ async fn a_replaced_member_starts_on_a_disk_that_was_tried_before() {
     writes(&cluster, 2).await;
 }
 
-/// The member waits until the other one has gone.
+/// The member waits until the old one has stopped.
 #[tokio::test]
 async fn a_member_of_a_new_cluster_waits_for_an_address_that_an_old_cluster_has() {
     let mut old = Cluster::start(1).await;

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 const DISK_BYTES: u64 = 1 << 30;
 const WRITES: usize = 100;
 
-/// The others may be without a leader while they find out, and for one election.
+/// The others may be without a leader while they detect the stall, and for one election.
 const SERVICE_IS_BACK: Duration = Duration::from_secs(5);
 
 /// A file system, unmounted when dropped.
@@ -62,14 +62,14 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         self.thaw();
-        // Lazily: a process that was just killed may still let go of it.
+        // Lazily, because a process that was just killed may still have files open.
         if let Err(reason) = run("umount", &["-l", &self.mount.to_string_lossy()]) {
             report(&format!("left mounted: {reason}"));
         }
     }
 }
 
-/// Why there can be no disks that freeze, if so.
+/// The reason why disks cannot be frozen here, if any.
 fn unavailable() -> Option<String> {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let tried = Disk::make(&dir.path().join("disk")).and_then(|mut disk| disk.freeze());

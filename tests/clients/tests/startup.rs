@@ -1,7 +1,7 @@
 //! Starting: how soon a member serves, and how it refuses what it cannot start with.
 //!
-//! Whoever gave a wrong flag or started a member twice must learn it from the exit code and from one
-//! clear line, and the member that was there first must not notice.
+//! A wrong flag or a second start of a member must be reported by the exit code and one clear line,
+//! and must not affect the running member.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -33,13 +33,13 @@ fn with(arguments: &[String], changes: &[(&str, &str)]) -> Vec<String> {
 /// with nothing after it.
 #[track_caller]
 fn refuses(finished: Option<Finished>, culprit: &str) {
-    let finished = finished.expect("it goes on as if nothing were wrong");
+    let finished = finished.expect("the member must refuse to start");
     let Exit::Code(code) = finished.exit else { panic!("killed by a signal: {finished:?}") };
     assert_ne!(code, 0, "{finished:?}");
     assert!(!finished.stderr.contains("panicked at"), "{finished:?}");
     let named = |line: &str| line.contains(culprit);
     if target_is_etcd() {
-        // etcd goes on with its usage or with the log of its shutdown.
+        // etcd then prints its usage or the log of its shutdown.
         assert!(finished.stderr.lines().any(named), "{culprit}: {finished:?}");
     } else {
         assert!(finished.stderr.lines().next_back().is_some_and(named), "{culprit}: {finished:?}");
@@ -99,7 +99,7 @@ async fn data_of_another_member_is_refused() {
     let second = with(cluster.arguments(0), &changes);
     let finished = run_to_end(cluster.dir(), &second, REFUSAL).await;
     if target_is_etcd() {
-        // etcd goes by its data and never looks at the flags again.
+        // etcd uses its stored identity and ignores the flags.
         assert!(finished.is_none(), "{finished:?}");
     } else {
         refuses(finished, "stranger");
@@ -124,7 +124,7 @@ async fn a_member_that_lost_its_data_is_refused() {
 
 #[tokio::test]
 async fn wrong_flags_are_refused() {
-    // With ports of its own, should the flag be taken after all.
+    // With its own ports, in case the flag is accepted.
     let cluster = Cluster::prepare(1, &[]);
     for (flag, value, culprit) in [
         ("--no-such-flag", "1", "no-such-flag"),
@@ -199,7 +199,7 @@ async fn a_restart_keeps_the_data_and_the_identity() {
 }
 
 #[tokio::test]
-async fn a_member_asked_to_end_ends_well() {
+async fn sigterm_stops_a_member_cleanly() {
     for signal_to in [1, 3] {
         let mut cluster = Cluster::start(signal_to).await;
         let exit = cluster.terminate(0, SOON).await;
@@ -208,9 +208,9 @@ async fn a_member_asked_to_end_ends_well() {
     }
 }
 
-/// What systemd's `Type=notify` and `deploy/systemd/holdfast.service` stand on.
+/// systemd's `Type=notify` and `deploy/systemd/holdfast.service` rely on this.
 #[tokio::test]
-async fn the_service_manager_is_told_when_the_member_serves() {
+async fn the_service_manager_is_notified_when_the_member_serves() {
     let mut cluster = Cluster::prepare(1, &[]);
     let path = cluster.dir().join("notify");
     let socket = tokio::net::UnixDatagram::bind(&path).expect("a socket");

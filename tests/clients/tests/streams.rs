@@ -40,11 +40,11 @@ const ELECTION: &str = "election";
 
 /// Long enough for the clients that know one member to wait for its restart.
 const TTL: i64 = 60;
-/// Between two keep-alives, and two pings.
+/// The interval between keep-alives, and between pings.
 const RENEW_EVERY: Duration = Duration::from_millis(300);
 const WRITE_EVERY: Duration = Duration::from_millis(50);
 const PROCLAIM_EVERY: Duration = Duration::from_millis(200);
-/// Between two attempts of a client to resume its stream.
+/// The pause between a client's attempts to resume its stream.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// What a client does.
@@ -102,7 +102,7 @@ struct Ping {
     id: u64,
 }
 
-/// `holdfast.v1.HoldResponse`, of which these tell that the lock is held.
+/// The fields of `holdfast.v1.HoldResponse` that show that the lock is held.
 #[derive(Clone, PartialEq, Message)]
 struct HoldResponse {
     #[prost(message, optional, tag = "3")]
@@ -118,7 +118,7 @@ struct WatchLock {
     name: Vec<u8>,
 }
 
-/// A member as the test knows it: the number is odd from the moment that it is made to go down until it serves again.
+/// A counter per member. It is odd from the moment the test stops the member until it serves again.
 #[derive(Default)]
 struct Phase(AtomicUsize);
 
@@ -144,13 +144,14 @@ struct Opened {
 struct Run {
     endpoints: Vec<String>,
     phases: Vec<Phase>,
-    /// Faults after which all clients were heard again.
+    /// The number of the current round. After each fault, all clients must receive a message in a
+    /// new one.
     rounds: AtomicU64,
-    /// For each client the round in which it was last told something; `u64::MAX` while it waits for nothing.
+    /// For each client, the round of its last message; `u64::MAX` while it expects none.
     heard: Vec<AtomicU64>,
     complaints: Mutex<Vec<String>>,
     resumed: AtomicUsize,
-    /// The revision that no watched one follows, 0 until it is known.
+    /// The last revision that the watches must see; 0 until it is known.
     last: AtomicI64,
     stop: AtomicBool,
 }
@@ -174,8 +175,8 @@ impl Run {
         Opened { member, phase: self.phases[member].get(), rounds }
     }
 
-    /// Whether the member behind a stream has gone down since the stream was opened. One that was opened while the
-    /// member went down or came back belongs to either process, until a round is over.
+    /// Whether the member behind a stream went down since the stream was opened. A stream opened
+    /// while the member stopped or restarted may belong to either process, until a round is over.
     fn is_excused(&self, opened: Opened) -> bool {
         let now = self.phases[opened.member].get();
         let settled = self.rounds.load(Ordering::SeqCst) > opened.rounds;
@@ -193,7 +194,7 @@ impl Run {
         assert!(complaints.is_empty(), "{complaints:#?}");
     }
 
-    /// Waits until each client is told something that comes after now.
+    /// Waits until each client has received a new message.
     async fn settle(&self, after: &str) {
         let round = self.rounds.load(Ordering::SeqCst) + 1;
         self.rounds.store(round, Ordering::SeqCst);
@@ -255,7 +256,7 @@ impl Client {
         run.heard[self.number].store(run.rounds.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 
-    /// Holds a stream and resumes it, until the run is over. Returns what a watch was told.
+    /// Holds a stream and resumes it, until the run is over. Returns what a watch received.
     async fn live(self, run: Arc<Run>, from: i64) -> Option<Record> {
         let lease = match self.kind {
             Kind::Lease | Kind::Lock | Kind::Hold => self.lease(&run).await,
@@ -315,7 +316,7 @@ impl Client {
             if last > 0 && watched.next > last {
                 return Ok(());
             }
-            // Which revision is the last may be known only after it was told.
+            // The last revision may be set only after its event has arrived.
             if let Ok(answer) = tokio::time::timeout(RENEW_EVERY, next(&mut answers)).await {
                 let answer = answer?;
                 assert!(!answer.canceled, "{answer:?}");
@@ -337,7 +338,7 @@ impl Client {
             }
             self.hears(run);
             silence(&mut answers, RENEW_EVERY).await?;
-            // Whether the stream still takes it, the answers tell.
+            // If the stream has ended, the next read reports that.
             let _ = requests.send(renewal.clone()).await;
         }
         Ok(())
@@ -353,7 +354,7 @@ impl Client {
         self.renew(run, channel, lease).await
     }
 
-    /// Follows who leads: always the same one, with newer and newer values.
+    /// Observes the election: the leader must stay the same, with ever newer values.
     async fn observe(self, run: &Run, channel: &Channel) -> Result<(), Status> {
         let request = self.request(tokio_stream::once(LockRequest {
             name: ELECTION.as_bytes().to_vec(),
@@ -432,12 +433,12 @@ async fn next<A>(answers: &mut Streaming<A>) -> Result<A, Status> {
     answers.message().await?.ok_or_else(|| Status::unknown("the stream ended without an error"))
 }
 
-/// Waits while nothing comes. What comes all the same is no answer to anything.
+/// Waits for up to `time`, and fails if the stream ends. An unsolicited message is ignored.
 async fn silence<A>(answers: &mut Streaming<A>, time: Duration) -> Result<(), Status> {
     match tokio::time::timeout(time, next(answers)).await {
         Err(_) => Ok(()),
         Ok(Err(status)) => Err(status),
-        // Told of a lock that others stand in line for, or of a second reason for the same answer.
+        // A notice about waiters for the lock, or a repeated response.
         Ok(Ok(_)) => Ok(()),
     }
 }
@@ -464,8 +465,8 @@ impl Watched {
     }
 }
 
-/// Changes what the watches see, through one member after the other. A write whose outcome is unknown is not made
-/// again: the history tells what happened.
+/// Writes watched keys through each member in turn. A write with an unknown outcome is not retried:
+/// the history shows what happened.
 async fn write(run: Arc<Run>) {
     let wires: Vec<Wire> = run.endpoints.iter().map(|endpoint| Wire::lazy(endpoint)).collect();
     for n in 0.. {
@@ -532,7 +533,7 @@ impl Commands {
         Commands { watches, _holders: holders }
     }
 
-    /// All values that the watches were told up to `last`.
+    /// All values that the watches received up to `last`.
     fn seen(&self, last: &str) -> Vec<Vec<String>> {
         let values = |watch: &Running| {
             let mut values = Vec::new();
@@ -609,7 +610,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     for seen in commands.seen("end") {
         assert_eq!(seen, values, "etcdctl watch");
     }
-    // Nothing that was held has ended, be it for a moment.
+    // No lease or lock was lost, even briefly.
     assert_eq!(self::held(&cluster).await, held);
     let lost = events.iter().find(|event| event.kind == DELETE);
     assert_eq!(lost, None);
@@ -638,7 +639,8 @@ async fn history(wire: &Wire, last: i64) -> Vec<wire::Event> {
     events
 }
 
-/// What a client gives up while its member is paused waits in the connection, and must not end it.
+/// Calls that a client cancels while its member is paused queue up in the connection, and must not
+/// close it.
 #[tokio::test]
 async fn a_paused_member_keeps_its_clients_connections() {
     const READS: usize = 200;

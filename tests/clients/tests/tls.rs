@@ -1,6 +1,6 @@
-//! Clients and members that talk by TLS, and users that are known by their certificates.
+//! TLS for clients and peers, and users identified by their certificates.
 //!
-//! The same against etcd.
+//! etcd passes the same tests.
 
 use std::process::Command;
 
@@ -17,7 +17,8 @@ struct Secure {
 }
 
 impl Secure {
-    /// A cluster in which everybody must show a certificate, and a client's is its login.
+    /// A cluster that requires certificates from clients and peers. A client's certificate is its
+    /// login.
     async fn start(size: usize) -> Secure {
         let authority = Authority::new();
         for name in ["server", "root", "alice", "nobody"] {
@@ -136,7 +137,8 @@ async fn members_and_clients_ask_each_other_for_certificates() {
     }
 }
 
-/// First they listen on both, then they are called by TLS, then nothing else is left.
+/// Members first listen with and without TLS, then are called with TLS, then drop the plain
+/// listener.
 #[tokio::test]
 async fn members_move_to_tls_while_the_cluster_runs() {
     let authority = Authority::new();
@@ -204,10 +206,11 @@ async fn a_certificate_is_a_login() {
     secure.refused("alice", "user list", "etcdserver: permission denied");
     secure.refused("nobody", "get app/a", "etcdserver: permission denied");
     secure.refused("nobody", "put app/a 2", "etcdserver: permission denied");
-    // Who logs in is who the login says.
+    // An explicit login takes precedence over the certificate.
     secure.ok("nobody", 0, "--user=alice:secret put app/a 2");
     secure.refused("root", "--user=alice:secret put other 2", "etcdserver: permission denied");
-    // JSON knows tokens only, and tells who has come with a certificate alone.
+    // The JSON gateway accepts only tokens, and reports that to a client that has only a
+    // certificate.
     let range = r#"{"key":"YXBwL2E="}"#;
     for _ in 0..50 {
         let refused = secure.json("alice", "/v3/kv/range", range);

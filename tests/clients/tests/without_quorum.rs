@@ -60,7 +60,7 @@ fn no_leader<T: std::fmt::Debug>(result: Result<T, Status>) {
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
 }
 
-/// How a stream ends: its answers so far are passed over.
+/// Skips a stream's responses and returns its final status.
 async fn end_of<A>(mut stream: Streaming<A>) -> Status {
     loop {
         match within(AFTER_ELECTION, "the stream ends", stream.message()).await {
@@ -123,14 +123,14 @@ impl Streams {
         let (mut watch, mut keep_alive) = (watch.expect("a watch"), keep_alive.expect("a stream"));
         within(SOON, "the watch is made", watch.message()).await.expect("a watch");
         within(SOON, "the lease is renewed", keep_alive.message()).await.expect("a renewal");
-        // Its head comes with the first leader, and there is none yet in etcd.
+        // etcd sends the response headers only once the election has a leader.
         let observe = within(SOON, "somebody leads", observe).await.expect("a stream");
         Streams { watch, observe, keep_alive }
     }
 }
 
 #[tokio::test]
-async fn whoever_requires_a_leader_learns_that_it_is_lost() {
+async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0).await;
     let lease = client.lease_grant(60, None).await.expect("a lease").id();
@@ -152,7 +152,7 @@ async fn whoever_requires_a_leader_learns_that_it_is_lost() {
     silent(Duration::from_secs(2), "they asked for no leader", both).await;
     silent(Duration::from_secs(1), "nothing was asked", patient.keep_alive.message()).await;
 
-    // What begins only now fails at once.
+    // New calls fail at once.
     let put = PutRequest { key: b"a".to_vec(), value: b"1".to_vec() };
     let put =
         raw::unary_with::<_, AnyResponse>(&channel, "/etcdserverpb.KV/Put", requiring_leader(put));
