@@ -22,7 +22,7 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 /// How long one attempt at a first read may take.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Between two looks at a member that does not serve yet.
+/// The polling interval for a member that does not serve yet.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// How much of each member's output a failing test prints.
@@ -131,7 +131,7 @@ impl Cluster {
         self.members.len()
     }
 
-    /// A connection to member `index`, counted from zero, shared by all who ask for it.
+    /// A connection to member `index`, counted from zero, shared by all callers.
     pub fn channel(&self, index: usize) -> Channel {
         self.members[index].channel.clone()
     }

@@ -8,7 +8,7 @@ mod differential;
 mod gateway;
 mod scripts;
 
-// The client tests' own, so that the two never take each other's ports.
+// Shared with the client tests, so that the two never take each other's ports.
 #[path = "../clients/src/ports.rs"]
 #[allow(dead_code)]
 mod ports;

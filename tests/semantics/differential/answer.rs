@@ -1,4 +1,4 @@
-//! Answers in a form in which two clusters must agree, and where they need not.
+//! Normalizes responses into a form in which two clusters must agree.
 //!
 //! Everything that is compared goes through [`comparable`] or [`comparable_watch`], so **this file
 //! names every difference that is allowed**:
@@ -8,13 +8,13 @@
 //! - The order of `LeaseLeases` and of the keys of `LeaseTimeToLive`: the first goes by remaining
 //!   time, which differs by how long a call took, and the second is not defined in etcd.
 //! - The remaining time of a lease lies below what was granted, by less than [`SLACK_SECONDS`].
-//! - The header of a watch answer with events: Holdfast shows the revision of the last event in it,
-//!   etcd the current one while it sends history (docs/compatibility.md). In neither may it be below
-//!   an event of the answer. How events are spread over answers is free, but for what
-//!   [`super::watches`] demands of it.
-//! - A watch that was ended because its start is compacted is gone in Holdfast. etcd holds on to it
+//! - The header of a watch response with events: Holdfast reports the revision of its last event,
+//!   etcd the current one while it sends history (docs/compatibility.md). In neither may it be
+//!   below an event of the response. Events may be batched in any way that [`super::watches`]
+//!   allows.
+//! - Holdfast removes a watch that was cancelled because its start is compacted. etcd keeps it
 //!   until the client cancels it as well: its id is still in use, its cancel is answered, and the
-//!   stream tells no progress. So [`super::watches`] cancels it in etcd.
+//!   stream reports no progress. So [`super::watches`] cancels it in etcd.
 //! - Pairs with equal sort keys keep key order in Holdfast. In etcd they do so among twelve at most,
 //!   so [`super::generate`] makes no more.
 //! - Pairs of a range with `keys_only` have no lease in Holdfast, as in etcd 3.7; in 3.5.30 they have one. So the
@@ -29,8 +29,8 @@ use holdfast::pb::mvccpb;
 
 use super::operation::PICKED;
 
-/// How much of its time a lease may have used up: more than a sequence of operations takes, less
-/// than any lease is granted that is looked at.
+/// How much of its TTL a lease may have used: more than a sequence of operations takes, and less
+/// than the TTL of any lease that is inspected.
 const SLACK_SECONDS: i64 = 3600;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -66,7 +66,7 @@ impl Answer {
     }
 }
 
-/// The answer of a server that has picked these lease ids, without what is its own affair.
+/// Removes what is specific to one server from `answer`. `picked`: the lease ids that it picked.
 pub fn comparable(mut answer: Answer, picked: &[i64]) -> Answer {
     match &mut answer {
         Answer::Range(range) => of_range(range, picked),
@@ -103,7 +103,7 @@ pub fn comparable(mut answer: Answer, picked: &[i64]) -> Answer {
     answer
 }
 
-/// An answer of a watch stream that tells of a watch's beginning or end, or of progress.
+/// Normalizes a watch response that reports a creation, a cancellation or progress.
 pub fn comparable_watch(mut answer: pb::WatchResponse) -> pb::WatchResponse {
     of_header(&mut answer.header);
     answer

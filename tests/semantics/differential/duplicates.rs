@@ -1,12 +1,13 @@
-//! Transactions that change a key twice and that etcd takes all the same.
+//! Transactions that change a key twice and that etcd accepts nevertheless.
 //!
-//! The rule of both is that no branch puts a key twice or puts and deletes it. etcd does not see it
+//! In both servers no branch may put a key twice, or put and delete it. etcd misses the violation
 //!
 //! - when the delete is one of all keys from some key on (`range_end` is one zero byte);
 //! - when a nested transaction puts the key and a later one beside it deletes it.
 //!
-//! Compacted at the revision of such a transaction, etcd 3.5.30 loses the pair while its index goes
-//! on to name it, and dies at the next read of the key. So nobody is asked to do them here.
+//! Compacted at the revision of such a transaction, etcd 3.5.30 loses the pair while its index
+//! still refers to it, and crashes at the next read of the key. So these transactions are sent to
+//! neither server.
 
 use holdfast::pb::etcdserverpb as pb;
 use holdfast::pb::etcdserverpb::request_op::Request;

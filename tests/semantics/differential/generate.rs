@@ -1,7 +1,7 @@
 //! Random operations from a seed.
 //!
-//! The key space is small, so that operations meet: keys that are each other's prefixes, neighbours
-//! and extremes. About half of the choices in a request are plain ones, because a request that is
+//! The key space is small, so that operations collide: keys are each other's prefixes, neighbours
+//! and extremes. About half of the choices in a request are ordinary, because a request that is
 //! wrong in three ways tests only the first.
 
 use bytes::Bytes;
@@ -21,12 +21,12 @@ use super::operation::{COMPACTED, CURRENT, Operation, PICKED, Request};
 const KEYS: [&[u8]; 11] =
     [b"a", b"a\0", b"aa", b"ab", b"b", b"b/1", b"b/2", b"c", b"\0", b"\xff", b"\xff\xff"];
 
-/// Ends of ranges that are no keys.
+/// Range ends that are not keys.
 const ENDS: [&[u8]; 5] = [b"b0", b"b/\xff", b"a\x01", b"\xff\xff\xff", b"\x01"];
 
 const LEASES: [i64; 4] = [1, 2, 3, -7];
 
-/// A lease nobody grants.
+/// A lease that is never granted.
 const NO_LEASE: i64 = 404;
 
 /// How many leases with picked ids are referred to.
@@ -35,7 +35,7 @@ const PICKED_LEASES: i64 = 3;
 /// Long enough not to run out while a test runs, on however slow a machine.
 const LONG_TTL_SECONDS: [i64; 2] = [100_000, 9_000_000_000];
 
-/// What is granted for these is over soon, so the lease is revoked at once.
+/// Leases with these TTLs expire soon, so they are revoked at once.
 const SHORT_TTL_SECONDS: [i64; 5] = [0, 1, 2, -5, i64::MIN];
 
 /// More than may be granted.
@@ -114,7 +114,7 @@ impl Generator {
         Bytes::from_static(self.pick(&KEYS))
     }
 
-    /// What makes one key, a prefix, everything above, everything, or nothing of a key.
+    /// A range end that selects one key, a prefix, everything above, everything, or nothing.
     fn range_end(&mut self, key: &[u8]) -> Bytes {
         match self.rng.random_range(0..10) {
             0..3 => Bytes::new(),
@@ -169,7 +169,7 @@ impl Generator {
     fn put(&mut self) -> pb::PutRequest {
         let key = self.key();
         let (ignore_value, ignore_lease) = (self.rarely(), self.rarely());
-        // Mostly what goes with the flags; at times what is refused.
+        // Mostly a value that is valid with the flags; sometimes one that is refused.
         let value = if ignore_value && self.often() { Bytes::new() } else { self.value() };
         let no_lease = if ignore_lease { self.often() } else { self.rng.random_bool(0.6) };
         let lease = if no_lease { 0 } else { self.lease() };
@@ -213,7 +213,7 @@ impl Generator {
 
     fn delete_range(&mut self) -> pb::DeleteRangeRequest {
         let key = self.key();
-        // Of few keys, mostly: an empty store answers everything alike.
+        // Mostly deletes few keys, because an empty store gives the same answer to everything.
         let range_end = match self.rng.random_range(0..10) {
             0..6 => Bytes::new(),
             6 => [&*key, b"\0"].concat().into(),
@@ -265,7 +265,7 @@ impl Generator {
         pb::RequestOp { request: Some(request) }
     }
 
-    /// What it writes, the branch around it does not.
+    /// A nested transaction. The enclosing branch does not write the same keys.
     fn nested_txn(&mut self, depth: usize, unwritten: &mut Option<Vec<Bytes>>) -> pb::TxnRequest {
         let compares = self.pick(&[0, 1, 2]);
         pb::TxnRequest {
@@ -327,7 +327,7 @@ impl Generator {
             0 => pb::TxnRequest { success: ranges, ..pb::TxnRequest::default() },
             1 => pb::TxnRequest { failure: ranges, ..pb::TxnRequest::default() },
             _ => {
-                // They hold: its version is 0.
+                // The comparisons succeed, because the key's version is 0.
                 let compare = pb::Compare { key: "none".into(), ..pb::Compare::default() };
                 pb::TxnRequest { compare: vec![compare; count], ..pb::TxnRequest::default() }
             }
@@ -406,7 +406,7 @@ impl Generator {
     }
 }
 
-/// The first key behind all that begin with `prefix`.
+/// The range end of `prefix`.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -422,6 +422,6 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
 fn a_seed_gives_the_same_operations_again() {
     assert_eq!(operations(5, 300), operations(5, 300));
     assert_ne!(operations(5, 300), operations(6, 300));
-    // What is added to a sequence leaves its beginning as it was: a count belongs to no seed.
+    // For one seed, a shorter sequence is a prefix of a longer one.
     assert_eq!(operations(5, 300)[..100], operations(5, 100));
 }

@@ -45,17 +45,17 @@ const DEFAULT_OPS: usize = 10_000;
 /// Half of the operations come from here, always the same, half from a fresh seed.
 const FIXED_SEED: u64 = 1;
 
-/// After so many operations both clusters are compared as a whole and begin anew.
+/// The number of operations after which both clusters are compared in full and reset.
 const ROUND_OPS: usize = 250;
 
-/// How often in one test a round may be done again because a member gave no answer that can be
-/// compared: a leader changed, on a machine that was held up.
+/// How often in one test a round may be repeated because a member gave no comparable answer, as
+/// after a leader change on an overloaded machine.
 const MOST_INTERRUPTIONS: usize = 3;
 
-/// How many operations go by between two lines about how far the test has come.
-const TELL_EVERY: usize = 10_000;
+/// The number of operations between progress lines.
+const REPORT_EVERY: usize = 10_000;
 
-/// How much of two answers is shown in front of what differs, and of that.
+/// Limits on the context and on the differing text that are shown of two answers.
 const CONTEXT_LINES: usize = 12;
 const MOST_LINES: usize = 40;
 const MOST_CHARACTERS: usize = 300;
@@ -110,7 +110,7 @@ impl Run {
                 Ok(()) => {
                     let before = done;
                     (done, seed) = (done + round.len(), seed.wrapping_add(1));
-                    if done / TELL_EVERY > before / TELL_EVERY {
+                    if done / REPORT_EVERY > before / REPORT_EVERY {
                         println!("{done} of {} operations", self.ops);
                     }
                 }
@@ -138,8 +138,8 @@ impl Run {
     }
 }
 
-/// The shortest form of a round that showed a difference, and how to see it again: with the seed of
-/// the round, or, when it takes what the rounds before have left in these clusters, as in `long`.
+/// Shrinks a round that showed a difference, and describes how to replay it: with the round's seed
+/// or, if it depends on earlier rounds, as in `long`.
 async fn report(found: Failing, pair: Pair, wants_answers: bool, seed: u64, long: &str) -> String {
     let round = &found.operations;
     let mut replay = format!("{SEED}={seed} {OPS}={}", round.len());

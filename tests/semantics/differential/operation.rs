@@ -1,22 +1,22 @@
-//! One thing a client does, and the numbers in it that are only known when it is done.
+//! A client operation, with placeholders for numbers that are known only when it runs.
 //!
-//! Operations are made from a seed alone, before anything runs, so they cannot name the revision the
-//! store will be at. They say "two before the current one" instead, as a number far above all that a
-//! test reaches, and [`Operation::settle`] puts the real one in its place. That also keeps the
-//! meaning of an operation when the shrinker takes away others in front of it.
+//! Operations are generated from a seed alone, before anything runs, so they cannot name the
+//! store's revision. Instead they encode "two before the current one" as a number far above any
+//! that a test reaches, and [`Operation::settle`] substitutes the real one. That also preserves an
+//! operation's meaning when the shrinker removes earlier ones.
 
 use holdfast::pb::etcdserverpb as pb;
 use holdfast::pb::etcdserverpb::compare::TargetUnion;
 use holdfast::pb::etcdserverpb::request_op;
 use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
 
-/// `CURRENT + n` stands for the store's revision plus `n`.
+/// `CURRENT + n` means the store's revision plus `n`.
 pub const CURRENT: i64 = 1 << 40;
 
-/// `COMPACTED + n` stands for the last compacted revision plus `n`.
+/// `COMPACTED + n` means the last compacted revision plus `n`.
 pub const COMPACTED: i64 = 1 << 41;
 
-/// `PICKED + n` stands for the id that a server picked for the n-th lease granted without one.
+/// `PICKED + n` means the id that a server picked for the n-th lease granted without one.
 pub const PICKED: i64 = 1 << 42;
 
 /// How far from its base a number may be.
@@ -52,7 +52,7 @@ pub enum Request {
     },
 }
 
-/// Where the stores stand.
+/// The current revisions of the stores.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
     pub current: i64,
@@ -61,7 +61,7 @@ pub struct Now {
 }
 
 impl Operation {
-    /// The same with the revisions of now.
+    /// This operation with its revision placeholders resolved.
     pub fn settle(&self, now: Now) -> Operation {
         let mut settled = self.clone();
         settled.request.visit(
@@ -80,7 +80,7 @@ impl Operation {
 }
 
 impl Request {
-    /// The same with the ids that one of the servers picked.
+    /// This request with the lease ids that one of the servers picked.
     pub fn with_leases(&self, picked: &[i64]) -> Request {
         let mut own = self.clone();
         own.visit(&mut |_| {}, &mut |lease| {
@@ -92,7 +92,7 @@ impl Request {
         own
     }
 
-    /// Shows every number that is a revision, and every one that is a lease id.
+    /// Visits every revision and every lease id.
     fn visit(&mut self, revision: &mut dyn FnMut(&mut i64), lease: &mut dyn FnMut(&mut i64)) {
         match self {
             Request::Range(range) => visit_range(range, revision),

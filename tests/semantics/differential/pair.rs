@@ -13,7 +13,8 @@ use super::side::{Interrupted, Side};
 use super::watches::{Different, Streams, Trouble};
 use crate::cluster::Program;
 
-/// Holdfast's. Revisions do not depend on how many members etcd has, and one starts faster.
+/// The size of the Holdfast cluster. etcd has one member, which starts faster and gives the same
+/// revisions.
 const MEMBERS: usize = 3;
 
 /// Written where a revision of its own is needed. Watches see it as any other key.
@@ -25,7 +26,7 @@ const EVERYTHING: &[u8] = b"\0";
 /// Leases granted for less are revoked at once: they would end in the midst of the operations.
 const SHORT_TTL_SECONDS: i64 = 60;
 
-/// How many revisions one cluster may be behind the other, after they differed, and be brought up.
+/// The largest gap between the clusters' revisions that a reset closes after they differed.
 const MOST_REVISIONS_APART: i64 = 10_000;
 
 pub struct Pair {
@@ -35,11 +36,11 @@ pub struct Pair {
     now: Now,
 }
 
-/// How a sequence of operations ended before its end.
+/// Why a sequence of operations stopped early.
 #[derive(Debug)]
 pub struct Stopped {
-    /// What was done, with all revisions settled. The last of it, or what was compared after it, is
-    /// what the trouble was with.
+    /// The executed operations, with revisions resolved. The last one, or the comparison after it,
+    /// failed.
     pub operations: Vec<String>,
     pub trouble: Trouble,
 }
@@ -53,12 +54,12 @@ impl Pair {
         Pair { etcd, holdfast, streams: Streams::closed(STREAMS), now }
     }
 
-    /// Waits only so long for what a stream says from now on.
+    /// Sets the timeout for responses on streams.
     pub fn set_patience(&mut self, patience: Duration) {
         self.streams.patience = patience;
     }
 
-    /// Does the operations on both clusters, and then compares all that is left of them.
+    /// Runs the operations on both clusters, and then compares their whole state.
     pub async fn run(&mut self, operations: &[Operation]) -> Result<(), Stopped> {
         let mut done = Vec::new();
         for operation in operations {
@@ -104,7 +105,7 @@ impl Pair {
                 }
                 Ok(())
             }
-            // See there: etcd might die of it.
+            // Skipped, because it might crash etcd: see `duplicates.rs`.
             Request::Txn(txn) if only_etcd_takes(txn) => Ok(()),
             _ => self.ask(*member, request).await.map(|_| ()),
         }
@@ -121,7 +122,7 @@ impl Pair {
         same(|| request.to_string(), etcd, holdfast)
     }
 
-    /// Compares what the open ones of these streams have said up to now.
+    /// Compares what the open ones of these streams have delivered so far.
     async fn fence(&mut self, streams: std::ops::Range<usize>) -> Result<(), Trouble> {
         if !streams.clone().any(|stream| self.streams.is_open(stream)) {
             return Ok(());
@@ -199,8 +200,8 @@ impl Pair {
         Ok(())
     }
 
-    /// Brings both clusters to a store with no more than the marker, without leases and history, at
-    /// one revision, whatever they disagreed about. An error means that it takes fresh ones.
+    /// Resets both clusters to the same revision, with only the marker and no leases or history,
+    /// whatever they disagreed about. After an error, new clusters are needed.
     pub async fn reset(&mut self) -> Result<(), Stopped> {
         (0..STREAMS).for_each(|stream| self.streams.close(stream));
         let emptied = match self.empty().await {
@@ -216,7 +217,7 @@ impl Pair {
         if (etcd - holdfast).abs() > MOST_REVISIONS_APART {
             return Err(Interrupted(format!("etcd is at {etcd} and Holdfast at {holdfast}")));
         }
-        // Ended by a put: deletes at the compacted revision would still be told to watches.
+        // Ends with a put, because watches would still receive deletes at the compacted revision.
         let revision = etcd.max(holdfast) + 1;
         self.now = Now { current: revision, compacted: revision };
         let request = pb::CompactionRequest { revision, physical: true };

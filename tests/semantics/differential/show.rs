@@ -98,7 +98,7 @@ impl Display for Lease {
 }
 
 fn shown_lease(id: i64) -> String {
-    // Ids that are near it for another reason are not in any request.
+    // No request has a literal id in this range.
     if (PICKED..2 * PICKED).contains(&id) {
         format!("picked#{}", id - PICKED)
     } else {

@@ -1,8 +1,8 @@
-//! Makes a failing sequence of operations short and plain.
+//! Shrinks a failing sequence of operations.
 //!
-//! First parts of the sequence are left out, in halves, quarters and so on down to single
-//! operations; then what remains is made simpler from within: fields become default, transactions
-//! lose operations. A step is kept when the shorter sequence still shows a difference, whichever.
+//! First, parts of the sequence are removed: halves, quarters and so on, down to single operations.
+//! Then the remaining operations are simplified: fields become default, transactions lose
+//! operations. A step is kept if the sequence still shows any difference.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use super::pair::{Pair, Stopped};
 use super::side::Interrupted;
 use super::watches::{Different, Trouble};
 
-/// How long to go on. What was reached by then is reported.
+/// The time limit for shrinking. The best result so far is then reported.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// How long to wait for what a stream does not say, at each try.
+/// The timeout for a missing stream response, in each attempt.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A sequence that shows a difference.
@@ -36,7 +36,7 @@ pub struct Bench {
     /// Whether each sequence gets clusters of its own: slow, and needed where a difference shows
     /// only on a store that was never compacted.
     always_fresh: bool,
-    /// Whether a sequence also fails by getting no answer: when a member dies of it.
+    /// Whether a missing answer also counts as a failure, for sequences that crash a member.
     wants_answers: bool,
     deadline: Instant,
     pub tries: usize,
@@ -98,7 +98,7 @@ impl Bench {
             let before = failing.operations.clone();
             let shorter = self.leave_out(failing).await;
             failing = self.simplify(shorter).await;
-            // What became simpler may need less of what is before it.
+            // A simplified operation may need fewer of the earlier ones.
             if failing.operations == before || Instant::now() >= self.deadline {
                 return failing;
             }
@@ -109,7 +109,7 @@ impl Bench {
         let mut size = failing.operations.len().div_ceil(2);
         while size > 0 {
             let mut end = failing.operations.len();
-            // From the end, as what is at the end is what the beginning is needed for.
+            // Starts at the end, because later operations depend on earlier ones.
             while end > 0 && Instant::now() < self.deadline {
                 let start = end.saturating_sub(size);
                 let mut fewer = failing.operations.clone();
@@ -148,7 +148,7 @@ impl Bench {
     }
 }
 
-/// An interruption as what it is when it comes again and again.
+/// Turns a recurring interruption into a difference.
 pub fn no_answer(interrupted: &Interrupted) -> Different {
     Different {
         what: "the last operation, or what follows it, gets no answer".to_owned(),
@@ -157,7 +157,7 @@ pub fn no_answer(interrupted: &Interrupted) -> Different {
     }
 }
 
-/// One step simpler, in each way there is.
+/// All variants of `operation` that are one step simpler.
 fn simpler(operation: &Operation) -> Vec<Operation> {
     let with = |request| Operation { member: operation.member, request };
     let mut found: Vec<Operation> = match &operation.request {
@@ -331,7 +331,7 @@ fn simpler_forms_come_to_an_end() {
     for operation in super::generate::operations(11, 200) {
         let mut form = operation;
         let mut steps = 0;
-        // Always the last way: what remains of a transaction is looked into as well.
+        // Always takes the last variant, so that the rest of a transaction is simplified too.
         while let Some(next) = simpler(&form).pop() {
             assert_ne!(next, form);
             form = next;

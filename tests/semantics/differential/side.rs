@@ -30,8 +30,8 @@ const REQUESTS_UNDER_WAY: usize = 4;
 /// Reads under way, where their order does not matter.
 const READS_UNDER_WAY: usize = 16;
 
-/// No answer to compare: the member or its leader is gone, for now or for good. What was asked may
-/// have happened or not.
+/// There is no answer to compare, because the member or its leader is unavailable. The outcome of
+/// the request is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Interrupted(pub String);
@@ -43,7 +43,7 @@ pub struct Side {
     keep_alive_at: usize,
     /// The ids this server picked for leases that were granted without one.
     pub picked: Vec<i64>,
-    /// A member that has applied for certain whatever was answered.
+    /// A member that has certainly applied every acknowledged write.
     caught_up: usize,
 }
 
@@ -186,7 +186,7 @@ fn refused(status: &Status) -> Result<Answer, Interrupted> {
     use std::error::Error;
     let passing =
         matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
-    // A status with a source was made here, of a broken connection.
+    // A status with a source was created by the client, from a broken connection.
     if passing || status.source().is_some() {
         return Err(Interrupted(format!("{status:?}")));
     }
@@ -196,8 +196,8 @@ fn refused(status: &Status) -> Result<Answer, Interrupted> {
 /// A stream in both directions. Dropping it closes it.
 pub struct Conversation<Q, A> {
     requests: mpsc::Sender<Q>,
-    /// Some servers do not open their side before they have something to say, and the first request
-    /// has to get through all the same.
+    /// Some servers send no headers before their first response, and the first request must be sent
+    /// nevertheless.
     opening: Option<JoinHandle<Result<Response<Streaming<A>>, Status>>>,
     answers: Option<Streaming<A>>,
 }

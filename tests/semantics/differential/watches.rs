@@ -1,15 +1,15 @@
-//! Watch streams to both clusters, and what came over them.
+//! Watch streams to both clusters, and their responses.
 //!
-//! What a stream says is kept by watch id, in order: creations, events, ends. Both clusters must
-//! have said the same, which can be looked at only when both have said everything: after a
-//! [`Streams::fence`]. Between fences only the answers that requests wait for are compared.
+//! Responses are kept by watch id, in order: creations, events, cancellations. Both clusters must
+//! send the same, which can be checked only when both have sent everything: after a
+//! [`Streams::fence`]. Between fences only the responses that requests wait for are compared.
 //!
-//! A fence also comes before everything whose effect on a watch depends on how far the watch has
-//! come: a cancel, a close, and a compaction, which in etcd takes away previous values that are not
-//! read yet, and the history of a watch that still reads it.
+//! A fence also precedes every operation whose effect depends on a watch's progress: a cancel, a
+//! close, and a compaction. In etcd, a compaction removes previous values that are not read yet,
+//! and the history of a watch that is still catching up.
 //!
-//! However events are spread over answers, neither cluster may take a revision apart, go back, or
-//! show an event in an answer whose header is older.
+//! However events are batched, neither cluster may split a revision, go backwards, or send an event
+//! in a response whose header is older.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,23 +29,23 @@ use super::side::{CALL_LIMIT, Conversation, Interrupted, Side};
 /// the stream's watches is behind.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
-/// How many revisions further a watch may start for a fence to wait for it.
+/// How many revisions in the future a watch may start, if a fence is to wait for it.
 const FAR_REVISIONS: i64 = 40;
 
 /// The id in answers that are for no watch.
 const NO_WATCH: i64 = -1;
 
-/// What is said about one watch, or in a refusal.
+/// A message about one watch, or a refusal.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Said {
     Began(pb::WatchResponse),
     Event(mvccpb::Event),
     Ended(pb::WatchResponse),
-    /// What no server may do.
+    /// A protocol violation.
     Broke(String),
 }
 
-/// Where two clusters said different things, in words, and what either said.
+/// A description of a difference, and each cluster's response.
 #[derive(Debug)]
 pub struct Different {
     pub what: String,
@@ -74,7 +74,7 @@ pub struct Streams {
 
 struct Stream {
     patience: Duration,
-    /// Of Holdfast.
+    /// The Holdfast member that serves the stream.
     member: usize,
     etcd: Half,
     holdfast: Half,
@@ -142,7 +142,8 @@ impl Streams {
                 Ok(())
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
-                // For an id that is not in use nothing comes; what comes shows at the next answer.
+                // An unused id gets no response. An unexpected one is detected with the next
+                // response.
                 if slot.live.remove(&cancel.watch_id).is_some() {
                     slot.both("the cancel of a watch", |answer| answer.canceled).await?;
                 }
@@ -158,8 +159,8 @@ impl Streams {
         starts.max().copied().unwrap_or(0)
     }
 
-    /// Cancels the watches that start too far in the future to be waited for: etcd tells no
-    /// progress of their stream until then.
+    /// Cancels the watches that start too far in the future to wait for: etcd reports no progress
+    /// on their stream until they start.
     pub async fn cancel_never_starting(
         &mut self,
         (etcd, holdfast): (&mut Side, &mut Side),
@@ -178,9 +179,9 @@ impl Streams {
         Ok(())
     }
 
-    /// Waits until both clusters have said on an open stream all there is up to the current
-    /// revision, and compares it. That revision must be newer than the last fence of the stream, so
-    /// that no late answer to that one is taken for an answer to this, and not below any start of
+    /// Waits until both clusters have sent everything up to the current revision on an open stream,
+    /// and compares it. That revision must be newer than the stream's last fence, so that a late
+    /// response to that fence is not mistaken for one to this, and not below the start of any of
     /// its watches.
     pub async fn fence(
         &mut self,
@@ -212,7 +213,7 @@ impl Stream {
         self.holdfast.picked.clone_from(&holdfast.picked);
     }
 
-    /// Waits on both sides for such an answer, and gives it when it is the same.
+    /// Waits on both sides for a matching response, and returns it if both are equal.
     async fn both(
         &mut self,
         what: &str,
@@ -249,7 +250,7 @@ impl Stream {
         }
     }
 
-    /// Compares everything that was said, and forgets it.
+    /// Compares all recorded messages, and clears them.
     fn compare_said(&mut self) -> Result<(), Trouble> {
         let etcd = std::mem::take(&mut self.etcd.said);
         let mut holdfast = std::mem::take(&mut self.holdfast.said);
@@ -288,7 +289,7 @@ impl Half {
         }
     }
 
-    /// Takes what the stream says up to such an answer; `None` when there is none by the deadline.
+    /// Reads the stream up to a matching response; `None` if none arrives by the deadline.
     async fn listen_until(
         &mut self,
         deadline: Instant,
@@ -305,8 +306,8 @@ impl Half {
         }
     }
 
-    /// Has etcd let go of a watch that it has ended because of a compaction, which Holdfast did then:
-    /// see [`super::answer`].
+    /// Makes etcd remove a watch that it has cancelled because of a compaction, as Holdfast does by
+    /// itself: see [`super::answer`].
     async fn forget_compacted(
         &mut self,
         watch_id: i64,
@@ -324,7 +325,7 @@ impl Half {
         Ok(())
     }
 
-    /// Asks for progress until the stream tells it up to `revision`.
+    /// Requests progress until the stream reports `revision`.
     async fn progress(
         &mut self,
         revision: i64,
@@ -348,7 +349,7 @@ impl Half {
         Ok(None)
     }
 
-    /// Notes what an answer says, and gives it back in comparable form.
+    /// Records a response, and returns it in comparable form.
     fn take(&mut self, answer: pb::WatchResponse) -> pb::WatchResponse {
         let answer = comparable_watch(answer);
         let id = answer.watch_id;

@@ -1,4 +1,4 @@
-//! Asks over HTTP/1.1, and shows the answer without what is never the same.
+//! Sends requests over HTTP/1.1, and prints the responses without the parts that vary between runs.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::gateway::script::Step;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What nearly every answer has.
+/// The headers of nearly every response.
 const USUAL_HEADERS: [(&str, &str); 7] = [
     ("content-type", "application/json"),
     ("access-control-allow-origin", "*"),
@@ -34,12 +34,12 @@ const UNSTEADY: [&str; 10] = [
     "raftAppliedIndex",
 ];
 
-/// Numbers of so many digits are ids that a member has made up. Those of our requests are short.
+/// Numbers with this many digits are ids that a member generated. Those in our requests are short.
 const ID_DIGITS: usize = 12;
 
 pub struct Client {
     port: u16,
-    /// Of the last login.
+    /// The token of the last login.
     token: String,
 }
 
@@ -108,7 +108,7 @@ impl Client {
     }
 
     fn line(&mut self, line: &str) -> String {
-        // One of the two is in all errors of a build.
+        // Depending on the build, etcd's errors contain ordinary or non-breaking spaces.
         let mut line = line.replace('\u{a0}', " ");
         if !line.starts_with('{') {
             return line;
@@ -125,7 +125,7 @@ impl Client {
             (digits >= ID_DIGITS).then_some(digits)
         });
         line = with_hidden(&line, "http://127.0.0.1:", |port| port.find('"'));
-        // Where it is differs: etcd tells the beginning, we tell the end.
+        // The position of an error differs: etcd reports its start, Holdfast its end.
         line = with_hidden(&line, "(line ", |place| place.find(')'));
         for (whole, short) in [
             (r#"{"cluster_id":"_","member_id":"_","revision":"#, "@"),
@@ -170,7 +170,7 @@ fn with_hidden(line: &str, key: &str, end: impl Fn(&str) -> Option<usize>) -> St
     shown
 }
 
-/// What can be told of an answer of which this much was received.
+/// Parses a response that may be incomplete.
 fn parsed(received: &[u8]) -> Answer {
     let Some(end) = received.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Answer::default();

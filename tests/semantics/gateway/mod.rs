@@ -1,8 +1,8 @@
 //! The JSON gateway: requests and answers as text, which a member of Holdfast and one of etcd must both
 //! give.
 //!
-//! They are in `tests/gateway/`, a file for each theme and a fresh store for each file. [`script`] tells
-//! the language, [`http`] asks.
+//! They are in `tests/gateway/`, one file per topic, and each file gets a fresh store. [`script`]
+//! describes the language, [`http`] sends the requests.
 
 mod http;
 mod script;
@@ -10,7 +10,7 @@ mod script;
 use crate::cluster::{Cluster, Program};
 use crate::gateway::script::{Script, all};
 
-/// Whether the scripts are to be written anew with the answers of `program`.
+/// Whether to rewrite the scripts with the answers of `program`.
 fn records(program: &str) -> bool {
     std::env::var("HOLDFAST_JSON_RECORD").is_ok_and(|whose| whose == program)
 }
@@ -31,7 +31,7 @@ async fn holdfast_answers_json_as_the_scripts_say() {
     assert!(failures.is_empty(), "Holdfast differs:\n\n{}", failures.join("\n"));
 }
 
-/// With `HOLDFAST_JSON_RECORD=etcd` the scripts are written anew with what etcd answers.
+/// With `HOLDFAST_JSON_RECORD=etcd` the scripts are rewritten with etcd's answers.
 #[tokio::test]
 async fn etcd_answers_json_as_the_scripts_say() {
     if Program::Etcd.path().is_none() {

@@ -10,9 +10,9 @@
 //!     {"code":16,"message":"etcdserver: invalid auth token"}
 //! ```
 //!
-//! Behind `+` stands a header. `+ lines: 2` goes away after two lines of a stream that has no end. An
-//! answer is its status, with those headers that are not the usual ones, and its body. Where Holdfast
-//! differs on purpose, its own answer follows the line `holdfast:`.
+//! `+` introduces a header. `+ lines: 2` disconnects after two lines of an endless stream. An
+//! answer consists of its status, any unusual headers, and its body. Where Holdfast differs on
+//! purpose, its own answer follows the line `holdfast:`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ pub struct Step {
     pub path: String,
     pub body: String,
     pub headers: Vec<(String, String)>,
-    /// After how many lines the client goes away.
+    /// After how many lines the client disconnects.
     pub lines: Option<usize>,
     pub answer: Vec<String>,
     pub ours: Vec<String>,
@@ -49,7 +49,7 @@ impl Step {
     }
 }
 
-/// All scripts, or those whose name has what `HOLDFAST_SCRIPT` says.
+/// All scripts, or those whose name contains the value of `HOLDFAST_SCRIPT`.
 pub fn all() -> Vec<Script> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gateway");
     let files = fs::read_dir(folder).expect("the scripts are there");
@@ -64,7 +64,7 @@ impl Script {
     fn read(path: PathBuf) -> Script {
         let text = fs::read_to_string(&path).expect("a script can be read");
         let mut script = Script { path, head: String::new(), flags: Vec::new(), steps: Vec::new() };
-        // Comments and empty lines belong to the step behind them.
+        // Comments and empty lines belong to the following step.
         let mut before = String::new();
         let mut is_ours = false;
         for line in text.lines() {
@@ -103,7 +103,7 @@ impl Script {
         script
     }
 
-    /// The steps whose answer is not the one that `expected` tells, as text.
+    /// Describes the steps whose answer differs from what `expected` returns.
     pub fn differences(
         &self,
         found: &[Vec<String>],
@@ -122,7 +122,7 @@ impl Script {
             .collect()
     }
 
-    /// Writes the file anew with `found` in the `place` of each step.
+    /// Rewrites the file with `found` in the `place` of each step.
     pub fn record(
         &mut self,
         found: Vec<Vec<String>>,

@@ -1,4 +1,4 @@
-//! A cluster of real processes, asked at another member in each step.
+//! A cluster of real processes. Each step goes to a different member.
 
 use std::time::{Duration, Instant};
 
@@ -34,10 +34,10 @@ use tonic_health::pb::health_client::HealthClient;
 use super::session::{Answer, Call, Target};
 use crate::cluster::Cluster;
 
-/// How much later than it may a lease may end, on a busy machine.
+/// How late a lease may expire on a busy machine.
 const LATE: Duration = Duration::from_secs(20);
 
-/// Between two looks at a lease that is about to end.
+/// The polling interval for a lease that is about to expire.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Written and deleted before each script: it starts at a revision of its own, never compacted.
@@ -49,9 +49,9 @@ pub struct Live {
     cluster: Cluster,
     /// How many calls were made.
     calls: usize,
-    /// Those the script was granted, whatever became of them.
+    /// All leases granted to the script, including those that have ended.
     leases: Vec<i64>,
-    /// Those it raised, whatever became of them.
+    /// All alarms that the script raised, including those that were cleared.
     alarms: Vec<AlarmMember>,
     metadata: Vec<(AsciiMetadataKey, AsciiMetadataValue)>,
     gzip: bool,
@@ -299,7 +299,7 @@ impl Target for Live {
     }
 }
 
-/// Messages as the bytes they are.
+/// A codec that passes bytes unchanged.
 #[derive(Default)]
 struct AsIs;
 

@@ -1,7 +1,7 @@
 //! Scripts: semantics as text, answered alike by the machine alone, by a cluster of Holdfast, and by
 //! a cluster of etcd.
 //!
-//! They are in `tests/scripts/`, whose README tells the language. Here they are read ([`text`],
+//! They are in `tests/scripts/`, whose README describes the language. Here they are read ([`text`],
 //! [`parse`]), run ([`session`]) against one of the targets ([`core`], [`live`]), and printed
 //! ([`print`]); all three targets share everything but the call itself.
 
@@ -43,7 +43,7 @@ async fn a_cluster_answers_as_the_scripts_say() {
     report("a cluster of Holdfast", &failures);
 }
 
-/// With `HOLDFAST_SCRIPTS=record` the scripts are written anew with what etcd answers.
+/// With `HOLDFAST_SCRIPTS=record` the scripts are rewritten with etcd's answers.
 #[tokio::test]
 async fn etcd_answers_as_the_scripts_say() {
     let records = std::env::var("HOLDFAST_SCRIPTS").is_ok_and(|mode| mode == "record");

@@ -28,7 +28,7 @@ pub enum Step {
         name: Option<String>,
     },
     Revoke(i64),
-    /// Asks for all of them on one stream and then closes it.
+    /// Renews all these leases on one stream and then closes it.
     KeepAlive(Vec<i64>),
     TimeToLive {
         id: i64,
@@ -477,7 +477,7 @@ impl<'a> Words<'a> {
 }
 
 #[test]
-fn what_is_no_step_is_refused() {
+fn an_invalid_step_is_refused() {
     let names = Names::new(10);
     for wrong in [
         "",

@@ -43,7 +43,7 @@ fn header(header: &Option<ResponseHeader>, expected: Header, names: &Names) -> S
     if fits { revision } else { format!("(odd header {header:?}) {revision}") }
 }
 
-/// The header of an answer, as it stands before the step's name.
+/// The header of an answer, as printed before the step's name.
 pub fn whole(found: &Option<ResponseHeader>, names: &Names) -> String {
     header(found, Header::Whole, names)
 }
@@ -157,7 +157,7 @@ pub fn event(event: &Event, names: &Names) -> String {
     text
 }
 
-/// What remains of a lease is told as `full` or `part`.
+/// A lease's remaining time is printed as `full` or `part`.
 pub fn time_to_live(response: &LeaseTimeToLiveResponse, names: &Names) -> Lines {
     let left = match response.ttl {
         none if none <= 0 => none.to_string(),
@@ -177,7 +177,7 @@ pub fn time_to_live(response: &LeaseTimeToLiveResponse, names: &Names) -> Lines 
     vec![line]
 }
 
-/// Members that answer alike are told once.
+/// Identical answers of several members are printed once.
 pub fn hash_kv(responses: &[HashKvResponse], names: &mut Names) -> Lines {
     let mut lines = Lines::new();
     for response in responses {
@@ -192,7 +192,7 @@ pub fn hash_kv(responses: &[HashKvResponse], names: &mut Names) -> Lines {
     lines
 }
 
-/// Numbers of the one run are checked here, not told.
+/// Numbers specific to a run are checked, not printed.
 pub fn status(response: &StatusResponse, names: &Names) -> Lines {
     let term = response.header.map_or(0, |header| header.raft_term);
     let checks = [
@@ -216,7 +216,7 @@ pub fn status(response: &StatusResponse, names: &Names) -> Lines {
     vec![line]
 }
 
-/// In the order of members; in etcd in none.
+/// Sorted by member, because etcd's order is not defined.
 pub fn alarms(response: &AlarmResponse, names: &Names) -> Lines {
     let mut alarms: Vec<(u64, AlarmType)> =
         response.alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm())).collect();
@@ -246,8 +246,8 @@ pub fn members(response: &MemberListResponse, names: &Names) -> Lines {
     members
 }
 
-/// Tells lines that repeat once, with how often. The last of them is told by itself when more belongs
-/// to it.
+/// Prints repeated lines once, with a count. The last of them is printed separately if indented
+/// lines follow it.
 pub fn collapse(lines: Lines) -> Lines {
     let indent = |line: &String| line.len() - line.trim_start().len();
     let mut told = Lines::new();
@@ -263,9 +263,9 @@ pub fn collapse(lines: Lines) -> Lines {
     told
 }
 
-/// What is missing (`-`) and what is there instead (`+`), with what is around it.
+/// A diff of expected (`-`) and found (`+`) lines, with context.
 pub fn difference(expected: &[String], found: &[String]) -> String {
-    // The length of the longest common part of the rests from each pair of places.
+    // The length of the longest common subsequence of each pair of suffixes.
     let mut common = vec![vec![0; found.len() + 1]; expected.len() + 1];
     for i in (0..expected.len()).rev() {
         for j in (0..found.len()).rev() {
@@ -294,7 +294,7 @@ pub fn difference(expected: &[String], found: &[String]) -> String {
 }
 
 #[test]
-fn a_difference_shows_what_is_missing_and_what_is_there_instead() {
+fn a_difference_shows_missing_and_unexpected_lines() {
     let lines = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(
         difference(&lines("a b c d"), &lines("a x c d e")),
@@ -303,7 +303,7 @@ fn a_difference_shows_what_is_missing_and_what_is_there_instead() {
 }
 
 #[test]
-fn a_line_that_has_others_below_it_is_told_by_itself() {
+fn a_line_with_others_below_it_is_not_collapsed() {
     let lines = |text: &str| text.split('|').map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(collapse(lines("a|b|b|b|a")), lines("a|b (x3)|a"));
     assert_eq!(collapse(lines("a|a|a|  b|  b|a|a|  b")), lines("a (x2)|a|  b (x2)|a|a|  b"));

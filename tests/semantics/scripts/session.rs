@@ -41,14 +41,14 @@ pub type Answer<T> = Result<T, Status>;
 ///
 /// Each call goes to another member than the one before, where there are several.
 pub trait Target {
-    /// Gives the store's revision, after emptying it unless it is `fresh`. What later calls answer
-    /// does not depend on what was there before.
+    /// Empties the store unless it is `fresh`, and returns its revision. Later answers do not
+    /// depend on its earlier content.
     async fn begin(&mut self, fresh: bool) -> i64;
 
     /// How the next calls are sent.
     fn send_with(&mut self, metadata: &[(String, String)], gzip: bool);
 
-    /// Waits until every member knows of all that was answered so far.
+    /// Waits until every member has applied all acknowledged writes.
     async fn settle(&mut self);
 
     async fn put(&mut self, request: PutRequest) -> Answer<PutResponse>;
@@ -59,7 +59,7 @@ pub trait Target {
 
     async fn lease_grant(&mut self, request: LeaseGrantRequest) -> Answer<LeaseGrantResponse>;
     async fn lease_revoke(&mut self, id: i64) -> Answer<LeaseRevokeResponse>;
-    /// Asks for all of them on one stream, closes it, and reads to its end.
+    /// Renews all these leases on one stream, closes it, and reads to its end.
     async fn lease_keep_alive(&mut self, ids: &[i64]) -> Answer<Vec<LeaseKeepAliveResponse>>;
     async fn lease_time_to_live(
         &mut self,
@@ -116,11 +116,11 @@ pub async fn run(script: &Script, target: &mut impl Target) -> Result<Lines, Str
     Ok(session.lines)
 }
 
-/// Whether a member answers from what it knows, without asking the others.
+/// Whether a member answers from its local state, without contacting the others.
 fn answered_by_one_member(step: &Step) -> bool {
     match step {
         Step::Get(get) => get.serializable,
-        // etcd asks nobody for compares alone.
+        // etcd evaluates a transaction with only comparisons locally.
         Step::Txn(txn) => !asks_the_others(txn),
         Step::Put(_) | Step::Delete(_) | Step::Compact(_) => false,
         Step::Grant { .. } | Step::Revoke(_) | Step::Pass(_) | Step::Receive { .. } => false,
@@ -213,7 +213,8 @@ impl<T: Target> Session<'_, T> {
                     let mut ids: Vec<i64> = answer.leases.iter().map(|lease| lease.id).collect();
                     ids.sort_unstable();
                     let mut ids: Vec<String> = ids.into_iter().map(|id| names.lease(id)).collect();
-                    // What the server picked has another order each time, its names have not.
+                    // Ids that the server picked sort differently in each run, so sort these by
+                    // name.
                     ids.sort_by_key(|id| id.starts_with(char::is_alphabetic).then(|| id.clone()));
                     let ids: String = ids.iter().map(|id| format!(" {id}")).collect();
                     vec![format!("{} leases{ids}", print::whole(&answer.header, names))]
@@ -284,7 +285,7 @@ impl<T: Target> Session<'_, T> {
             Step::Call { path, message } => match self.target.call(path, message).await {
                 Ok(bytes) if bytes > 0 => vec!["call answered".into()],
                 Ok(_) => vec!["call answered with nothing".into()],
-                // What a decoder says about bytes it cannot read is nobody's contract.
+                // The text of a decoding error is not part of the API.
                 Err(status) if status.code() == tonic::Code::Internal => {
                     vec![format!("call {}", print::code(status.code()))]
                 }
@@ -336,8 +337,7 @@ impl<T: Target> Session<'_, T> {
         Ok(stream.answers_until(&self.names, PATIENCE, ours).await)
     }
 
-    /// Asks for progress of the stream until it is told, and prints with it what the watches have
-    /// received before.
+    /// Requests progress until it is reported, and prints it with the events received before.
     async fn progress(&mut self, stream: &str) -> Result<Lines, String> {
         let ours = |answer: &WatchResponse| answer.watch_id == NO_WATCH && !answer.created;
         for _ in 0..PATIENCE.as_millis() / PROGRESS_PATIENCE.as_millis() {
@@ -379,14 +379,14 @@ fn take_all(queue: &mut VecDeque<String>) -> Vec<String> {
     queue.drain(..).collect()
 }
 
-/// A watch stream, and what came on it that no step has asked for yet.
+/// A watch stream, and the responses that no step has consumed yet.
 struct WatchStream {
     name: String,
     call: Call,
-    /// Events, and ends of watches that nobody cancelled: by watch, because answers to different
-    /// watches come in no defined order.
+    /// Events and cancellations by the server. Kept by watch, because responses to different
+    /// watches have no defined order.
     received: BTreeMap<i64, VecDeque<String>>,
-    /// For each watch the revision of its last event, while it may go on.
+    /// For each watch, the revision of its last event, while more events of it may follow.
     open_revision: BTreeMap<i64, i64>,
 }
 
@@ -439,7 +439,7 @@ impl WatchStream {
         }
     }
 
-    /// Keeps what is for a step to receive; prints any other answer.
+    /// Buffers what a `recv` step consumes; prints any other answer.
     fn take(&mut self, answer: &WatchResponse, names: &Names) -> Option<String> {
         let id = answer.watch_id;
         let watch = format!("{}.{id}", self.name);

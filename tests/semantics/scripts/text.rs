@@ -1,16 +1,16 @@
-//! Script files: found, read, and written anew with what etcd answers.
+//! Finds and reads script files, and rewrites them with etcd's answers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Parts what is done from what is answered.
+/// Separates the steps from the answers.
 const ANSWERS: &str = "---";
-/// Parts etcd's answers from Holdfast's, where they differ on purpose.
+/// Separates etcd's answers from Holdfast's, where they differ on purpose.
 const HOLDFAST_ANSWERS: &str = "--- holdfast";
 
 /// A script. Its file is described in `tests/scripts/README.md`.
 pub struct Script {
-    /// Its path below `tests/scripts/`, without the ending.
+    /// Its path below `tests/scripts/`, without the extension.
     pub name: String,
     path: PathBuf,
     /// Everything before the answers.
@@ -19,9 +19,9 @@ pub struct Script {
     pub steps: Vec<(usize, Vec<String>)>,
     /// It needs a store that nothing was ever written to.
     pub fresh: bool,
-    /// It speaks of what only a running member has.
+    /// The script needs a running member.
     pub without_core: bool,
-    /// It asks for what etcd does not survive, or does not answer alike twice.
+    /// The script crashes etcd, or etcd's answers are not deterministic.
     pub without_etcd: bool,
     pub answers_of_etcd: Vec<String>,
     differs: Option<Vec<String>>,
@@ -82,7 +82,7 @@ impl Script {
         Ok(script)
     }
 
-    /// Writes the file anew with these answers of etcd. Those of Holdfast, where they differ, stay.
+    /// Rewrites the file with these answers of etcd. Holdfast's differing answers are kept.
     pub fn record(&self, answers: &[String]) {
         let mut text = format!("{}{ANSWERS}\n", self.head);
         let mut add = |lines: &[String]| lines.iter().for_each(|line| text += &format!("{line}\n"));

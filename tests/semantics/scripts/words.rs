@@ -92,7 +92,7 @@ pub fn split(line: &str) -> Result<Vec<&str>, String> {
     Ok(words)
 }
 
-/// What stands before and after the first `pattern` that is not inside quotes.
+/// The text before and after the first `pattern` that is not inside quotes.
 pub fn split_once<'t>(text: &'t str, pattern: &str) -> Result<Option<(&'t str, &'t str)>, String> {
     Ok(find(text, pattern)?.map(|at| (&text[..at], &text[at + pattern.len()..])))
 }
@@ -113,7 +113,7 @@ fn find(text: &str, pattern: &str) -> Result<Option<usize>, String> {
     if quoted { Err(format!("a quote is not closed in {text:?}")) } else { Ok(None) }
 }
 
-/// Bare or in quotes, and `*N` behind it to repeat it.
+/// Parses bare or quoted bytes, optionally followed by `*N` to repeat them.
 pub fn parse_bytes(text: &str) -> Result<Bytes, String> {
     let (literal, rest) = match text.strip_prefix('"') {
         Some(quoted) => unquote(quoted)?,
