@@ -3,14 +3,14 @@
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
 
+#[path = "cli_lock/accounts.rs"]
+mod accounts;
 #[path = "semantics/cluster.rs"]
 #[allow(dead_code)]
 mod cluster;
-// The client tests' own, so that the two never take each other's ports.
-#[path = "cli_lock/accounts.rs"]
-mod accounts;
 #[path = "cli_lock/habits.rs"]
 mod habits;
+// Shared with the client tests, so that the two never take each other's ports.
 #[path = "clients/src/ports.rs"]
 #[allow(dead_code)]
 mod ports;
@@ -78,7 +78,7 @@ fn code(output: &Output) -> Option<i32> {
     output.status.code()
 }
 
-/// A command that has begun, and what it prints.
+/// A running command and its output.
 struct Running {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -132,10 +132,10 @@ async fn revoke(channel: &Channel, key: &str) {
     revoked.expect("the lease is there");
 }
 
-/// Says that it runs, then TERM when it gets that. Ends by itself if the test does not end it.
+/// Prints its key, then TERM when it receives SIGTERM. Exits by itself if the test does not end it.
 const TELLS_TERM: &str = "trap 'echo TERM; exit 5' TERM; echo $ETCD_LOCK_KEY; \
     for i in $(seq 600); do sleep 0.05; done";
-/// Does not end when it is told to.
+/// Ignores SIGTERM.
 const STUBBORN: &str = "trap '' TERM; echo $ETCD_LOCK_KEY; \
     for i in $(seq 600); do sleep 0.05; done";
 const WAITS: &str = "echo $ETCD_LOCK_KEY; read -r line; echo done";
@@ -166,7 +166,7 @@ async fn a_command_runs_with_the_lock_in_its_environment_and_its_code_is_passed_
 }
 
 #[tokio::test]
-async fn one_that_only_tries_is_told_who_holds_the_lock_and_the_next_one_gets_it() {
+async fn a_failed_try_reports_the_holder_and_the_next_waiter_gets_the_lock() {
     let (_cluster, at) = member().await;
     for (first, second) in [
         (
@@ -197,7 +197,7 @@ async fn one_that_only_tries_is_told_who_holds_the_lock_and_the_next_one_gets_it
 }
 
 #[tokio::test]
-async fn a_command_is_told_to_end_when_its_lease_is_revoked() {
+async fn a_command_gets_sigterm_when_its_lease_is_revoked() {
     let (cluster, at) = member().await;
     for arguments in [
         &["lock", "jobs", "--", "sh", "-c", TELLS_TERM][..],
@@ -214,7 +214,7 @@ async fn a_command_is_told_to_end_when_its_lease_is_revoked() {
 }
 
 #[tokio::test]
-async fn what_does_not_end_is_killed_after_the_grace() {
+async fn a_command_that_ignores_sigterm_is_killed_after_the_grace_period() {
     let (cluster, at) = member().await;
     for options in [&["--grace", "300ms"][..], &["--on-lost", "kill", "--grace", "1h"]] {
         let arguments = [&["lock", "jobs"], options, &["--", "sh", "-c", STUBBORN]].concat();
@@ -227,10 +227,10 @@ async fn what_does_not_end_is_killed_after_the_grace() {
     }
 }
 
-/// The lease may be another's at once, but the promise is about time: what is left of the lease is all
-/// that a loss leaves to the command, however long its grace.
+/// Another client may get the lock at once, but the guarantee is about time: after a loss the
+/// command runs for at most the lease's remaining time, however long its grace period.
 #[tokio::test]
-async fn what_does_not_end_does_not_outlive_a_lease_that_is_taken_away() {
+async fn a_command_that_ignores_sigterm_does_not_outlive_a_revoked_lease() {
     let (cluster, at) = member().await;
     for arguments in [
         &["lock", "jobs", "--ttl", "3s", "--grace", "1h", "--", "sh", "-c", STUBBORN][..],
@@ -276,7 +276,7 @@ async fn without_a_command_the_lock_is_held_until_a_signal() {
 }
 
 #[tokio::test]
-async fn without_a_command_the_end_of_the_lease_is_told_by_the_exit_code() {
+async fn without_a_command_the_exit_code_reports_the_end_of_the_lease() {
     let (cluster, at) = member().await;
     for arguments in [&["lock", "jobs"][..], &["elect", "jobs", "v"]] {
         let mut running = Running::begin(&at, arguments);
@@ -304,7 +304,7 @@ async fn a_cluster_out_of_reach_has_a_code_of_its_own() {
     }
 }
 
-/// Waits until one waits for `name` who did not before, and returns the key of the last in the queue.
+/// Waits until `name` has a new waiter, and returns the last key in the queue.
 async fn queued(channel: &Channel, name: &str, before: &[Bytes]) -> Bytes {
     let request = RangeRequest {
         key: format!("{name}/").into(),
@@ -327,7 +327,7 @@ async fn queued(channel: &Channel, name: &str, before: &[Bytes]) -> Bytes {
 }
 
 #[tokio::test]
-async fn one_whose_lease_ends_while_it_waits_queues_again() {
+async fn a_waiter_whose_lease_ends_queues_again() {
     let (cluster, at) = member().await;
     let channel = cluster.channel(0);
     for arguments in
@@ -347,7 +347,7 @@ async fn one_whose_lease_ends_while_it_waits_queues_again() {
 }
 
 #[tokio::test]
-async fn one_that_waits_keeps_its_place_when_its_member_dies() {
+async fn a_waiter_keeps_its_place_when_its_member_dies() {
     if is_etcd() {
         return;
     }
@@ -378,7 +378,7 @@ async fn one_that_waits_keeps_its_place_when_its_member_dies() {
 }
 
 #[tokio::test]
-async fn one_that_waits_is_told_when_the_cluster_is_out_of_reach() {
+async fn a_waiter_reports_an_unreachable_cluster() {
     let (cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let mut holding = Running::begin(&at, &["lock", name, "--", "sh", "-c", WAITS]);
@@ -400,7 +400,7 @@ async fn a_lock_is_given_up_through_another_member_when_one_is_silent() {
     let (_cluster, at) = member().await;
     let proxy = Proxy::start(&at).await;
     let endpoints = format!("{},{at}", proxy.address());
-    // So long that nothing but the release ends it here, nor finds out that the member is silent.
+    // The TTL is so long that only the release can end the lock, or detect the silent member.
     let arguments = ["lock", "jobs", "--ttl", "1h", "--", "sh", "-c", WAITS];
     let mut running = Running::begin(&endpoints, &arguments);
     running.line().await.expect("it says that it runs");
@@ -456,10 +456,10 @@ async fn a_command_ends_before_the_lease_of_one_that_is_cut_off() {
     );
 }
 
-/// A process that stands still cannot stop its command: fences are for that. But the moment it goes on
-/// it must know.
+/// A paused process cannot stop its command; fencing covers that. But it must detect the loss as
+/// soon as it resumes.
 #[tokio::test]
-async fn one_that_stood_still_for_too_long_ends_its_command_as_soon_as_it_goes_on() {
+async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
     let (_cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let mut running = Running::begin(&at, arguments);
@@ -468,8 +468,8 @@ async fn one_that_stood_still_for_too_long_ends_its_command_as_soon_as_it_goes_o
         let mut next = Running::begin(&at, &["lock", name, "--", "echo", "mine"]);
         next.says("mine").await;
         signal(&running.child, Signal::CONT);
-        // Told to end where the member's word is read first; where the clock is, there is no time
-        // left for that, and it is killed without a word.
+        // The command gets SIGTERM if the member's message is read first. If the clock is read
+        // first, no time is left for that, and the command is killed at once.
         let last = running.line().await;
         assert!(last.as_deref().is_none_or(|line| line == "TERM"), "{last:?}");
         assert_eq!(running.code().await, Some(74));
@@ -489,7 +489,7 @@ async fn locks_are_listed_shown_watched_and_taken_by_force() {
     let mut running = Running::begin(&at, &begin);
     let key = running.line().await.expect("it says that it runs");
     if is_etcd() {
-        return an_etcd_tells_less(&at, running, &key).await;
+        return check_locks_on_etcd(&at, running, &key).await;
     }
     let token = holder(&channel, "jobs/a").await.token.to_string();
 
@@ -526,8 +526,9 @@ async fn locks_are_listed_shown_watched_and_taken_by_force() {
     assert_eq!(shown.forced[0].reason, "test");
 }
 
-/// What the keys tell of the lock `jobs/a`; to take it away is refused.
-async fn an_etcd_tells_less(at: &str, mut running: Running, key: &str) {
+/// With etcd, only what the keys show of the lock `jobs/a` is listed, and a forced release is
+/// refused.
+async fn check_locks_on_etcd(at: &str, mut running: Running, key: &str) {
     for arguments in [&["locks", "ls", "jobs/"][..], &["locks", "show", "jobs/a"]] {
         let output = run(at, arguments).await;
         assert_eq!(code(&output), Some(0));
@@ -606,7 +607,7 @@ async fn a_login_that_has_run_out_is_made_again() {
         running.says("done").await;
         assert_eq!(running.code().await, Some(0));
         let next = run(&at, &["lock", place[1], "--try", user, "--", "true"]).await;
-        assert_eq!(code(&next), Some(0), "it was given up, for which one has to be somebody");
+        assert_eq!(code(&next), Some(0), "the lock was released, which requires a login");
     };
     tokio::join!(outlives(&["lock", "jobs/a"]), outlives(&["elect", "jobs/b", "v"]));
 }

@@ -24,7 +24,7 @@ const URLS: &str = "--listen-client-urls http://127.0.0.1:CLIENT --advertise-cli
 
 const PLAIN: &str = "--endpoints http://127.0.0.1:CLIENT";
 
-/// What comes after the program's name, what is there before, and how clients reach the member.
+/// The arguments, the files to prepare, and how clients reach the member.
 struct Deployment {
     line: &'static str,
     prepare: fn(&Place),
@@ -229,7 +229,7 @@ fn every_interface_includes_ipv6() {
     assert!(run(script), "{:?}", std::fs::read_to_string(place.path("stderr")));
 }
 
-/// The words that end the last line, behind which there is nothing more.
+/// Asserts that the start fails with exit code 2 and that the last log line contains `said`.
 #[track_caller]
 fn refuses(place: &Place, line: &str, said: &str) {
     let (code, last) = place.start(Path::new(HOLDFAST), line).refusal();
@@ -254,7 +254,7 @@ fn no_empty_cluster_begins_where_etcd_has_its_data() {
 }
 
 #[test]
-fn a_member_with_data_goes_by_them_whatever_the_initial_flags_say() {
+fn a_member_with_data_ignores_the_initial_flags() {
     let place = Place::new();
     let first = format!("--data-dir DIR/data {URLS}");
     let member = place.start(Path::new(HOLDFAST), &first);
@@ -288,7 +288,7 @@ fn a_member_with_data_goes_by_them_whatever_the_initial_flags_say() {
 }
 
 #[test]
-fn a_file_that_cannot_protect_is_named_with_its_cure() {
+fn an_unusable_tls_file_is_reported_with_a_remedy() {
     let place = Place::new();
     place.openssl("req -newkey rsa:2048 -nodes -keyout v1.key -out v1.csr -subj /CN=old");
     place.openssl(SELF_SIGNED);
@@ -318,7 +318,7 @@ fn a_file_that_cannot_protect_is_named_with_its_cure() {
 }
 
 #[test]
-fn what_the_last_member_has_makes_one_new_cluster() {
+fn force_new_cluster_makes_one_cluster_from_the_last_member() {
     let place = Place::new();
     let line = format!("--data-dir DIR/data {URLS}");
     let member = place.start(Path::new(HOLDFAST), &line);
@@ -379,7 +379,8 @@ fn a_signed_token_is_good_wherever_the_key_is() {
         tokens.push(log_in(&place));
         member.stop();
     }
-    // A restart forgets simple tokens, and these are known again; also those of the other program.
+    // Signed tokens survive a restart, unlike simple ones; so do those that the other program
+    // issued.
     let member = place.start(Path::new(HOLDFAST), &format!("--data-dir DIR/own {URLS} {auth}"));
     assert!(place.is_served(PLAIN), "{}", member.log());
     for token in &tokens {
@@ -396,7 +397,7 @@ fn a_signed_token_is_good_wherever_the_key_is() {
     assert!(place.post("/v3/auth/user/list", &log_in(&place), "{}").starts_with("HTTP/1.1 200"));
 }
 
-/// All members show each other one certificate that nobody else has signed, and another cluster lists them.
+/// All members share one self-signed certificate, and another cluster is their discovery service.
 #[test]
 fn members_that_are_listed_elsewhere_share_one_certificate() {
     let registry = Place::new();

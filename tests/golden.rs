@@ -1,9 +1,9 @@
 //! Bytes as this release writes them, which every later one must read.
 //!
-//! Each file in `tests/golden/` holds lines of a name and the bytes in hexadecimal. A change of one
-//! of them is a change of a stored or sent format: raise its version, keep reading the old one, and
-//! add lines rather than change them. `HOLDFAST_GOLDEN=record` writes the files anew. Messages whose types
-//! are private have their tests where they are, with files here.
+//! Each file in `tests/golden/` holds lines of a name and the bytes in hexadecimal. Changing one
+//! changes a stored or sent format: raise its version, keep reading the old one, and add lines
+//! rather than change them. `HOLDFAST_GOLDEN=record` rewrites the files. Messages with private
+//! types are tested in their own modules, with files here.
 
 #[path = "golden/lines.rs"]
 mod lines;
@@ -204,7 +204,7 @@ fn claimed(join: JoinKind) -> Command {
     })
 }
 
-/// What came after them.
+/// The commands with higher numbers.
 fn later_commands() -> Vec<(&'static str, Command)> {
     let key = bytes("lock/7");
     let claim = Claim { hold: String::new(), call: 0 };
@@ -463,7 +463,7 @@ fn claims_on_a_queue_key() {
     assert_eq!(Machine::load(&engine).expect("loads").hash(), machine.hash());
 }
 
-/// What `message` is on the wire, and that it is read from there as it was.
+/// Returns the wire encoding of `message`, and checks that it round-trips.
 fn sent<T: Serialize + DeserializeOwned>(name: &str, message: &T) -> (String, Vec<u8>) {
     let sent = frame::encode(message).expect("small");
     let read: T = frame::decode(&sent).expect("read");

@@ -54,7 +54,7 @@ async fn every_command_finds_the_cluster_by_etcdctls_variables() {
 }
 
 #[tokio::test]
-async fn what_is_printed_is_json_for_who_wants_that() {
+async fn output_is_json_on_request() {
     let (_cluster, at) = member().await;
     let mut leading = Running::begin(&at, &["elect", "boss", "host:1", "--", "sh", "-c", WAITS]);
     leading.line().await.expect("it says that it runs");
@@ -111,7 +111,7 @@ async fn help_is_short_and_a_shell_can_complete_commands() {
     assert_eq!(text(&bash.expect("bash runs")), "lock locks\n");
 }
 
-/// One of two members is left: it answers, and knows why it cannot do more.
+/// One of two members is left: it answers, and reports that it has no quorum.
 #[tokio::test]
 async fn without_a_quorum_commands_say_so() {
     if is_etcd() {
@@ -134,7 +134,7 @@ async fn without_a_quorum_commands_say_so() {
 }
 
 #[tokio::test]
-async fn who_mistakes_tls_is_told_what_to_write() {
+async fn tls_mistakes_get_a_hint() {
     let port = Port::reserve();
     let at = format!("127.0.0.1:{}", port.number());
     let (url, peer) = (format!("https://{at}"), Port::reserve());
@@ -176,7 +176,7 @@ async fn who_mistakes_tls_is_told_what_to_write() {
                 ("ETCDCTL_CACERT", cert.to_str().expect("it is text")),
                 ("ETCDCTL_COMMAND_TIMEOUT", "1s"),
             ];
-            // An authority to trust would make the first endpoint one with TLS.
+            // A CA file would enable TLS for the first endpoint.
             let variables = if *endpoint == at { &variables[..1] } else { &variables[..] };
             let output = with(variables, arguments).await;
             assert_ne!(code(&output), Some(0), "{arguments:?}");

@@ -1,4 +1,4 @@
-//! A way to a member that can fall silent: connections stay open and nothing gets through.
+//! A proxy to a member that can become a black hole: connections stay open and no data passes.
 
 use std::net::SocketAddr;
 
@@ -30,7 +30,7 @@ impl Proxy {
         self.address.to_string()
     }
 
-    /// From now on nothing gets through, in neither direction.
+    /// From now on no data passes in either direction.
     pub fn silence(&self) {
         self.silent.send_replace(true);
     }

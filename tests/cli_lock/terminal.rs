@@ -1,4 +1,4 @@
-//! Commands at a terminal: one that asks a question is answered, and one that waits learns for whom.
+//! Commands at a terminal: they can read input, and a waiter prints who holds the lock.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -22,14 +22,14 @@ impl Terminal {
     fn begin(mut command: Command) -> Terminal {
         let (mut ours, mut theirs) = (0, 0);
         let (name, termios, size) = (null_mut(), null_mut(), null_mut());
-        // SAFETY: the two numbers are written, and belong to us then.
+        // SAFETY: `openpty` writes two new descriptors, which we then own.
         let (ours, theirs) = unsafe {
             assert_eq!(libc::openpty(&mut ours, &mut theirs, name, termios, size), 0);
             (File::from_raw_fd(ours), OwnedFd::from_raw_fd(theirs))
         };
         let copy = || theirs.try_clone().expect("a handle can be copied");
         command.stdin(copy()).stdout(copy()).stderr(copy()).kill_on_drop(true);
-        // SAFETY: two system calls, which a new process may make.
+        // SAFETY: both system calls are allowed between fork and exec.
         unsafe {
             command.pre_exec(|| {
                 if libc::setsid() < 0 || libc::ioctl(0, libc::TIOCSCTTY, 0) < 0 {
@@ -43,7 +43,7 @@ impl Terminal {
         let (lines, screen) = mpsc::unbounded_channel();
         let shown = BufReader::new(ours.try_clone().expect("a handle can be copied"));
         std::thread::spawn(move || {
-            // It ends with an error when nobody has the terminal open any more.
+            // The read fails once no process has the terminal open.
             for line in shown.lines().map_while(Result::ok) {
                 _ = lines.send(line.trim_end().to_owned());
             }
@@ -118,7 +118,7 @@ async fn ctrl_c_ends_a_command_whether_or_not_it_has_read() {
 }
 
 #[tokio::test]
-async fn one_that_waits_is_told_for_whom() {
+async fn a_waiter_prints_the_holder() {
     let (_cluster, at) = member().await;
     let begin = ["lock", "jobs", "--owner", "me", "--", "sh", "-c", WAITS];
     let mut holding = Running::begin(&at, &begin);

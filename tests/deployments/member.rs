@@ -117,7 +117,7 @@ impl Place {
     }
 }
 
-/// A process that has begun. It ends with this value.
+/// A running process, stopped on drop.
 pub struct Member {
     child: Child,
     log: PathBuf,
@@ -147,7 +147,7 @@ impl Member {
         }
     }
 
-    /// The exit code and the last line of the log of one that ends by itself.
+    /// Waits for the process to exit, and returns its exit code and last log line.
     pub fn refusal(mut self) -> (Option<i32>, String) {
         let until = Instant::now() + LIMIT;
         while Instant::now() < until {

@@ -1,6 +1,6 @@
 //! The files beside this one: lines of a name and bytes in hexadecimal.
 //!
-//! `tests/golden.rs` uses it, and the tests in `src/` of what nobody sees from outside.
+//! Used by `tests/golden.rs`, and by the tests of private types in `src/`.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ pub fn golden(file: &str) -> Lines {
     text.lines().map(line).collect()
 }
 
-/// What is written now must be what was written then.
+/// Asserts that `written` equals the recorded lines.
 pub fn compare(file: &str, written: &Lines) {
     if std::env::var("HOLDFAST_GOLDEN").is_ok_and(|value| value == "record") {
         let mut text = String::new();
