@@ -4,6 +4,8 @@
 //! The checks read text. They look at code without its comments and strings, and most of them leave
 //! tests out. Where one stands in the way of a better design, change both together.
 
+mod dependencies;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
@@ -173,7 +175,9 @@ fn modules_name_only_what_lies_below_them() {
     report(check_sources(|file, found| {
         let Some(own) = layer(file.module()) else {
             if !["lib", "main"].contains(&file.module()) {
-                found.push(file.at(1, "is in no layer: add its module to LAYERS in tests/tidy.rs"));
+                found.push(
+                    file.at(1, "is in no layer: add its module to LAYERS in tests/tidy/main.rs"),
+                );
             }
             return;
         };
