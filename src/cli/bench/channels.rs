@@ -19,13 +19,13 @@ impl Channels {
     ///
     /// # Errors
     ///
-    /// The first endpoint that is malformed or does not answer within 5 s. If only followers are requested,
-    /// also that there are none.
+    /// The first endpoint that is malformed or does not answer within 5 s. If a role is requested,
+    /// also that no endpoint has it.
     pub async fn open(options: &Options) -> Result<Channels, BenchError> {
         let token = log_in(options).await?;
         let (endpoints, tls) = (options.cluster.endpoints(), &options.cluster.login.tls);
-        let endpoints = match options.followers {
-            true => followers(&endpoints, tls, token.clone()).await?,
+        let endpoints = match options.followers || options.leader {
+            true => with_role(options.leader, &endpoints, tls, token.clone()).await?,
             false => endpoints,
         };
         let connections = options.connections(endpoints.len());
@@ -65,14 +65,15 @@ async fn log_in(options: &Options) -> Result<Option<HeaderValue>, BenchError> {
     Ok(token.await?)
 }
 
-/// Returns the endpoints whose member is not the leader.
-async fn followers(
+/// Returns the endpoints whose member is the leader, or those whose member is not.
+async fn with_role(
+    is_leader: bool,
     endpoints: &[String],
     tls: &TlsOptions,
     token: Option<HeaderValue>,
 ) -> Result<Vec<String>, BenchError> {
     let channels = Channels::connect(endpoints, tls, endpoints.len(), token).await?;
-    let mut followers = Vec::new();
+    let mut found = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
         let mut member = MaintenanceClient::new(channels.of(number));
         let status = member.status(StatusRequest::default()).await;
@@ -80,9 +81,10 @@ async fn followers(
             .map_err(|source| BenchError::Prepare { what: "asking who leads", source })?
             .into_inner();
         let id = status.header.map_or(0, |header| header.member_id);
-        if id != status.leader {
-            followers.push(endpoint.clone());
+        if (id == status.leader) == is_leader {
+            found.push(endpoint.clone());
         }
     }
-    if followers.is_empty() { Err(BenchError::NoFollower) } else { Ok(followers) }
+    let missing = if is_leader { BenchError::NoLeader } else { BenchError::NoFollower };
+    if found.is_empty() { Err(missing) } else { Ok(found) }
 }

@@ -153,6 +153,10 @@ pub struct Options {
     #[arg(long)]
     followers: bool,
 
+    /// Only use the endpoint whose member is the leader at the start
+    #[arg(long, conflicts_with = "followers")]
+    leader: bool,
+
     /// Prefix of all keys
     #[arg(long, default_value = "bench")]
     prefix: String,
@@ -198,6 +202,8 @@ enum BenchError {
     Prepare { what: &'static str, source: tonic::Status },
     #[error("no member is a follower")]
     NoFollower,
+    #[error("none of the endpoints is the leader")]
+    NoLeader,
     #[error("CPU time of process {pid}: {source}")]
     Cpu { pid: u32, source: std::io::Error },
     #[error("runtime: {0}")]
