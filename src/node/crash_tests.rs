@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::lifecycle::data_dir::DataDir;
 use super::*;
 use crate::clock::ManualClock;
-use crate::machine::{Entry, Origin, Position, Put};
+use crate::machine::{Command, Entry, Origin, Position, Put};
 use crate::metrics::Gauge;
 use crate::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, Scrubbed};
 use crate::raft::log_store::{Drive, LogOptions, LogStore};

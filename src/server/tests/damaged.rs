@@ -3,17 +3,22 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 
+use ::http::Request;
 use http_body::Body as _;
 use prost::Message;
+use tonic::body::Body;
+use tower::Service;
 
 use super::*;
 use crate::api::dispatch::Dispatch;
+use crate::api::{self, Api};
 use crate::fuzz::mutants_in;
 use crate::pb::authpb::Permission;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::*;
 use crate::pb::holdfastpb::{self as own, hold_request};
 use crate::pb::{v3electionpb as election, v3lockpb as lock};
+use crate::server::settings::api_options;
 
 /// The number of mutated requests per method, unless the environment sets another.
 const MUTANTS: u64 = 25;

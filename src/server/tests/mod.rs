@@ -42,10 +42,10 @@ use tonic::transport::Channel;
 
 use super::listeners::{Socket, Speaks, listen};
 use super::*;
-use crate::config::{ListenUrl, ServerArgs};
+use crate::config::ServerArgs;
 use crate::dial::Dial;
 use crate::machine::ClusterVersion;
-use crate::node::{Change, Failure, Node, RunningMember, Settings, until_true};
+use crate::node::{Change, Node, RunningMember, Settings};
 use crate::vfs::Vfs;
 
 #[derive(Debug, clap::Parser)]

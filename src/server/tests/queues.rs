@@ -1,5 +1,6 @@
 //! The cases in which Lock and Election calls differ from etcd's.
 
+use std::io;
 use std::pin::pin;
 
 use tonic::{Code, Response};

@@ -13,6 +13,7 @@ use crate::backup::new_cluster::NewMember;
 use crate::backup::{offline, restore};
 use crate::config::Config;
 use crate::machine::{Alarm, AlarmKind, Command, Enqueue, Entry, Origin, Put, RestoreRebase};
+use crate::node::Sizes;
 use crate::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::{MemberListRequest, RangeRequest};

@@ -7,10 +7,11 @@ use futures::stream::BoxStream;
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
 };
-use tonic::transport::server::TcpIncoming;
+use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
+use crate::pb::peer::raft_server::RaftServer;
 use crate::pb::peer::{Frame, membership_server, raft_server};
 use crate::raft::frame;
 use crate::raft::types::{Raft, Vote};
