@@ -13,7 +13,7 @@ use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     names_lease, queue_key, queue_name, queue_range,
 };
-use crate::node::{Caller, Failure, Node, QUEUES_PER_STEP, QueueFront, QueuePosition};
+use crate::node::{Caller, Failure, Node, QueueFront, QueuePosition};
 use crate::types::{KeyRange, LeaseId, Timestamp};
 use crate::watch::{Delivery, WatchSpec, WatchStream};
 
@@ -71,15 +71,10 @@ pub async fn list(
     limit: usize,
 ) -> Result<(Vec<LockState>, Option<Bytes>), Failure> {
     let now = node.read_time().await?;
-    let (names, next) = node.lock_names(prefix, after, limit, QUEUES_CHECKED).await;
+    // A page is read without yielding, because it must be linearizable.
+    let (names, next) = node.lock_names(prefix, after, limit, QUEUES_CHECKED);
     let state = |name| LockState { now, ..LockState::here(node, name, WAITERS_LISTED) };
-    let mut states = Vec::with_capacity(names.len());
-    for step in names.chunks(QUEUES_PER_STEP) {
-        // A lock may have been released since the scan.
-        states.extend(step.iter().map(state).filter(|state| state.length > 0));
-        tokio::task::yield_now().await;
-    }
-    Ok((states, next))
+    Ok((names.iter().map(state).collect(), next))
 }
 
 /// How long a call waits for a lock.
@@ -370,10 +365,8 @@ impl LockWatch {
         let names = match &scope {
             Scope::Name(name) => vec![name.clone()],
             Scope::Prefix(prefix) => {
-                match node.lock_names(prefix, None, LOCKS_WATCHED, 10 * QUEUES_CHECKED).await {
-                    (names, None) => names,
-                    (_, Some(_)) => return Err(WatchFailure::TooManyLocks(LOCKS_WATCHED)),
-                }
+                let names = node.scan_lock_names(prefix, LOCKS_WATCHED, 10 * QUEUES_CHECKED).await;
+                names.ok_or(WatchFailure::TooManyLocks(LOCKS_WATCHED))?
             }
         };
         let mut watch = node.hub().stream(Duration::from_secs(600));

@@ -61,7 +61,7 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
-pub use reads::queries::{PlaceState, QUEUES_PER_STEP, QueueFront, QueuePosition};
+pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use upgrade::Support;
 #[cfg(feature = "next-release")]
 pub use upgrade::next_release::NextReleaseService;

@@ -14,7 +14,7 @@ use crate::raft::snapshot::blocking;
 use crate::types::{LeaseId, Timestamp};
 
 /// The queues that a scan visits before other tasks run.
-pub const QUEUES_PER_STEP: usize = 64;
+const QUEUES_PER_STEP: usize = 64;
 
 /// The beginning of a queue.
 pub struct QueueFront {
@@ -127,30 +127,39 @@ impl Node {
         self.machine().forced_releases().filter(matches).take(limit).cloned().collect()
     }
 
-    /// Names of locks that begin with `prefix` and come after `after`, in order, at most `limit`. Visits about
+    /// Names of locks that begin with `prefix` and come after `after`, in order, at most `limit`. Visits
     /// `max_visited` queues at most. If more may match, also returns the name to continue after.
-    ///
-    /// Entries are applied during the scan. It finds each lock that exists for the whole time.
-    pub async fn lock_names(
+    pub fn lock_names(
         &self,
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
         max_visited: usize,
     ) -> (Vec<Bytes>, Option<Bytes>) {
-        let mut names = Vec::new();
-        let mut after = after.map(Bytes::copy_from_slice);
+        self.machine().queue_names(prefix, after, limit, max_visited)
+    }
+
+    /// The names of all locks that begin with `prefix`. `None` beyond `limit` locks or `max_visited` queues.
+    ///
+    /// Entries are applied during the scan. It finds each lock that exists for the whole time.
+    pub async fn scan_lock_names(
+        &self,
+        prefix: &[u8],
+        limit: usize,
+        max_visited: usize,
+    ) -> Option<Vec<Bytes>> {
+        let (mut names, mut after) = (Vec::new(), None::<Bytes>);
         for _ in 0..max_visited.div_ceil(QUEUES_PER_STEP) {
-            let wanted = limit - names.len();
             let (found, next) =
-                self.machine().queue_names(prefix, after.as_deref(), wanted, QUEUES_PER_STEP);
+                self.lock_names(prefix, after.as_deref(), limit - names.len(), QUEUES_PER_STEP);
             names.extend(found);
-            after = next;
-            if after.is_none() || names.len() == limit {
-                break;
+            match next {
+                None => return Some(names),
+                Some(_) if names.len() == limit => break,
+                Some(next) => after = Some(next),
             }
             tokio::task::yield_now().await;
         }
-        (names, after)
+        None
     }
 }
