@@ -117,24 +117,31 @@ impl Scratch {
 
     /// Creates and locks the directory. Replaces one that a killed save has left.
     fn create(path: &Path) -> io::Result<File> {
-        let lock = || {
-            let dir = File::open(path)?;
-            match dir.try_lock() {
-                Err(TryLockError::WouldBlock) => {
-                    Err(io::Error::other("another save is writing this file"))
-                }
-                // Some network file systems cannot lock a directory.
-                Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
-            }
-        };
-        let is_ours = |name: &String| name == STATE_COPY || name == DRAFT;
-        if OsVfs.list(path).is_ok_and(|names| names.iter().all(is_ours)) {
-            let _unused = lock()?;
-            fs::remove_dir_all(path)?;
-        }
+        remove_abandoned(path)?;
         DirBuilder::new().mode(0o700).create(path)?;
-        lock()
+        let dir = File::open(path)?;
+        match dir.try_lock() {
+            Err(TryLockError::WouldBlock) => {
+                Err(io::Error::other("another save is writing this file"))
+            }
+            // Some network file systems cannot lock a directory. No save removes it there.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
+        }
     }
+}
+
+/// Removes `path` if it is the directory of a [`save`] that was killed.
+///
+/// # Errors
+///
+/// If a disk operation fails.
+pub fn remove_abandoned(path: &Path) -> io::Result<()> {
+    let is_ours = |name: &String| name == STATE_COPY || name == DRAFT;
+    if !path.is_dir() || !OsVfs.list(path)?.iter().all(is_ours) {
+        return Ok(());
+    }
+    let dir = File::open(path)?;
+    if dir.try_lock().is_ok() { fs::remove_dir_all(path) } else { Ok(()) }
 }
 
 impl Drop for Scratch {

@@ -170,11 +170,8 @@ fn remove_old(dir: &Path, saved: &Path, keep: usize) -> io::Result<()> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if is_dated(name) && path != saved {
             others.push(path);
-        } else if name.strip_suffix(".unfinished").is_some_and(is_dated)
-            && path.as_path() < saved
-            && path.is_file()
-        {
-            fs::remove_file(path)?;
+        } else if name.strip_suffix(".unfinished").is_some_and(is_dated) && path.as_path() < saved {
+            if path.is_dir() { offline::remove_abandoned(&path)? } else { fs::remove_file(path)? }
         }
     }
     others.sort_unstable();
