@@ -2,7 +2,7 @@
 //! [`crate::holding`].
 //!
 //! Each client does one thing after the other on names that all share: the Lock service with a lease
-//! of its own or none, Campaign, or the recipe of Go's `concurrency` package on transactions and
+//! of its own or none, Campaign, or a client-side recipe on transactions and
 //! watches. What it does beside (cancelling, dropping its connection, asking again with the same lease,
 //! ending its lease while it waits or holds) is drawn from the run's seed.
 
@@ -58,6 +58,8 @@ pub struct Run {
     seed: u64,
     granted: AtomicUsize,
     stop: AtomicBool,
+    /// Set once the cluster version has reached [`DECIMAL_SINCE`].
+    supports_decimal: AtomicBool,
     /// Makes values unique.
     next: AtomicU64,
     calls: Mutex<Vec<Call>>,
@@ -71,12 +73,55 @@ pub enum Manner {
     Lock,
     LockWithoutLease,
     Campaign,
+    /// The recipe of Go's `concurrency` package: the key ends in the lease id in hexadecimal.
     Recipe,
+    /// The same recipe with the lease id in decimal, as npm's `etcd3` writes it.
+    DecimalRecipe,
 }
 
-/// All there are, in turn.
-pub const MANNERS: &[Manner] =
+impl Manner {
+    fn is_recipe(self) -> bool {
+        matches!(self, Manner::Recipe | Manner::DecimalRecipe)
+    }
+
+    /// The key that a client with `lease` has in `queue`.
+    fn key(self, queue: &str, lease: i64) -> String {
+        match self {
+            Manner::DecimalRecipe => format!("{queue}/{lease}"),
+            _ => format!("{queue}/{lease:x}"),
+        }
+    }
+
+    /// The inverse of [`Manner::key`].
+    fn lease_of(self, key: &str) -> i64 {
+        let radix = if self == Manner::DecimalRecipe { 10 } else { 16 };
+        let id = key.rsplit('/').next().unwrap_or_default();
+        i64::from_str_radix(id, radix).expect("a queue key ends in its lease")
+    }
+}
+
+/// For clusters that run only the current release.
+pub const MANNERS: &[Manner] = &[
+    Manner::Lock,
+    Manner::LockWithoutLease,
+    Manner::Campaign,
+    Manner::Recipe,
+    Manner::DecimalRecipe,
+];
+
+/// For clusters with members of release 0.1, which ignores decimal keys.
+pub const HEX_MANNERS: &[Manner] =
     &[Manner::Lock, Manner::LockWithoutLease, Manner::Campaign, Manner::Recipe];
+
+/// The first cluster version in which decimal keys are part of a queue.
+const DECIMAL_SINCE: u32 = 1;
+
+/// The field of `holdfast.v1.SupportResponse` that the clients need.
+#[derive(Clone, PartialEq, prost::Message)]
+struct SupportResponse {
+    #[prost(uint32, tag = "4")]
+    cluster_version: u32,
+}
 
 /// What a client does while it waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,19 +151,14 @@ struct Hold {
     name: String,
     key: String,
     token: i64,
+    lease: i64,
 }
 
 impl Hold {
     fn leader_key(&self) -> LeaderKey {
         let name = format!("{QUEUES}{}", self.name);
         let key = LeaderKey::new().with_name(name).with_key(self.key.as_str());
-        key.with_rev(self.token).with_lease(self.lease())
-    }
-
-    /// The lease that the key is named after.
-    fn lease(&self) -> i64 {
-        let hex = self.key.rsplit('/').next().unwrap_or_default();
-        i64::from_str_radix(hex, 16).expect("a queue key ends in its lease")
+        key.with_rev(self.token).with_lease(self.lease)
     }
 }
 
@@ -131,8 +171,14 @@ pub struct Crowd {
 
 impl Crowd {
     /// Starts so many clients on so many names, and an observer for [`Crowd::finish`].
-    pub fn start(cluster: &Addresses, clients: usize, names: usize, seed: u64) -> Crowd {
-        let mut crowd = Crowd::unobserved(cluster, clients, names, MANNERS, seed);
+    pub fn start(
+        cluster: &Addresses,
+        clients: usize,
+        names: usize,
+        manners: &'static [Manner],
+        seed: u64,
+    ) -> Crowd {
+        let mut crowd = Crowd::unobserved(cluster, clients, names, manners, seed);
         crowd.observer = Some(tokio::spawn(crowd.run.clone().observe()));
         crowd
     }
@@ -153,6 +199,7 @@ impl Crowd {
             seed,
             granted: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
+            supports_decimal: AtomicBool::new(false),
             next: AtomicU64::new(0),
             calls: Mutex::default(),
             changes: Mutex::default(),
@@ -290,6 +337,23 @@ impl Run {
         Link::to(&self.endpoints[random.random_range(0..self.endpoints.len())]).await
     }
 
+    /// Returns `manner`, or the hexadecimal recipe while the cluster ignores decimal keys. Even a new cluster
+    /// starts at version 0.
+    async fn supported(&self, manner: Manner, link: &Link) -> Manner {
+        if manner != Manner::DecimalRecipe || self.supports_decimal.load(Ordering::Relaxed) {
+            return manner;
+        }
+        let support =
+            raw::unary::<_, SupportResponse>(&link.channel, "/holdfast.v1.Upgrade/Support", ());
+        match tokio::time::timeout(PATIENCE, support).await {
+            Ok(Ok(support)) if support.get_ref().cluster_version >= DECIMAL_SINCE => {
+                self.supports_decimal.store(true, Ordering::Relaxed);
+                manner
+            }
+            _ => Manner::Recipe,
+        }
+    }
+
     /// Follows who leads, one name at a member after the other.
     async fn follow(self: Arc<Self>, observer: u64) {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_sub(1 + observer));
@@ -421,6 +485,7 @@ impl Run {
         let mut again = None;
         let mut reapers = JoinSet::new();
         while !self.stopped() {
+            let manner = self.supported(manner, &link).await;
             let lease = match (manner, own) {
                 (Manner::LockWithoutLease, _) => 0,
                 (_, Some(lease)) => lease,
@@ -448,13 +513,13 @@ impl Run {
             let delay = Duration::from_millis(random.random_range(1..60));
             let (answered, began) =
                 self.enter(&mut link, manner, &name, lease, (whim, delay), &mut random).await;
-            let key = (lease != 0).then(|| format!("{QUEUES}{name}/{lease:x}"));
+            let key = (lease != 0).then(|| manner.key(&format!("{QUEUES}{name}"), lease));
             // What a recipe's client leaves behind is its own affair.
             let noted = match (&answered, manner) {
-                (Answered::GivenUp, Manner::Recipe) => Answered::Failed,
+                (Answered::GivenUp, Manner::Recipe | Manner::DecimalRecipe) => Answered::Failed,
                 _ => answered.clone(),
             };
-            let served = manner != Manner::Recipe;
+            let served = !manner.is_recipe();
             self.push(Asked::Enter { name: name.clone(), key: key.clone(), served }, noted, began);
             let kept = match answered {
                 Answered::Granted { key, token, .. } => {
@@ -462,7 +527,7 @@ impl Run {
                     self.hold(&mut link, manner, &name, key, token, &mut random).await
                 }
                 Answered::GivenUp
-                    if manner != Manner::Recipe && lease != 0 && random.random_bool(0.5) =>
+                    if !manner.is_recipe() && lease != 0 && random.random_bool(0.5) =>
                 {
                     // As clients do that lost patience: the same call once more, with the same lease,
                     // at this member or another.
@@ -472,7 +537,7 @@ impl Run {
                     }
                     true
                 }
-                Answered::GivenUp if manner != Manner::Recipe && lease != 0 => {
+                Answered::GivenUp if !manner.is_recipe() && lease != 0 => {
                     own = None;
                     let key = key.expect("it has a lease");
                     let (run, seed) = (self.clone(), random.random());
@@ -575,7 +640,7 @@ impl Run {
         random: &mut StdRng,
     ) -> bool {
         let since = Instant::now();
-        let Some(hold) = self.held(link, name, key, token).await else { return false };
+        let Some(hold) = self.held(link, manner, name, key, token).await else { return false };
         if random.random_bool(0.6) {
             self.write(link, &hold).await;
         }
@@ -588,7 +653,7 @@ impl Run {
         if manner == Manner::Lock && random.random_bool(0.05) {
             // Again with the same lease: the same key and token.
             let (began, queue) = (Instant::now(), format!("{QUEUES}{name}"));
-            let again = ask(link.clone(), manner, queue, hold.lease(), String::new());
+            let again = ask(link.clone(), manner, queue, hold.lease, String::new());
             let again = tokio::time::timeout(PATIENCE, again).await.ok().flatten();
             let key = Some(hold.key.clone());
             let asked = Asked::Enter { name: name.to_owned(), key, served: true };
@@ -597,7 +662,7 @@ impl Run {
         self.worked(&hold, since);
         let ends = random.random_bool(0.04);
         let left = if ends {
-            self.revoke(link, hold.lease()).await
+            self.revoke(link, hold.lease).await
         } else {
             self.leave(link, manner, &hold).await
         };
@@ -606,7 +671,7 @@ impl Run {
             self.write(link, &hold).await;
         }
         if !left && manner == Manner::LockWithoutLease {
-            self.retire(random, hold.lease()).await;
+            self.retire(random, hold.lease).await;
         }
         left && !ends
     }
@@ -615,6 +680,7 @@ impl Run {
     async fn held(
         &self,
         link: &mut Link,
+        manner: Manner,
         name: &str,
         key: String,
         token: Option<i64>,
@@ -626,7 +692,7 @@ impl Run {
                 answer.await.ok()?.ok()?.kvs().first()?.create_revision()
             }
         };
-        Some(Hold { name: name.to_owned(), key, token })
+        Some(Hold { name: name.to_owned(), lease: manner.lease_of(&key), key, token })
     }
 
     /// Its client believed to hold it from `since` until now.
@@ -680,7 +746,7 @@ impl Run {
                     let options = ResignOptions::new().with_leader(hold.leader_key());
                     link.client.resign(Some(options)).await.ok()?.header()?.revision()
                 }
-                Manner::Recipe => {
+                Manner::Recipe | Manner::DecimalRecipe => {
                     let answer = link.client.delete(hold.key.as_str(), None).await.ok()?;
                     answer.header()?.revision()
                 }
@@ -723,13 +789,20 @@ async fn ask(
             let revision = read.and_then(|read| Some(read.header()?.revision()));
             Some(Answered::Granted { key: key.to_owned(), token: Some(leader.rev()), revision })
         }
-        Manner::Recipe => recipe(&mut link.client, &queue, lease).await.ok().flatten(),
+        Manner::Recipe | Manner::DecimalRecipe => {
+            let key = manner.key(&queue, lease);
+            recipe(&mut link.client, &queue, key, lease).await.ok().flatten()
+        }
     }
 }
 
 /// The mutex of Go's `concurrency` package; `None` when the session has ended.
-async fn recipe(client: &mut Client, queue: &str, lease: i64) -> Result<Option<Answered>, Error> {
-    let key = format!("{queue}/{lease:x}");
+async fn recipe(
+    client: &mut Client,
+    queue: &str,
+    key: String,
+    lease: i64,
+) -> Result<Option<Answered>, Error> {
     let absent = Compare::create_revision(key.as_str(), CompareOp::Equal, 0);
     let leased = PutOptions::new().with_lease(lease);
     let txn = Txn::new()

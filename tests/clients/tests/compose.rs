@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etcd_client::LockOptions;
 use holdfast_client_tests::check::{SOON, eventually, report, within};
 use holdfast_client_tests::compose::{Compose, Fault};
-use holdfast_client_tests::holders::Crowd;
+use holdfast_client_tests::holders::{Crowd, MANNERS};
 use holdfast_client_tests::holding::{Limits, Rule};
 use holdfast_client_tests::load::Load;
 
@@ -79,7 +79,7 @@ async fn registers_keep_their_history_while_containers_fail() {
 async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     let seed = rand::random();
     let compose = Compose::up().await;
-    let crowd = Crowd::start(&compose.addresses, 24, 6, seed);
+    let crowd = Crowd::start(&compose.addresses, 24, 6, MANNERS, seed);
     let (mut faults, mut kinds) = (Vec::new(), Vec::new());
     let mut goal = 100;
     crowd.grants(goal).await;

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use holdfast_client_tests::check::{report, spread};
-use holdfast_client_tests::holders::Crowd;
+use holdfast_client_tests::holders::{Crowd, MANNERS};
 use holdfast_client_tests::holding::{Limits, Rule};
 use holdfast_client_tests::{Cluster, target_is_etcd};
 
@@ -43,7 +43,7 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     let seed = number("SEED", rand::random());
     report(&format!("locks under faults: SEED={seed}"));
     let mut cluster = Cluster::start(3).await;
-    let crowd = Crowd::start(&cluster, clients, names, seed);
+    let crowd = Crowd::start(&cluster, clients, names, MANNERS, seed);
     let began = Instant::now();
     let mut faults = Vec::new();
     for kill in 1..=kills {
@@ -95,4 +95,7 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     assert!(summary.guarded_refused > 0, "{counts:?}");
     assert!(summary.proclaimed > 0 && summary.leaders_seen > 0, "{counts:?}");
     assert!(summary.leaders_told > 0, "{counts:?}");
+    let has_decimal_keys =
+        history.changes.iter().any(|c| c.lease > 9 && c.key.ends_with(&format!("/{}", c.lease)));
+    assert!(has_decimal_keys || target_is_etcd(), "no client used a decimal key");
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{LockOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
 use holdfast_client_tests::crowd::seed;
-use holdfast_client_tests::holders::Crowd;
+use holdfast_client_tests::holders::{Crowd, HEX_MANNERS};
 use holdfast_client_tests::holding::Limits;
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
@@ -159,7 +159,7 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
     let mut waits = LockCommand::start(program(), cluster, &["lock", "upgrade"]);
     let mut load = Load::start(cluster);
     load.probe(cluster, &[0, 1, 2]).await;
-    let mut crowd = Crowd::start(cluster, CLIENTS, NAMES, seed);
+    let mut crowd = Crowd::start(cluster, CLIENTS, NAMES, HEX_MANNERS, seed);
     crowd.add_commands(cluster, holder, COMMANDS);
 
     let (mut replaced, mut grants) = (Vec::new(), 0);

@@ -65,6 +65,7 @@ impl Run {
             };
             let renewals = self.clone().renew(lease, random.random());
             let manner = *manners.choose(&mut random).expect("some manners have leases");
+            let manner = self.supported(manner, &link).await;
             match self.wait_for(&link, manner, &name, lease).await {
                 Some(hold) => self.work(&mut link, manner, &hold, renewals, &mut random).await,
                 // Whatever it leaves behind goes with its lease.
@@ -118,15 +119,15 @@ impl Run {
     async fn wait_for(&self, link: &Link, manner: Manner, name: &str, lease: i64) -> Option<Hold> {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
         let (queue, began) = (format!("{QUEUES}{name}"), Instant::now());
-        let key = Some(format!("{queue}/{lease:x}"));
+        let key = Some(manner.key(&queue, lease));
         let answered = ask(link.clone(), manner, queue, lease, value);
         let answered = tokio::time::timeout(LONG_PATIENCE, answered).await.ok().flatten();
         let answered = answered.unwrap_or(Answered::Failed);
-        let served = manner != Manner::Recipe;
+        let served = !manner.is_recipe();
         self.push(Asked::Enter { name: name.to_owned(), key, served }, answered.clone(), began);
         let Answered::Granted { key, token, .. } = answered else { return None };
         self.granted.fetch_add(1, Ordering::Relaxed);
-        self.held(&mut link.clone(), name, key, token).await
+        self.held(&mut link.clone(), manner, name, key, token).await
     }
 
     /// Works for a while and leaves; or falls silent in the middle, as a process does that dies, and what it

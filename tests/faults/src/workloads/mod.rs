@@ -21,7 +21,16 @@ use crate::record::{Line, Outcome, Span, millis};
 const HOLDERS: usize = 36;
 const NAMES: usize = 12;
 
-const LOCKS: &[Manner] = &[Manner::Lock, Manner::LockWithoutLease, Manner::Recipe];
+const LOCKS: &[Manner] = &[
+    Manner::Lock,
+    Manner::LockWithoutLease,
+    Manner::Recipe,
+    Manner::Lock,
+    Manner::LockWithoutLease,
+    Manner::DecimalRecipe,
+];
+/// For clusters with members of release 0.1, which ignores decimal keys.
+const HEX_LOCKS: &[Manner] = &[Manner::Lock, Manner::LockWithoutLease, Manner::Recipe];
 const CANDIDATES: &[Manner] = &[Manner::Campaign];
 
 /// A workload that runs.
@@ -50,7 +59,8 @@ impl Running {
             Workload::Watch => Running::Watch(Watchers::start(cluster, seed)),
             Workload::Lease => Running::Lease(lease::Tenants::start(cluster, seed)),
             Workload::Lock => {
-                Running::Lock(Crowd::unobserved(cluster, HOLDERS, NAMES, LOCKS, seed))
+                let manners = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
+                Running::Lock(Crowd::unobserved(cluster, HOLDERS, NAMES, manners, seed))
             }
             Workload::Election => {
                 let observers = observing::Observers::start(cluster, NAMES);
