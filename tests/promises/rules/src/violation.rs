@@ -1,0 +1,62 @@
+//! The names of the rules, and the report of a broken one.
+
+use std::fmt;
+
+/// A rule, under the name that reports and `faults matrix --expect-violated` use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Rule {
+    /// Each change follows from the previous state of its key, and no revision is missing.
+    Sequence,
+    /// A read returns the state at the revision in its header.
+    Read,
+    /// A linearizable read is not older than a response that preceded it. Printed as `stale`.
+    Stale,
+    /// The same for all other calls; a write is strictly newer.
+    RealTime,
+    /// A write is applied as acknowledged: once, atomically, and only if its compares hold.
+    Write,
+    /// No two clients hold a lock at the same revision.
+    OneHolder,
+    /// A hold ends only by its client or with its lease, and a lease does not end early.
+    Lasting,
+    /// Grants follow the create revisions of the waiting keys.
+    InOrder,
+    /// The fencing token is the create revision of the granted key.
+    Token,
+    /// No client is granted a key that never existed or was deleted before its turn.
+    NoPhantom,
+    /// A lease ends in time and with all its keys, and no lock is granted on it afterwards.
+    LeaseEnds,
+    /// A fenced write is applied only during its hold, and refused only outside it.
+    Fencing,
+    /// A released or abandoned key is deleted.
+    NoGhost,
+    /// The next waiter receives its grant in time.
+    NoLostWakeUp,
+    /// A call that waits on the server for a deleted key fails in time.
+    WaitEnds,
+    /// The reported leader is the first key of its queue.
+    Leader,
+}
+
+impl Rule {
+    pub(crate) fn violated(self, details: String) -> Violation {
+        Violation { rule: self, details }
+    }
+}
+
+/// A broken rule with its evidence.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    pub rule: Rule,
+    pub details: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.rule {
+            Rule::Stale => write!(f, "stale: {}", self.details),
+            rule => write!(f, "{rule:?}: {}", self.details),
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! A watch receives exactly its part of the history.
+//!
+//! A [`Record`] holds all responses of one watch, across any number of streams and members. [`Record::check`]
+//! compares it with the [`Witness`] and reports which of the nine [`Guarantee`]s is broken.
+//!
+//! A slow watch may be cancelled because its next revision is compacted. It resumes at the compaction revision,
+//! and only earlier events may be missing.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Change, Environment, Rule, Violation, revisions};
+
+/// A change, with the previous state of its key if the watch requested that.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    pub change: Change,
+    pub prev_kv: Option<Change>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Guarantee {
+    /// Only keys of the range, and no kind of event that was filtered out.
+    Filter,
+    /// Revisions never go backward, and within a revision the order is the witness's.
+    Ordered,
+    /// Nothing comes twice.
+    Unique,
+    /// All events of a revision come in one answer, or in fragments that say so.
+    Atomic,
+    /// After progress at a revision nothing at or before it comes.
+    Bookmarkable,
+    /// A watch that starts again after what it has seen goes on there, on any member.
+    Resumable,
+    /// Nothing is missing, and nothing comes that did not happen.
+    Reliable,
+    /// Create revision equals mod revision exactly when the put made the key.
+    IsCreate,
+    /// The pair before the change is the right one, and there unless compacted.
+    PrevKv,
+}
+
+/// A guarantee that was not kept.
+#[derive(Debug)]
+pub struct Broken {
+    pub guarantee: Guarantee,
+    pub details: String,
+}
+
+impl fmt::Display for Broken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} is broken: {}", self.guarantee, self.details)
+    }
+}
+
+fn broken<T>(guarantee: Guarantee, details: String) -> Result<T, Broken> {
+    Err(Broken { guarantee, details })
+}
+
+/// What a watch asks for.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Interest {
+    pub key: String,
+    /// Empty for one key; one zero byte for everything from the key on.
+    pub range_end: String,
+    pub no_put: bool,
+    pub no_delete: bool,
+    pub prev_kv: bool,
+}
+
+impl Interest {
+    /// Everything, with the pairs before.
+    pub fn everything() -> Interest {
+        let zero = "\0".to_owned();
+        Interest { key: zero.clone(), range_end: zero, prev_kv: true, ..Interest::default() }
+    }
+
+    pub fn wants(&self, event: &Event) -> bool {
+        let Change { key, deleted, .. } = &event.change;
+        let in_range = match self.range_end.as_str() {
+            "" => *key == self.key,
+            "\0" => *key >= self.key,
+            _ => *key >= self.key && *key < self.range_end,
+        };
+        in_range && if *deleted { !self.no_delete } else { !self.no_put }
+    }
+}
+
+/// The events of the whole key space since its first write.
+#[derive(Debug)]
+pub struct Witness {
+    revisions: BTreeMap<i64, Vec<Event>>,
+}
+
+impl Witness {
+    /// Takes the events of a watch of [`Interest::everything`] from revision 1.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Witness::from_changes`], and if an event has the wrong `prev_kv`.
+    pub fn new(events: &[Event]) -> Result<Witness, Violation> {
+        let changes: Vec<Change> = events.iter().map(|event| event.change.clone()).collect();
+        let witness = Witness::from_changes(&changes)?;
+        match events.iter().zip(witness.revisions.values().flatten()).find(|(a, b)| a != b) {
+            Some((event, expected)) => {
+                Err(Rule::Sequence.violated(format!("{event:?} should be {expected:?}")))
+            }
+            None => Ok(witness),
+        }
+    }
+
+    /// Derives the events from all changes since revision 1.
+    ///
+    /// # Errors
+    ///
+    /// If a revision is missing or repeated, or a change does not follow from the previous state of its key.
+    pub fn from_changes(changes: &[Change]) -> Result<Witness, Violation> {
+        revisions::check_no_gaps(changes)?;
+        revisions::check_sequence(changes)?;
+        let mut revisions: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+        let mut latest: HashMap<&str, &Change> = HashMap::new();
+        for change in changes {
+            let prev_kv =
+                latest.insert(&change.key, change).filter(|previous| !previous.deleted).cloned();
+            revisions
+                .entry(change.revision)
+                .or_default()
+                .push(Event { change: change.clone(), prev_kv });
+        }
+        Ok(Witness { revisions })
+    }
+
+    /// The newest revision that a stream must have delivered if it was read from `began` to `ended`.
+    pub fn due(&self, environment: &dyn Environment, began: Duration, ended: Duration) -> i64 {
+        let is_due = |revision: &i64| {
+            let since = environment.committed_by(*revision).max(began);
+            environment.wake_up_deadline(since) < ended.min(environment.end())
+        };
+        self.revisions.keys().copied().take_while(is_due).last().unwrap_or(0)
+    }
+
+    fn at<'a>(&'a self, revision: i64, interest: &'a Interest) -> Vec<&'a Event> {
+        let events = self.revisions.get(&revision).into_iter().flatten();
+        events.filter(|e| interest.wants(e)).collect()
+    }
+
+    /// The first event of interest in a span of revisions, both ends included.
+    fn first(&self, from: i64, to: i64, interest: &Interest) -> Option<&Event> {
+        if from > to {
+            return None;
+        }
+        self.revisions.range(from..=to).flat_map(|(_, e)| e).find(|e| interest.wants(e))
+    }
+}
+
+/// What a watch was told, in the order it was told.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Note {
+    /// It was created, again or for the first time, to start at this revision.
+    Began { from: i64 },
+    /// An answer with events, while nothing above `compacted` had been asked to be compacted.
+    Events { events: Vec<Event>, fragment: bool, compacted: i64 },
+    /// Everything up to this revision has been told.
+    Progress { revision: i64 },
+    /// It was cancelled: the history it wants is gone before this revision.
+    Compacted { revision: i64 },
+}
+
+/// One watch and all it was told.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Record {
+    pub interest: Interest,
+    pub notes: Vec<Note>,
+}
+
+/// What a record that keeps all guarantees consists of, for the test to judge whether it was a test.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Summary {
+    pub events: usize,
+    pub begun: usize,
+    pub progress: usize,
+    pub compacted: usize,
+}
+
+impl std::ops::AddAssign for Summary {
+    fn add_assign(&mut self, other: Summary) {
+        self.events += other.events;
+        self.begun += other.begun;
+        self.progress += other.progress;
+        self.compacted += other.compacted;
+    }
+}
+
+impl Record {
+    pub fn new(interest: Interest) -> Record {
+        Record { interest, notes: Vec::new() }
+    }
+
+    /// All events it was told, in order.
+    pub fn events(&self) -> Vec<Event> {
+        let mut all = Vec::new();
+        for note in &self.notes {
+            if let Note::Events { events, .. } = note {
+                all.extend_from_slice(events);
+            }
+        }
+        all
+    }
+
+    /// Checks the record of a watch that was read until it had seen revision `last`.
+    ///
+    /// # Errors
+    ///
+    /// The first guarantee that was not kept.
+    ///
+    /// # Panics
+    ///
+    /// If the reader itself began again elsewhere than after what it had seen.
+    pub fn check(&self, witness: &Witness, last: i64) -> Result<Summary, Broken> {
+        let mut check = Checker {
+            witness,
+            interest: &self.interest,
+            next: None,
+            from: 0,
+            bookmark: 0,
+            resumed: false,
+            fragments: Vec::new(),
+            summary: Summary::default(),
+        };
+        for (n, note) in self.notes.iter().enumerate() {
+            check.note(note, &self.notes[n + 1..])?;
+        }
+        check.missing(last, &[])?;
+        Ok(check.summary)
+    }
+}
+
+struct Checker<'a> {
+    witness: &'a Witness,
+    interest: &'a Interest,
+    /// The first revision whose events are still to come. `None` before it began.
+    next: Option<i64>,
+    /// Where the present stream started.
+    from: i64,
+    bookmark: i64,
+    /// Whether nothing has come since it began again.
+    resumed: bool,
+    fragments: Vec<Event>,
+    summary: Summary,
+}
+
+impl Checker<'_> {
+    fn note(&mut self, note: &Note, later: &[Note]) -> Result<(), Broken> {
+        match note {
+            Note::Began { from } => {
+                assert!(self.next.is_none_or(|n| n == *from), "began at {from}: {:?}", self.next);
+                self.resumed = self.next.is_some();
+                (self.next, self.from) = (Some(*from), *from);
+                // A revision of which only a part came is told again.
+                self.fragments.clear();
+                self.summary.begun += 1;
+                Ok(())
+            }
+            Note::Events { events, fragment, compacted } => {
+                self.fragments.extend_from_slice(events);
+                if *fragment {
+                    return Ok(());
+                }
+                let whole = std::mem::take(&mut self.fragments);
+                for revision in whole.chunk_by(|a, b| a.change.revision == b.change.revision) {
+                    self.revision(revision, *compacted, later)?;
+                }
+                Ok(())
+            }
+            Note::Progress { revision } => {
+                if !self.fragments.is_empty() {
+                    let details = format!("progress at {revision} between fragments");
+                    return broken(Guarantee::Bookmarkable, details);
+                }
+                let next = self.started();
+                if let Some(event) = self.witness.first(next, *revision, self.interest) {
+                    let details = format!("progress at {revision}, but not yet: {event:?}");
+                    return match arrives(event, later) {
+                        true => broken(Guarantee::Bookmarkable, details),
+                        false => broken(Guarantee::Reliable, details),
+                    };
+                }
+                self.next = Some(next.max(revision + 1));
+                self.bookmark = self.bookmark.max(*revision);
+                self.summary.progress += 1;
+                Ok(())
+            }
+            Note::Compacted { revision } => {
+                let next = self.started();
+                if *revision <= next {
+                    let details = format!("cancelled for {revision}, but it was at {next}");
+                    return broken(Guarantee::Reliable, details);
+                }
+                self.next = Some(*revision);
+                self.summary.compacted += 1;
+                Ok(())
+            }
+        }
+    }
+
+    fn started(&self) -> i64 {
+        self.next.expect("a watch begins before it is told anything")
+    }
+
+    /// Takes the events of one revision, which came together.
+    fn revision(&mut self, events: &[Event], compacted: i64, later: &[Note]) -> Result<(), Broken> {
+        let (revision, next) = (events[0].change.revision, self.started());
+        if let Some(event) = events.iter().find(|e| !self.interest.wants(e)) {
+            return broken(Guarantee::Filter, format!("not asked for: {event:?}"));
+        }
+        if revision < next {
+            let details = format!("{revision} came at {next}: {:?}", events[0]);
+            return if revision < self.from {
+                broken(Guarantee::Resumable, details)
+            } else if revision <= self.bookmark {
+                broken(Guarantee::Bookmarkable, details)
+            } else if self.witness.at(revision, self.interest).contains(&&events[0]) {
+                broken(Guarantee::Unique, details)
+            } else {
+                broken(Guarantee::Reliable, details)
+            };
+        }
+        self.missing(revision - 1, later)?;
+        let expected = self.witness.at(revision, self.interest);
+        for (n, event) in events.iter().enumerate() {
+            let key = &event.change.key;
+            if events[..n].iter().any(|e| e.change.key == *key) {
+                return broken(Guarantee::Unique, format!("twice in one answer: {event:?}"));
+            }
+            let Some(witnessed) = expected.iter().find(|e| e.change.key == *key) else {
+                return broken(Guarantee::Reliable, format!("this did not happen: {event:?}"));
+            };
+            self.same(event, witnessed, compacted)?;
+        }
+        let came = |e: &&&Event| events.iter().any(|actual| actual.change.key == e.change.key);
+        if let Some(event) = expected.iter().find(|e| !came(e)) {
+            let details = format!("a part of revision {revision} came without {event:?}");
+            return match arrives(event, later) {
+                true => broken(Guarantee::Atomic, details),
+                false => broken(Guarantee::Reliable, details),
+            };
+        }
+        if events.iter().zip(&expected).any(|(a, b)| a.change.key != b.change.key) {
+            return broken(Guarantee::Ordered, format!("within {revision}: {events:?}"));
+        }
+        self.next = Some(revision + 1);
+        self.resumed = false;
+        self.summary.events += events.len();
+        Ok(())
+    }
+
+    /// Nothing may be still to come up to `to`.
+    fn missing(&self, to: i64, later: &[Note]) -> Result<(), Broken> {
+        let next = self.started();
+        let Some(event) = self.witness.first(next, to, self.interest) else { return Ok(()) };
+        let details = format!("at {next}, before {}, this did not come: {event:?}", to + 1);
+        if arrives(event, later) {
+            broken(Guarantee::Ordered, details)
+        } else if self.resumed {
+            broken(Guarantee::Resumable, details)
+        } else {
+            broken(Guarantee::Reliable, details)
+        }
+    }
+
+    fn same(&self, actual: &Event, witnessed: &Event, compacted: i64) -> Result<(), Broken> {
+        let details = || format!("{actual:?} should be {witnessed:?}");
+        let is_create = |e: &Event| e.change.create_revision == e.change.revision;
+        if is_create(actual) != is_create(witnessed) {
+            return broken(Guarantee::IsCreate, details());
+        }
+        if actual.change != witnessed.change {
+            return broken(Guarantee::Reliable, details());
+        }
+        // The pair before is read just before the revision, where it may be compacted.
+        let gone = actual.prev_kv.is_none() && actual.change.revision <= compacted;
+        let right = match self.interest.prev_kv {
+            true => actual.prev_kv == witnessed.prev_kv || gone,
+            false => actual.prev_kv.is_none(),
+        };
+        if right { Ok(()) } else { broken(Guarantee::PrevKv, details()) }
+    }
+}
+
+/// Whether this event comes later, before the watch begins again.
+fn arrives(event: &Event, later: &[Note]) -> bool {
+    let until = |note: &&Note| !matches!(note, Note::Began { .. });
+    let same = |e: &Event| {
+        (e.change.revision, &e.change.key) == (event.change.revision, &event.change.key)
+    };
+    later.iter().take_while(until).any(|note| match note {
+        Note::Events { events, .. } => events.iter().any(same),
+        _ => false,
+    })
+}

@@ -1,0 +1,517 @@
+//! Defects of locks, elections and fencing.
+
+use std::time::Duration;
+
+use holdfast_rules::{Request, Response, Rule, Wait, queue_of};
+
+use crate::scenario::{MS, Scenario, at};
+
+impl Scenario {
+    /// A queue key is made at this revision.
+    fn enters(&mut self, revision: i64, key: &str) {
+        let (_, hex) = key.rsplit_once('/').expect("a queue key");
+        self.put(revision, key, "", i64::from_str_radix(hex, 16).expect("a lease id"));
+    }
+
+    /// Its client deletes it.
+    fn releases(&mut self, revision: i64, key: &str) {
+        self.delete(revision, key);
+        let request = Request::Release { key: key.to_owned() };
+        self.call(revision, revision, request, Response::Done { revision });
+    }
+
+    fn acquires(&mut self, began: i64, ended: i64, key: &str, response: Response) {
+        let name = queue_of(key).expect("a queue key").to_owned();
+        self.call(
+            began,
+            ended,
+            Request::Acquire { name, key: Some(key.to_owned()), value: None, wait: Wait::OnServer },
+            response,
+        );
+    }
+
+    /// Asked at `began`, granted at `revision` with `token`, answered at once.
+    fn granted(&mut self, began: i64, key: &str, token: i64, revision: i64) {
+        let (key, granted) = (key.to_owned(), (Some(token), Some(revision)));
+        let response =
+            Response::Granted { key: key.clone(), token: granted.0, revision: granted.1 };
+        self.acquires(began, revision + 1, &key, response);
+    }
+
+    /// A's lease, of one second.
+    fn renews(&mut self, at: i64, response: Response) {
+        self.call(at, at, Request::KeepAlive { lease: 0xa }, response);
+    }
+
+    fn writes(&mut self, revision: i64, key: &str, token: i64, response: Response) {
+        let value = format!("{token} at {revision}");
+        if matches!(response, Response::Done { .. }) {
+            self.put(revision, "h/g/m", &value, 0);
+        }
+        let request =
+            Request::FencedPut { key: "h/g/m".to_owned(), holder: key.to_owned(), token, value };
+        self.call(revision, revision, request, response);
+    }
+
+    fn leader(&mut self, revision: i64, key: &str, token: i64, mod_revision: i64, value: &str) {
+        let (key, value) = (key.to_owned(), value.to_owned());
+        let leads = Response::Leader { revision, key, create_revision: token, mod_revision, value };
+        self.call(revision, revision, Request::Leader { name: NAME.to_owned() }, leads);
+    }
+}
+
+const NAME: &str = "h/q/m";
+const RENEWED: Response = Response::Lease { id: 0xa, ttl_seconds: 1 };
+const A: &str = "h/q/m/a";
+const B: &str = "h/q/m/b";
+const C: &str = "h/q/m/c";
+
+/// A holds, B and C wait; A leaves at 10. What becomes of B and C is for the test to say.
+fn three() -> Scenario {
+    let mut scenario = Scenario::default();
+    scenario.enters(2, A);
+    scenario.granted(1, A, 2, 2);
+    scenario.enters(3, B);
+    scenario.enters(4, C);
+    scenario.writes(5, A, 2, Response::Done { revision: 5 });
+    scenario
+}
+
+/// As [`three`], with B and C granted in turn and gone in the end.
+fn in_turn() -> Scenario {
+    let mut scenario = three();
+    scenario.releases(10, A);
+    scenario.granted(2, B, 3, 10);
+    scenario.writes(12, B, 3, Response::Done { revision: 12 });
+    scenario.releases(15, B);
+    scenario.granted(3, C, 4, 15);
+    scenario.writes(16, C, 4, Response::Done { revision: 16 });
+    scenario.releases(18, C);
+    scenario
+}
+
+#[test]
+fn a_good_history_is_accepted_and_counted() {
+    let mut scenario = in_turn();
+    scenario.writes(19, C, 4, Response::Refused { revision: 19 });
+    scenario.acquires(2, 19, "h/q/other/d", Response::Unknown);
+    let summary = scenario.passes();
+    assert_eq!(
+        (summary.locks.grants, summary.waiters.waited, summary.waiters.queue_keys),
+        (3, 2, 3)
+    );
+    assert_eq!(
+        (summary.fencing.accepted, summary.fencing.refused, summary.waiters.failed),
+        (3, 1, 1)
+    );
+    assert_eq!(summary.waiters.wake_ups.0, [10 * MS; 2]);
+}
+
+#[test]
+fn a_double_grant_is_found() {
+    let mut scenario = in_turn();
+    scenario.granted(2, B, 3, 8);
+    scenario.finds(Rule::OneHolder);
+}
+
+#[test]
+fn a_hold_that_ends_by_itself_is_found() {
+    let mut scenario = in_turn();
+    scenario.enters(20, A);
+    scenario.granted(19, A, 20, 20);
+    scenario.delete(25, A);
+    scenario.finds(Rule::Lasting);
+    // An unlock that was too early for it, and one that may have come late.
+    let request = || Request::Release { key: A.to_owned() };
+    scenario.call(18, 19, request(), Response::Done { revision: 19 });
+    scenario.finds(Rule::Lasting);
+    scenario.call(21, 90, request(), Response::Unknown);
+    scenario.passes();
+}
+
+#[test]
+fn who_asks_again_with_the_same_lease_keeps_the_key() {
+    let retries = || {
+        let mut scenario = in_turn();
+        scenario.enters(19, A);
+        scenario.granted(18, A, 19, 19);
+        scenario.enters(20, B);
+        scenario.acquires(19, 21, B, Response::Cancelled);
+        scenario.releases(80, A);
+        scenario.granted(22, B, 20, 80);
+        scenario
+    };
+    let mut scenario = retries();
+    scenario.releases(90, B);
+    assert_eq!(scenario.passes().waiters.retried, 1);
+    // The clean-up of the first call takes the key from the second.
+    let mut scenario = retries();
+    scenario.delete(81, B);
+    scenario.finds(Rule::Lasting);
+}
+
+#[test]
+fn a_reordered_grant_is_found() {
+    let mut scenario = three();
+    scenario.releases(10, A);
+    scenario.granted(3, C, 4, 11);
+    scenario.releases(15, C);
+    scenario.releases(16, B);
+    scenario.finds(Rule::InOrder);
+}
+
+#[test]
+fn a_token_that_was_another_holds_is_found() {
+    let mut scenario = in_turn();
+    scenario.enters(20, A);
+    scenario.granted(19, A, 2, 20);
+    scenario.releases(21, A);
+    scenario.finds(Rule::Token);
+    let mut scenario = in_turn();
+    scenario.enters(20, A);
+    scenario.granted(19, A, 7, 20);
+    scenario.releases(21, A);
+    scenario.finds(Rule::Token);
+}
+
+#[test]
+fn a_lock_taken_again_has_the_same_token() {
+    let mut scenario = in_turn();
+    scenario.granted(6, A, 2, 7);
+    scenario.passes();
+}
+
+#[test]
+fn a_grant_of_a_key_that_never_was_is_found() {
+    let mut scenario = in_turn();
+    scenario.granted(2, "h/q/m/d", 9, 16);
+    scenario.finds(Rule::NoPhantom);
+    let mut scenario = in_turn();
+    scenario.granted(2, "h/q/nowhere/d", 9, 16);
+    scenario.finds(Rule::NoPhantom);
+}
+
+#[test]
+fn a_phantom_leader_is_found_even_when_its_grant_names_no_revision() {
+    let mut scenario = three();
+    // B's lease ends while it waits.
+    scenario.releases(6, B);
+    scenario.releases(10, A);
+    let granted = Response::Granted { key: B.to_owned(), token: Some(3), revision: None };
+    scenario.acquires(2, 11, B, granted);
+    scenario.granted(3, C, 4, 10);
+    scenario.releases(18, C);
+    scenario.finds(Rule::NoPhantom);
+}
+
+#[test]
+fn a_grant_after_the_end_of_the_lease_is_found() {
+    let mut scenario = in_turn();
+    scenario.call(14, 16, Request::Revoke { lease: 0xb }, Response::Done { revision: 15 });
+    scenario.passes();
+    scenario.granted(2, B, 3, 17);
+    scenario.finds(Rule::LeaseEnds);
+}
+
+#[test]
+fn a_key_of_a_lease_that_ended_is_found() {
+    let mut scenario = in_turn();
+    scenario.call(12, 13, Request::Revoke { lease: 0xb }, Response::Done { revision: 13 });
+    scenario.finds(Rule::LeaseEnds);
+}
+
+#[test]
+fn a_ghost_key_is_found() {
+    let stays_until = |deleted: Option<i64>| {
+        let mut scenario = in_turn();
+        scenario.enters(19, A);
+        scenario.granted(18, A, 19, 19);
+        scenario.enters(20, "h/q/m/d");
+        scenario.acquires(19, 21, "h/q/m/d", Response::Cancelled);
+        if let Some(deleted) = deleted {
+            scenario.releases(deleted, "h/q/m/d");
+        }
+        scenario.releases(90, A);
+        scenario
+    };
+    stays_until(None).finds(Rule::NoGhost);
+    stays_until(Some(80)).finds(Rule::NoGhost);
+    stays_until(Some(30)).passes();
+    // A member killed meanwhile may have been the one to remove it; one killed before was not.
+    let mut scenario = stays_until(Some(80));
+    scenario.faults.push((at(22), at(23)));
+    scenario.passes();
+    let mut scenario = stays_until(Some(80));
+    scenario.faults.push((at(10), at(12)));
+    scenario.finds(Rule::NoGhost);
+}
+
+#[test]
+fn a_key_of_nobody_that_others_wait_for_is_found() {
+    let mut scenario = in_turn();
+    scenario.enters(20, "h/q/m/d");
+    scenario.releases(30, "h/q/m/d");
+    assert_eq!(scenario.passes().waiters.orphans, 1);
+    scenario.enters(31, "h/q/m/d");
+    scenario.releases(100, "h/q/m/d");
+    scenario.finds(Rule::NoGhost);
+    // Unless the grant crossed with its going away.
+    let request =
+        Request::Acquire { name: NAME.to_owned(), key: None, value: None, wait: Wait::OnServer };
+    scenario.call(31, 33, request, Response::Cancelled);
+    scenario.passes();
+}
+
+#[test]
+fn a_key_that_its_holder_was_told_is_gone_is_found() {
+    let mut scenario = three();
+    scenario.call(8, 9, Request::Release { key: A.to_owned() }, Response::Done { revision: 9 });
+    scenario.finds(Rule::NoGhost);
+}
+
+#[test]
+fn a_lost_wake_up_is_found_and_a_fault_excuses_it() {
+    let mut scenario = three();
+    scenario.releases(10, A);
+    scenario.acquires(2, 80, B, Response::Unknown);
+    scenario.releases(80, B);
+    scenario.granted(3, C, 4, 80);
+    scenario.releases(90, C);
+    scenario.finds(Rule::NoLostWakeUp);
+    scenario.faults.push((at(9), at(40)));
+    assert_eq!(scenario.passes().waiters.wake_ups.0, [10 * MS]);
+}
+
+#[test]
+fn a_waiter_that_is_not_told_of_its_end_is_found() {
+    let mut scenario = three();
+    scenario.releases(6, B);
+    scenario.releases(10, A);
+    scenario.acquires(2, 70, B, Response::Unknown);
+    scenario.granted(3, C, 4, 10);
+    scenario.releases(18, C);
+    scenario.finds(Rule::WaitEnds);
+    // A client that waits by itself has only itself to ask.
+    for call in &mut scenario.calls {
+        if let Request::Acquire { wait, .. } = &mut call.request {
+            *wait = Wait::OnClient;
+        }
+    }
+    scenario.passes();
+}
+
+#[test]
+fn a_write_outside_of_its_hold_is_found() {
+    // After it, between the others' writes, and before it.
+    for revision in [13, 17] {
+        let mut scenario = in_turn();
+        scenario.writes(revision, A, 2, Response::Done { revision });
+        scenario.finds(Rule::Fencing);
+    }
+    let mut scenario = three();
+    scenario.writes(6, B, 3, Response::Done { revision: 6 });
+    scenario.finds(Rule::Fencing);
+}
+
+#[test]
+fn a_write_that_was_wrongly_refused_or_lost_is_found() {
+    let mut scenario = in_turn();
+    scenario.writes(13, B, 3, Response::Refused { revision: 13 });
+    scenario.finds(Rule::Fencing);
+    let mut scenario = in_turn();
+    scenario.writes(13, B, 3, Response::Done { revision: 13 });
+    scenario.changes.retain(|c| c.revision != 13);
+    scenario.finds(Rule::Fencing);
+}
+
+#[test]
+fn what_is_wrong_about_the_leader_is_found() {
+    let proclaim = |scenario: &mut Scenario, revision, key: &str, token, value: &str| {
+        scenario.put(revision, key, value, 0xb);
+        let (key, value) = (key.to_owned(), value.to_owned());
+        let request = Request::Proclaim { key, token, value };
+        scenario.call(revision, revision, request, Response::Done { revision });
+    };
+    let mut scenario = in_turn();
+    proclaim(&mut scenario, 13, B, 3, "mine");
+    scenario.leader(11, B, 3, 3, "");
+    scenario.leader(13, B, 3, 13, "mine");
+    assert_eq!(scenario.passes().elections.leader_reads, 2);
+    for (revision, key, token, mod_revision, value) in
+        [(12, B, 3, 13, "mine"), (13, B, 3, 3, ""), (16, B, 3, 13, "mine"), (9, B, 3, 3, "")]
+    {
+        let mut scenario = in_turn();
+        proclaim(&mut scenario, 13, B, 3, "mine");
+        scenario.leader(revision, key, token, mod_revision, value);
+        scenario.finds(Rule::Leader);
+    }
+    // It waits still.
+    let mut scenario = in_turn();
+    proclaim(&mut scenario, 13, C, 4, "theirs");
+    scenario.finds(Rule::Leader);
+}
+
+#[test]
+fn a_stream_that_tells_of_who_did_not_lead_or_goes_backward_is_found() {
+    let observes =
+        |scenario: &mut Scenario, at: i64, key: &str, token: i64, modified: i64, value: &str| {
+            let (key, value) = (key.to_owned(), value.to_owned());
+            let (create_revision, mod_revision) = (token, modified);
+            let leads =
+                Response::Leader { revision: at, key, create_revision, mod_revision, value };
+            scenario.call(
+                at,
+                at,
+                Request::Observe { name: NAME.to_owned(), observer: 1, stream: 1 },
+                leads,
+            );
+        };
+    let proclaimed = || {
+        let mut scenario = in_turn();
+        scenario.put(13, B, "mine", 0xb);
+        let request = Request::Proclaim { key: B.to_owned(), token: 3, value: "mine".to_owned() };
+        scenario.call(13, 13, request, Response::Done { revision: 13 });
+        scenario
+    };
+    let mut scenario = proclaimed();
+    observes(&mut scenario, 5, A, 2, 2, "");
+    observes(&mut scenario, 11, B, 3, 3, "");
+    observes(&mut scenario, 14, B, 3, 13, "mine");
+    assert_eq!(scenario.passes().elections.observations, 3);
+    // Before its time, with a value it never had, of another key's token.
+    for (at, key, token, modified, value) in
+        [(9, B, 3, 3, ""), (13, B, 3, 13, "yours"), (13, B, 4, 13, "mine")]
+    {
+        let mut scenario = proclaimed();
+        observes(&mut scenario, at, key, token, modified, value);
+        scenario.finds(Rule::Leader);
+    }
+    for (first, second) in [((14, 13, "mine"), (14, 3, "")), ((14, 13, "mine"), (14, 13, "mine"))] {
+        let mut scenario = proclaimed();
+        observes(&mut scenario, first.0, B, 3, first.1, first.2);
+        observes(&mut scenario, second.0, B, 3, second.1, second.2);
+        scenario.finds(Rule::Leader);
+    }
+}
+
+#[test]
+fn an_answer_from_the_past_is_found() {
+    let mut scenario = in_turn();
+    scenario.call(9, 12, Request::Revoke { lease: 9 }, Response::Done { revision: 12 });
+    scenario.granted(13, B, 3, 11);
+    let call = scenario.calls.last_mut().expect("there is one");
+    call.ended = call.began + MS;
+    scenario.finds(Rule::RealTime);
+}
+
+/// A holds on a lease of a second, granted at 1 and renewed at 50, while B waits. A's key goes at this
+/// revision, and B is told a moment later.
+fn stops_renewing(deleted: i64) -> Scenario {
+    next_is_granted(deleted, deleted)
+}
+
+/// As [`stops_renewing`], and B is told only at this revision.
+fn next_is_granted(deleted: i64, granted_at: i64) -> Scenario {
+    let mut scenario = Scenario::default();
+    scenario.call(1, 1, Request::Grant { ttl_seconds: 1 }, RENEWED);
+    scenario.enters(2, A);
+    scenario.granted(1, A, 2, 2);
+    scenario.enters(3, B);
+    scenario.renews(50, RENEWED);
+    scenario.delete(deleted, A);
+    scenario.granted(2, B, 3, granted_at);
+    scenario.releases(granted_at + 5, B);
+    scenario
+}
+
+#[test]
+fn a_hold_may_end_with_its_lease_and_neither_early_nor_late() {
+    assert_eq!(stops_renewing(150).passes().locks.expired, 1);
+    stops_renewing(149).finds(Rule::Lasting);
+    // As if the renewal had not counted.
+    stops_renewing(101).finds(Rule::Lasting);
+    stops_renewing(200).passes();
+    stops_renewing(202).finds(Rule::LeaseEnds);
+    // A renewal without an answer may have counted, and does not have to.
+    for deleted in [150, 202] {
+        let mut scenario = stops_renewing(deleted);
+        scenario.renews(90, Response::Unknown);
+        scenario.passes();
+    }
+    // What a lease lives longer while there is no leader.
+    let mut scenario = stops_renewing(202);
+    scenario.faults.push((at(100), at(130)));
+    scenario.passes();
+}
+
+#[test]
+fn a_lease_that_is_said_to_be_gone_too_early_is_found() {
+    let mut scenario = stops_renewing(150);
+    scenario.renews(151, Response::LeaseNotFound);
+    scenario.passes();
+    let mut scenario = stops_renewing(150);
+    scenario.renews(149, Response::LeaseNotFound);
+    scenario.finds(Rule::Lasting);
+}
+
+#[test]
+fn who_is_next_must_be_told_when_a_lease_has_run_out() {
+    next_is_granted(150, 199).passes();
+    next_is_granted(150, 201).finds(Rule::NoLostWakeUp);
+}
+
+#[test]
+fn the_longest_overlap_of_two_who_believe_to_hold_is_told() {
+    let mut scenario = in_turn();
+    let works = |scenario: &mut Scenario, began, ended, key: &str| {
+        scenario.call(began, ended, Request::Work { key: key.to_owned() }, Response::Unknown);
+    };
+    works(&mut scenario, 2, 9, A);
+    works(&mut scenario, 11, 17, B);
+    works(&mut scenario, 12, 13, "h/q/other/d");
+    assert_eq!(scenario.passes().locks.overlap, Duration::ZERO);
+    works(&mut scenario, 15, 18, C);
+    assert_eq!(scenario.passes().locks.overlap, 20 * MS);
+}
+
+#[test]
+fn an_observer_may_repeat_a_leader_on_a_new_stream_but_not_move_backward() {
+    let observes = |scenario: &mut Scenario, stream, key: &str, token| {
+        let response = Response::Leader {
+            revision: 18,
+            key: key.to_owned(),
+            create_revision: token,
+            mod_revision: token,
+            value: String::new(),
+        };
+        scenario.call(
+            1,
+            20,
+            Request::Observe { name: NAME.to_owned(), observer: 1, stream },
+            response,
+        );
+    };
+    let mut scenario = in_turn();
+    observes(&mut scenario, 1, B, 3);
+    observes(&mut scenario, 2, B, 3);
+    scenario.passes();
+    observes(&mut scenario, 3, A, 2);
+    scenario.finds(Rule::Leader);
+    // C leaves before its turn.
+    let mut scenario = three();
+    scenario.releases(6, C);
+    observes(&mut scenario, 1, C, 4);
+    scenario.finds(Rule::Leader);
+}
+
+#[test]
+fn a_grant_of_a_key_that_ended_before_the_call_is_found() {
+    let mut scenario = in_turn();
+    scenario.acquires(
+        20,
+        21,
+        A,
+        Response::Granted { key: A.to_owned(), token: Some(2), revision: None },
+    );
+    scenario.finds(Rule::RealTime);
+}

@@ -1,0 +1,9 @@
+//! Tests of the rules: a correct history passes, and each defect injected into it is found.
+
+mod keys;
+mod leases;
+mod locks;
+mod membership;
+mod order;
+mod scenario;
+mod watches;

@@ -1,0 +1,295 @@
+//! A record in which nothing is wrong, and one for each thing that can be.
+
+use std::time::Duration;
+
+use holdfast_rules::membership::roles;
+use holdfast_rules::membership::sequence::{
+    NOT_FOUND, NOT_IN_SYNC, Refusal, Summary, TAKEN, TOO_MANY, check,
+};
+use holdfast_rules::{Call, Member, Request, Response};
+
+fn voter(id: u64, n: u64) -> Member {
+    Member { id, urls: vec![format!("http://v{n}:1")], learner: false, started: true }
+}
+
+fn learner(id: u64, urls: &[&str]) -> Member {
+    Member { id, urls: of(urls), learner: true, started: false }
+}
+
+fn of(urls: &[&str]) -> Vec<String> {
+    urls.iter().map(|url| (*url).to_owned()).collect()
+}
+
+/// The three voters and these.
+fn list(learners: &[Member]) -> Vec<Member> {
+    [&[voter(1, 1), voter(2, 2), voter(3, 3)], learners].concat()
+}
+
+fn listing(learners: &[Member]) -> Response {
+    Response::Members { list: list(learners) }
+}
+
+fn refused((code, text): Refusal) -> Response {
+    Response::Rejected { code, text: text.to_owned() }
+}
+
+fn add(url: &str) -> Request {
+    Request::AddLearner { urls: of(&[url]), taken: false }
+}
+
+fn update(id: u64, url: &str) -> Request {
+    Request::UpdateMember { id, urls: of(&[url]) }
+}
+
+/// A call that lasts from this second for so many.
+fn during(began: u64, seconds: u64, request: Request, response: Response) -> Call {
+    let at = Duration::from_secs;
+    Call { member: Some(0), request, response, began: at(began), ended: at(began + seconds) }
+}
+
+fn call(began: u64, request: Request, response: Response) -> Call {
+    during(began, 1, request, response)
+}
+
+const LINEARIZABLE: Request = Request::ListMembers { linearizable: true };
+const SERIALIZABLE: Request = Request::ListMembers { linearizable: false };
+
+/// Learner 7 is added, moved, and removed at 28 s; learner 8 comes and goes meanwhile.
+fn good() -> Vec<Call> {
+    let (first, moved, other) = (learner(7, &["a"]), learner(7, &["b"]), learner(8, &["d"]));
+    let both = [moved.clone(), other];
+    let added = |id, learners: &[Member]| Response::Added { id, list: list(learners) };
+    let mut calls = vec![
+        call(0, LINEARIZABLE, listing(&[])),
+        call(10, add("a"), added(7, std::slice::from_ref(&first))),
+        call(12, LINEARIZABLE, listing(&[first])),
+        call(14, update(7, "b"), listing(std::slice::from_ref(&moved))),
+        call(16, LINEARIZABLE, listing(std::slice::from_ref(&moved))),
+        call(18, Request::PromoteMember { id: 7 }, refused(NOT_IN_SYNC)),
+        call(20, Request::AddLearner { urls: of(&["b", "c"]), taken: true }, refused(TAKEN)),
+        call(22, add("d"), added(8, &both)),
+        call(24, add("e"), refused(TOO_MANY)),
+        call(26, Request::RemoveMember { id: 8 }, listing(&[moved])),
+        call(28, Request::RemoveMember { id: 7 }, listing(&[])),
+        call(30, LINEARIZABLE, listing(&[])),
+        call(32, update(7, "f"), refused(NOT_FOUND)),
+        call(34, Request::RemoveMember { id: 99 }, refused(NOT_FOUND)),
+    ];
+    calls.extend((0..3).map(|member| Call {
+        member: Some(member),
+        ..call(60, Request::FinalMembers, listing(&[]))
+    }));
+    calls
+}
+
+fn checked(calls: &[Call]) -> Result<Summary, Vec<String>> {
+    check(calls, 3)
+}
+
+/// The good record with the call that began at this second made another.
+fn with(began: u64, request: Request, response: Response) -> Vec<Call> {
+    let mut calls = good();
+    let at = calls.iter().position(|c| c.began == Duration::from_secs(began));
+    calls[at.expect("there is one")] = call(began, request, response);
+    calls
+}
+
+/// The good record and these calls.
+fn and(more: &[Call]) -> Vec<Call> {
+    [&good()[..], more].concat()
+}
+
+#[track_caller]
+fn finds(calls: &[Call], what: &str) {
+    let found = checked(calls).expect_err(what);
+    assert!(found[0].contains(what), "{what}: {found:#?}");
+}
+
+#[test]
+fn a_good_record_passes() {
+    let summary = checked(&good()).expect("nothing is wrong");
+    let Summary { adds, updates, removals, refused, .. } = summary;
+    assert_eq!((adds, updates, removals, refused), (2, 1, 2, 5), "{summary:?}");
+    assert_eq!((summary.members, summary.undecided), (5, 0), "{summary:?}");
+}
+
+#[test]
+fn what_was_acknowledged_shows_until_it_is_undone_and_then_no_more() {
+    finds(&with(12, LINEARIZABLE, listing(&[])), "7 is there, and is not listed");
+    let moved = [learner(7, &["b"])];
+    finds(&with(30, LINEARIZABLE, listing(&moved)), "which is earlier");
+    finds(&with(16, LINEARIZABLE, listing(&[learner(7, &["a"])])), "which is earlier");
+    // An answer without its own change.
+    finds(&with(14, update(7, "b"), listing(&[learner(7, &["a"])])), "circle");
+    finds(&with(28, Request::RemoveMember { id: 7 }, listing(&moved)), "circle");
+    // Gone, though nobody asked for it, or all who did were refused.
+    finds(&with(28, Request::RemoveMember { id: 7 }, refused(NOT_FOUND)), "before anybody asked");
+    let mut calls = good();
+    calls.retain(|call| !matches!(call.request, Request::RemoveMember { id: 7 }));
+    calls.retain(|call| call.response != refused(NOT_FOUND));
+    finds(&calls, "7 is there, and is not listed");
+    finds(&and(&[call(50, Request::RemoveMember { id: 7 }, listing(&[]))]), "removed twice");
+}
+
+#[test]
+fn what_was_refused_has_no_effect() {
+    finds(&with(16, LINEARIZABLE, listing(&[learner(7, &["f"])])), "refused yet done");
+    let another = [learner(7, &["b"]), learner(9, &["e"])];
+    finds(&and(&[call(25, SERIALIZABLE, listing(&another))]), "refused yet done");
+    finds(&and(&[call(50, LINEARIZABLE, listing(&[learner(9, &["z"])]))]), "nobody asked");
+}
+
+#[test]
+fn what_is_not_known_took_place_once_or_not() {
+    let unknown = |began, request| call(began, request, Response::Unknown);
+    let (maybe, shown) = (unknown(40, add("g")), [learner(9, &["g"])]);
+    let seen = call(42, LINEARIZABLE, listing(&shown));
+    let gone = call(48, Request::RemoveMember { id: 9 }, listing(&[]));
+    checked(&and(std::slice::from_ref(&maybe))).expect("it may not have been done");
+    checked(&and(&[maybe.clone(), seen.clone(), gone.clone()])).expect("it may have been done");
+    let again = call(50, LINEARIZABLE, listing(&[learner(10, &["g"])]));
+    finds(&and(&[maybe.clone(), seen.clone(), gone.clone(), again]), "added twice");
+    // It was there, and then not, and then again.
+    let early = call(44, LINEARIZABLE, listing(&[]));
+    let late = call(46, LINEARIZABLE, listing(&shown));
+    let flickers = [maybe.clone(), seen.clone(), early, late, gone];
+    finds(&and(&flickers), "9 is there, and is not listed");
+    let removal = unknown(44, Request::RemoveMember { id: 9 });
+    let back = [
+        maybe,
+        seen,
+        removal,
+        call(46, LINEARIZABLE, listing(&[])),
+        call(48, LINEARIZABLE, listing(&shown)),
+    ];
+    finds(&and(&back), "9 is there, and is not listed");
+    // An update shows from some time on.
+    let moving = unknown(17, update(7, "h"));
+    let [before, after] = [18, 21].map(|at| call(at, LINEARIZABLE, listing(&[learner(7, &["h"])])));
+    let mut calls = and(&[moving, before]);
+    calls.retain(|c| !matches!(c.began.as_secs(), 22..28));
+    checked(&calls).expect("from 18 s on");
+    calls.push(Call { response: listing(&[learner(7, &["b"])]), ..after });
+    finds(&calls, "which is earlier");
+}
+
+#[test]
+fn a_list_is_sound_in_itself() {
+    let one = learner(7, &["b"]);
+    finds(&with(16, LINEARIZABLE, listing(&[one.clone(), one.clone()])), "listed twice");
+    finds(&with(16, LINEARIZABLE, listing(&[one.clone(), learner(8, &["b"])])), "two members have");
+    let three = [one.clone(), learner(8, &["d"]), learner(9, &["e"])];
+    finds(&with(16, LINEARIZABLE, listing(&three)), "3 learners");
+    let promoted = Member { learner: false, ..one.clone() };
+    finds(&with(16, LINEARIZABLE, listing(&[promoted])), "promoted");
+    finds(&with(16, LINEARIZABLE, listing(&[Member { started: true, ..one }])), "has started");
+    let response = listing(&[learner(7, &["b"])]);
+    finds(&with(18, Request::PromoteMember { id: 7 }, response), "a learner that never started");
+}
+
+#[test]
+fn lists_are_states_of_one_sequence() {
+    let (a, b) = (learner(7, &["b"]), learner(8, &["d"]));
+    // A serializable one may be old, but neither ahead nor a mixture.
+    checked(&and(&[call(50, SERIALIZABLE, listing(&[learner(7, &["a"])]))])).expect("old");
+    finds(&and(&[call(5, SERIALIZABLE, listing(&[learner(7, &["a"])]))]), "which is earlier");
+    let mixed = [learner(7, &["a"]), b.clone()];
+    finds(&and(&[call(50, SERIALIZABLE, listing(&mixed))]), "which is earlier");
+    finds(&and(&[call(50, SERIALIZABLE, listing(&[b]))]), "7 is there, and is not listed");
+    // Two that each show one of two adds, all at one time.
+    let both = |id, url| Response::Added { id, list: list(&[learner(id, &[url])]) };
+    let [one, other] = [(11, "k"), (12, "l")].map(|(id, url)| [learner(id, &[url])]);
+    let calls = [
+        during(40, 9, add("k"), both(11, "k")),
+        during(40, 9, LINEARIZABLE, listing(&one)),
+        during(
+            40,
+            9,
+            add("l"),
+            Response::Added { id: 12, list: list(&[&one[..], &other].concat()) },
+        ),
+        call(50, Request::RemoveMember { id: 11 }, listing(&other)),
+        call(52, Request::RemoveMember { id: 12 }, listing(&[])),
+    ];
+    checked(&and(&calls)).expect("11 first");
+    finds(&and(&[&calls[..], &[during(40, 9, LINEARIZABLE, listing(&other))]].concat()), "circle");
+    // A voter that was replaced does not come back.
+    let replaced = [voter(1, 1), voter(2, 2), voter(4, 3), a];
+    let [replaced, old] = [(17, 2), (20, 1)].map(|(at, seconds)| {
+        during(at, seconds, LINEARIZABLE, Response::Members { list: replaced.to_vec() })
+    });
+    let mut calls = and(&[replaced]);
+    finds(&calls, "3 is there, and is not listed");
+    for call in calls.iter_mut().filter(|call| call.began > Duration::from_secs(17)) {
+        if let Response::Members { list } | Response::Added { list, .. } = &mut call.response {
+            list.retain(|member| member.id != 3);
+            list.push(voter(4, 3));
+        }
+    }
+    checked(&calls).expect("4 is in the place of 3");
+    calls.push(Call { response: listing(&[learner(7, &["b"])]), ..old });
+    finds(&calls, "3 is there, and is not listed");
+}
+
+#[test]
+fn refusals_have_a_reason_and_its_text() {
+    let wrong = Response::Rejected { code: 9, text: "etcdserver: no".to_owned() };
+    finds(&with(18, Request::PromoteMember { id: 7 }, wrong), "refused for no reason");
+    finds(
+        &with(34, Request::RemoveMember { id: 99 }, refused((9, NOT_FOUND.1))),
+        "refused for no reason",
+    );
+    finds(&with(18, Request::PromoteMember { id: 7 }, refused(NOT_FOUND)), "7 is removed");
+    finds(
+        &with(34, Request::PromoteMember { id: 99 }, refused(NOT_IN_SYNC)),
+        "refused for no reason",
+    );
+    finds(
+        &and(&[call(50, Request::PromoteMember { id: 7 }, refused(NOT_IN_SYNC))]),
+        "which is earlier",
+    );
+    finds(&and(&[call(4, add("i"), refused(TOO_MANY))]), "without that many");
+    let taken = Request::AddLearner { urls: of(&["b", "c"]), taken: true };
+    finds(&with(20, taken, refused(TOO_MANY)), "not refused as taken");
+    finds(
+        &with(34, Request::RemoveMember { id: 99 }, listing(&[])),
+        "63 was removed and is nowhere",
+    );
+}
+
+#[test]
+fn all_final_lists_agree() {
+    let mut calls = good();
+    let last = calls.len() - 1;
+    calls[last].response = Response::Members { list: list(&[])[1..].to_vec() };
+    finds(&calls, "in the end member 0 tells");
+    calls.pop();
+    finds(&calls, "member 2 tells no list");
+}
+
+#[test]
+fn lists_show_the_role_that_a_member_has_at_that_time() {
+    let founders = [1, 2, 3].map(|n| format!("http://v{n}:1"));
+    let as_learner = [learner(7, &["a"])];
+    let as_voter = [Member { learner: false, ..learner(7, &["a"]) }];
+    let accepts = |second, response| {
+        let calls = [
+            call(10, add("a"), Response::Added { id: 7, list: list(&as_learner) }),
+            call(20, Request::PromoteMember { id: 7 }, listing(&as_voter)),
+            call(30, Request::RemoveMember { id: 7 }, listing(&[])),
+            call(second, LINEARIZABLE, response),
+        ];
+        roles::check(&calls, &founders).is_ok()
+    };
+    let states: [(u64, &[Member]); 3] = [(15, &as_learner), (25, &as_voter), (35, &[])];
+    for (second, expected) in states {
+        for (_, listed) in states {
+            assert_eq!(
+                accepts(second, listing(listed)),
+                listed == expected,
+                "{listed:?} at {second}"
+            );
+        }
+    }
+    assert!(!accepts(35, Response::Members { list: list(&[])[1..].to_vec() }));
+}
