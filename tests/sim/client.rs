@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use holdfast::pb::etcdserverpb::ResponseHeader;
+use holdfast_rules::{Call, Request, Response};
 use hyper_util::rt::TokioIo;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -11,7 +12,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::member::{self, CLIENT_PORT};
-use crate::record::{Answered, Asked, Call, Record};
+use crate::record::Record;
 
 /// Some clients lose their patience before the servers give a call up, and some do not.
 const DEADLINES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(8)];
@@ -72,45 +73,66 @@ impl Client {
     /// Makes the call and records it. After an error the next goes elsewhere.
     pub async fn call(
         &mut self,
-        asked: Asked,
-        call: impl Future<Output = Result<(Option<ResponseHeader>, Answered), Status>>,
-    ) -> (Answered, i64) {
+        request: Request,
+        call: impl Future<Output = Result<Reply, Status>>,
+    ) -> Response {
         let deadline = DEADLINES[usize::from(self.dice.random_ratio(1, 3))];
-        self.call_within(deadline, asked, call).await
+        self.call_within(deadline, request, call).await
     }
 
     pub async fn call_within(
         &mut self,
         deadline: Duration,
-        asked: Asked,
-        call: impl Future<Output = Result<(Option<ResponseHeader>, Answered), Status>>,
-    ) -> (Answered, i64) {
-        let began = now();
-        let (client, member) = (self.name.clone(), self.member);
-        let open = Call {
-            client,
-            member,
-            asked,
-            answered: Answered::Unknown("under way at the end".to_owned()),
-            revision: 0,
-            term: 0,
+        request: Request,
+        call: impl Future<Output = Result<Reply, Status>>,
+    ) -> Response {
+        let (began, member) = (now(), self.member);
+        // Recorded first, because the run may end while the call is open.
+        let index = self.record.push(Call {
+            member: Some(member),
+            request: request.clone(),
+            response: Response::Unknown,
             began,
             ended: Duration::MAX,
+        });
+        let ((header, response), error) = match tokio::time::timeout(deadline, call).await {
+            Ok(Ok(reply)) => (reply, String::new()),
+            Ok(Err(status)) => ((None, Response::Unknown), format!(": {}", status.message())),
+            Err(_) => ((None, Response::Unknown), ": timed out".to_owned()),
         };
-        let place = self.record.begin(open.clone());
-        let (answered, header) = match tokio::time::timeout(deadline, call).await {
-            Ok(Ok((header, answered))) => (answered, header),
-            Ok(Err(status)) => (Answered::Unknown(status.message().to_owned()), None),
-            Err(_) => (Answered::Unknown("no answer".to_owned()), None),
-        };
-        let (revision, term) = header.map_or((0, 0), |header| (header.revision, header.raft_term));
-        let answer = answered.clone();
-        self.record.end(place, Call { answered, revision, term, ended: now(), ..open });
-        if matches!(answer, Answered::Unknown(_)) {
+        if let Some(header) = header.filter(|header| header.revision > 0) {
+            self.record.saw_revision(header.revision);
+            let reconfigures =
+                matches!(request, Request::PromoteMember { .. } | Request::RemoveMember { .. });
+            if reconfigures || matches!(response, Response::Done { .. }) {
+                self.record.saw_term(header.raft_term);
+            }
+        }
+        let (name, took) = (&self.name, now().saturating_sub(began).as_millis());
+        self.record.note(&format!("{name} m{member} {request:?} -> {response:?}{error} {took} ms"));
+        if response == Response::Unknown {
             self.turn_to_any();
         }
-        (answer, revision)
+        let call = &mut self.record.calls.borrow_mut()[index];
+        (call.response, call.ended) = (response.clone(), now());
+        response
     }
+}
+
+/// A response with its header.
+pub type Reply = (Option<ResponseHeader>, Response);
+
+/// Builds a response from the revision in `header`.
+pub fn reply(header: Option<ResponseHeader>, response: impl FnOnce(i64) -> Response) -> Reply {
+    (header, response(header.map_or(0, |header| header.revision)))
+}
+
+pub fn done(header: Option<ResponseHeader>) -> Reply {
+    reply(header, |revision| Response::Done { revision })
+}
+
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 pub fn now() -> Duration {

@@ -16,21 +16,18 @@ use holdfast::node::Sizes;
 use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast::pb::etcdserverpb::{HashKvRequest, StatusRequest};
 use holdfast::vfs::{MemVfs, Survival, Vfs};
+use holdfast_rules::{Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use turmoil::Sim;
 
+use crate::agreement::{self, Testimony};
 use crate::client::{self, Client};
 use crate::faults::{End, Fault, Trouble};
-use crate::invariants::agreement::Testimony;
-use crate::invariants::revisions::Chains;
-use crate::invariants::times::{SOON, Times};
-use crate::invariants::{
-    agreement, elections, leases, locks, membership, revisions, waits, watches,
-};
 use crate::member::{self, Shape, Start};
-use crate::record::{Answered, Asked, Record};
+use crate::record::Record;
 use crate::spare::Spare;
+use crate::timeline::SOON;
 use crate::{determinism, workloads};
 
 /// What a message takes at most while all is well.
@@ -146,7 +143,7 @@ impl Cluster {
             start.entropy = start.entropy.wrapping_add(1);
         }
         for member in members {
-            self.record.ends.borrow_mut().push((*member, sim.elapsed()));
+            self.record.stops.borrow_mut().push((*member, sim.elapsed()));
             sim.crash(member::address(*member));
         }
     }
@@ -410,12 +407,12 @@ impl Run {
                     let channel = client.channel();
                     let mut kv = holdfast::pb::etcdserverpb::kv_client::KvClient::new(channel);
                     let put =
-                        async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) };
+                        async { Ok(client::done(kv.put(request).await?.into_inner().header)) };
                     let within = Duration::from_millis(1_500);
-                    let asked = Asked::Put { key, value };
-                    let put = client.call_within(within, asked, put).await.0;
+                    let recorded = Request::Put { key, value, lease: 0 };
+                    let put = client.call_within(within, recorded, put).await;
                     // An error is tried again, but whoever waits in vain does so until it is too late.
-                    if matches!(put, Answered::Done)
+                    if matches!(put, Response::Done { .. })
                         && workloads::take_free_lock(&mut client).await
                         && workloads::lead_alone(&mut client).await
                     {
@@ -440,10 +437,9 @@ impl Run {
                 let request = workloads::put_request("last", &value, 0);
                 let channel = client.channel();
                 let mut kv = holdfast::pb::etcdserverpb::kv_client::KvClient::new(channel);
-                let put =
-                    async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) };
-                let asked = Asked::Put { key: "last".to_owned(), value };
-                *found.borrow_mut() = client.call(asked, put).await.1;
+                let put = async { Ok(client::done(kv.put(request).await?.into_inner().header)) };
+                let recorded = Request::Put { key: "last".to_owned(), value, lease: 0 };
+                *found.borrow_mut() = client.call(recorded, put).await.revision().unwrap_or(0);
             }
         });
         self.wait(sim, "a last write", CONVERGENCE, || *last.borrow() > 0)?;
@@ -467,7 +463,8 @@ impl Run {
         agreement::check(&testimonies.borrow(), &record.witnessed.borrow().changes, last)?;
         self.judge(sim.elapsed())?;
         let calls = record.calls.borrow();
-        let done = calls.iter().filter(|call| matches!(call.answered, Answered::Done)).count();
+        let done =
+            calls.iter().filter(|call| matches!(call.response, Response::Done { .. })).count();
         if done < 10 {
             return Err(format!("only {done} writes: this was no test"));
         }
@@ -476,22 +473,7 @@ impl Run {
 
     /// Checks what clients were told until `now` against the history as far as it was witnessed.
     fn judge(&self, now: Duration) -> Result<(), String> {
-        let record = &self.cluster.record;
-        let (all, witnessed) = (record.calls.borrow(), record.witnessed.borrow());
-        // What came later, nobody has watched.
-        let until = witnessed.revision();
-        let calls: Vec<_> = all.iter().filter(|call| call.revision <= until).cloned().collect();
-        let sights = record.sights.borrow();
-        let sights: Vec<_> = sights.iter().filter(|s| s.mod_revision <= until).cloned().collect();
-        let chains = Chains::new(&witnessed.changes)?;
-        revisions::check(&calls, &witnessed.changes, &chains)?;
-        locks::check(&calls, &chains)?;
-        elections::check(&calls, &sights, &chains)?;
-        membership::check(&all, self.cluster.members())?;
-        let times = Times::new(&all, &witnessed, &record.faults.borrow(), now);
-        leases::check(&all, &witnessed, &times)?;
-        watches::check(&record.views.borrow(), &all, &witnessed.changes, &chains, &times)?;
-        waits::check(&all, &chains, &times, &record.ends.borrow())
+        self.cluster.record.check(self.cluster.members(), now)
     }
 }
 

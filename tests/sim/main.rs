@@ -11,15 +11,16 @@
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
 //! ```
 
+mod agreement;
 mod client;
 mod cluster;
 mod determinism;
 mod faults;
 mod founders;
-mod invariants;
 mod member;
 mod record;
 mod spare;
+mod timeline;
 mod workloads;
 
 use std::env;

@@ -5,185 +5,28 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// What a client asked for. Values are unique: no two calls write the same.
-#[derive(Debug, Clone)]
-#[allow(dead_code, reason = "some of it is for the trace alone")]
-pub enum Asked {
-    Put {
-        key: String,
-        value: String,
-    },
-    /// Puts `value` at both keys, in one transaction.
-    PutBoth {
-        keys: [String; 2],
-        value: String,
-    },
-    /// Puts `value` if the key's mod revision is still `if_at`.
-    Swap {
-        key: String,
-        value: String,
-        if_at: i64,
-    },
-    Read {
-        key: String,
-        serializable: bool,
-    },
-    Lock {
-        name: String,
-        lease: i64,
-    },
-    /// Whether the client's key is the first, by a look at the keys.
-    Recipe {
-        name: String,
-    },
-    /// A put that counts only while `owner` is the key of `token`.
-    Guarded {
-        key: String,
-        value: String,
-        owner: String,
-        token: i64,
-    },
-    Unlock {
-        key: String,
-    },
-    Grant {
-        ttl_seconds: i64,
-    },
-    KeepAlive {
-        lease: i64,
-    },
-    Compact {
-        revision: i64,
-    },
-    /// Puts `value` at the candidate's key when it enters.
-    Campaign {
-        name: String,
-        lease: i64,
-        value: String,
-    },
-    Leader {
-        name: String,
-    },
-    AddLearner {
-        url: String,
-    },
-    Promote {
-        id: u64,
-    },
-    Remove {
-        id: u64,
-    },
-    ListMembers,
-    MoveLeader {
-        to: u64,
-    },
-}
+use holdfast_rules::membership::roles;
+use holdfast_rules::watches::{self, Event, Interest, Note, Witness};
+use holdfast_rules::{Call, Change, History, Request, Response};
 
-/// What came back.
-#[derive(Debug, Clone)]
-#[allow(dead_code, reason = "some of it is for the trace alone")]
-pub enum Answered {
-    /// Of a write: it stands at the revision.
-    Done,
-    /// The compare did not hold.
-    Refused,
-    /// `mod_revision` is zero where there is no such key.
-    Found {
-        mod_revision: i64,
-        value: String,
-    },
-    Locked {
-        key: String,
-    },
-    Lease {
-        id: i64,
-        ttl_seconds: i64,
-    },
-    Leads {
-        key: String,
-        mod_revision: i64,
-        value: String,
-    },
-    Member {
-        id: u64,
-    },
-    Members(Vec<Listed>),
-    /// An error or no answer in time: a write may have happened or not.
-    Unknown(String),
-}
+use crate::client::now;
+use crate::member;
+use crate::timeline::Timeline;
 
-#[derive(Debug, Clone)]
-pub struct Call {
-    pub client: String,
-    pub member: usize,
-    pub asked: Asked,
-    pub answered: Answered,
-    /// Of the header; both zero where nothing came back.
-    pub revision: i64,
-    pub term: u64,
-    pub began: Duration,
-    pub ended: Duration,
-}
-
-/// A member, as a list of them shows it.
-#[derive(Debug, Clone)]
-pub struct Listed {
-    pub id: u64,
-    pub url: String,
-    pub is_learner: bool,
-}
-
-/// What an observer of an election was told.
-#[derive(Debug, Clone)]
-#[allow(dead_code, reason = "some of it is for the trace alone")]
-pub struct Sight {
-    pub observer: String,
-    pub member: usize,
-    pub key: String,
-    pub value: String,
-    pub create_revision: i64,
-    pub mod_revision: i64,
-}
-
-/// What somebody watches: keys from `key` to `end`, as in the API, and which of their changes.
-#[derive(Debug, Clone, Copy)]
-pub struct Part {
-    pub key: &'static str,
-    pub end: &'static str,
-    pub puts: bool,
-    pub deletes: bool,
-    /// Whether the pair before each change is wanted.
-    pub before: bool,
-}
-
-/// What a watcher was told by one member.
+/// One stream of a watcher on one member.
 #[derive(Debug)]
-pub struct View {
-    pub part: Part,
+pub struct WatchStream {
+    pub interest: Interest,
     pub from: i64,
-    /// Each with the pair before it.
-    pub told: Vec<(Change, Option<Change>)>,
+    pub responses: Vec<Vec<Event>>,
     pub began: Duration,
     pub ended: Duration,
 }
 
-/// A change of a key, as a watch tells it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    pub revision: i64,
-    pub key: String,
-    pub value: String,
-    pub deleted: bool,
-    pub create_revision: i64,
-    pub version: i64,
-    pub lease: i64,
-}
-
-/// The history of the store, and when the one who watches learned of each revision.
+/// The history of the store, as far as the witness has received it.
 #[derive(Debug, Default)]
 pub struct Witnessed {
     pub changes: Vec<Change>,
-    pub seen_at: BTreeMap<i64, Duration>,
 }
 
 impl Witnessed {
@@ -197,12 +40,15 @@ impl Witnessed {
 pub struct Record {
     pub calls: RefCell<Vec<Call>>,
     pub witnessed: RefCell<Witnessed>,
-    pub sights: RefCell<Vec<Sight>>,
-    pub views: RefCell<Vec<View>>,
+    pub watch_streams: RefCell<Vec<WatchStream>>,
+    /// When a client first received each revision, in a header or an event.
+    pub revisions_seen: RefCell<BTreeMap<i64, Duration>>,
+    /// When each term acknowledged its first write.
+    pub terms_seen: RefCell<BTreeMap<u64, Duration>>,
     /// When each fault began, and by when the cluster has got over it.
     pub faults: RefCell<Vec<(Duration, Duration)>>,
     /// Which member's process ended, and when; or its membership, as far as it was to.
-    pub ends: RefCell<Vec<(usize, Duration)>>,
+    pub stops: RefCell<Vec<(usize, Duration)>>,
     /// The member that leads, as far as anybody knows.
     pub leader: Cell<Option<usize>>,
     /// The member that is no founder votes: it was promoted, and its removal not asked for.
@@ -231,27 +77,72 @@ impl Record {
 
     /// Notes that `member` owes nobody an answer to what it was asked before now.
     pub fn note_end(&self, member: usize) {
-        self.ends.borrow_mut().push((member, crate::client::now()));
+        self.stops.borrow_mut().push((member, now()));
     }
 
-    /// Notes a call that has begun; its place, for [`Record::end`]. One that never ends, as where the
-    /// run ends first, is one of unknown outcome.
-    pub fn begin(&self, call: Call) -> usize {
+    /// Records a call and returns its index in `calls`.
+    pub fn push(&self, call: Call) -> usize {
         let mut calls = self.calls.borrow_mut();
         calls.push(call);
         calls.len() - 1
     }
 
-    pub fn end(&self, place: usize, call: Call) {
-        let Call { client, member, asked, answered, revision, began, ended, .. } = &call;
-        let took = ended.saturating_sub(*began).as_millis();
-        self.note(&format!("{client} m{member} {asked:?} -> {answered:?} @{revision} {took} ms"));
-        self.calls.borrow_mut()[place] = call;
+    pub fn saw_revision(&self, revision: i64) {
+        keep_earliest(&mut self.revisions_seen.borrow_mut(), revision);
     }
 
-    pub fn saw(&self, sight: Sight) {
-        self.note(&format!("{sight:?}"));
-        self.sights.borrow_mut().push(sight);
+    pub fn saw_term(&self, term: u64) {
+        keep_earliest(&mut self.terms_seen.borrow_mut(), term);
+    }
+
+    /// Checks the record up to `now` against all rules, and returns the first violation.
+    pub fn check(&self, founders: usize, now: Duration) -> Result<(), String> {
+        let witnessed = self.witnessed.borrow();
+        let witness = Witness::from_changes(&witnessed.changes).map_err(|v| v.to_string())?;
+        let mut calls = self.calls.borrow().clone();
+        for call in &mut calls {
+            // A response that is ahead of the witness cannot be checked.
+            if call.response.revision() > Some(witnessed.revision()) {
+                call.response = Response::Unknown;
+            }
+        }
+        // The keys that Lock creates have no value.
+        let history = History::new(&calls, &witnessed.changes)
+            .with_untracked(|change| !change.deleted && change.value.is_empty());
+        let timeline = Timeline::new(self, now);
+        if let Some(violation) = holdfast_rules::check(&history, &timeline).1.first() {
+            return Err(violation.to_string());
+        }
+        roles::check(&calls, &(0..founders).map(member::peer_url).collect::<Vec<_>>())?;
+        self.check_watches(&witness, &timeline)
+    }
+
+    fn check_watches(&self, witness: &Witness, timeline: &Timeline) -> Result<(), String> {
+        let (calls, last) = (self.calls.borrow(), self.witnessed.borrow().revision());
+        let compactions = calls.iter().filter_map(|call| match call.request {
+            Request::Compact { revision } => Some(revision),
+            _ => None,
+        });
+        let compacted = compactions.max().unwrap_or(0);
+        for WatchStream { interest, from, responses, began, ended } in
+            self.watch_streams.borrow().iter()
+        {
+            let mut record = watches::Record::new(interest.clone());
+            record.notes.push(Note::Began { from: *from });
+            let mut due = witness.due(timeline, *began, *ended);
+            for mut events in responses.iter().cloned() {
+                // An event that is ahead of the witness cannot be checked, but all earlier ones must precede it.
+                if events.iter().any(|event| event.change.revision > last) {
+                    events.retain(|event| event.change.revision <= last);
+                    due = last;
+                }
+                record.notes.push(Note::Events { events, fragment: false, compacted });
+            }
+            record.check(witness, due).map_err(|broken| {
+                format!("{broken}: {interest:?} from {from}, {began:?} to {ended:?}")
+            })?;
+        }
+        Ok(())
     }
 
     /// Notes that something is not as it must be.
@@ -269,4 +160,10 @@ impl Record {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         self.trace.borrow().bytes().fold(0xcbf2_9ce4_8422_2325, step)
     }
+}
+
+/// Hosts take turns within a tick, so a later call may see an earlier time.
+fn keep_earliest<K: Ord>(times: &mut BTreeMap<K, Duration>, key: K) {
+    let time = times.entry(key).or_insert(Duration::MAX);
+    *time = now().min(*time);
 }

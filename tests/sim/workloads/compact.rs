@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use holdfast::pb::etcdserverpb::CompactionRequest;
 use holdfast::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rules::Request;
 
-use crate::client::Client;
-use crate::record::{Answered, Asked};
+use crate::client::{Client, done};
 
 const INTERVAL: Duration = Duration::from_secs(4);
 
@@ -20,7 +20,7 @@ pub async fn compact(mut client: Client) {
         let revision = client.record.witnessed.borrow().revision() - 1;
         let mut kv = KvClient::new(client.channel());
         let request = CompactionRequest { revision, physical: false };
-        let call = async { Ok((kv.compact(request).await?.into_inner().header, Answered::Done)) };
-        client.call(Asked::Compact { revision }, call).await;
+        let call = async { Ok(done(kv.compact(request).await?.into_inner().header)) };
+        client.call(Request::Compact { revision }, call).await;
     }
 }

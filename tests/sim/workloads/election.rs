@@ -7,20 +7,20 @@ use holdfast::pb::etcdserverpb::RangeRequest;
 use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::v3electionpb::election_client::ElectionClient;
 use holdfast::pb::v3electionpb::{
-    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+    CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
 };
+use holdfast_rules::{Call, Request, Response, Wait};
 use rand::Rng;
 use tonic::Status;
 
 use super::lease::{grant, keep_alive};
 use super::lock::{PATIENCE, patience};
-use crate::client::Client;
-use crate::record::{Answered, Asked, Sight};
+use crate::client::{Client, Reply, done, now, reply, text};
 
 const NAME: &str = "elections/one";
 const BRIEF_TTL_SECONDS: i64 = 2;
 /// An observer turns to another member after so long at most.
-const SIGHT: Duration = Duration::from_secs(4);
+const STREAM_LIFETIME: Duration = Duration::from_secs(4);
 
 pub async fn candidates(mut client: Client) {
     while !client.is_over() {
@@ -53,11 +53,13 @@ pub async fn lead_alone(client: &mut Client) -> bool {
 
 /// Asks who leads, and between that watches for a while, on one member after the other.
 pub async fn observers(mut client: Client) {
+    let mut stream = 0;
     while !client.is_over() {
+        stream += 1;
         leader(&mut client).await;
-        let until = SIGHT.mul_f64(client.dice.random());
+        let until = STREAM_LIFETIME.mul_f64(client.dice.random());
         // Whatever ends it, the next member tells more.
-        if let Ok(Err(status)) = tokio::time::timeout(until, observe(&mut client)).await {
+        if let Ok(Err(status)) = tokio::time::timeout(until, observe(&mut client, stream)).await {
             client.record.note(&format!("{}: {}", client.name, status.message()));
         }
         client.turn_to_any();
@@ -85,15 +87,23 @@ async fn campaign(
         let leader = answer.leader.ok_or(Status::data_loss("elected without a key"))?;
         let range = RangeRequest { key: leader.key.clone(), ..RangeRequest::default() };
         let found = KvClient::new(channel).range(range).await?.into_inner();
-        let there = found.kvs.first().is_some_and(|kv| kv.create_revision == leader.rev);
+        let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == leader.rev);
         let key = String::from_utf8_lossy(&leader.key).into_owned();
+        let token = Some(leader.rev);
         elected = Some(leader);
         // Its lease may have ended meanwhile.
-        let answered = if there { Answered::Locked { key } } else { Answered::Refused };
-        Ok((found.header, answered))
+        Ok(reply(found.header, |revision| match exists {
+            true => Response::Granted { key, token, revision: Some(revision) },
+            false => Response::Refused { revision },
+        }))
     };
-    let asked = Asked::Campaign { name: name.to_owned(), lease, value };
-    client.call_within(patience, asked, call).await;
+    let recorded = Request::Acquire {
+        name: name.to_owned(),
+        key: Some(format!("{name}/{lease:x}")),
+        value: Some(value),
+        wait: Wait::OnServer,
+    };
+    client.call_within(patience, recorded, call).await;
     elected
 }
 
@@ -103,48 +113,48 @@ async fn proclaim(client: &mut Client, leader: &LeaderKey) {
     let request =
         ProclaimRequest { leader: Some(leader.clone()), value: Bytes::from(value.clone()) };
     let mut elections = ElectionClient::new(client.channel());
-    let call =
-        async { Ok((elections.proclaim(request).await?.into_inner().header, Answered::Done)) };
-    let asked = Asked::Guarded { key: owner.clone(), value, owner, token: leader.rev };
-    client.call(asked, call).await;
+    let call = async { Ok(done(elections.proclaim(request).await?.into_inner().header)) };
+    let recorded = Request::Proclaim { key: owner, value, token: leader.rev };
+    client.call(recorded, call).await;
 }
 
 async fn resign(client: &mut Client, leader: LeaderKey) -> bool {
     let key = String::from_utf8_lossy(&leader.key).into_owned();
     let request = ResignRequest { leader: Some(leader) };
     let mut elections = ElectionClient::new(client.channel());
-    let call = async { Ok((elections.resign(request).await?.into_inner().header, Answered::Done)) };
-    matches!(client.call(Asked::Unlock { key }, call).await.0, Answered::Done)
+    let call = async { Ok(done(elections.resign(request).await?.into_inner().header)) };
+    matches!(client.call(Request::Release { key }, call).await, Response::Done { .. })
 }
 
 async fn leader(client: &mut Client) {
     let request = LeaderRequest { name: Bytes::from_static(NAME.as_bytes()) };
     let mut elections = ElectionClient::new(client.channel());
-    let call = async {
-        let answer = elections.leader(request).await?.into_inner();
-        let kv = answer.kv.ok_or(Status::data_loss("a leader without a key"))?;
-        let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-        let (key, value) = (text(&kv.key), text(&kv.value));
-        Ok((answer.header, Answered::Leads { key, mod_revision: kv.mod_revision, value }))
-    };
-    client.call(Asked::Leader { name: NAME.to_owned() }, call).await;
+    let call = async { leader_reply(elections.leader(request).await?.into_inner()) };
+    client.call(Request::Leader { name: NAME.to_owned() }, call).await;
 }
 
-async fn observe(client: &mut Client) -> Result<(), Status> {
+/// A run has only one observer.
+async fn observe(client: &mut Client, stream: u64) -> Result<(), Status> {
+    let (began, member) = (now(), client.member());
     let request = LeaderRequest { name: Bytes::from_static(NAME.as_bytes()) };
     let answers = ElectionClient::new(client.channel()).observe(request).await?;
     let mut answers = answers.into_inner();
     while let Some(answer) = answers.message().await? {
-        let kv = answer.kv.ok_or(Status::data_loss("a leader without a key"))?;
-        let sight = Sight {
-            observer: client.name.clone(),
-            member: client.member(),
-            key: String::from_utf8_lossy(&kv.key).into_owned(),
-            value: String::from_utf8_lossy(&kv.value).into_owned(),
-            create_revision: kv.create_revision,
-            mod_revision: kv.mod_revision,
-        };
-        client.record.saw(sight);
+        let (_, response) = leader_reply(answer)?;
+        client.record.note(&format!("{} m{member} observes {response:?}", client.name));
+        let request = Request::Observe { name: NAME.to_owned(), observer: 0, stream };
+        client.record.push(Call { member: Some(member), request, response, began, ended: now() });
     }
     Ok(())
+}
+
+fn leader_reply(leader: LeaderResponse) -> Result<Reply, Status> {
+    let kv = leader.kv.ok_or(Status::data_loss("a leader without a key"))?;
+    Ok(reply(leader.header, |revision| Response::Leader {
+        revision,
+        key: text(&kv.key),
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        value: text(&kv.value),
+    }))
 }

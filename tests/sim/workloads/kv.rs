@@ -8,10 +8,10 @@ use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op,
 };
+use holdfast_rules::{Pair, Request, Response};
 use rand::Rng;
 
-use crate::client::{Client, now};
-use crate::record::{Answered, Asked};
+use crate::client::{Client, Reply, done, now, reply, text};
 
 const KEYS: usize = 4;
 const BULK_BYTES: usize = 2_000;
@@ -64,10 +64,8 @@ pub async fn put(client: &mut Client, key: String) {
 async fn put_value(client: &mut Client, key: String, value: String) {
     let request = put_request(&key, &value, 0);
     let mut kv = KvClient::new(client.channel());
-    let asked = Asked::Put { key, value };
-    client
-        .call(asked, async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) })
-        .await;
+    let recorded = Request::Put { key, value, lease: 0 };
+    client.call(recorded, async { Ok(done(kv.put(request).await?.into_inner().header)) }).await;
 }
 
 async fn put_both(client: &mut Client) {
@@ -76,10 +74,9 @@ async fn put_both(client: &mut Client) {
     let puts = keys.iter().map(|key| op(put_request(key, &value, 0))).collect();
     let request = TxnRequest { success: puts, ..TxnRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let asked = Asked::PutBoth { keys, value };
-    client
-        .call(asked, async { Ok((kv.txn(request).await?.into_inner().header, Answered::Done)) })
-        .await;
+    let recorded =
+        Request::Txn { compares: Vec::new(), puts: keys.map(|key| (key, value.clone())).to_vec() };
+    client.call(recorded, async { Ok(done(kv.txn(request).await?.into_inner().header)) }).await;
 }
 
 async fn swap(client: &mut Client, key: String) {
@@ -100,10 +97,9 @@ async fn swap(client: &mut Client, key: String) {
     let mut kv = KvClient::new(client.channel());
     let call = async {
         let answer = kv.txn(request).await?.into_inner();
-        let done = if answer.succeeded { Answered::Done } else { Answered::Refused };
-        Ok((answer.header, done))
+        Ok(reply(answer.header, |revision| Response::of_txn(answer.succeeded, revision)))
     };
-    client.call(Asked::Swap { key, value, if_at }, call).await;
+    client.call(Request::swap(&key, &value, if_at), call).await;
 }
 
 /// The mod revision of the key, zero if it is absent, `None` without an answer.
@@ -111,18 +107,21 @@ async fn read(client: &mut Client, key: String, serializable: bool) -> Option<i6
     let request =
         RangeRequest { key: Bytes::from(key.clone()), serializable, ..RangeRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let call = async {
-        let RangeResponse { header, kvs, .. } = kv.range(request).await?.into_inner();
-        let (mod_revision, value) = kvs.first().map_or((0, String::new()), |kv| {
-            (kv.mod_revision, String::from_utf8_lossy(&kv.value).into_owned())
-        });
-        Ok((header, Answered::Found { mod_revision, value }))
-    };
-    let (answered, _) = client.call(Asked::Read { key, serializable }, call).await;
-    match answered {
-        Answered::Found { mod_revision, .. } => Some(mod_revision),
+    let call = async { Ok(found(kv.range(request).await?.into_inner())) };
+    let response = client.call(Request::Get { key, serializable }, call).await;
+    match response {
+        Response::Found { pairs, .. } => Some(pairs.first().map_or(0, |pair| pair.mod_revision)),
         _ => None,
     }
+}
+
+pub fn found(range: RangeResponse) -> Reply {
+    let pairs = range.kvs.iter().map(|kv| Pair {
+        key: text(&kv.key),
+        mod_revision: kv.mod_revision,
+        value: text(&kv.value),
+    });
+    reply(range.header, |revision| Response::Found { revision, pairs: pairs.collect() })
 }
 
 pub fn put_request(key: &str, value: &str, lease: i64) -> PutRequest {

@@ -6,12 +6,12 @@ use futures::stream;
 use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use holdfast_rules::{Request, Response};
 use rand::Rng;
 use tonic::Status;
 
 use super::kv::put_request;
-use crate::client::{Client, now};
-use crate::record::{Answered, Asked};
+use crate::client::{Client, done, now};
 
 const BRINK_TTL_SECONDS: i64 = 2;
 /// As long as an entry may take while all is well.
@@ -56,10 +56,10 @@ pub async fn grant(client: &mut Client, ttl_seconds: i64) -> Option<i64> {
     let call = async {
         let granted = leases.lease_grant(LeaseGrantRequest { ttl: ttl_seconds, id: 0 }).await?;
         let granted = granted.into_inner();
-        Ok((granted.header, Answered::Lease { id: granted.id, ttl_seconds: granted.ttl }))
+        Ok((granted.header, Response::Lease { id: granted.id, ttl_seconds: granted.ttl }))
     };
-    match client.call(Asked::Grant { ttl_seconds }, call).await.0 {
-        Answered::Lease { id, .. } => Some(id),
+    match client.call(Request::Grant { ttl_seconds }, call).await {
+        Response::Lease { id, .. } => Some(id),
         _ => None,
     }
 }
@@ -69,8 +69,8 @@ async fn attach(client: &mut Client, lease: i64) {
     let value = client.unique();
     let request = put_request(&key, &value, lease);
     let mut kv = KvClient::new(client.channel());
-    let call = async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) };
-    client.call(Asked::Put { key, value }, call).await;
+    let call = async { Ok(done(kv.put(request).await?.into_inner().header)) };
+    client.call(Request::Put { key, value, lease }, call).await;
 }
 
 /// One renewal, on a stream of its own. Whether the lease lives.
@@ -82,8 +82,12 @@ pub async fn keep_alive(client: &mut Client, lease: i64) -> bool {
         let requests = futures::StreamExt::chain(requests, stream::pending());
         let mut answers = leases.lease_keep_alive(requests).await?.into_inner();
         let answer = answers.message().await?.ok_or(Status::unavailable("the stream ended"))?;
-        Ok((answer.header, Answered::Lease { id: answer.id, ttl_seconds: answer.ttl }))
+        let response = match answer.ttl {
+            ttl_seconds @ 1.. => Response::Lease { id: answer.id, ttl_seconds },
+            _ => Response::LeaseNotFound,
+        };
+        Ok((answer.header, response))
     };
-    let (answered, _) = client.call(Asked::KeepAlive { lease }, call).await;
-    matches!(answered, Answered::Lease { ttl_seconds: 1.., .. })
+    let response = client.call(Request::KeepAlive { lease }, call).await;
+    matches!(response, Response::Lease { .. })
 }

@@ -8,12 +8,12 @@ use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 use holdfast::pb::v3lockpb::lock_client::LockClient;
 use holdfast::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 
 use super::kv::{op, put_request};
 use super::lease::{grant, keep_alive};
-use crate::client::Client;
-use crate::record::{Answered, Asked};
+use crate::client::{Client, done, reply};
 
 pub const NAME: &str = "locks/one";
 const BRIEF_TTL_SECONDS: i64 = 2;
@@ -69,11 +69,13 @@ async fn lock(client: &mut Client, name: &str, lease: i64, patience: Duration) -
         let request = LockRequest { name: Bytes::from(name.to_owned()), lease };
         let locked = locks.lock(request).await?.into_inner();
         let key = String::from_utf8_lossy(&locked.key).into_owned();
-        Ok((locked.header, Answered::Locked { key }))
+        Ok(reply(locked.header, |at| Response::Granted { key, token: None, revision: Some(at) }))
     };
-    let asked = Asked::Lock { name: name.to_owned(), lease };
-    match client.call_within(patience, asked, call).await.0 {
-        Answered::Locked { key } => Some(key),
+    let key = Some(format!("{name}/{lease:x}"));
+    let recorded =
+        Request::Acquire { name: name.to_owned(), key, value: None, wait: Wait::OnServer };
+    match client.call_within(patience, recorded, call).await {
+        Response::Granted { key, .. } => Some(key),
         _ => None,
     }
 }
@@ -86,10 +88,9 @@ pub async fn token(client: &mut Client, owner: &str) -> Option<i64> {
     let call = async {
         let found = kv.range(request).await?.into_inner();
         token = found.kvs.first().map(|kv| kv.create_revision);
-        let mod_revision = found.kvs.first().map_or(0, |kv| kv.mod_revision);
-        Ok((found.header, Answered::Found { mod_revision, value: String::new() }))
+        Ok(super::kv::found(found))
     };
-    client.call(Asked::Read { key: owner.to_owned(), serializable: false }, call).await;
+    client.call(Request::Get { key: owner.to_owned(), serializable: false }, call).await;
     token
 }
 
@@ -109,14 +110,14 @@ pub async fn guarded(client: &mut Client, owner: &str, token: i64) {
     let mut kv = KvClient::new(client.channel());
     let call = async {
         let answer = kv.txn(request).await?.into_inner();
-        Ok((answer.header, if answer.succeeded { Answered::Done } else { Answered::Refused }))
+        Ok(reply(answer.header, |revision| Response::of_txn(answer.succeeded, revision)))
     };
-    client.call(Asked::Guarded { key, value, owner: owner.to_owned(), token }, call).await;
+    client.call(Request::FencedPut { key, value, holder: owner.to_owned(), token }, call).await;
 }
 
 async fn unlock(client: &mut Client, key: String) -> bool {
     let mut locks = LockClient::new(client.channel());
     let request = UnlockRequest { key: Bytes::from(key.clone()) };
-    let call = async { Ok((locks.unlock(request).await?.into_inner().header, Answered::Done)) };
-    matches!(client.call(Asked::Unlock { key }, call).await.0, Answered::Done)
+    let call = async { Ok(done(locks.unlock(request).await?.into_inner().header)) };
+    matches!(client.call(Request::Release { key }, call).await, Response::Done { .. })
 }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use holdfast::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast::pb::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    self, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MoveLeaderRequest,
 };
+use holdfast_rules::{Member, Request, Response};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tonic::Status;
 
-use crate::client::Client;
+use crate::client::{Client, done};
 use crate::member;
-use crate::record::{Answered, Asked, Listed};
 use crate::spare::Spare;
 
 /// One that joins under faults may take long.
@@ -55,7 +55,7 @@ pub async fn list_members(mut client: Client) {
         client.turn_to_any();
         if client.dice.random_ratio(1, 12) {
             let voters: Vec<u64> =
-                members.iter().flatten().filter(|m| !m.is_learner).map(|m| m.id).collect();
+                members.iter().flatten().filter(|m| !m.learner).map(|m| m.id).collect();
             if let Some(to) = voters.choose(&mut client.dice).copied() {
                 move_leader(&mut client, to).await;
             }
@@ -70,10 +70,11 @@ async fn add(client: &mut Client, url: &str) -> Option<u64> {
     let call = async {
         let added = cluster.member_add(request).await?.into_inner();
         let member = added.member.ok_or(Status::data_loss("added nobody"))?;
-        Ok((added.header, Answered::Member { id: member.id }))
+        Ok((added.header, Response::Added { id: member.id, list: listed(added.members) }))
     };
-    match client.call(Asked::AddLearner { url: url.to_owned() }, call).await.0 {
-        Answered::Member { id } => Some(id),
+    match client.call(Request::AddLearner { urls: vec![url.to_owned()], taken: false }, call).await
+    {
+        Response::Added { id, .. } => Some(id),
         _ => None,
     }
 }
@@ -85,9 +86,9 @@ async fn promoted(client: &mut Client, id: u64) -> bool {
         let mut cluster = ClusterClient::new(client.channel());
         let call = async {
             let promoted = cluster.member_promote(MemberPromoteRequest { id }).await?.into_inner();
-            Ok((promoted.header, Answered::Done))
+            Ok((promoted.header, Response::Members { list: listed(promoted.members) }))
         };
-        if let Answered::Done = client.call(Asked::Promote { id }, call).await.0 {
+        if let Response::Members { .. } = client.call(Request::PromoteMember { id }, call).await {
             return true;
         }
         if client.record.faults_over.get() {
@@ -101,36 +102,43 @@ async fn promoted(client: &mut Client, id: u64) -> bool {
 async fn without(client: &mut Client, url: &str) -> bool {
     while !client.record.faults_over.get() {
         if let Some(members) = list(client).await {
-            let Some(member) = members.iter().find(|member| member.url == url) else { return true };
+            let Some(member) = members.iter().find(|member| member.urls == [url]) else {
+                return true;
+            };
             let id = member.id;
             let mut cluster = ClusterClient::new(client.channel());
             let call = async {
                 let removed = cluster.member_remove(MemberRemoveRequest { id }).await?.into_inner();
-                Ok((removed.header, Answered::Done))
+                Ok((removed.header, Response::Members { list: listed(removed.members) }))
             };
-            client.call(Asked::Remove { id }, call).await;
+            client.call(Request::RemoveMember { id }, call).await;
         }
         client.pause(Duration::from_millis(200)).await;
     }
     false
 }
 
-async fn list(client: &mut Client) -> Option<Vec<Listed>> {
+async fn list(client: &mut Client) -> Option<Vec<Member>> {
     let mut cluster = ClusterClient::new(client.channel());
     let call = async {
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await?;
         let list = list.into_inner();
-        Ok((list.header, Answered::Members(list.members.into_iter().map(listed).collect())))
+        Ok((list.header, Response::Members { list: listed(list.members) }))
     };
-    match client.call(Asked::ListMembers, call).await.0 {
-        Answered::Members(members) => Some(members),
+    match client.call(Request::ListMembers { linearizable: true }, call).await {
+        Response::Members { list } => Some(list),
         _ => None,
     }
 }
 
-fn listed(member: Member) -> Listed {
-    let Member { id, peer_ur_ls, is_learner, .. } = member;
-    Listed { id, url: peer_ur_ls.join(","), is_learner }
+fn listed(members: Vec<etcdserverpb::Member>) -> Vec<Member> {
+    let members = members.into_iter().map(|member| Member {
+        id: member.id,
+        urls: member.peer_ur_ls,
+        learner: member.is_learner,
+        started: !member.name.is_empty(),
+    });
+    members.collect()
 }
 
 /// Whoever is asked refuses unless it leads.
@@ -141,7 +149,7 @@ async fn move_leader(client: &mut Client, to: u64) {
     let mut maintenance = MaintenanceClient::new(client.channel());
     let call = async {
         let moved = maintenance.move_leader(MoveLeaderRequest { target_id: to }).await?;
-        Ok((moved.into_inner().header, Answered::Done))
+        Ok(done(moved.into_inner().header))
     };
-    client.call(Asked::MoveLeader { to }, call).await;
+    client.call(Request::MoveLeader { to }, call).await;
 }

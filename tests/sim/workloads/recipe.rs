@@ -9,13 +9,13 @@ use holdfast::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use holdfast::pb::holdfastpb::SupportRequest;
 use holdfast::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 
 use super::kv::put_request;
 use super::lease::grant;
 use super::lock::{NAME, guarded, token};
-use crate::client::Client;
-use crate::record::{Answered, Asked};
+use crate::client::{Client, done, reply};
 
 /// The cluster version from which on decimal ids count.
 const DECIMAL_SINCE: u32 = 1;
@@ -55,16 +55,16 @@ pub async fn recipes(mut client: Client) {
 /// What the member has learned of the cluster version; 0 where it does not answer.
 async fn version(client: &mut Client) -> u32 {
     let mut upgrade = UpgradeClient::new(client.channel());
-    let asked = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
-    asked.await.ok().and_then(Result::ok).map_or(0, |answer| answer.into_inner().cluster_version)
+    let support = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
+    support.await.ok().and_then(Result::ok).map_or(0, |answer| answer.into_inner().cluster_version)
 }
 
 async fn enter(client: &mut Client, key: &str, lease: i64) {
     let value = client.unique();
     let request = put_request(key, &value, lease);
     let mut kv = KvClient::new(client.channel());
-    let call = async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) };
-    client.call(Asked::Put { key: key.to_owned(), value }, call).await;
+    let call = async { Ok(done(kv.put(request).await?.into_inner().header)) };
+    client.call(Request::Put { key: key.to_owned(), value, lease }, call).await;
 }
 
 /// Whether `key` is the oldest below the lock's name.
@@ -82,16 +82,24 @@ async fn is_first(client: &mut Client, key: &str) -> bool {
         let found = kv.range(request).await?.into_inner();
         let is_first = found.kvs.first().is_some_and(|first| first.key == key);
         let key = key.to_owned();
-        Ok((found.header, if is_first { Answered::Locked { key } } else { Answered::Refused }))
+        Ok(reply(found.header, |revision| match is_first {
+            true => Response::Granted { key, token: None, revision: Some(revision) },
+            false => Response::Refused { revision },
+        }))
     };
-    let asked = Asked::Recipe { name: NAME.to_owned() };
-    matches!(client.call(asked, call).await.0, Answered::Locked { .. })
+    let recorded = Request::Acquire {
+        name: NAME.to_owned(),
+        key: Some(key.to_owned()),
+        value: None,
+        wait: Wait::Never,
+    };
+    matches!(client.call(recorded, call).await, Response::Granted { .. })
 }
 
 async fn leave(client: &mut Client, key: String) {
     let request =
         DeleteRangeRequest { key: Bytes::from(key.clone()), ..DeleteRangeRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let call = async { Ok((kv.delete_range(request).await?.into_inner().header, Answered::Done)) };
-    client.call(Asked::Unlock { key }, call).await;
+    let call = async { Ok(done(kv.delete_range(request).await?.into_inner().header)) };
+    client.call(Request::Release { key }, call).await;
 }

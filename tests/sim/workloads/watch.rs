@@ -5,15 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast::pb::etcdserverpb::WatchCreateRequest;
 use holdfast::pb::etcdserverpb::watch_create_request::FilterType;
+use holdfast_rules::watches::{Event, Interest};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::witness::{change, changed, watch};
 use crate::client::{Client, now};
-use crate::record::{Part, View};
+use crate::record::WatchStream;
 
 /// A watcher turns to another member after so long at most.
-const STAY: Duration = Duration::from_secs(4);
+const STREAM_LIFETIME: Duration = Duration::from_secs(4);
 
 /// Each a key and the end of a range, as in the API.
 const RANGES: [(&str, &str); 4] =
@@ -24,48 +25,61 @@ pub async fn watchers(mut client: Client) {
     let (key, end) = *RANGES.choose(&mut client.dice).expect("there are some");
     let (puts, deletes) =
         [(true, true), (true, false), (false, true)][client.dice.random_range(0..3)];
-    let part = Part { key, end, puts, deletes, before: client.dice.random() };
+    let interest = Interest {
+        key: key.to_owned(),
+        range_end: end.to_owned(),
+        no_put: !puts,
+        no_delete: !deletes,
+        prev_kv: client.dice.random(),
+    };
     let record = client.record.clone();
     let mut from = 1;
     while record.last_revision.get().is_none() {
         client.turn_to_any();
-        let stay = STAY.mul_f64(client.dice.random());
+        let lifetime = STREAM_LIFETIME.mul_f64(client.dice.random());
         record.note(&format!("{} watches m{} from {from}", client.name, client.member()));
-        let place = record.views.borrow().len();
+        let index = record.watch_streams.borrow().len();
         let began = now();
-        let view = View { part, from, told: Vec::new(), began, ended: Duration::MAX };
-        record.views.borrow_mut().push(view);
-        let watched = watch(client.channel(), request(part, from), stay, |events| {
-            let told = &mut record.views.borrow_mut()[place].told;
-            for event in events {
-                let before = event.prev_kv.clone().map(|pair| change(pair, false));
-                told.push((changed(event), before));
-            }
-            from = told.last().map_or(from, |(last, _)| last.revision + 1);
+        let stream = WatchStream {
+            interest: interest.clone(),
+            from,
+            responses: Vec::new(),
+            began,
+            ended: Duration::MAX,
+        };
+        record.watch_streams.borrow_mut().push(stream);
+        let watched = watch(client.channel(), request(&interest, from), lifetime, |events| {
+            let events = events.into_iter().map(|mut event| Event {
+                prev_kv: event.prev_kv.take().map(|pair| change(pair, false)),
+                change: changed(event),
+            });
+            let events: Vec<Event> = events.collect();
+            from = events.last().map_or(from, |last| last.change.revision + 1);
+            record.watch_streams.borrow_mut()[index].responses.push(events);
             true
         });
         // Whatever ended it, the next member tells more.
-        if let Ok(Err(why)) = tokio::time::timeout(stay, watched).await {
+        if let Ok(Err(why)) = tokio::time::timeout(lifetime, watched).await {
             record.note(&format!("{}: {why}", client.name));
             if why.contains("compacted") {
                 // Only what was witnessed is.
                 from = record.witnessed.borrow().revision();
             }
         }
-        record.views.borrow_mut()[place].ended = now();
+        record.watch_streams.borrow_mut()[index].ended = now();
         client.pause(Duration::from_millis(50)).await;
     }
 }
 
-fn request(part: Part, from: i64) -> WatchCreateRequest {
-    let no_puts = (!part.puts).then_some(FilterType::Noput);
-    let no_deletes = (!part.deletes).then_some(FilterType::Nodelete);
+fn request(interest: &Interest, from: i64) -> WatchCreateRequest {
+    let no_puts = interest.no_put.then_some(FilterType::Noput);
+    let no_deletes = interest.no_delete.then_some(FilterType::Nodelete);
     WatchCreateRequest {
-        key: Bytes::from_static(part.key.as_bytes()),
-        range_end: Bytes::from_static(part.end.as_bytes()),
+        key: Bytes::from(interest.key.clone()),
+        range_end: Bytes::from(interest.range_end.clone()),
         start_revision: from,
         filters: no_puts.into_iter().chain(no_deletes).map(i32::from).collect(),
-        prev_kv: part.before,
+        prev_kv: interest.prev_kv,
         ..WatchCreateRequest::default()
     }
 }

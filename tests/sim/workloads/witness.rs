@@ -7,11 +7,11 @@ use futures::stream;
 use holdfast::pb::etcdserverpb::watch_client::WatchClient;
 use holdfast::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
 use holdfast::pb::mvccpb::{Event, KeyValue, event::EventType};
+use holdfast_rules::Change;
 use rand::Rng;
 use tonic::transport::Channel;
 
-use crate::client::{Client, now};
-use crate::record::Change;
+use crate::client::{Client, text};
 
 /// A member that tells nothing for so long may be cut off from the others.
 const SILENCE: Duration = Duration::from_millis(1500);
@@ -31,7 +31,7 @@ pub async fn witness(mut client: Client) {
                 if change.revision < from || change.revision < witnessed.revision() {
                     record.violation(format!("the watch on m{member} went back: {change:?}"));
                 }
-                witnessed.seen_at.entry(change.revision).or_insert(now());
+                record.saw_revision(change.revision);
                 witnessed.changes.push(change);
             }
             taken += 1;
@@ -110,7 +110,6 @@ pub fn changed(event: Event) -> Change {
 }
 
 pub fn change(kv: KeyValue, deleted: bool) -> Change {
-    let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     Change {
         revision: kv.mod_revision,
         key: text(&kv.key),

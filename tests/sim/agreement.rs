@@ -1,6 +1,6 @@
 //! All members tell the same history, and it is the one that was witnessed while it happened.
 
-use crate::record::Change;
+use holdfast_rules::Change;
 
 /// What one member tells in the end.
 #[derive(Debug)]
