@@ -1,5 +1,5 @@
 //! Clients that take and leave locks and leaderships in all ways there are, and note everything for
-//! [`crate::holding`].
+//! [`holdfast_rules`].
 //!
 //! Each client does one thing after the other on names that all share: the Lock service with a lease
 //! of its own or none, Campaign, or a client-side recipe on transactions and
@@ -9,14 +9,17 @@
 mod commands;
 mod renewing;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Client, Compare, CompareOp, Error, EventType, GetOptions, KeyValue, LeaderKey, ProclaimOptions,
-    PutOptions, ResignOptions, ResponseHeader, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
-    WatchOptions,
+    Client, Compare, CompareOp, Error, EventType, GetOptions, LeaderKey, ProclaimOptions,
+    PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchOptions,
+};
+use holdfast_rules::{
+    Call, Change, History, Limits, Request, Response, Summary, Violation, Wait, WallClock, queue_of,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -24,11 +27,19 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::addresses::{Addresses, connect};
-use crate::check::{eventually, within};
-use crate::holding::{Answered, Asked, Call, Change, GUARDED, History, Limits, QUEUES};
+use crate::check::eventually;
+use crate::history::{self, witness};
+use crate::moment::{self, since_origin};
 use crate::raw::{self, LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 pub use self::renewing::keep_alive;
+
+/// All keys of the crowd are under this prefix.
+pub const PREFIX: &str = "h/";
+/// The queue of the lock `NAME` is `h/q/NAME/LEASE`.
+pub const QUEUES: &str = "h/q/";
+/// The holders of `NAME` make fenced writes to `h/g/NAME`.
+const FENCED: &str = "h/g/";
 
 /// Of the clients' own leases, which nobody renews: longer than any run waits for one of them. Those that
 /// are renewed, and run out, are those of [`renewing`].
@@ -64,6 +75,8 @@ pub struct Run {
     next: AtomicU64,
     calls: Mutex<Vec<Call>>,
     changes: Mutex<Vec<Change>>,
+    /// When each revision in `changes` arrived.
+    seen: Mutex<BTreeMap<i64, Duration>>,
     pub swept: AtomicUsize,
 }
 
@@ -82,6 +95,10 @@ pub enum Manner {
 impl Manner {
     fn is_recipe(self) -> bool {
         matches!(self, Manner::Recipe | Manner::DecimalRecipe)
+    }
+
+    fn wait(self) -> Wait {
+        if self.is_recipe() { Wait::OnClient } else { Wait::OnServer }
     }
 
     /// The key that a client with `lease` has in `queue`.
@@ -191,6 +208,8 @@ impl Crowd {
         manners: &'static [Manner],
         seed: u64,
     ) -> Crowd {
+        // Fixes the origin before the first call or fault begins.
+        moment::origin();
         let endpoints = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
         let run = Arc::new(Run {
             endpoints,
@@ -203,6 +222,7 @@ impl Crowd {
             next: AtomicU64::new(0),
             calls: Mutex::default(),
             changes: Mutex::default(),
+            seen: Mutex::default(),
             swept: AtomicUsize::new(0),
         });
         let mut tasks = JoinSet::new();
@@ -256,7 +276,7 @@ impl Crowd {
         cluster: &Addresses,
         faults: Vec<(Instant, Instant)>,
         limits: Limits,
-    ) -> History {
+    ) -> Recorded {
         let run = self.run.clone();
         let calls = self.stop().await;
         let client = cluster.client(0).await;
@@ -270,61 +290,34 @@ impl Crowd {
         self.observer.expect("it was observed").abort();
         let changes = std::mem::take(&mut *run.changes.lock().expect("noting does not panic"));
         for member in 0..cluster.size() {
-            let theirs = witness(cluster.client(member).await, last).await;
-            let same = |(a, b): (&Change, &Change)| {
-                (a.revision, &a.key, a.create_revision, a.lease, &a.value)
-                    == (b.revision, &b.key, b.create_revision, b.lease, &b.value)
-            };
+            let theirs = witness(&mut cluster.client(member).await, PREFIX, last).await;
             assert!(
-                changes.len() == theirs.len() && changes.iter().zip(&theirs).all(same),
+                changes == theirs,
                 "member {member} tells another history than was seen as it happened"
             );
         }
-        History { changes, calls, faults, limits }
+        let seen = std::mem::take(&mut *run.seen.lock().expect("noting does not panic"));
+        let faults =
+            faults.into_iter().map(|(from, to)| (since_origin(from), since_origin(to))).collect();
+        Recorded { calls, changes, clock: WallClock { end: seen[&last], seen, faults, limits } }
     }
 }
 
-/// What a watch from revision 1 tells up to `last`.
-async fn witness(mut client: Client, last: i64) -> Vec<Change> {
-    let mut changes = Vec::new();
-    let options = WatchOptions::new().with_prefix().with_start_revision(1);
-    let mut stream = client.watch("h/", Some(options)).await.expect("a watch");
-    within(Duration::from_secs(60), "the watch from revision 1 catches up", async {
-        while changes.last().is_none_or(|c: &Change| c.revision < last) {
-            let answer = stream.message().await.expect("the watch goes on").expect("no end");
-            note_events(&mut changes, &answer);
-        }
-    })
-    .await;
-    changes
+/// The record of one run of a [`Crowd`].
+#[derive(Debug, Clone)]
+pub struct Recorded {
+    pub calls: Vec<Call>,
+    /// All changes under [`PREFIX`].
+    pub changes: Vec<Change>,
+    pub clock: WallClock,
 }
 
-/// The pair of a leader, as of the revision in the header.
-fn leads(header: Option<&ResponseHeader>, kv: Option<&KeyValue>) -> Option<Answered> {
-    let kv = kv?;
-    Some(Answered::Leads {
-        revision: header?.revision(),
-        key: kv.key_str().ok()?.to_owned(),
-        create_revision: kv.create_revision(),
-        mod_revision: kv.mod_revision(),
-        value: kv.value_str().ok()?.to_owned(),
-    })
-}
-
-fn note_events(changes: &mut Vec<Change>, answer: &etcd_client::WatchResponse) {
-    assert!(!answer.canceled(), "watch cancelled: {}", answer.cancel_reason());
-    let seen = Instant::now();
-    for event in answer.events() {
-        let kv = event.kv().expect("an event has a pair");
-        let delete = event.event_type() == EventType::Delete;
-        changes.push(Change {
-            revision: kv.mod_revision(),
-            key: kv.key_str().expect("text").to_owned(),
-            create_revision: if delete { 0 } else { kv.create_revision() },
-            lease: kv.lease(),
-            value: kv.value_str().expect("text").to_owned(),
-            seen,
-        });
+impl Recorded {
+    pub fn check(&self) -> (Summary, Vec<Violation>) {
+        // The clients do not record the values with which they enter a queue.
+        let history = History::new(&self.calls, &self.changes)
+            .with_untracked(|change| !change.key.starts_with(FENCED));
+        holdfast_rules::check(&history, &self.clock)
     }
 }
 
@@ -371,8 +364,12 @@ impl Run {
             while !self.stopped() && Instant::now() < until {
                 let next = tokio::time::timeout_at(until.into(), leaders.message()).await;
                 let Ok(Ok(Some(told))) = next else { break };
-                let Some(leads) = leads(told.header(), told.kv()) else { break };
-                self.push(Asked::Observe { name: name.clone(), stream }, leads, began);
+                let Some(leads) = history::leader(&told) else { break };
+                self.push(
+                    Request::Observe { name: format!("{QUEUES}{name}"), observer: stream, stream },
+                    leads,
+                    began,
+                );
             }
         }
     }
@@ -384,9 +381,13 @@ impl Run {
             let from = 1 + self.changes.lock().expect("no panic").last().map_or(0, |c| c.revision);
             let mut client = connect(&self.endpoints[member]).await;
             let options = WatchOptions::new().with_prefix().with_start_revision(from);
-            if let Ok(mut stream) = client.watch("h/", Some(options)).await {
+            if let Ok(mut stream) = client.watch(PREFIX, Some(options)).await {
                 while let Ok(Some(answer)) = stream.message().await {
-                    note_events(&mut self.changes.lock().expect("no panic"), &answer);
+                    let now = moment::now();
+                    let changes: Vec<Change> = history::changes(&answer).collect();
+                    let seen = changes.iter().map(|change| (change.revision, now));
+                    self.seen.lock().expect("no panic").extend(seen);
+                    self.changes.lock().expect("no panic").extend(changes);
                 }
             }
             member = (member + 1) % self.endpoints.len();
@@ -421,7 +422,7 @@ impl Run {
             let mut now = std::collections::HashMap::new();
             for kv in answer.kvs() {
                 let key = kv.key_str().expect("text");
-                let name = crate::holding::name_of(key).expect("a queue key");
+                let name = key.strip_prefix(QUEUES).and_then(queue_of).expect("a queue key");
                 // Leases that run out by themselves are left to do so.
                 if !names.insert(name.to_owned()) || renewing::is_name(name) {
                     continue;
@@ -438,26 +439,30 @@ impl Run {
         }
     }
 
-    async fn note(&self, asked: Asked, call: impl Future<Output = Option<Answered>>) -> Answered {
+    async fn note(
+        &self,
+        request: Request,
+        call: impl Future<Output = Option<Response>>,
+    ) -> Response {
         let began = Instant::now();
-        let answered = tokio::time::timeout(PATIENCE, call).await;
-        let answered = answered.ok().flatten().unwrap_or(Answered::Failed);
-        self.push(asked, answered.clone(), began);
-        answered
+        let response = tokio::time::timeout(PATIENCE, call).await;
+        let response = response.ok().flatten().unwrap_or(Response::Unknown);
+        self.push(request, response.clone(), began);
+        response
     }
 
-    fn push(&self, asked: Asked, answered: Answered, began: Instant) {
-        let ended = Instant::now();
-        let call = Call { asked, answered, began, ended };
+    fn push(&self, request: Request, response: Response, began: Instant) {
+        let (began, ended) = (since_origin(began), moment::now());
+        let call = Call { member: None, request, response, began, ended };
         self.calls.lock().expect("noting does not panic").push(call);
     }
 
     async fn revoke(&self, link: &mut Link, lease: i64) -> bool {
-        let answered = self.note(Asked::Revoke { lease }, async {
+        let response = self.note(Request::Revoke { lease }, async {
             let answer = link.client.lease_revoke(lease).await.ok()?;
-            Some(Answered::Done { revision: answer.header()?.revision() })
+            Some(Response::Done { revision: answer.header()?.revision() })
         });
-        answered.await != Answered::Failed
+        response.await != Response::Unknown
     }
 
     /// Ends a lease whatever it takes; when it has ended already that will do.
@@ -511,22 +516,30 @@ impl Run {
                 _ => Whim::Wait,
             };
             let delay = Duration::from_millis(random.random_range(1..60));
-            let (answered, began) =
+            let (response, began) =
                 self.enter(&mut link, manner, &name, lease, (whim, delay), &mut random).await;
             let key = (lease != 0).then(|| manner.key(&format!("{QUEUES}{name}"), lease));
             // What a recipe's client leaves behind is its own affair.
-            let noted = match (&answered, manner) {
-                (Answered::GivenUp, Manner::Recipe | Manner::DecimalRecipe) => Answered::Failed,
-                _ => answered.clone(),
+            let noted = match (&response, manner) {
+                (Response::Cancelled, Manner::Recipe | Manner::DecimalRecipe) => Response::Unknown,
+                _ => response.clone(),
             };
-            let served = !manner.is_recipe();
-            self.push(Asked::Enter { name: name.clone(), key: key.clone(), served }, noted, began);
-            let kept = match answered {
-                Answered::Granted { key, token, .. } => {
+            self.push(
+                Request::Acquire {
+                    name: format!("{QUEUES}{name}"),
+                    key: key.clone(),
+                    value: None,
+                    wait: manner.wait(),
+                },
+                noted,
+                began,
+            );
+            let kept = match response {
+                Response::Granted { key, token, .. } => {
                     self.granted.fetch_add(1, Ordering::Relaxed);
                     self.hold(&mut link, manner, &name, key, token, &mut random).await
                 }
-                Answered::GivenUp
+                Response::Cancelled
                     if !manner.is_recipe() && lease != 0 && random.random_bool(0.5) =>
                 {
                     // As clients do that lost patience: the same call once more, with the same lease,
@@ -537,7 +550,7 @@ impl Run {
                     }
                     true
                 }
-                Answered::GivenUp if !manner.is_recipe() && lease != 0 => {
+                Response::Cancelled if !manner.is_recipe() && lease != 0 => {
                     own = None;
                     let key = key.expect("it has a lease");
                     let (run, seed) = (self.clone(), random.random());
@@ -572,7 +585,7 @@ impl Run {
         lease: i64,
         (whim, delay): (Whim, Duration),
         random: &mut StdRng,
-    ) -> (Answered, Instant) {
+    ) -> (Response, Instant) {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
         let (queue, asking) = (format!("{QUEUES}{name}"), link.clone());
         let began = Instant::now();
@@ -583,7 +596,7 @@ impl Run {
         if whim != Whim::Wait
             && let Ok(done) = tokio::time::timeout(delay, &mut call).await
         {
-            return (done.expect("no panic").unwrap_or(Answered::Failed), began);
+            return (done.expect("no panic").unwrap_or(Response::Unknown), began);
         }
         match whim {
             Whim::Wait => {}
@@ -597,11 +610,11 @@ impl Run {
                 }
                 let done = call.await;
                 // Unless the answer was there just before.
-                let done = done.ok().map(|done| done.unwrap_or(Answered::Failed));
-                return (done.unwrap_or(Answered::GivenUp), began);
+                let done = done.ok().map(|done| done.unwrap_or(Response::Unknown));
+                return (done.unwrap_or(Response::Cancelled), began);
             }
         }
-        (call.await.expect("no panic").unwrap_or(Answered::Failed), began)
+        (call.await.expect("no panic").unwrap_or(Response::Unknown), began)
     }
 
     /// After going away from a member that is up: the key must go by itself, unless it was granted in
@@ -656,8 +669,13 @@ impl Run {
             let again = ask(link.clone(), manner, queue, hold.lease, String::new());
             let again = tokio::time::timeout(PATIENCE, again).await.ok().flatten();
             let key = Some(hold.key.clone());
-            let asked = Asked::Enter { name: name.to_owned(), key, served: true };
-            self.push(asked, again.unwrap_or(Answered::Failed), began);
+            let request = Request::Acquire {
+                name: format!("{QUEUES}{name}"),
+                key,
+                value: None,
+                wait: Wait::OnServer,
+            };
+            self.push(request, again.unwrap_or(Response::Unknown), began);
         }
         self.worked(&hold, since);
         let ends = random.random_bool(0.04);
@@ -697,19 +715,19 @@ impl Run {
 
     /// Its client believed to hold it from `since` until now.
     fn worked(&self, hold: &Hold, since: Instant) {
-        self.push(Asked::Work { key: hold.key.clone() }, Answered::Failed, since);
+        self.push(Request::Work { key: hold.key.clone() }, Response::Unknown, since);
     }
 
     async fn write(&self, link: &mut Link, hold: &Hold) {
         let text = format!("{} {}", hold.token, self.next.fetch_add(1, Ordering::Relaxed));
-        let put = TxnOp::put(format!("{GUARDED}{}", hold.name), text.as_str(), None);
+        let key = format!("{FENCED}{}", hold.name);
+        let put = TxnOp::put(key.as_str(), text.as_str(), None);
         let guard = Compare::create_revision(hold.key.as_str(), CompareOp::Equal, hold.token);
-        let (name, key, token) = (hold.name.clone(), hold.key.clone(), hold.token);
-        self.note(Asked::Guarded { name, key, token, value: text }, async {
+        let (holder, token) = (hold.key.clone(), hold.token);
+        self.note(Request::FencedPut { key, holder, token, value: text }, async {
             let answer = link.client.txn(Txn::new().when([guard]).and_then([put])).await.ok()?;
             let revision = answer.header()?.revision();
-            let done = answer.succeeded();
-            Some(if done { Answered::Done { revision } } else { Answered::Refused { revision } })
+            Some(Response::of_txn(answer.succeeded(), revision))
         })
         .await;
     }
@@ -718,23 +736,23 @@ impl Run {
         let value = format!("leader {}", self.next.fetch_add(1, Ordering::Relaxed));
         let options = ProclaimOptions::new().with_leader(hold.leader_key());
         let (key, token) = (hold.key.clone(), hold.token);
-        self.note(Asked::Proclaim { key, token, value: value.clone() }, async {
+        self.note(Request::Proclaim { key, token, value: value.clone() }, async {
             let answer = link.client.proclaim(value, Some(options)).await.ok()?;
-            Some(Answered::Done { revision: answer.header()?.revision() })
+            Some(Response::Done { revision: answer.header()?.revision() })
         })
         .await;
     }
 
     async fn ask_leader(&self, link: &mut Link, name: &str) {
-        self.note(Asked::Leader { name: name.to_owned() }, async {
+        self.note(Request::Leader { name: format!("{QUEUES}{name}") }, async {
             let answer = link.client.leader(format!("{QUEUES}{name}")).await.ok()?;
-            leads(answer.header(), answer.kv())
+            history::leader(&answer)
         })
         .await;
     }
 
     async fn leave(&self, link: &mut Link, manner: Manner, hold: &Hold) -> bool {
-        let answered = self.note(Asked::Leave { key: hold.key.clone() }, async {
+        let response = self.note(Request::Release { key: hold.key.clone() }, async {
             let revision = match manner {
                 Manner::Lock | Manner::LockWithoutLease => {
                     let request = UnlockRequest { key: hold.key.clone().into_bytes() };
@@ -751,9 +769,9 @@ impl Run {
                     answer.header()?.revision()
                 }
             };
-            Some(Answered::Done { revision })
+            Some(Response::Done { revision })
         });
-        answered.await != Answered::Failed
+        response.await != Response::Unknown
     }
 }
 
@@ -764,7 +782,7 @@ async fn ask(
     queue: String,
     lease: i64,
     value: String,
-) -> Option<Answered> {
+) -> Option<Response> {
     match manner {
         Manner::Lock | Manner::LockWithoutLease => {
             let request = LockRequest { name: queue.into_bytes(), lease };
@@ -772,7 +790,7 @@ async fn ask(
             let answer = raw::unary::<_, LockResponse>(&link.channel, path, request).await.ok()?;
             let fence = raw::metadata(&answer, "holdfast-fence");
             let answer = answer.into_inner();
-            Some(Answered::Granted {
+            Some(Response::Granted {
                 key: String::from_utf8(answer.key).ok()?,
                 token: fence.map(|fence| fence.parse().expect("a token is a number")),
                 revision: Some(answer.header?.revision),
@@ -787,7 +805,7 @@ async fn ask(
             let read =
                 read.filter(|r| r.kvs().iter().any(|kv| kv.create_revision() == leader.rev()));
             let revision = read.and_then(|read| Some(read.header()?.revision()));
-            Some(Answered::Granted { key: key.to_owned(), token: Some(leader.rev()), revision })
+            Some(Response::Granted { key: key.to_owned(), token: Some(leader.rev()), revision })
         }
         Manner::Recipe | Manner::DecimalRecipe => {
             let key = manner.key(&queue, lease);
@@ -802,7 +820,7 @@ async fn recipe(
     queue: &str,
     key: String,
     lease: i64,
-) -> Result<Option<Answered>, Error> {
+) -> Result<Option<Response>, Error> {
     let absent = Compare::create_revision(key.as_str(), CompareOp::Equal, 0);
     let leased = PutOptions::new().with_lease(lease);
     let txn = Txn::new()
@@ -842,5 +860,5 @@ async fn recipe(
     let answer = client.get(key.as_str(), None).await?;
     revision = answer.header().map_or(0, |h| h.revision());
     let mine = answer.kvs().first().filter(|kv| kv.create_revision() == token);
-    Ok(mine.map(|_| Answered::Granted { key, token: Some(token), revision: Some(revision) }))
+    Ok(mine.map(|_| Response::Granted { key, token: Some(token), revision: Some(revision) }))
 }

@@ -21,7 +21,6 @@ pub mod etcd_server;
 pub mod etcdctl;
 pub mod history;
 pub mod holders;
-pub mod holding;
 pub mod load;
 pub mod lock_command;
 pub mod memory;
@@ -32,9 +31,7 @@ pub mod program;
 pub mod raw;
 pub mod recording;
 pub mod remains;
-pub mod text;
 pub mod watchers;
-pub mod watching;
 pub mod wire;
 
 pub use check::{eventually, status_of, within};

@@ -8,11 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use holdfast_rules::transactions::{Summary, amount, check_counter};
+use holdfast_rules::{Call, Change, History, Request, Response, Violation};
 use tokio::task::JoinHandle;
 
 use crate::addresses::{Addresses, connect};
 use crate::check::eventually;
-use crate::history::{Answered, Asked, Operation, Summary, Written, check, witness};
+use crate::history::{pair, witness};
+use crate::moment::{self, since_origin};
 
 /// All keys of the load are under this.
 pub const PREFIX: &str = "load/";
@@ -32,13 +35,13 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
 /// A load that runs until [`Load::finish`].
 #[derive(Debug)]
 pub struct Load {
-    notes: Arc<Notes>,
+    recorder: Arc<Recorder>,
     workers: Vec<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
-    operations: Mutex<Vec<(usize, Operation)>>,
+struct Recorder {
+    calls: Mutex<Vec<Call>>,
     /// Makes every written value unique.
     next: AtomicU64,
     stop: AtomicBool,
@@ -89,12 +92,14 @@ impl Load {
 
     /// As [`Load::start_reading`], with no more than so many calls a second in all.
     pub fn start_paced(cluster: &Addresses, reads: Reads, a_second: Option<u32>) -> Load {
+        // Fixes the origin before the caller takes any time that it passes back.
+        moment::origin();
         let pace = a_second.map(|calls| Pace {
             interval: Duration::from_secs(1) / calls.max(1),
             next: Mutex::new(Instant::now()),
         });
-        let notes = Arc::new(Notes { reads, pace, ..Notes::default() });
-        let mut load = Load { notes, workers: Vec::new() };
+        let recorder = Arc::new(Recorder { reads, pace, ..Recorder::default() });
+        let mut load = Load { recorder, workers: Vec::new() };
         for member in 0..cluster.size() {
             load.add(cluster, member);
         }
@@ -105,21 +110,21 @@ impl Load {
     pub fn add(&mut self, cluster: &Addresses, member: usize) {
         let endpoint = cluster.endpoint(member);
         for worker in 0..2 {
-            let (notes, endpoint) = (self.notes.clone(), endpoint.clone());
+            let (recorder, endpoint) = (self.recorder.clone(), endpoint.clone());
             self.workers.push(tokio::spawn(async move {
-                notes.keep_putting(member, &endpoint, &format!("m{member}w{worker}")).await;
+                recorder.keep_putting(member, &endpoint, &format!("m{member}w{worker}")).await;
             }));
         }
-        let (notes, counter) = (self.notes.clone(), member % 2);
+        let (recorder, counter) = (self.recorder.clone(), member % 2);
         self.workers.push(tokio::spawn(async move {
-            notes.keep_counting(member, &endpoint, &counter_key(counter)).await;
+            recorder.keep_counting(member, &endpoint, &counter_key(counter)).await;
         }));
     }
 
     /// How many writes have been acknowledged so far.
     pub fn acknowledged(&self) -> usize {
-        let operations = self.notes.operations.lock().expect("noting does not panic");
-        operations.iter().filter(|(_, o)| matches!(o.answered, Answered::Done { .. })).count()
+        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        calls.iter().filter(|call| matches!(call.response, Response::Done { .. })).count()
     }
 
     /// Waits until `more` further writes have been acknowledged.
@@ -135,16 +140,16 @@ impl Load {
     /// [`Load::longest_gap`] shows the cluster's silence and not the patience of stuck workers.
     pub async fn probe(&mut self, cluster: &Addresses, members: &[usize]) {
         for member in members {
-            let (notes, member) = (self.notes.clone(), *member);
+            let (recorder, member) = (self.recorder.clone(), *member);
             let client = cluster.client(member).await;
             self.workers.push(tokio::spawn(async move {
                 let mut calls = tokio::task::JoinSet::new();
                 let mut tick = tokio::time::interval(PROBE_INTERVAL);
-                while !notes.stop.load(Ordering::Relaxed) {
+                while !recorder.stop.load(Ordering::Relaxed) {
                     tick.tick().await;
-                    let (notes, mut client) = (notes.clone(), client.clone());
+                    let (recorder, mut client) = (recorder.clone(), client.clone());
                     calls.spawn(async move {
-                        notes.put(member, &mut client, &format!("{PREFIX}probe{member}")).await
+                        recorder.put(member, &mut client, &format!("{PREFIX}probe{member}")).await
                     });
                 }
                 calls.join_all().await;
@@ -170,11 +175,11 @@ impl Load {
             tokio::select! {
                 Some(at) = acknowledged.recv() => return Instant::duration_since(&at, since),
                 _ = tick.tick() => for (member, client) in &clients {
-                    let (notes, sender) = (self.notes.clone(), sender.clone());
+                    let (recorder, sender) = (self.recorder.clone(), sender.clone());
                     let (member, mut client) = (*member, client.clone());
                     self.workers.push(tokio::spawn(async move {
                         let key = format!("{PREFIX}probe{member}");
-                        if notes.put(member, &mut client, &key).await {
+                        if recorder.put(member, &mut client, &key).await {
                             // Only the first matters, so nobody may be listening.
                             let _ = sender.send(Instant::now());
                         }
@@ -187,12 +192,17 @@ impl Load {
     /// The longest time between two acknowledged writes on `members`, one after the other, that
     /// began after `since`.
     pub fn longest_gap(&self, members: &[usize], since: Instant) -> Duration {
-        let operations = self.notes.operations.lock().expect("noting does not panic");
-        let done = |o: &Operation| matches!(o.answered, Answered::Done { .. });
-        let mut times: Vec<Instant> = operations
+        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let done = |call: &Call| matches!(call.response, Response::Done { .. });
+        let since = since_origin(since);
+        let mut times: Vec<Duration> = calls
             .iter()
-            .filter(|(m, o)| members.contains(m) && o.ended >= since && done(o))
-            .map(|(_, o)| o.ended)
+            .filter(|call| {
+                call.member.is_some_and(|m| members.contains(&m))
+                    && call.ended >= since
+                    && done(call)
+            })
+            .map(|call| call.ended)
             .collect();
         times.push(since);
         times.sort_unstable();
@@ -202,22 +212,23 @@ impl Load {
     /// Of the calls to `members` that were open `at` that time: how much longer the last of them took.
     /// A call that was given up counts as well.
     pub fn longest_open_at(&self, members: &[usize], at: Instant) -> Duration {
-        let operations = self.notes.operations.lock().expect("noting does not panic");
-        let open = |o: &Operation| o.began <= at && o.ended >= at;
-        let rests = operations
+        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let at = since_origin(at);
+        let open = |call: &Call| call.began <= at && call.ended >= at;
+        let rests = calls
             .iter()
-            .filter(|(m, o)| members.contains(m) && open(o))
-            .map(|(_, o)| o.ended - at);
+            .filter(|call| call.member.is_some_and(|m| members.contains(&m)) && open(call))
+            .map(|call| call.ended - at);
         rests.max().unwrap_or_default()
     }
 
     /// Stops the load and gives all that it noted, each with the member that was asked.
-    pub async fn stop(self) -> Vec<(usize, Operation)> {
-        self.notes.stop.store(true, Ordering::Relaxed);
+    pub async fn stop(self) -> Vec<Call> {
+        self.recorder.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
             worker.await.expect("a worker does not panic");
         }
-        std::mem::take(&mut *self.notes.operations.lock().expect("noting does not panic"))
+        std::mem::take(&mut *self.recorder.calls.lock().expect("noting does not panic"))
     }
 
     /// Stops the load, writes once more, and checks everything against the history as each of the
@@ -227,7 +238,7 @@ impl Load {
     ///
     /// If the members differ or the history does not fit what the clients were told.
     pub async fn finish(self, cluster: &Addresses) -> Summary {
-        self.notes.stop.store(true, Ordering::Relaxed);
+        self.recorder.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
             worker.await.expect("a worker does not panic");
         }
@@ -235,10 +246,10 @@ impl Load {
         let last = eventually(Duration::from_secs(20), "the last write", || async {
             let key = format!("{PREFIX}end");
             let mut client = client.clone();
-            self.notes.put(0, &mut client, &key).await.then_some(())?;
-            let operations = self.notes.operations.lock().expect("noting does not panic");
-            match operations.last()?.1.answered {
-                Answered::Done { revision } => Some(revision),
+            self.recorder.put(0, &mut client, &key).await.then_some(())?;
+            let calls = self.recorder.calls.lock().expect("noting does not panic");
+            match calls.last()?.response {
+                Response::Done { revision } => Some(revision),
                 _ => None,
             }
         })
@@ -249,11 +260,11 @@ impl Load {
             let theirs = witness(&mut other, PREFIX, last).await;
             assert!(history == theirs, "members 0 and {member} tell different histories");
         }
-        let operations = self.notes.operations.lock().expect("noting does not panic");
-        let operations: Vec<Operation> = operations.iter().map(|(_, o)| o.clone()).collect();
-        let summary =
-            check(&operations, &history).unwrap_or_else(|complaint| panic!("{complaint}"));
-        check_counters(&operations, &history).unwrap_or_else(|complaint| panic!("{complaint}"));
+        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let (summary, violations) = check(&calls, &history);
+        if let Some(first) = violations.first() {
+            panic!("{} violations, the first: {first}", violations.len());
+        }
         summary
     }
 }
@@ -262,44 +273,15 @@ fn counter_key(counter: usize) -> String {
     format!("{PREFIX}counter{counter}")
 }
 
-/// Each increment counts once: the number in a counter is the number of its writes, which is that of
-/// the acknowledged increments and at most the unknown ones more.
-///
-/// # Errors
-///
-/// A sentence about the first counter that is wrong.
-pub fn check_counters(operations: &[Operation], history: &[Written]) -> Result<(), String> {
-    for counter in 0..2 {
-        let counter = counter_key(counter);
-        let mut last = 0;
-        for written in history.iter().filter(|w| w.key == counter) {
-            last = count_in(&written.value);
-            if last != written.version {
-                return Err(format!("not an increment: {written:?}"));
-            }
-        }
-        let mut swaps = (0, 0);
-        for operation in operations {
-            if matches!(&operation.asked, Asked::Swap { key, .. } if *key == counter) {
-                swaps.0 += i64::from(matches!(operation.answered, Answered::Done { .. }));
-                swaps.1 += i64::from(matches!(operation.answered, Answered::Unknown));
-            }
-        }
-        let (done, unknown) = swaps;
-        if !(done..=done + unknown).contains(&last) {
-            return Err(format!(
-                "{counter} is {last} after {done} increments and {unknown} unknown ones"
-            ));
-        }
-    }
-    Ok(())
+/// Checks the calls of a load against the changes under [`PREFIX`].
+pub fn check(calls: &[Call], changes: &[Change]) -> (Summary, Vec<Violation>) {
+    let history = History::new(calls, changes);
+    let (summary, mut violations) = holdfast_rules::check_keys(&history);
+    violations.extend((0..2).filter_map(|n| check_counter(&history, &counter_key(n)).err()));
+    (summary, violations)
 }
 
-fn count_in(value: &str) -> i64 {
-    value.split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0)
-}
-
-impl Notes {
+impl Recorder {
     async fn keep_putting(&self, member: usize, endpoint: &str, worker: &str) {
         let mut client = connect(endpoint).await;
         let mut turn = 0;
@@ -316,7 +298,7 @@ impl Notes {
         while !self.stop.load(Ordering::Relaxed) {
             let done = match self.read(member, &mut client, key).await {
                 Some((at, value)) => {
-                    self.swap(member, &mut client, key, at, count_in(&value) + 1).await
+                    self.swap(member, &mut client, key, at, amount(&value) + 1).await
                 }
                 None => false,
             };
@@ -327,10 +309,10 @@ impl Notes {
     /// Whether the put was acknowledged.
     async fn put(&self, member: usize, client: &mut Client, key: &str) -> bool {
         let value = format!("v{}", self.next.fetch_add(1, Ordering::Relaxed));
-        let asked = Asked::Put { key: key.to_owned(), value: value.clone() };
-        self.note(member, asked, async {
+        let request = Request::Put { key: key.to_owned(), value: value.clone(), lease: 0 };
+        self.note(member, request, async {
             let answer = client.put(key, value, None).await.ok()?;
-            Some(Answered::Done { revision: answer.header()?.revision() })
+            Some(Response::Done { revision: answer.header()?.revision() })
         })
         .await
         .is_some()
@@ -339,15 +321,14 @@ impl Notes {
     /// Whether the swap was answered, be it with a refusal.
     async fn swap(&self, member: usize, client: &mut Client, key: &str, at: i64, n: i64) -> bool {
         let value = format!("{n} v{}", self.next.fetch_add(1, Ordering::Relaxed));
-        let asked = Asked::Swap { key: key.to_owned(), value: value.clone(), if_at: at };
+        let request = Request::swap(key, &value, at);
         let txn = Txn::new()
             .when([Compare::mod_revision(key, CompareOp::Equal, at)])
             .and_then([TxnOp::put(key, value, None)]);
-        self.note(member, asked, async {
+        self.note(member, request, async {
             let answer = client.txn(txn).await.ok()?;
             let revision = answer.header()?.revision();
-            let done = answer.succeeded();
-            Some(if done { Answered::Done { revision } } else { Answered::Refused { revision } })
+            Some(Response::of_txn(answer.succeeded(), revision))
         })
         .await
         .is_some()
@@ -355,19 +336,18 @@ impl Notes {
 
     /// The key's mod revision and value, when there was an answer.
     async fn read(&self, member: usize, client: &mut Client, key: &str) -> Option<(i64, String)> {
-        let asked = Asked::Read { key: key.to_owned() };
-        let answered = self.note(member, asked, async {
+        let request = Request::Get { key: key.to_owned(), serializable: false };
+        let response = self.note(member, request, async {
             let options =
                 (self.reads == Reads::Serializable).then(|| GetOptions::new().with_serializable());
             let answer = client.get(key, options).await.ok()?;
             let revision = answer.header()?.revision();
-            let kv = answer.kvs().first();
-            let mod_revision = kv.map_or(0, |kv| kv.mod_revision());
-            let value = kv.map_or(Ok(""), |kv| kv.value_str()).ok()?.to_owned();
-            Some(Answered::Found { revision, mod_revision, value })
+            Some(Response::Found { revision, pairs: answer.kvs().iter().map(pair).collect() })
         });
-        match answered.await? {
-            Answered::Found { mod_revision, value, .. } => Some((mod_revision, value)),
+        match response.await? {
+            Response::Found { mut pairs, .. } => {
+                Some(pairs.pop().map(|pair| (pair.mod_revision, pair.value)).unwrap_or_default())
+            }
             _ => None,
         }
     }
@@ -375,19 +355,19 @@ impl Notes {
     async fn note(
         &self,
         member: usize,
-        asked: Asked,
-        call: impl Future<Output = Option<Answered>>,
-    ) -> Option<Answered> {
+        request: Request,
+        call: impl Future<Output = Option<Response>>,
+    ) -> Option<Response> {
         if let Some(pace) = &self.pace {
             pace.wait().await;
         }
-        let began = Instant::now();
-        let answered = tokio::time::timeout(PATIENCE, call).await.ok().flatten();
-        let ended = Instant::now();
-        let noted = answered.clone().unwrap_or(Answered::Unknown);
-        let operation = Operation { asked, answered: noted, began, ended };
-        self.operations.lock().expect("noting does not panic").push((member, operation));
-        answered
+        let began = moment::now();
+        let response = tokio::time::timeout(PATIENCE, call).await.ok().flatten();
+        let ended = moment::now();
+        let recorded = response.clone().unwrap_or(Response::Unknown);
+        let call = Call { member: Some(member), request, response: recorded, began, ended };
+        self.calls.lock().expect("noting does not panic").push(call);
+        response
     }
 }
 

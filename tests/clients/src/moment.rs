@@ -15,10 +15,19 @@ pub fn origin() -> Instant {
     *ORIGIN.get_or_init(Instant::now)
 }
 
+/// The time since the origin, as the rules count it.
+pub fn now() -> Duration {
+    origin().elapsed()
+}
+
+/// The time from the origin to `at`; zero if `at` is earlier.
+pub fn since_origin(at: Instant) -> Duration {
+    at.saturating_duration_since(origin())
+}
+
 /// Microseconds from the origin; 0 for what was before it.
 pub fn micros(at: Instant) -> u64 {
-    let since = at.saturating_duration_since(origin());
-    u64::try_from(since.as_micros()).expect("a process does not run for 500,000 years")
+    u64::try_from(since_origin(at).as_micros()).expect("a process does not run for 500,000 years")
 }
 
 /// The inverse of [`micros`].

@@ -1,5 +1,5 @@
 //! Writers of all kinds, and watches of all kinds beside them, which note everything for
-//! [`crate::watching`].
+//! [`holdfast_rules::watches`].
 //!
 //! Writers put, delete, delete ranges, write several keys at once and let leases end. Watches read
 //! beside them, at random speeds, leave at random moments, and go on from what they saw on whichever
@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use holdfast_rules::watches::{Interest, Note, Record, Summary, Witness};
+use holdfast_rules::{Call, History, Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::{JoinHandle, JoinSet};
@@ -19,7 +21,8 @@ use tonic::Status;
 
 use crate::addresses::Addresses;
 use crate::check::{AFTER_ELECTION, SOON, eventually, within};
-use crate::watching::{Interest, Note, Record, Summary, Witness};
+use crate::history::{self, text};
+use crate::moment;
 use crate::wire::{
     self, DeleteRangeRequest, Op, RequestOp, TxnRequest, WatchCall, WatchProgress, WatchRequest,
     WatchUnion, Wire,
@@ -66,14 +69,12 @@ pub struct Watchers {
 
 /// What the watches were told and the writers wrote.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct Recorded {
     /// What each member told the watch of everything from revision 1.
     pub witnesses: Vec<Record>,
     pub readers: Vec<Record>,
-    /// Acknowledged puts: revision, key and value.
-    pub acknowledged: Vec<(i64, Bytes, Bytes)>,
-    /// All values that anyone tried to write.
-    pub issued: HashSet<Bytes>,
+    /// All calls that put a value.
+    pub puts: Vec<Call>,
     pub calls: Vec<WriteCall>,
     /// The revision that nothing follows, and up to where compaction went.
     pub last: i64,
@@ -82,7 +83,7 @@ pub struct Told {
     pub caught_up: Duration,
 }
 
-impl Told {
+impl Recorded {
     /// Checks that the members tell one history, that the writers' answers fit it, and every watch.
     ///
     /// # Errors
@@ -90,11 +91,15 @@ impl Told {
     /// The first thing that is wrong.
     pub fn check(&self) -> Result<Summary, String> {
         let events: Vec<_> = self.witnesses.iter().map(Record::events).collect();
-        let witness = Witness::new(&events[0])?;
+        let witness = Witness::new(&events[0]).map_err(|violation| violation.to_string())?;
         if let Some(member) = events.iter().position(|theirs| *theirs != events[0]) {
             return Err(format!("members 0 and {member} tell different histories"));
         }
-        witness.check_writes(&self.acknowledged, &self.issued)?;
+        let changes: Vec<_> = events[0].iter().map(|event| event.change.clone()).collect();
+        let history = History::new(&self.puts, &changes).with_untracked(|change| change.deleted);
+        if let Some(violation) = holdfast_rules::check_keys(&history).1.first() {
+            return Err(violation.to_string());
+        }
         let mut total = Summary::default();
         for record in self.witnesses.iter().chain(&self.readers) {
             let summary = record.check(&witness, self.last);
@@ -117,15 +122,15 @@ impl Watchers {
         for place in 0..READERS {
             let watches = random.random_range(1..4);
             let interests = (0..watches).map(|_| interest(&mut random)).collect();
-            let who = 100 + place as u64;
-            readers.spawn(Reader::new(&run, who, Some(members + place), interests).read());
+            let client = 100 + place as u64;
+            readers.spawn(Reader::new(&run, client, Some(members + place), interests).read());
         }
         let interests = vec![Interest::everything(), interest(&mut random)];
         readers.spawn(Reader::new(&run, 99, None, interests).sleep_and_read());
         let compactor = tokio::spawn(run.clone().compact());
         let mut writers = JoinSet::new();
-        for who in 0..members * WRITERS_A_MEMBER {
-            writers.spawn(run.clone().write(who % members, who as u64));
+        for client in 0..members * WRITERS_A_MEMBER {
+            writers.spawn(run.clone().write(client % members, client as u64));
         }
         Watchers { run, witnesses, readers, writers, compactor }
     }
@@ -150,7 +155,7 @@ impl Watchers {
     ///
     /// If a watch was told what no watch may be told. One that does not see the end within 20 s is
     /// left to the check.
-    pub async fn stop(mut self) -> Told {
+    pub async fn stop(mut self) -> Recorded {
         let run = self.run;
         run.stop_writing.store(true, Ordering::Relaxed);
         self.writers.join_all().await;
@@ -182,11 +187,10 @@ impl Watchers {
             witnesses.push(records.expect("no panic").remove(0));
         }
         let writes = std::mem::take(&mut *run.writes.lock().expect("noting does not panic"));
-        Told {
+        Recorded {
             witnesses,
             readers,
-            acknowledged: writes.acknowledged,
-            issued: writes.issued,
+            puts: writes.puts,
             calls: writes.calls,
             last,
             compacted: run.compacted.load(Ordering::SeqCst),
@@ -219,8 +223,7 @@ pub struct Run {
 
 #[derive(Default)]
 struct Writes {
-    issued: HashSet<Bytes>,
-    acknowledged: Vec<(i64, Bytes, Bytes)>,
+    puts: Vec<Call>,
     calls: Vec<WriteCall>,
 }
 
@@ -228,8 +231,8 @@ struct Writes {
 #[derive(Debug, Clone, Copy)]
 pub struct WriteCall {
     pub member: usize,
-    pub began: Instant,
-    pub ended: Instant,
+    pub began: Duration,
+    pub ended: Duration,
     pub done: bool,
 }
 
@@ -251,36 +254,48 @@ impl Run {
         })
     }
 
-    fn random(&self, who: u64) -> StdRng {
-        StdRng::seed_from_u64(self.seed.wrapping_add(who.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+    fn random(&self, client: u64) -> StdRng {
+        StdRng::seed_from_u64(self.seed.wrapping_add(client.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 
     fn new_value(&self) -> Bytes {
-        let number = self.next_value.fetch_add(1, Ordering::Relaxed);
-        self.writes.lock().expect("noting does not panic").issued.insert(name(number));
-        value(number)
+        value(self.next_value.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn note(&self, revision: i64, puts: &[(Bytes, Bytes)]) {
+    /// Records a call that puts values and returns its revision. The outcome stays unknown if the future is dropped.
+    async fn record(
+        &self,
+        request: Request,
+        call: impl Future<Output = Result<i64, Status>>,
+    ) -> Result<i64, Status> {
+        let index = {
+            let puts = &mut self.writes.lock().expect("noting does not panic").puts;
+            let (began, ended) = (moment::now(), Duration::MAX);
+            puts.push(Call { member: None, request, response: Response::Unknown, began, ended });
+            puts.len() - 1
+        };
+        let revision = call.await?;
         self.newest.fetch_max(revision, Ordering::Relaxed);
-        let mut writes = self.writes.lock().expect("noting does not panic");
-        let named = puts.iter().map(|(key, value)| (revision, key.clone(), name_in(value)));
-        writes.acknowledged.extend(named);
+        let call = &mut self.writes.lock().expect("noting does not panic").puts[index];
+        (call.response, call.ended) = (Response::Done { revision }, moment::now());
+        Ok(revision)
     }
 
-    async fn write(self: Arc<Run>, member: usize, who: u64) {
-        let mut random = self.random(who);
+    async fn put(&self, wire: &Wire, key: Bytes, lease: i64) -> Result<i64, Status> {
+        let value = self.new_value();
+        let request = Request::Put { key: text(&key), value: text(&name_in(&value)), lease };
+        self.record(request, wire.put_leased(key, value, lease)).await
+    }
+
+    async fn write(self: Arc<Run>, member: usize, client: u64) {
+        let mut random = self.random(client);
         let wire = Wire::lazy(&self.endpoints[member]);
         while !self.stop_writing.load(Ordering::Relaxed) {
             // What has no answer is unknown: the witness will tell.
-            let began = Instant::now();
+            let began = moment::now();
             let done = tokio::time::timeout(PATIENCE, self.write_once(&wire, &mut random)).await;
-            let call = WriteCall {
-                member,
-                began,
-                ended: Instant::now(),
-                done: matches!(done, Ok(Ok(()))),
-            };
+            let call =
+                WriteCall { member, began, ended: moment::now(), done: matches!(done, Ok(Ok(()))) };
             self.writes.lock().expect("noting does not panic").calls.push(call);
             let pause = match done {
                 Ok(Ok(())) => random.random_range(WRITER_PAUSE_MS),
@@ -293,9 +308,7 @@ impl Run {
     async fn write_once(&self, wire: &Wire, random: &mut StdRng) -> Result<(), Status> {
         match random.random_range(0..100) {
             0..45 => {
-                let (key, value) = (any_key(random), self.new_value());
-                let revision = wire.put(key.clone(), value.clone()).await?;
-                self.note(revision, &[(key, value)]);
+                self.put(wire, any_key(random), 0).await?;
             }
             45..65 => {
                 wire.delete(any_key(random), "").await?;
@@ -324,15 +337,15 @@ impl Run {
             if random.random_bool(0.7) {
                 let value = self.new_value();
                 ops.push(wire::put_op(key.clone(), value.clone()));
-                puts.push((key, value));
+                puts.push((text(&key), text(&name_in(&value))));
             } else {
                 let delete = DeleteRangeRequest { key, range_end: Bytes::new() };
                 ops.push(RequestOp { request: Some(Op::Delete(delete)) });
             }
         }
         let txn = TxnRequest { success: ops, ..TxnRequest::default() };
-        let answer = wire.txn(txn).await?;
-        self.note(answer.header.map_or(0, |h| h.revision), &puts);
+        let call = async { Ok(wire.txn(txn).await?.header.map_or(0, |header| header.revision)) };
+        self.record(Request::Txn { compares: Vec::new(), puts }, call).await?;
         Ok(())
     }
 
@@ -340,9 +353,7 @@ impl Run {
     async fn write_leased(&self, wire: &Wire, random: &mut StdRng) -> Result<(), Status> {
         let lease = wire.lease_grant(2, 0).await?.id;
         for _ in 0..random.random_range(1..4) {
-            let (key, value) = (any_key(random), self.new_value());
-            let revision = wire.put_leased(key.clone(), value.clone(), lease).await?;
-            self.note(revision, &[(key, value)]);
+            self.put(wire, any_key(random), lease).await?;
         }
         if random.random_bool(0.5) {
             wire.lease_revoke(lease).await?;
@@ -409,6 +420,7 @@ fn any_key(random: &mut StdRng) -> Bytes {
 /// What readers watch, by turns.
 fn interest(random: &mut StdRng) -> Interest {
     let all = Interest { key: "k/".into(), range_end: "k0".into(), ..Interest::default() };
+    let key = |n| text(&key(n));
     let prev_kv = random.random_bool(0.5);
     let from = random.random_range(0..KEYS - 1);
     let to = random.random_range(from + 1..KEYS);
@@ -419,7 +431,7 @@ fn interest(random: &mut StdRng) -> Interest {
         3 => Interest { no_put: true, prev_kv, ..all },
         4 => Interest { no_delete: true, prev_kv, ..all },
         5 => {
-            let range_end = Bytes::from_static(&[0]);
+            let range_end = "\0".to_owned();
             Interest { key: key(from), range_end, prev_kv, ..Interest::default() }
         }
         _ => Interest::everything(),
@@ -438,7 +450,7 @@ struct Reader {
     /// Its place in [`Run::seen`]; `None` for the sleeper, which nothing waits for.
     place: Option<usize>,
     /// What comes of it at random: to leave, and to pause.
-    restless: bool,
+    erratic: bool,
 }
 
 struct Watch {
@@ -448,25 +460,25 @@ struct Watch {
 }
 
 impl Reader {
-    fn new(run: &Arc<Run>, who: u64, place: Option<usize>, interests: Vec<Interest>) -> Reader {
+    fn new(run: &Arc<Run>, client: u64, place: Option<usize>, interests: Vec<Interest>) -> Reader {
         let watch = |interest| Watch { record: Record::new(interest), next: 1 };
         Reader {
             run: run.clone(),
-            random: run.random(who),
+            random: run.random(client),
             members: (0..run.endpoints.len()).collect(),
             watches: interests.into_iter().map(watch).collect(),
             ahead: 0,
             place,
-            restless: true,
+            erratic: true,
         }
     }
 
     /// Everything that one member tells, read at once and in one piece as far as the member lives.
     fn witness(run: &Arc<Run>, member: usize) -> Reader {
-        let who = 800 + member as u64;
-        let mut reader = Reader::new(run, who, Some(member), vec![Interest::everything()]);
+        let client = 800 + member as u64;
+        let mut reader = Reader::new(run, client, Some(member), vec![Interest::everything()]);
         reader.members = vec![member];
-        reader.restless = false;
+        reader.erratic = false;
         reader
     }
 
@@ -488,7 +500,7 @@ impl Reader {
         while !self.done() {
             let turn = self.random.random_range(0..self.members.len());
             let member = self.members[turn];
-            let answers = match self.restless {
+            let answers = match self.erratic {
                 true => self.random.random_range(1..300),
                 false => usize::MAX,
             };
@@ -505,7 +517,7 @@ impl Reader {
         let mut call = self.open(member).await?;
         let mut progress = tokio::time::interval(PROGRESS_EVERY);
         for _ in 0..answers {
-            if self.restless {
+            if self.erratic {
                 let pause = match self.random.random_range(0..200) {
                     0 => self.random.random_range(200..1000),
                     1..20 => self.random.random_range(0..40),
@@ -543,7 +555,7 @@ impl Reader {
         let fragment = self.random.random_bool(0.3);
         let create = |(id, watch): (usize, &Watch)| -> WatchRequest {
             let id = i64::try_from(id).expect("few") + 1;
-            wire::create(watch.record.interest.create(id, watch.next, fragment))
+            history::watch_request(&watch.record.interest, id, watch.next, fragment)
         };
         // Progress is told of a whole stream, and not before its latest watch has begun: one that has
         // seen the end would wait for what never comes, and keep the others waiting.
@@ -601,6 +613,7 @@ impl Reader {
                 if !fragment {
                     watch.next = watch.next.max(last + 1);
                 }
+                let events = history::events(&events);
                 watch.record.notes.push(Note::Events { events, fragment, compacted });
             }
         }
@@ -641,7 +654,7 @@ async fn settle(run: &Run) -> (i64, Instant) {
     .await;
     loop {
         let settled = Instant::now();
-        let now = wire.put("other/end", run.new_value()).await.expect("a put");
+        let now = run.put(wire, "other/end".into(), 0).await.expect("a put");
         if now == before + 1 {
             return (now, settled);
         }

@@ -9,8 +9,8 @@ use etcd_client::LockOptions;
 use holdfast_client_tests::check::{SOON, eventually, report, within};
 use holdfast_client_tests::compose::{Compose, Fault};
 use holdfast_client_tests::holders::{Crowd, MANNERS};
-use holdfast_client_tests::holding::{Limits, Rule};
 use holdfast_client_tests::load::Load;
+use holdfast_rules::{Limits, Rule};
 
 const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
 
@@ -99,19 +99,22 @@ async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     // A member that is cut off from a client does not hear that it goes. What that client had asked for
     // may be done once the member is back, and stays until its lease ends.
     let mut unheard = history.clone();
-    for (fault, window) in kinds.iter().zip(&mut unheard.faults) {
+    for (fault, window) in kinds.iter().zip(&mut unheard.clock.faults) {
         if *fault == Fault::Disconnect {
             window.1 += OPEN_CALLS;
         }
     }
     broken.retain(|broken| broken.rule != Rule::NoGhost);
     broken.extend(unheard.check().1.into_iter().filter(|broken| broken.rule == Rule::NoGhost));
-    report(&format!("SEED={seed}: {} grants", summary.grants));
+    report(&format!("SEED={seed}: {} grants", summary.locks.grants));
     for broken in broken.iter().take(20) {
-        eprintln!("{:?}: {}", broken.rule, broken.what);
+        eprintln!("{:?}: {}", broken.rule, broken.details);
     }
     assert!(broken.is_empty(), "{} promises were broken", broken.len());
-    assert!(summary.waited > goal / 4 && summary.guarded > goal / 4, "{summary:?}");
+    assert!(
+        summary.waiters.waited > goal / 4 && summary.fencing.accepted > goal / 4,
+        "{summary:?}"
+    );
 }
 
 /// Lets one container fail, the leader's or another's, and heals it once the others have gone on.

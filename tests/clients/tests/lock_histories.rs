@@ -3,7 +3,7 @@
 //! Clients of the Lock service, candidates, and clients that follow Go's recipe share the same names.
 //! They cancel, drop their connections, ask again and end their leases; the leader is killed and comes
 //! back.
-//! What each was told is then held against a watch from revision 1: see `src/holding.rs`.
+//! What each was told is then held against a watch from revision 1: see `tests/promises/rules`.
 //!
 //! `SEED` replays the choices of the clients (what the machine does between them it cannot replay).
 //! `LOCK_CLIENTS`, `LOCK_NAMES`, `LOCK_GRANTS` and `LOCK_KILLS` set the size.
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use holdfast_client_tests::check::{report, spread};
 use holdfast_client_tests::holders::{Crowd, MANNERS};
-use holdfast_client_tests::holding::{Limits, Rule};
 use holdfast_client_tests::{Cluster, target_is_etcd};
+use holdfast_rules::{Limits, Rule};
 
 /// Twice the election timeout, which is one second, and another; a wake-up takes a few milliseconds,
 /// but less than this is not told apart from a busy machine.
@@ -23,7 +23,7 @@ const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Durat
 
 /// What etcd is known for: candidates elected after their lease ended, waiters that are not told of
 /// it, keys left behind by who goes away in the wrong moment, and keys taken from who asks again.
-const OF_ETCD: [Rule; 4] = [Rule::NoPhantom, Rule::HearsTheEnd, Rule::NoGhost, Rule::Lasting];
+const OF_ETCD: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
 
 fn number(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
@@ -66,15 +66,13 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     let swept = run.swept.load(Ordering::Relaxed);
     report(&format!(
         "{} grants in {took:.1?}; leases that the janitor ended: {swept}",
-        summary.grants
+        summary.locks.grants
     ));
-    report(&format!("release to grant, without faults: {}", spread(&summary.wake_ups)));
-    let counts =
-        holdfast_client_tests::holding::Summary { wake_ups: Vec::new(), ..summary.clone() };
-    report(&format!("{counts:?}"));
+    report(&format!("release to grant, without faults: {}", spread(&summary.waiters.wake_ups.0)));
+    report(&format!("{summary:?}"));
     let mut by_rule: BTreeMap<Rule, Vec<&str>> = BTreeMap::new();
     for b in &broken {
-        by_rule.entry(b.rule).or_default().push(&b.what);
+        by_rule.entry(b.rule).or_default().push(&b.details);
     }
     if target_is_etcd() {
         for rule in OF_ETCD {
@@ -90,11 +88,14 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     }
     assert!(by_rule.is_empty(), "promises were broken: SEED={seed}");
     // Otherwise it was no test of anything.
-    assert!(summary.waited > goal / 4 && summary.guarded > goal / 4, "{counts:?}");
-    assert!(summary.given_up > 0 && summary.asked_again > 0, "{counts:?}");
-    assert!(summary.guarded_refused > 0, "{counts:?}");
-    assert!(summary.proclaimed > 0 && summary.leaders_seen > 0, "{counts:?}");
-    assert!(summary.leaders_told > 0, "{counts:?}");
+    assert!(
+        summary.waiters.waited > goal / 4 && summary.fencing.accepted > goal / 4,
+        "{summary:?}"
+    );
+    assert!(summary.waiters.cancelled > 0 && summary.waiters.retried > 0, "{summary:?}");
+    assert!(summary.fencing.refused > 0, "{summary:?}");
+    assert!(summary.elections.proclaimed > 0 && summary.elections.leader_reads > 0, "{summary:?}");
+    assert!(summary.elections.observations > 0, "{summary:?}");
     let has_decimal_keys =
         history.changes.iter().any(|c| c.lease > 9 && c.key.ends_with(&format!("/{}", c.lease)));
     assert!(has_decimal_keys || target_is_etcd(), "no client used a decimal key");

@@ -16,11 +16,11 @@ use holdfast_client_tests::raw::{
     self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest, LockResponse,
     UnlockRequest,
 };
-use holdfast_client_tests::watching::{Interest, Note, Record, Witness};
 use holdfast_client_tests::wire::{
     self, DELETE, KeyValue, RangeRequest, WatchRequest, WatchResponse, Wire,
 };
-use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd};
+use holdfast_client_tests::{Cluster, Etcdctl, history, target_is_etcd};
+use holdfast_rules::watches::{Interest, Note, Record, Witness};
 use prost::{Message, Oneof};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -306,7 +306,7 @@ impl Client {
         channel: &Channel,
         watched: &mut Watched,
     ) -> Result<(), Status> {
-        let create = wire::create(watched.record.interest.create(1, watched.next, false));
+        let create = history::watch_request(&watched.record.interest, 1, watched.next, false);
         watched.record.notes.push(Note::Began { from: watched.next });
         let (mut answers, _requests): (Streaming<WatchResponse>, _) =
             self.open(channel, "/etcdserverpb.Watch/Watch", create).await?;
@@ -450,7 +450,7 @@ struct Watched {
 
 impl Watched {
     fn new(from: i64) -> Watched {
-        let range_end = wire::prefix_end(SEEN.as_bytes());
+        let range_end = history::text(&wire::prefix_end(SEEN.as_bytes()));
         let interest = Interest { key: SEEN.into(), range_end, ..Interest::default() };
         Watched { record: Record::new(interest), next: from }
     }
@@ -458,7 +458,7 @@ impl Watched {
     fn take(&mut self, answer: WatchResponse) {
         if let Some(last) = answer.events.last() {
             self.next = last.revision() + 1;
-            let events = answer.events;
+            let events = history::events(&answer.events);
             self.record.notes.push(Note::Events { events, fragment: false, compacted: 0 });
         }
     }
@@ -598,7 +598,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     let records = within(AFTER_ELECTION, "all clients are done", clients.join_all()).await;
     run.check();
     let events = history(&wire, last).await;
-    let witness = Witness::new(&events).expect("a history");
+    let witness = Witness::new(&history::events(&events)).expect("a history");
     let mut told = 0;
     for record in records.into_iter().flatten() {
         told += record.check(&witness, last).unwrap_or_else(|broken| panic!("{broken}")).events;
@@ -628,7 +628,7 @@ async fn held(cluster: &Cluster) -> Vec<(String, i64)> {
 
 /// Everything that has happened up to `last`.
 async fn history(wire: &Wire, last: i64) -> Vec<wire::Event> {
-    let create: WatchRequest = wire::create(Interest::everything().create(1, 1, false));
+    let create: WatchRequest = history::watch_request(&Interest::everything(), 1, 1, false);
     let mut watch = wire.watch(vec![create]).await.expect("a watch");
     let mut events: Vec<wire::Event> = Vec::new();
     while events.last().is_none_or(|event| event.revision() < last) {
@@ -648,7 +648,7 @@ async fn a_paused_member_keeps_its_clients_connections() {
     let wire = Wire::connect(&cluster.endpoint(0)).await;
     let interest = Interest { key: "seen".into(), ..Interest::default() };
     let mut watch =
-        wire.watch(vec![wire::create(interest.create(1, 0, false))]).await.expect("a watch");
+        wire.watch(vec![history::watch_request(&interest, 1, 0, false)]).await.expect("a watch");
     assert!(watch.next().await.expect("an answer").created);
     let lock = async |wire: &Wire| {
         let lease = wire.lease_grant(TTL, 0).await.expect("a lease").id;

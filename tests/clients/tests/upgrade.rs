@@ -13,13 +13,13 @@ use etcd_client::{LockOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
 use holdfast_client_tests::crowd::seed;
 use holdfast_client_tests::holders::{Crowd, HEX_MANNERS};
-use holdfast_client_tests::holding::Limits;
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
 use holdfast_client_tests::program::{next_release, program, released};
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
+use holdfast_rules::Limits;
 use serde_json::Value;
 use tokio::task::block_in_place;
 
@@ -198,7 +198,10 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
     let history = crowd.finish(cluster, replaced, LIMITS).await;
     let (summary, broken) = history.check();
     assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
-    assert!(summary.waited > GRANTS && summary.guarded > GRANTS, "too little: {summary:?}");
+    assert!(
+        summary.waiters.waited > GRANTS && summary.fencing.accepted > GRANTS,
+        "too little: {summary:?}"
+    );
     check_agreement(cluster).await;
 }
 

@@ -1,5 +1,5 @@
 //! What a watch guarantees, held against a run with faults: the nine guarantees of
-//! [`holdfast_client_tests::watching`].
+//! [`holdfast_rules::watches`].
 //!
 //! The clients are those of `src/watchers.rs`. Meanwhile members are killed and restarted, and leaders
 //! change.
@@ -39,9 +39,9 @@ async fn watches_keep_all_nine_guarantees_while_members_die() {
         faults(&mut cluster, &watchers).await;
     }
     watchers.flows(REVISIONS_A_FAULT).await;
-    let told = watchers.stop().await;
-    let total = told.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
-    let (last, compacted, caught_up) = (told.last, told.compacted, told.caught_up);
+    let recorded = watchers.stop().await;
+    let total = recorded.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
+    let (last, compacted, caught_up) = (recorded.last, recorded.compacted, recorded.caught_up);
     report(&format!("{last} revisions, compacted up to {compacted}, in {:?}", start.elapsed()));
     report(&format!("{total:?}; all watches at the end after {caught_up:?}"));
     assert!(caught_up < CAUGHT_UP, "the last watch took {caught_up:?}");

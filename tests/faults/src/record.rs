@@ -4,20 +4,21 @@
 //! members and what became of it. The verdict is a function of these two and nothing else. Times are
 //! microseconds since the run began.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::watching::Record;
-use holdfast_client_tests::{history, holding, moment};
+use holdfast_client_tests::moment;
+use holdfast_rules::watches::Record;
+use holdfast_rules::{Call, Change, Outcome, Request};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup};
-use crate::witness::Told;
-use crate::workloads::{lease, member, observing, txn};
+use crate::witness::Witnessed;
 
 pub const HISTORY: &str = "history.jsonl";
 pub const NEMESIS: &str = "nemesis.jsonl";
@@ -26,28 +27,16 @@ pub const NEMESIS: &str = "nemesis.jsonl";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Line {
-    /// A call of `register`.
-    Operation { member: usize, operation: history::Operation },
-    /// A call of `txn`.
-    Txn(txn::Call),
-    /// A call of `lease`.
-    Lease(lease::Call),
-    /// A call of `lock` or `election`.
-    Hold(holding::Call),
-    /// What an observer of an election was told.
-    Observed(observing::Seen),
-    /// A call of `member`.
-    Member(member::Call),
+    /// A call that counts as load.
+    Call(Call),
+    /// A call that is checked but is no load: a message to an observer, or a put within [`Line::Wrote`].
+    Uncounted(Call),
     /// One revision as the witnesses of all members tell it.
-    Revision(Told),
+    Revision(Witnessed),
     /// One revision as this member tells it, which another does not tell so.
-    Differs { member: usize, told: Told },
+    Differs { member: usize, witnessed: Witnessed },
     /// What one watch was told, and whether it is the witness of `watch`.
     Watched { witness: bool, record: Record },
-    /// A put of `watch` that was acknowledged.
-    Acknowledged { revision: i64, key: String, value: String },
-    /// A value that `watch` tried to write.
-    Issued { value: String },
     /// One turn of a writer of `watch`.
     Wrote(Span),
     /// The revision that nothing follows in `watch`, and how soon all watches had seen it.
@@ -60,60 +49,56 @@ pub enum Line {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Span {
     pub member: Option<usize>,
-    #[serde(with = "moment")]
-    pub began: Instant,
-    #[serde(with = "moment")]
-    pub ended: Instant,
+    pub began: Duration,
+    pub ended: Duration,
     pub outcome: Outcome,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Outcome {
-    Done,
-    Refused,
-    Unknown,
 }
 
 impl Line {
     /// What the witness tells of one revision.
-    pub fn told(&self) -> Option<&Told> {
-        if let Line::Revision(told) = self { Some(told) } else { None }
+    pub fn witnessed(&self) -> Option<&Witnessed> {
+        if let Line::Revision(witnessed) = self { Some(witnessed) } else { None }
     }
 
     /// The call that this line is about.
     pub fn span(&self) -> Option<Span> {
-        let span = |member, began: Instant, ended: Instant, outcome| {
-            Some(Span { member, began, ended, outcome })
-        };
         match self {
-            Line::Operation { member, operation: o } => {
-                let outcome = match o.answered {
-                    history::Answered::Unknown => Outcome::Unknown,
-                    history::Answered::Refused { .. } => Outcome::Refused,
-                    _ => Outcome::Done,
-                };
-                span(Some(*member), o.began, o.ended, outcome)
-            }
-            Line::Txn(call) => span(Some(call.member), call.began, call.ended, call.outcome()),
-            Line::Lease(call) => span(Some(call.member), call.began, call.ended, call.outcome()),
-            Line::Member(call) => span(Some(call.member), call.began, call.ended, call.outcome()),
-            // Nobody was asked.
-            Line::Hold(holding::Call { asked: holding::Asked::Work { .. }, .. }) => None,
-            Line::Hold(call) => {
-                let outcome = match call.answered {
-                    holding::Answered::Failed => Outcome::Unknown,
-                    holding::Answered::Refused { .. } | holding::Answered::GivenUp => {
-                        Outcome::Refused
-                    }
-                    _ => Outcome::Done,
-                };
-                span(None, call.began, call.ended, outcome)
-            }
+            // Not an RPC.
+            Line::Call(Call { request: Request::Work { .. }, .. }) => None,
+            Line::Call(call) => Some(Span {
+                member: call.member,
+                began: call.began,
+                ended: call.ended,
+                outcome: call.outcome(),
+            }),
             Line::Wrote(span) => Some(*span),
             _ => None,
         }
     }
+}
+
+/// All calls in a history.
+pub fn calls(lines: &[Line]) -> Vec<Call> {
+    let calls = lines.iter().filter_map(|line| match line {
+        Line::Call(call) | Line::Uncounted(call) => Some(call.clone()),
+        _ => None,
+    });
+    calls.collect()
+}
+
+/// The witnessed changes under `prefix`.
+pub fn changes(lines: &[Line], prefix: &str) -> Vec<Change> {
+    let changes = lines.iter().filter_map(Line::witnessed).flat_map(|revision| &revision.changes);
+    changes.filter(|change| change.key.starts_with(prefix)).cloned().collect()
+}
+
+/// When each revision was first witnessed.
+pub fn seen(lines: &[Line]) -> BTreeMap<i64, Duration> {
+    lines
+        .iter()
+        .filter_map(Line::witnessed)
+        .map(|witnessed| (witnessed.revision, witnessed.first_seen()))
+        .collect()
 }
 
 /// One line of what was done to the members.
@@ -203,8 +188,8 @@ pub fn comparable(hashes: &[Option<(u32, i64)>]) -> bool {
 
 /// Whether two members have other contents, compacted alike.
 pub fn apart(hashes: &[Option<(u32, i64)>]) -> bool {
-    let told: Vec<(u32, i64)> = hashes.iter().copied().flatten().collect();
-    told.iter().any(|a| told.iter().any(|b| a.1 == b.1 && a.0 != b.0))
+    let witnessed: Vec<(u32, i64)> = hashes.iter().copied().flatten().collect();
+    witnessed.iter().any(|a| witnessed.iter().any(|b| a.1 == b.1 && a.0 != b.0))
 }
 
 /// The deeds, written as they are done.

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write;
 use std::time::Instant;
 
-use holdfast_client_tests::holding::tenures;
+use holdfast_client_tests::holders::QUEUES;
 use holdfast_client_tests::moment::micros;
+use holdfast_rules::{History, Outcome};
 
-use crate::record::{Deed, Line, Outcome, What, faults};
+use crate::record::{self, Deed, Line, What, faults};
 use crate::resources::Sample;
 use crate::verdict::Judgement;
-use crate::witness::{Told, held};
 
 const WIDTH: f64 = 1100.0;
 /// Left of every picture, for what its rows and values are called.
@@ -171,8 +171,8 @@ impl Page {
         }
         let mut drawn = HashSet::new();
         for span in lines.iter().filter_map(Line::span) {
-            let x = self.x(seconds(span.ended));
-            let y = y_of(span.ended.saturating_duration_since(span.began).as_secs_f64() * 1e3);
+            let x = self.x(span.ended.as_secs_f64());
+            let y = y_of(span.ended.saturating_sub(span.began).as_secs_f64() * 1e3);
             let colour = match span.outcome {
                 Outcome::Done => COLOURS[0],
                 Outcome::Refused => COLOURS[1],
@@ -193,7 +193,7 @@ impl Page {
         let mut done: BTreeMap<u64, usize> = BTreeMap::new();
         let mut unknown: BTreeMap<u64, usize> = BTreeMap::new();
         for span in lines.iter().filter_map(Line::span) {
-            let bucket = micros(span.ended) / BUCKET_MICROS;
+            let bucket = span.ended.as_micros() as u64 / BUCKET_MICROS;
             let counts = if span.outcome == Outcome::Unknown { &mut unknown } else { &mut done };
             *counts.entry(bucket).or_default() += 1;
         }
@@ -263,21 +263,24 @@ impl Page {
 
     /// A row a lock: who held it.
     fn holds(&mut self, lines: &[Line]) {
-        let told: Vec<&Told> = lines.iter().filter_map(Line::told).collect();
-        let tenures = tenures(&held(&told));
-        if tenures.is_empty() {
+        let changes = record::changes(lines, QUEUES);
+        if changes.is_empty() {
             return;
         }
-        let mut names: Vec<&str> = tenures.iter().map(|t| t.name.as_str()).collect();
+        let (calls, seen) = (record::calls(lines), record::seen(lines));
+        let history = History::new(&calls, &changes);
+        let mut names: Vec<&str> = history.queued().map(|(name, _)| name).collect();
         names.dedup();
         self.begin("Who held each lock, or led each election", ROW * names.len() as f64);
         for (row, name) in names.iter().enumerate() {
             let y = 12.0 + ROW * row as f64;
-            self.label(y + ROW / 2.0, name);
-            for (at, tenure) in tenures.iter().filter(|t| t.name == *name).enumerate() {
-                let from = seconds(tenure.from.1);
-                let to = tenure.until.map_or(self.seconds, |until| seconds(until.1));
-                let text = format!("{} with token {}", tenure.key, tenure.token);
+            self.label(y + ROW / 2.0, name.trim_start_matches(QUEUES));
+            let queue = history.queued().filter(|(queue, _)| queue == name);
+            let holds = queue.filter_map(|(_, hold)| Some((hold.turn?, hold)));
+            for (at, (turn, hold)) in holds.enumerate() {
+                let from = seen[&turn].as_secs_f64();
+                let to = hold.deleted.map_or(self.seconds, |deleted| seen[&deleted].as_secs_f64());
+                let text = format!("{} with token {}", hold.key, hold.created);
                 self.bar((from, to), y, COLOURS[at % 2], &text);
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use holdfast_client_tests::addresses::Addresses;
 use holdfast_client_tests::program::command;
+use holdfast_rules::membership::sequence::MAX_LEARNERS;
 use tokio::time::Instant;
 
 use crate::cell::{Fault, Setup, Workload};
@@ -16,7 +17,7 @@ use crate::net::Net;
 use crate::record::{self, Deeds, HISTORY, Line, What};
 use crate::resources::Sampler;
 use crate::witness::Witnesses;
-use crate::workloads::{Running, member};
+use crate::workloads::Running;
 
 /// All members serve this soon after their first start.
 const START: Duration = Duration::from_secs(30);
@@ -50,7 +51,7 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     if matches!(setup.fault, Fault::Snapshot | Fault::All) {
         flags.extend(["--snapshot-count", SNAPSHOT_COUNT]);
     }
-    let learners = member::LEARNERS.to_string();
+    let learners = MAX_LEARNERS.to_string();
     if setup.workload == Workload::Member {
         // The check asks that all have been connected for five seconds before a learner is added:
         // hardly ever, while faults follow each other.

@@ -5,22 +5,23 @@ use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::watchers::Told as Watched;
-use holdfast_client_tests::{history, holding, load};
+use holdfast_client_tests::moment::since_origin;
+use holdfast_client_tests::{holders, load, watchers};
+use holdfast_rules::membership::sequence;
+use holdfast_rules::transactions::check_balances;
+use holdfast_rules::{Call, History, Limits, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup, Workload};
-use crate::record::{Deed, Line, Outcome, What, apart, comparable, faults, millis};
+use crate::record::{Deed, Line, What, apart, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Use, growth, uses};
-use crate::witness::{Told, held, written};
-use crate::workloads::{lease, member, observing, txn};
+use crate::workloads::{lease, member, txn};
 
 /// The judgement, beside the record.
 pub const VERDICT: &str = "verdict.json";
 
 /// Twice the election timeout, which is one second, and another.
-const LIMITS: holding::Limits =
-    holding::Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
+const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The promise is two seconds; the rest is for a machine that is busy with the run itself.
 const CAUGHT_UP_MS: u64 = 8000;
@@ -196,7 +197,8 @@ impl Judge<'_> {
             }
             acknowledged += 1;
             if let (Some(from), Some(until)) = (quiet, until) {
-                early += usize::from((from..until.at).contains(&span.ended));
+                early +=
+                    usize::from((since_origin(from)..since_origin(until.at)).contains(&span.ended));
             }
         }
         let time = match (quiet, until) {
@@ -328,73 +330,67 @@ impl Judge<'_> {
         for line in self.lines {
             match line {
                 Line::Failed { what } => self.violations.push(what.clone()),
-                Line::Differs { member, told } => self.violations.push(format!(
+                Line::Differs { member, witnessed } => self.violations.push(format!(
                     "members tell different histories: member {member} at {}: {:?}",
-                    told.revision, told.changes
+                    witnessed.revision, witnessed.changes
                 )),
                 _ => {}
             }
         }
     }
 
-    fn told(&self) -> Vec<&Told> {
-        self.lines.iter().filter_map(Line::told).collect()
+    fn clock(&self) -> WallClock {
+        let faults = faults(self.deeds).into_iter();
+        WallClock {
+            seen: seen(self.lines),
+            faults: faults.map(|(_, from, to)| (since_origin(from), since_origin(to))).collect(),
+            limits: LIMITS,
+            end: since_origin(self.deeds.last().expect("the setup is recorded").at),
+        }
+    }
+
+    /// Adds the result of a check to the judgement, and returns its summary.
+    fn report<S: fmt::Debug>(&mut self, (summary, violations): (S, Vec<Violation>)) -> S {
+        self.violations.extend(violations.iter().map(ToString::to_string));
+        self.facts.push(format!("{summary:?}"));
+        summary
     }
 
     fn workload(&mut self) {
+        let calls = calls(self.lines);
         match self.setup.workload {
-            Workload::Register => self.register(),
-            Workload::Txn => self.txn(),
-            Workload::Watch => self.watch(),
-            Workload::Lease => self.lease(),
-            Workload::Lock | Workload::Election => self.hold(),
-            Workload::Member => self.member(),
+            Workload::Register => {
+                self.report(load::check(&calls, &changes(self.lines, load::PREFIX)));
+            }
+            Workload::Txn => self.txn(&calls),
+            Workload::Watch => self.watch(calls),
+            Workload::Lease => self.lease(&calls),
+            Workload::Lock | Workload::Election => self.hold(calls),
+            Workload::Member => self.member(&calls),
         }
     }
 
-    fn register(&mut self) {
-        let operation = |l: &Line| match l {
-            Line::Operation { operation, .. } => Some(operation.clone()),
-            _ => None,
-        };
-        let operations: Vec<_> = self.lines.iter().filter_map(operation).collect();
-        let checked = written(&self.told(), load::PREFIX).and_then(|history| {
-            let summary = history::check(&operations, &history)?;
-            load::check_counters(&operations, &history)?;
-            Ok(summary)
-        });
-        match checked {
-            Ok(summary) => self.facts.push(format!("{summary:?}")),
-            Err(what) => self.violations.push(what),
+    fn keys(&mut self, calls: &[Call], prefix: &str) {
+        self.report(holdfast_rules::check_keys(&History::new(calls, &changes(self.lines, prefix))));
+    }
+
+    fn txn(&mut self, calls: &[Call]) {
+        self.keys(calls, txn::PREFIX);
+        if let Err(violation) = check_balances(calls, txn::ACCOUNTS, txn::TOTAL) {
+            self.violations.push(violation.to_string());
         }
     }
 
-    fn txn(&mut self) {
-        let call = |l: &Line| if let Line::Txn(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<txn::Call> = self.lines.iter().filter_map(call).collect();
-        match txn::check(&calls, &self.told()) {
-            Ok(summary) => self.facts.push(format!("{summary:?}")),
-            Err(what) => self.violations.push(what),
-        }
-    }
-
-    fn watch(&mut self) {
-        let mut told = Watched::default();
+    fn watch(&mut self, puts: Vec<Call>) {
+        let mut witnessed = watchers::Recorded { puts, ..Default::default() };
         let mut ended = false;
         for line in self.lines {
             match line {
-                Line::Watched { witness: true, record } => told.witnesses.push(record.clone()),
-                Line::Watched { witness: false, record } => told.readers.push(record.clone()),
-                Line::Acknowledged { revision, key, value } => {
-                    let (key, value) = (key.clone().into(), value.clone().into());
-                    told.acknowledged.push((*revision, key, value));
-                }
-                Line::Issued { value } => {
-                    told.issued.insert(value.clone().into());
-                }
+                Line::Watched { witness: true, record } => witnessed.witnesses.push(record.clone()),
+                Line::Watched { witness: false, record } => witnessed.readers.push(record.clone()),
                 Line::End { revision, compacted, caught_up_ms } => {
                     ended = true;
-                    (told.last, told.compacted) = (*revision, *compacted);
+                    (witnessed.last, witnessed.compacted) = (*revision, *compacted);
                     if *caught_up_ms > CAUGHT_UP_MS {
                         let what = format!("the last watch caught up after {caught_up_ms} ms");
                         self.violations.push(what);
@@ -407,35 +403,28 @@ impl Judge<'_> {
             self.invalid.push("the watches did not come to an end".to_owned());
             return;
         }
-        match told.check() {
-            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", told.last)),
+        match witnessed.check() {
+            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", witnessed.last)),
             Err(what) => self.violations.push(what),
         }
     }
 
-    fn lease(&mut self) {
-        let call = |l: &Line| if let Line::Lease(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<lease::Call> = self.lines.iter().filter_map(call).collect();
-        let mut disturbed: Vec<(Instant, Instant)> =
-            faults(self.deeds).into_iter().map(|(_, from, to)| (from, to)).collect();
-        let elected = self.deeds.iter().filter(|d| matches!(d.what, What::Leads { .. }));
-        disturbed.extend(elected.map(|d| (d.at, d.at)));
-        let over = self.deeds.last().expect("there is a setup").at;
-        match lease::check(&calls, &self.told(), &disturbed, over) {
-            Ok(summary) => {
-                if summary.ran_out < 10 {
-                    self.invalid.push(format!("{} leases ran out", summary.ran_out));
-                }
-                self.facts.push(format!("{summary:?}"));
-            }
-            Err(found) => self.violations.extend(found),
+    fn lease(&mut self, calls: &[Call]) {
+        let mut clock = self.clock();
+        // A new leader may restart the TTL, even without a fault.
+        let elections = self.deeds.iter().filter(|d| matches!(d.what, What::Leads { .. }));
+        clock.faults.extend(elections.map(|d| (since_origin(d.at), since_origin(d.at))));
+        let changes = changes(self.lines, lease::PREFIX);
+        let (summary, violations) = holdfast_rules::check(&History::new(calls, &changes), &clock);
+        let expired = self.report((summary.leases, violations)).expired;
+        if expired < 10 {
+            self.invalid.push(format!("only {expired} leases expired"));
         }
     }
 
-    fn member(&mut self) {
-        let call = |l: &Line| if let Line::Member(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<member::Call> = self.lines.iter().filter_map(call).collect();
-        match member::check(&calls, &self.told(), self.setup.members) {
+    fn member(&mut self, calls: &[Call]) {
+        self.keys(calls, member::PREFIX);
+        match sequence::check(calls, self.setup.members) {
             Ok(summary) => {
                 let least = summary.adds.min(summary.updates).min(summary.removals);
                 if least < LEAST_CHANGES {
@@ -447,34 +436,26 @@ impl Judge<'_> {
         }
     }
 
-    fn hold(&mut self) {
-        let call = |l: &Line| if let Line::Hold(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<holding::Call> = self.lines.iter().filter_map(call).collect();
-        let faults = faults(self.deeds).into_iter().map(|(_, from, to)| (from, to)).collect();
-        let changes = held(&self.told());
-        let seen = |l: &Line| if let Line::Observed(seen) = l { Some(seen.clone()) } else { None };
-        let seen: Vec<_> = self.lines.iter().filter_map(seen).collect();
-        self.violations.extend(observing::check(&seen, &changes));
-        let history = holding::History { changes, calls, faults, limits: LIMITS };
-        let (summary, broken) = history.check();
-        self.violations.extend(broken.iter().map(ToString::to_string));
-        if summary.waited < 20 {
-            self.invalid.push(format!("only {} grants waited", summary.waited));
+    fn hold(&mut self, calls: Vec<Call>) {
+        let changes = changes(self.lines, holders::PREFIX);
+        let summary =
+            self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
+        if summary.waiters.waited < 20 {
+            self.invalid.push(format!("only {} grants waited", summary.waiters.waited));
         }
         if self.setup.workload == Workload::Election {
-            self.facts.push(format!("{} sights of leaders", seen.len()));
-            if seen.len() < 20 {
-                self.invalid.push(format!("observers were told {} times", seen.len()));
+            let observed =
+                self.lines.iter().filter(|line| matches!(line, Line::Uncounted(_))).count();
+            if observed < 20 {
+                self.invalid.push(format!("the observers received only {observed} leaders"));
             }
         }
         self.wake_ups(&summary);
-        let counts = holding::Summary { wake_ups: Vec::new(), ..summary };
-        self.facts.push(format!("{counts:?}"));
     }
 
     /// How soon who waited was told, and how long two believed to hold the same.
-    fn wake_ups(&mut self, summary: &holding::Summary) {
-        let mut took = summary.wake_ups.clone();
+    fn wake_ups(&mut self, summary: &Summary) {
+        let mut took = summary.waiters.wake_ups.0.clone();
         took.sort_unstable();
         if let Some(longest) = took.last() {
             let most = took[(took.len() - 1) * WOKEN_PERCENT / 100];
@@ -484,7 +465,7 @@ impl Judge<'_> {
                 millis(*longest)
             ));
         }
-        let overlap = millis(summary.overlap);
+        let overlap = millis(summary.locks.overlap);
         self.facts
             .push(format!("longest time in which two believed to hold the same: {overlap} ms"));
     }

@@ -2,16 +2,21 @@
 
 use std::time::Duration;
 
-use holdfast_client_tests::history::{Answered, Asked, Operation};
 use holdfast_client_tests::moment;
+use holdfast_rules::{Change, Pair, Request, Response};
 
 use super::*;
-use crate::witness::Change;
+use crate::witness::Witnessed;
 
 const KEY: &str = "load/k";
 
 fn at(millis: u64) -> Instant {
     moment::at(millis * 1000)
+}
+
+fn call(member: usize, began_ms: u64, request: Request, response: Response) -> Line {
+    let [began, ended] = [began_ms, began_ms + 5].map(Duration::from_millis);
+    Line::Call(Call { member: Some(member), request, response, began, ended })
 }
 
 fn deed(millis: u64, what: What) -> Deed {
@@ -38,20 +43,20 @@ fn good() -> (Vec<Line>, Vec<Deed>) {
     for n in 0..500 {
         let (began, revision) = (n * 10, i64::try_from(n).expect("few") + 2);
         let value = format!("v{n}");
-        let asked = Asked::Put { key: KEY.to_owned(), value: value.clone() };
-        let answered = Answered::Done { revision };
-        let ended = at(began + 5);
-        let operation = Operation { asked, answered, began: at(began), ended };
-        lines.push(Line::Operation { member: 0, operation });
+        let request = Request::Put { key: KEY.to_owned(), value: value.clone(), lease: 0 };
+        let response = Response::Done { revision };
+        lines.push(call(0, began, request, response));
         let change = Change {
             key: KEY.to_owned(),
-            value: Some(value),
+            value,
+            revision,
+            deleted: false,
             create_revision: 2,
             version: revision - 1,
             lease: 0,
         };
         let seen = vec![began * 1000 + 4000; 3];
-        lines.push(Line::Revision(Told { revision, changes: vec![change], seen }));
+        lines.push(Line::Revision(Witnessed { revision, changes: vec![change], seen }));
     }
     let hashes = vec![Some((1, -1)), Some((1, -1)), Some((1, -1))];
     let deeds = vec![
@@ -74,10 +79,9 @@ fn verdict(lines: &[Line], deeds: &[Deed]) -> Verdict {
 }
 
 fn read(began: u64, revision: i64, mod_revision: i64, value: &str) -> Line {
-    let asked = Asked::Read { key: KEY.to_owned() };
-    let answered = Answered::Found { revision, mod_revision, value: value.to_owned() };
-    let ended = at(began) + Duration::from_millis(1);
-    Line::Operation { member: 1, operation: Operation { asked, answered, began: at(began), ended } }
+    let request = Request::Get { key: KEY.to_owned(), serializable: false };
+    let pairs = vec![Pair { key: KEY.to_owned(), mod_revision, value: value.to_owned() }];
+    call(1, began, request, Response::Found { revision, pairs })
 }
 
 #[test]
@@ -109,8 +113,8 @@ fn what_clients_must_not_see_is_a_violation() {
     assert_eq!(verdict(&with(read(5000, 501, 501, "other")), &deeds), Verdict::Violated);
     let failed = Line::Failed { what: "no answer".to_owned() };
     assert_eq!(verdict(&with(failed), &deeds), Verdict::Violated);
-    let told = Told { revision: 600, changes: vec![], seen: vec![0] };
-    assert_eq!(verdict(&with(Line::Differs { member: 2, told }), &deeds), Verdict::Violated);
+    let witnessed = Witnessed { revision: 600, changes: vec![], seen: vec![0] };
+    assert_eq!(verdict(&with(Line::Differs { member: 2, witnessed }), &deeds), Verdict::Violated);
 }
 
 #[test]
@@ -188,10 +192,10 @@ fn each_kind_of_violation_has_its_examples() {
 #[test]
 fn what_was_refused_is_no_load() {
     let (mut lines, deeds) = good();
-    lines.retain(|line| line.told().is_none());
+    lines.retain(|line| line.witnessed().is_none());
     for line in &mut lines {
-        if let Line::Operation { operation, .. } = line {
-            operation.answered = Answered::Refused { revision: 1 };
+        if let Line::Call(call) = line {
+            call.response = Response::Refused { revision: 1 };
         }
     }
     let judgement = judge(&lines, &deeds, &[]).expect("a record");
@@ -204,14 +208,12 @@ fn members_that_hardly_changed_were_no_test() {
     let (_, mut deeds) = good();
     let What::Setup(setup) = &mut deeds[0].what else { panic!("the first line") };
     (setup.workload, setup.least_rate) = (Workload::Member, 0.0);
-    let call = |member, asked| {
-        let answered = member::Answered::Told { list: Vec::new() };
-        Line::Member(member::Call { member, asked, answered, began: at(1000), ended: at(1001) })
-    };
-    let mut lines: Vec<Line> = (0..3).map(|m| call(m, member::Asked::Last)).collect();
+    let call =
+        |member, request| call(member, 1000, request, Response::Members { list: Vec::new() });
+    let mut lines: Vec<Line> = (0..3).map(|m| call(m, Request::FinalMembers)).collect();
     let judgement = judge(&lines, &deeds, &[]).expect("it is a record");
     assert_eq!(judgement.invalid, ["0 adds, updates or removals"]);
-    lines.push(call(0, member::Asked::Promote { id: 7 }));
+    lines.push(call(0, Request::PromoteMember { id: 7 }));
     assert_eq!(verdict(&lines, &deeds), Verdict::Violated);
 }
 

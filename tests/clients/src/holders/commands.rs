@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use holdfast_rules::{Request, Response, Wait};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Crowd, PAUSE_AFTER_ERROR, Run};
+use super::{Crowd, PAUSE_AFTER_ERROR, QUEUES, Run};
 use crate::addresses::Addresses;
-use crate::holding::{Answered, Asked, QUEUES};
 use crate::lock_command::LockCommand;
 
 /// How long a command waits for its turn: the same as other clients.
@@ -52,7 +52,7 @@ impl Run {
         name: &str,
         hold: Duration,
     ) -> bool {
-        let (queue, served) = (format!("{QUEUES}{name}"), true);
+        let queue = format!("{QUEUES}{name}");
         let arguments = match client % 2 {
             0 => vec!["lock", &queue, "--wait", WAIT],
             _ => vec!["elect", &queue, "candidate", "--wait", WAIT],
@@ -62,15 +62,25 @@ impl Run {
         let Some((key, token)) = command.granted() else {
             command.release();
             self.push(
-                Asked::Enter { name: name.to_owned(), key: None, served },
-                Answered::Failed,
+                Request::Acquire {
+                    name: format!("{QUEUES}{name}"),
+                    key: None,
+                    value: None,
+                    wait: Wait::OnServer,
+                },
+                Response::Unknown,
                 began,
             );
             return false;
         };
-        let granted = Answered::Granted { key: key.clone(), token: Some(token), revision: None };
+        let granted = Response::Granted { key: key.clone(), token: Some(token), revision: None };
         self.push(
-            Asked::Enter { name: name.to_owned(), key: Some(key.clone()), served },
+            Request::Acquire {
+                name: format!("{QUEUES}{name}"),
+                key: Some(key.clone()),
+                value: None,
+                wait: Wait::OnServer,
+            },
             granted,
             began,
         );
@@ -79,7 +89,7 @@ impl Run {
         let leaves = Instant::now();
         // Its exit code says whether it was lost; the check finds that in the history.
         command.release();
-        self.push(Asked::Leave { key }, Answered::Failed, leaves);
+        self.push(Request::Release { key }, Response::Unknown, leaves);
         true
     }
 }

@@ -9,17 +9,17 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Error};
+use holdfast_rules::{Request, Response};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::{Hold, LONG_PATIENCE, Link, Manner, PATIENCE, PAUSE_AFTER_ERROR, Run, ask};
-use crate::holding::{Answered, Asked, QUEUES};
+use super::{Hold, LONG_PATIENCE, Link, Manner, PATIENCE, PAUSE_AFTER_ERROR, QUEUES, Run, ask};
 
 /// Longer than the smallest that a server grants, and shorter than most faults.
-const TTL_SECONDS: u64 = 3;
+const TTL_SECONDS: i64 = 3;
 const RENEWED_EVERY: Duration = Duration::from_secs(1);
 
 /// How long a holder works, in milliseconds: often for longer than its lease lasts without renewals.
@@ -75,12 +75,12 @@ impl Run {
     }
 
     async fn grant(&self, link: &mut Link) -> Option<i64> {
-        let (began, ttl) = (Instant::now(), i64::try_from(TTL_SECONDS).expect("short"));
-        let granted = tokio::time::timeout(PATIENCE, link.client.lease_grant(ttl, None));
+        let began = Instant::now();
+        let granted = tokio::time::timeout(PATIENCE, link.client.lease_grant(TTL_SECONDS, None));
         let granted = granted.await.ok()?.ok()?;
         let lease = granted.id();
-        let asked = Asked::Renew { lease, ttl_seconds: TTL_SECONDS };
-        self.push(asked, Answered::Done { revision: 0 }, began);
+        let request = Request::Grant { ttl_seconds: TTL_SECONDS };
+        self.push(request, Response::Lease { id: lease, ttl_seconds: TTL_SECONDS }, began);
         Some(lease)
     }
 
@@ -96,19 +96,19 @@ impl Run {
                     _ = &mut ended => return,
                     _ = due.tick() => {}
                 }
-                let asked = Asked::Renew { lease, ttl_seconds: TTL_SECONDS };
+                let request = Request::KeepAlive { lease };
                 let renewed = async {
                     let renewed = keep_alive(&mut link.client, lease);
                     match tokio::time::timeout(RENEWED_EVERY, renewed).await.ok()?? {
-                        true => Some(Answered::Done { revision: 0 }),
-                        false => Some(Answered::Refused { revision: 0 }),
+                        true => Some(Response::Lease { id: lease, ttl_seconds: TTL_SECONDS }),
+                        false => Some(Response::LeaseNotFound),
                     }
                 };
-                let renewed = self.note(asked, renewed).await;
-                if matches!(renewed, Answered::Refused { .. }) {
+                let renewed = self.note(request, renewed).await;
+                if renewed == Response::LeaseNotFound {
                     return;
                 }
-                if renewed == Answered::Failed {
+                if renewed == Response::Unknown {
                     link = self.link(&mut random).await;
                 }
             }
@@ -120,12 +120,20 @@ impl Run {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
         let (queue, began) = (format!("{QUEUES}{name}"), Instant::now());
         let key = Some(manner.key(&queue, lease));
-        let answered = ask(link.clone(), manner, queue, lease, value);
-        let answered = tokio::time::timeout(LONG_PATIENCE, answered).await.ok().flatten();
-        let answered = answered.unwrap_or(Answered::Failed);
-        let served = !manner.is_recipe();
-        self.push(Asked::Enter { name: name.to_owned(), key, served }, answered.clone(), began);
-        let Answered::Granted { key, token, .. } = answered else { return None };
+        let response = ask(link.clone(), manner, queue, lease, value);
+        let response = tokio::time::timeout(LONG_PATIENCE, response).await.ok().flatten();
+        let response = response.unwrap_or(Response::Unknown);
+        self.push(
+            Request::Acquire {
+                name: format!("{QUEUES}{name}"),
+                key,
+                value: None,
+                wait: manner.wait(),
+            },
+            response.clone(),
+            began,
+        );
+        let Response::Granted { key, token, .. } = response else { return None };
         self.granted.fetch_add(1, Ordering::Relaxed);
         self.held(&mut link.clone(), manner, name, key, token).await
     }

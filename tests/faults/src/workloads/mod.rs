@@ -10,11 +10,11 @@ pub mod txn;
 use holdfast_client_tests::addresses::Addresses;
 use holdfast_client_tests::holders::{Crowd, Manner};
 use holdfast_client_tests::load::{Load, Reads};
-use holdfast_client_tests::moment;
 use holdfast_client_tests::watchers::Watchers;
+use holdfast_rules::Outcome;
 
 use crate::cell::{Setup, Workload};
-use crate::record::{Line, Outcome, Span, millis};
+use crate::record::{Line, Span, millis};
 
 /// Clients of the lock service and candidates, and the names they share: enough that some always
 /// wait, and that nobody waits for long.
@@ -38,7 +38,7 @@ pub enum Running {
     Register(Load),
     Txn(txn::Accounts),
     Watch(Watchers),
-    Lease(lease::Tenants),
+    Lease(lease::Clients),
     Lock(Crowd),
     Election(Crowd, observing::Observers),
     Member(member::Clients),
@@ -57,7 +57,7 @@ impl Running {
             }
             Workload::Txn => Running::Txn(txn::Accounts::start(cluster, seed).await?),
             Workload::Watch => Running::Watch(Watchers::start(cluster, seed)),
-            Workload::Lease => Running::Lease(lease::Tenants::start(cluster, seed)),
+            Workload::Lease => Running::Lease(lease::Clients::start(cluster, seed)),
             Workload::Lock => {
                 let manners = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
                 Running::Lock(Crowd::unobserved(cluster, HOLDERS, NAMES, manners, seed))
@@ -73,50 +73,35 @@ impl Running {
 
     /// Stops the clients and gives what they were told. All members serve by now.
     pub async fn stop(self, cluster: &Addresses) -> Vec<Line> {
-        match self {
-            Running::Register(load) => {
-                let noted = load.stop().await.into_iter();
-                noted.map(|(member, operation)| Line::Operation { member, operation }).collect()
-            }
-            Running::Txn(accounts) => accounts.stop().await.into_iter().map(Line::Txn).collect(),
-            Running::Watch(watchers) => watched(watchers).await,
-            Running::Lease(tenants) => tenants.stop().await.into_iter().map(Line::Lease).collect(),
-            Running::Lock(mut crowd) => crowd.stop().await.into_iter().map(Line::Hold).collect(),
-            Running::Election(mut crowd, observers) => {
-                let mut lines: Vec<Line> = crowd.stop().await.into_iter().map(Line::Hold).collect();
-                lines.extend(observers.finish(cluster).await);
-                lines
-            }
-            Running::Member(clients) => {
-                clients.stop().await.into_iter().map(Line::Member).collect()
-            }
+        let (calls, observers) = match self {
+            Running::Register(load) => (load.stop().await, None),
+            Running::Txn(accounts) => (accounts.stop().await, None),
+            Running::Watch(watchers) => return watched(watchers).await,
+            Running::Lease(clients) => (clients.stop().await, None),
+            Running::Lock(mut crowd) => (crowd.stop().await, None),
+            Running::Election(mut crowd, observers) => (crowd.stop().await, Some(observers)),
+            Running::Member(clients) => (clients.stop().await, None),
+        };
+        let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();
+        if let Some(observers) = observers {
+            lines.extend(observers.finish(cluster).await);
         }
+        lines
     }
 }
 
 async fn watched(watchers: Watchers) -> Vec<Line> {
-    let told = watchers.stop().await;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let recorded = watchers.stop().await;
     let record = |witness| move |record| Line::Watched { witness, record };
-    let mut lines: Vec<Line> = told.witnesses.into_iter().map(record(true)).collect();
-    lines.extend(told.readers.into_iter().map(record(false)));
-    lines.extend(told.acknowledged.iter().map(|(revision, key, value)| Line::Acknowledged {
-        revision: *revision,
-        key: text(key),
-        value: text(value),
-    }));
-    lines.extend(told.issued.iter().map(|value| Line::Issued { value: text(value) }));
-    lines.extend(told.calls.iter().map(|call| {
+    let mut lines: Vec<Line> = recorded.witnesses.into_iter().map(record(true)).collect();
+    lines.extend(recorded.readers.into_iter().map(record(false)));
+    lines.extend(recorded.puts.into_iter().map(Line::Uncounted));
+    lines.extend(recorded.calls.iter().map(|call| {
         let outcome = if call.done { Outcome::Done } else { Outcome::Unknown };
         let (began, ended) = (call.began, call.ended);
         Line::Wrote(Span { member: Some(call.member), began, ended, outcome })
     }));
-    let caught_up_ms = millis(told.caught_up);
-    lines.push(Line::End { revision: told.last, compacted: told.compacted, caught_up_ms });
+    let caught_up_ms = millis(recorded.caught_up);
+    lines.push(Line::End { revision: recorded.last, compacted: recorded.compacted, caught_up_ms });
     lines
-}
-
-/// Now, as it will be read back.
-pub fn now() -> std::time::Instant {
-    moment::at(moment::micros(std::time::Instant::now()))
 }

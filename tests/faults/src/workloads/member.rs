@@ -1,4 +1,8 @@
-//! The clients: some that change the membership, and readers of it on each member.
+//! Clients that add, update, try to promote and remove learners, and clients that list the members.
+//!
+//! Learners never start, and only the nemesis changes voters. Each add and each update has unique URLs, so a list
+//! shows which of them were applied. A client changes only its own learners, one call at a time, and removes a
+//! learner after an update with an unknown outcome. The changes of one learner therefore form a sequence.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -6,18 +10,17 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Error, MemberAddOptions};
 use holdfast_client_tests::addresses::{Addresses, connect};
+use holdfast_client_tests::moment::now;
 use holdfast_client_tests::wire::{self, Wire};
+use holdfast_rules::membership::sequence::{MAX_LEARNERS, NOT_FOUND};
+use holdfast_rules::{Call, Member, Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use super::check::NOT_FOUND;
-use super::{Answered, Asked, Call, Listed};
-use crate::workloads::now;
-
 /// One more than there may be learners.
-const CHANGERS: usize = super::LEARNERS + 1;
+const CHANGERS: usize = MAX_LEARNERS + 1;
 const READERS_A_MEMBER: usize = 3;
 pub const PREFIX: &str = "m/";
 
@@ -89,30 +92,30 @@ impl Run {
     async fn call(
         &self,
         member: usize,
-        asked: Asked,
+        request: Request,
         patience: Duration,
-        call: impl Future<Output = Result<Answered, Status>>,
+        call: impl Future<Output = Result<Response, Status>>,
     ) -> Call {
         let began = now();
-        let answered = match tokio::time::timeout(patience, call).await {
-            Ok(Ok(answered)) => answered,
+        let response = match tokio::time::timeout(patience, call).await {
+            Ok(Ok(response)) => response,
             Ok(Err(status)) => refused(&status),
-            Err(_) => Answered::Unknown,
+            Err(_) => Response::Unknown,
         };
-        Call { member, asked, answered, began, ended: now() }
+        Call { member: Some(member), request, response, began, ended: now() }
     }
 
-    fn note(&self, call: Call) -> Answered {
-        let answered = call.answered.clone();
+    fn note(&self, call: Call) -> Response {
+        let response = call.response.clone();
         self.calls.lock().expect("noting does not panic").push(call);
-        answered
+        response
     }
 
-    async fn list(&self, member: usize, wire: &Wire, asked: Asked) -> Call {
-        let linearizable = matches!(asked, Asked::List { linearizable: true });
-        self.call(member, asked, PATIENCE_OF_READERS, async {
+    async fn list(&self, member: usize, wire: &Wire, request: Request) -> Call {
+        let linearizable = matches!(request, Request::ListMembers { linearizable: true });
+        self.call(member, request, PATIENCE_OF_READERS, async {
             let list = wire.member_list(linearizable).await?;
-            Ok(Answered::Told { list: list.into_iter().map(listed).collect() })
+            Ok(Response::Members { list: list.into_iter().map(listed).collect() })
         })
         .await
     }
@@ -122,15 +125,15 @@ impl Run {
         while !self.stop.load(Ordering::Relaxed) {
             let call = if random.random_bool(0.1) {
                 let key = format!("{PREFIX}{}", self.keys.fetch_add(1, Ordering::Relaxed));
-                let asked = Asked::Put { key: key.clone() };
-                let put = async { Ok(Answered::Put { revision: wire.put(key, "").await? }) };
-                self.call(member, asked, PATIENCE_OF_READERS, put).await
+                let request = Request::Put { key: key.clone(), value: String::new(), lease: 0 };
+                let put = async { Ok(Response::Done { revision: wire.put(key, "").await? }) };
+                self.call(member, request, PATIENCE_OF_READERS, put).await
             } else {
                 let linearizable = random.random_bool(0.6);
-                self.list(member, &wire, Asked::List { linearizable }).await
+                self.list(member, &wire, Request::ListMembers { linearizable }).await
             };
             let pause = match self.note(call) {
-                Answered::Unknown => PAUSE_AFTER_ERROR,
+                Response::Unknown => PAUSE_AFTER_ERROR,
                 _ => BETWEEN_READS,
             };
             tokio::time::sleep(pause).await;
@@ -143,7 +146,7 @@ impl Run {
         loop {
             let mut last = Vec::new();
             for (member, endpoint) in self.endpoints.iter().enumerate() {
-                last.push(self.list(member, &Wire::lazy(endpoint), Asked::Last).await);
+                last.push(self.list(member, &Wire::lazy(endpoint), Request::FinalMembers).await);
             }
             let same = last.iter().all(|call| {
                 let list = call.list();
@@ -153,15 +156,15 @@ impl Run {
                 return last;
             }
             // From a change that was made after its client had stopped.
-            let learner = |m: &&Listed| m.learner;
+            let learner = |m: &&Member| m.learner;
             let left = last.iter().filter_map(Call::list).flatten().find(learner).map(|m| m.id);
             if let Some(id) = left {
                 let mut client = connect(&self.endpoints[0]).await;
                 let remove = async {
                     let answer = client.member_remove(id).await.map_err(status)?;
-                    Ok(Answered::Told { list: told(answer.members()) })
+                    Ok(Response::Members { list: members_of(answer.members()) })
                 };
-                let call = self.call(0, Asked::Remove { id }, PATIENCE, remove).await;
+                let call = self.call(0, Request::RemoveMember { id }, PATIENCE, remove).await;
                 self.note(call);
             }
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;
@@ -178,7 +181,7 @@ struct Changer<'a> {
     member: usize,
     client: Client,
     /// What it was told last.
-    list: Vec<Listed>,
+    list: Vec<Member>,
 }
 
 impl<'a> Changer<'a> {
@@ -199,8 +202,8 @@ impl<'a> Changer<'a> {
                 self.remove(id).await;
             }
             let urls = vec![self.url()];
-            match self.ask(Asked::Add { urls: urls.clone(), taken: false }).await {
-                Answered::Added { id, .. } => self.keep(id, urls).await,
+            match self.ask(Request::AddLearner { urls: urls.clone(), taken: false }).await {
+                Response::Added { id, .. } => self.keep(id, urls).await,
                 _ => tokio::time::sleep(PAUSE_AFTER_ERROR).await,
             }
         }
@@ -213,23 +216,23 @@ impl<'a> Changer<'a> {
     /// Does this and that with its learner, which has these URLs, until it is removed.
     async fn keep(&mut self, id: u64, mut urls: Vec<String>) {
         for _ in 0..self.random.random_range(1..7) {
-            let asked = match self.random.random_range(0..10) {
-                0..5 => Asked::Update { id, urls: vec![self.url()] },
-                5..7 => Asked::Promote { id },
+            let request = match self.random.random_range(0..10) {
+                0..5 => Request::UpdateMember { id, urls: vec![self.url()] },
+                5..7 => Request::PromoteMember { id },
                 7 => {
                     let mut urls = [&urls[..], &[self.url()]].concat();
                     urls.sort_unstable();
-                    Asked::Add { urls, taken: true }
+                    Request::AddLearner { urls, taken: true }
                 }
                 _ => {
                     let nobody = self.random.random();
                     self.about(nobody)
                 }
             };
-            match (self.ask(asked.clone()).await, asked) {
-                (Answered::Told { .. }, Asked::Update { urls: new, .. }) => urls = new,
+            match (self.ask(request.clone()).await, request) {
+                (Response::Members { .. }, Request::UpdateMember { urls: new, .. }) => urls = new,
                 // What it is from now on is not known.
-                (Answered::Unknown, Asked::Update { .. }) => break,
+                (Response::Unknown, Request::UpdateMember { .. }) => break,
                 _ => {}
             }
             if self.stopped() {
@@ -238,17 +241,17 @@ impl<'a> Changer<'a> {
         }
         self.remove(id).await;
         if self.random.random_bool(0.3) && !self.stopped() {
-            let asked = self.about(id);
-            self.ask(asked).await;
+            let request = self.about(id);
+            self.ask(request).await;
         }
     }
 
     /// A change of a member that is not there.
-    fn about(&mut self, id: u64) -> Asked {
+    fn about(&mut self, id: u64) -> Request {
         match self.random.random_range(0..3) {
-            0 => Asked::Update { id, urls: vec![self.url()] },
-            1 => Asked::Promote { id },
-            _ => Asked::Remove { id },
+            0 => Request::UpdateMember { id, urls: vec![self.url()] },
+            1 => Request::PromoteMember { id },
+            _ => Request::RemoveMember { id },
         }
     }
 
@@ -256,9 +259,9 @@ impl<'a> Changer<'a> {
     async fn remove(&mut self, id: u64) {
         let mut stopped = None;
         loop {
-            match self.ask(Asked::Remove { id }).await {
-                Answered::Told { .. } => return,
-                Answered::Refused { text, .. } if text == NOT_FOUND.1 => return,
+            match self.ask(Request::RemoveMember { id }).await {
+                Response::Members { .. } => return,
+                Response::Rejected { text, .. } if text == NOT_FOUND.1 => return,
                 _ => tokio::time::sleep(PAUSE_AFTER_ERROR).await,
             }
             if self.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLED {
@@ -268,38 +271,42 @@ impl<'a> Changer<'a> {
     }
 
     /// Makes a change through some member.
-    async fn ask(&mut self, asked: Asked) -> Answered {
+    async fn ask(&mut self, request: Request) -> Response {
         let pause = self.random.random_range(BETWEEN_CHANGES_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         self.hold_still().await;
         let client = &mut self.client;
         let call = async {
-            match asked.clone() {
-                Asked::Add { urls, .. } => {
+            match request.clone() {
+                Request::AddLearner { urls, .. } => {
                     let options = Some(MemberAddOptions::new().with_is_learner());
                     let answer = client.member_add(urls, options).await.map_err(status)?;
                     let id = answer.member().map_or(0, etcd_client::Member::id);
-                    return Ok(Answered::Added { id, list: told(answer.member_list()) });
+                    return Ok(Response::Added { id, list: members_of(answer.member_list()) });
                 }
-                Asked::Update { id, urls } => {
-                    client.member_update(id, urls).await.map(|a| told(a.members()))
+                Request::UpdateMember { id, urls } => {
+                    client.member_update(id, urls).await.map(|a| members_of(a.members()))
                 }
-                Asked::Promote { id } => client.member_promote(id).await.map(|a| told(a.members())),
-                Asked::Remove { id } => client.member_remove(id).await.map(|a| told(a.members())),
-                asked => unreachable!("no change: {asked:?}"),
+                Request::PromoteMember { id } => {
+                    client.member_promote(id).await.map(|a| members_of(a.members()))
+                }
+                Request::RemoveMember { id } => {
+                    client.member_remove(id).await.map(|a| members_of(a.members()))
+                }
+                request => unreachable!("no change: {request:?}"),
             }
-            .map(|list| Answered::Told { list })
+            .map(|list| Response::Members { list })
             .map_err(status)
         };
-        let call = self.run.call(self.member, asked.clone(), PATIENCE, call).await;
+        let call = self.run.call(self.member, request.clone(), PATIENCE, call).await;
         if let Some(list) = call.list() {
             self.list = list.to_vec();
         }
-        let answered = self.run.note(call);
-        if answered == Answered::Unknown {
+        let response = self.run.note(call);
+        if response == Response::Unknown {
             self.turn().await;
         }
-        answered
+        response
     }
 
     /// From now on asks some member that tells who is one.
@@ -308,9 +315,9 @@ impl<'a> Changer<'a> {
             self.member = self.random.random_range(0..self.run.endpoints.len());
             let endpoint = &self.run.endpoints[self.member];
             self.client = connect(endpoint).await;
-            let asked = Asked::List { linearizable: true };
-            let call = self.run.list(self.member, &Wire::lazy(endpoint), asked).await;
-            let list = call.list().map(<[Listed]>::to_vec);
+            let request = Request::ListMembers { linearizable: true };
+            let call = self.run.list(self.member, &Wire::lazy(endpoint), request).await;
+            let list = call.list().map(<[Member]>::to_vec);
             self.run.note(call);
             if let Some(list) = list {
                 self.list = list;
@@ -339,23 +346,23 @@ impl<'a> Changer<'a> {
     /// The learners that it was told of and that have its URLs.
     fn own(&self) -> Vec<u64> {
         let host = format!(".{}:", 200 + self.number);
-        let own = |m: &&Listed| m.learner && m.urls.iter().any(|url| url.contains(&host));
+        let own = |m: &&Member| m.learner && m.urls.iter().any(|url| url.contains(&host));
         self.list.iter().filter(own).map(|m| m.id).collect()
     }
 }
 
-fn listed(member: wire::Member) -> Listed {
+fn listed(member: wire::Member) -> Member {
     let wire::Member { id, name, peer_urls: mut urls, is_learner: learner } = member;
     urls.sort_unstable();
-    Listed { id, urls, learner, started: !name.is_empty() }
+    Member { id, urls, learner, started: !name.is_empty() }
 }
 
-fn told(members: &[etcd_client::Member]) -> Vec<Listed> {
+fn members_of(members: &[etcd_client::Member]) -> Vec<Member> {
     let listed = members.iter().map(|member| {
         let mut urls = member.peer_urls().to_vec();
         urls.sort_unstable();
         let (id, learner, started) = (member.id(), member.is_learner(), !member.name().is_empty());
-        Listed { id, urls, learner, started }
+        Member { id, urls, learner, started }
     });
     listed.collect()
 }
@@ -368,7 +375,7 @@ fn status(error: Error) -> Status {
 }
 
 /// A refusal that says that nothing was done, or an outcome that is not known.
-fn refused(status: &Status) -> Answered {
+fn refused(status: &Status) -> Response {
     let text = status.message().to_owned();
     let definite = match status.code() {
         Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound => true,
@@ -377,7 +384,7 @@ fn refused(status: &Status) -> Answered {
         _ => false,
     };
     match definite {
-        true => Answered::Refused { code: status.code() as i32, text },
-        false => Answered::Unknown,
+        true => Response::Rejected { code: status.code() as i32, text },
+        false => Response::Unknown,
     }
 }
