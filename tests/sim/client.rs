@@ -1,4 +1,4 @@
-//! A client: one call at a time, each with a deadline, none made twice.
+//! A client that makes one call at a time, each with a deadline, and never retries.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use tonic::transport::{Channel, Endpoint};
 use crate::member::{self, CLIENT_PORT};
 use crate::record::Record;
 
-/// Some clients lose their patience before the servers give a call up, and some do not.
+/// One deadline is shorter than the server's request timeout, the other longer.
 const DEADLINES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(8)];
 
 pub struct Client {
     pub name: String,
-    pub dice: StdRng,
+    pub rng: StdRng,
     pub record: Rc<Record>,
     members: usize,
     member: usize,
@@ -29,13 +29,13 @@ pub struct Client {
 
 impl Client {
     pub fn new(name: String, seed: u64, members: usize, record: Rc<Record>) -> Client {
-        let mut dice = StdRng::seed_from_u64(seed);
-        let member = dice.random_range(0..members);
-        Client { name, dice, record, members, member, channel: None, calls: 0 }
+        let mut rng = StdRng::seed_from_u64(seed);
+        let member = rng.random_range(0..members);
+        Client { name, rng, record, members, member, channel: None, calls: 0 }
     }
 
     pub fn is_over(&self) -> bool {
-        self.record.enough.get()
+        self.record.stopping.get()
     }
 
     pub fn member(&self) -> usize {
@@ -43,15 +43,15 @@ impl Client {
     }
 
     /// The next call goes to `member`, on a new connection.
-    pub fn turn_to(&mut self, member: usize) {
+    pub fn switch_to(&mut self, member: usize) {
         self.member = member;
         self.channel = None;
     }
 
-    pub fn turn_to_any(&mut self) {
+    pub fn switch_to_any(&mut self) {
         let voters = self.members + usize::from(self.record.spare_votes.get());
-        let member = self.dice.random_range(0..voters);
-        self.turn_to(member);
+        let member = self.rng.random_range(0..voters);
+        self.switch_to(member);
     }
 
     pub fn channel(&mut self) -> Channel {
@@ -59,24 +59,24 @@ impl Client {
         self.channel.get_or_insert_with(|| connect(member)).clone()
     }
 
-    /// A value that nobody else writes.
+    /// A value that no other call writes.
     pub fn unique(&mut self) -> String {
         self.calls += 1;
         format!("{}-{}", self.name, self.calls)
     }
 
     pub async fn pause(&mut self, up_to: Duration) {
-        let part: f64 = self.dice.random();
+        let part: f64 = self.rng.random();
         tokio::time::sleep(up_to.mul_f64(part)).await;
     }
 
-    /// Makes the call and records it. After an error the next goes elsewhere.
+    /// Makes the call and records it. After an error, the next call goes to a random member.
     pub async fn call(
         &mut self,
         request: Request,
         call: impl Future<Output = Result<Reply, Status>>,
     ) -> Response {
-        let deadline = DEADLINES[usize::from(self.dice.random_ratio(1, 3))];
+        let deadline = DEADLINES[usize::from(self.rng.random_ratio(1, 3))];
         self.call_within(deadline, request, call).await
     }
 
@@ -111,7 +111,7 @@ impl Client {
         let (name, took) = (&self.name, now().saturating_sub(began).as_millis());
         self.record.note(&format!("{name} m{member} {request:?} -> {response:?}{error} {took} ms"));
         if response == Response::Unknown {
-            self.turn_to_any();
+            self.switch_to_any();
         }
         let call = &mut self.record.calls.borrow_mut()[index];
         (call.response, call.ended) = (response.clone(), now());

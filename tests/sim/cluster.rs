@@ -21,46 +21,45 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use turmoil::Sim;
 
-use crate::agreement::{self, Testimony};
+use crate::agreement::{self, FinalState};
 use crate::client::{self, Client};
-use crate::faults::{End, Fault, Trouble};
+use crate::faults::{End, Fault, TimedFault};
 use crate::member::{self, Shape, Start};
 use crate::record::Record;
 use crate::spare::Spare;
 use crate::timeline::SOON;
 use crate::{determinism, workloads};
 
-/// What a message takes at most while all is well.
+/// The maximum network latency without faults.
 pub const LATENCY: Duration = Duration::from_millis(3);
 const TICK: Duration = Duration::from_millis(2);
-/// A batch of the log takes up to so long.
+/// The maximum time to sync a batch of the log.
 const SYNC: Duration = Duration::from_millis(40);
-/// The cluster must serve from all members so soon after everything is well again.
+/// All members must serve within this time after the last fault has healed.
 const CONVERGENCE: Duration = Duration::from_secs(10);
-/// A cluster that begins gets as long.
-const BEGINNING: Duration = Duration::from_secs(10);
-const TROUBLES: std::ops::Range<usize> = 3..7;
-/// Clients that write more than a slow disk takes.
+/// The same limit for a new cluster.
+const STARTUP: Duration = Duration::from_secs(10);
+const FAULTS_PER_RUN: std::ops::Range<usize> = 3..7;
+/// Enough clients to write faster than a slow disk.
 const BULK_CLIENTS: usize = 4;
-/// How often the length of each log is looked at.
-const LOG_LOOK: Duration = Duration::from_millis(100);
-/// How far a log may be over its limit: what is written until a connection to a member that does not answer is given up
+/// The interval between checks of the log sizes.
+const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How far a log may exceed its limit: the bytes written until the connection to an unresponsive member times out
 /// and the log is purged.
 const LOG_SLACK_BYTES: u64 = 1 << 20;
-/// In the end clients begin nothing new for so long: the longest lease of one that is gone ends, and
-/// whoever waits has had its turn or waits in vain.
+/// The idle time at the end of a run. It lets the longest abandoned lease expire and every waiter have its turn.
 const REST: Duration = Duration::from_secs(8);
 
 pub struct Cluster {
     pub record: Rc<Record>,
-    /// One more than the founders; at its place, the last, is the start of it.
+    /// The member that joins later. Its start parameters follow those of the founders.
     pub spare: Spare,
     shape: Shape,
     starts: Rc<RefCell<Vec<Start>>>,
 }
 
 impl Cluster {
-    /// The founders.
+    /// The number of founders.
     pub fn members(&self) -> usize {
         self.shape.members
     }
@@ -82,7 +81,7 @@ impl Cluster {
         pairs.map(|(a, b)| (member::address(a), member::address(b))).collect()
     }
 
-    /// No log may become longer than it may be held for members that are behind.
+    /// Checks that no log exceeds the size that may be retained for lagging members.
     fn check_logs(&self) -> Result<(), String> {
         let Sizes { log_held_bytes, log_segment_bytes, .. } = self.shape.sizes;
         let limit = log_held_bytes + 2 * log_segment_bytes + LOG_SLACK_BYTES;
@@ -98,14 +97,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// From now on its disk fails where and how the caller says, and the member may end.
-    pub fn spoil(&self, member: usize, how: impl FnOnce(&MemVfs)) {
+    /// Injects a disk failure, after which the member is allowed to exit.
+    pub fn fail_disk(&self, member: usize, how: impl FnOnce(&MemVfs)) {
         let start = &mut self.starts.borrow_mut()[member];
         start.fails = true;
         how(&start.disk);
     }
 
-    /// Its wall clock is off by so much more.
+    /// Shifts the member's wall clock.
     pub fn jump(&self, member: usize, by_ms: i64) {
         let wall_ms = &self.starts.borrow()[member].wall_ms;
         let there = wall_ms.load(Ordering::Relaxed);
@@ -124,11 +123,11 @@ impl Cluster {
         }
     }
 
-    /// Ends them, and prepares what they will find.
+    /// Crashes the members and prepares their disks for the restart.
     pub fn crash(&self, sim: &mut Sim<'_>, members: &[usize], end: End) {
         for member in members {
             let start = &mut self.starts.borrow_mut()[*member];
-            // First the disk: whatever the dying process does has no effect on it.
+            // Copy the disk first, so that the dying process cannot change it.
             start.disk = match end {
                 End::PowerCut(survival) | End::TornWrite { survival, .. } => {
                     let survival = match survival {
@@ -149,7 +148,7 @@ impl Cluster {
     }
 }
 
-/// What a run found.
+/// The record and the violations of a run.
 pub struct Outcome {
     pub record: Rc<Record>,
     pub violations: Vec<String>,
@@ -157,16 +156,16 @@ pub struct Outcome {
 
 struct Run {
     cluster: Cluster,
-    dice: StdRng,
+    rng: StdRng,
     clients: usize,
     logs_seen: Cell<Duration>,
 }
 
 pub fn run(seed: u64) -> Outcome {
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut builder = turmoil::Builder::new();
     builder
-        .rng_seed(dice.random())
+        .rng_seed(rng.random())
         .tick_duration(TICK)
         .simulation_duration(Duration::from_secs(3_600))
         .min_message_latency(Duration::from_micros(200))
@@ -175,33 +174,33 @@ pub fn run(seed: u64) -> Outcome {
         .enable_random_order();
     let mut sim = builder.build();
     let record = Rc::new(Record::default());
-    // Then members that were away are sent snapshots.
-    let often = dice.random_ratio(2, 3);
+    // With a short log, lagging members need snapshots.
+    let often = rng.random_ratio(2, 3);
     let mut shape = Shape {
-        members: if dice.random_ratio(1, 6) { 5 } else { 3 },
-        strict: dice.random_ratio(1, 4),
-        snapshot_count: if often { dice.random_range(5..40) } else { dice.random_range(40..400) },
+        members: if rng.random_ratio(1, 6) { 5 } else { 3 },
+        strict: rng.random_ratio(1, 4),
+        snapshot_count: if often { rng.random_range(5..40) } else { rng.random_range(40..400) },
         sizes: Sizes {
-            entries_kept: if often { dice.random_range(0..10) } else { dice.random_range(0..100) },
-            purge_batch: dice.random_range(1..8),
-            log_segment_bytes: dice.random_range(4..64) << 10,
+            entries_kept: if often { rng.random_range(0..10) } else { rng.random_range(0..100) },
+            purge_batch: rng.random_range(1..8),
+            log_segment_bytes: rng.random_range(4..64) << 10,
             log_segments_kept: if often { 2 } else { 1_000 },
             log_held_bytes: 0,
-            purge_interval: Duration::from_millis(dice.random_range(20..200)),
-            log_batch_bytes: dice.random_range(4..64) << 10,
-            entries_a_message: dice.random_range(1..10),
-            simulated_flush_bytes: dice.random_range(1..64) << 10,
+            purge_interval: Duration::from_millis(rng.random_range(20..200)),
+            log_batch_bytes: rng.random_range(4..64) << 10,
+            entries_a_message: rng.random_range(1..10),
+            simulated_flush_bytes: rng.random_range(1..64) << 10,
         },
     };
-    let segments = shape.sizes.log_segments_kept + dice.random_range(3..8);
+    let segments = shape.sizes.log_segments_kept + rng.random_range(3..8);
     shape.sizes.log_held_bytes = segments * shape.sizes.log_segment_bytes;
     record.note_at(Duration::ZERO, &format!("seed {seed}: {shape:?}"));
     let starts = (0..=shape.members).map(|number| {
         let disk = MemVfs::default();
-        disk.simulate_time(dice.random(), SYNC.mul_f64(dice.random()));
-        let drift_ppm = dice.random_range(-200..200);
-        let wall_ms = Arc::new(AtomicU64::new(1_000_000 + dice.random_range(0..10_000_000)));
-        Start { number, entropy: dice.random(), drift_ppm, wall_ms, disk, fails: false }
+        disk.simulate_time(rng.random(), SYNC.mul_f64(rng.random()));
+        let drift_ppm = rng.random_range(-200..200);
+        let wall_ms = Arc::new(AtomicU64::new(1_000_000 + rng.random_range(0..10_000_000)));
+        Start { number, entropy: rng.random(), drift_ppm, wall_ms, disk, fails: false }
     });
     let starts = Rc::new(RefCell::new(starts.collect::<Vec<_>>()));
     let spare = Spare::new(shape.members);
@@ -210,25 +209,24 @@ pub fn run(seed: u64) -> Outcome {
         let spare = (number == shape.members).then(|| spare.clone());
         sim.host(member::address(number), move || {
             let start = starts.borrow()[number].clone();
-            live(shape.clone(), start, starts.clone(), record.clone(), spare.clone())
+            run_member(shape.clone(), start, starts.clone(), record.clone(), spare.clone())
         });
     }
     let cluster = Cluster { record, spare, shape, starts };
-    let mut run = Run { cluster, dice, clients: 0, logs_seen: Cell::default() };
+    let mut run = Run { cluster, rng, clients: 0, logs_seen: Cell::default() };
     let end = run.through(&mut sim);
     let mut violations = run.cluster.record.violations.borrow().clone();
     if let Err(error) = end {
-        // Where a run did not come to its end, what clients were told before may say why.
-        let cause = run.judge(sim.elapsed()).err().filter(|cause| *cause != error);
+        // If the run was aborted, an earlier violation may explain why.
+        let cause = run.check(sim.elapsed()).err().filter(|cause| *cause != error);
         violations.extend(cause);
         violations.push(error);
     }
     Outcome { record: run.cluster.record.clone(), violations }
 }
 
-/// One life of one member, which must not end by itself while its disk is well and it belongs to the
-/// cluster.
-async fn live(
+/// Runs one member process, which must not exit while its disk is healthy and it belongs to the cluster.
+async fn run_member(
     shape: Shape,
     start: Start,
     starts: Rc<RefCell<Vec<Start>>>,
@@ -241,14 +239,14 @@ async fn live(
     }
     record.note(&format!("m{number} starts"));
     let mut reason = member::run(shape.clone(), start.clone()).await;
-    // Those whom it asks may not have heard yet that it was added.
+    // The members that it contacts may not have applied its addition yet.
     while spare.is_some() && reason.starts_with(member::NOT_STARTED) {
         record.note(&format!("m{number} does not start: {reason}"));
         tokio::time::sleep(Duration::from_millis(300)).await;
         reason = member::run(shape.clone(), start.clone()).await;
     }
     record.note(&format!("m{number} ended: {reason}"));
-    record.note_end(number);
+    record.note_stop(number);
     let disk_is_gone = disk.list(Path::new("/data")).is_err();
     let may_end = starts.borrow()[number].fails || (spare.is_some() && !record.spare_votes.get());
     if !disk_is_gone && !may_end {
@@ -261,12 +259,12 @@ impl Run {
     fn through(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         self.client(sim, "observer", observe);
         self.client(sim, "witness", workloads::witness);
-        self.all_serve(sim, "beginning", BEGINNING)?;
+        self.all_serve(sim, "beginning", STARTUP)?;
         for n in 0..3 {
             self.client(sim, &format!("kv{n}"), workloads::kv);
         }
         self.client(sim, "reader", workloads::read_around);
-        let kinds = self.dice.random_range(1..64);
+        let kinds = self.rng.random_range(1..64);
         if kinds & 1 != 0 {
             for n in 0..3 {
                 self.client(sim, &format!("lock{n}"), workloads::locks);
@@ -278,7 +276,7 @@ impl Run {
         if kinds & 2 != 0 {
             self.client(sim, "lease", workloads::leases);
             for n in 0..2 {
-                self.client(sim, &format!("brink{n}"), workloads::brink);
+                self.client(sim, &format!("brink{n}"), workloads::renew_late);
             }
         }
         if kinds & 4 != 0 {
@@ -300,38 +298,38 @@ impl Run {
                 self.client(sim, &format!("watcher{n}"), workloads::watchers);
             }
         }
-        for _ in 0..self.dice.random_range(TROUBLES) {
-            let calm = self.dice.random_range(Duration::from_millis(50)..Duration::from_secs(3));
+        for _ in 0..self.rng.random_range(FAULTS_PER_RUN) {
+            let calm = self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));
             self.pass(sim, calm)?;
-            let trouble = Trouble::draw(&mut self.dice, &self.cluster);
+            let injected = TimedFault::draw(&mut self.rng, &self.cluster);
             let (elapsed, record) = (sim.elapsed(), &self.cluster.record);
-            record.note_at(elapsed, &format!("{:?} for {:?}", trouble.fault, trouble.lasts));
-            // Whatever the wall clock says must make no difference.
-            if !matches!(trouble.fault, Fault::ClockJump { .. }) {
-                let recovered = elapsed + trouble.lasts + CONVERGENCE;
+            record.note_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.lasts));
+            // A jump of the wall clock excuses no delay.
+            if !matches!(injected.fault, Fault::ClockJump { .. }) {
+                let recovered = elapsed + injected.lasts + CONVERGENCE;
                 record.faults.borrow_mut().push((elapsed, recovered));
             }
-            if matches!(trouble.fault, Fault::SlowDisk { .. }) {
+            if matches!(injected.fault, Fault::SlowDisk { .. }) {
                 for _ in 0..BULK_CLIENTS {
-                    let (name, until) = (format!("bulk{}", self.clients), elapsed + trouble.lasts);
+                    let (name, until) = (format!("bulk{}", self.clients), elapsed + injected.lasts);
                     self.client(sim, &name, move |client| workloads::bulk(client, until));
                 }
             }
-            trouble.begin(sim, &self.cluster);
-            self.pass(sim, trouble.lasts)?;
-            trouble.end(sim, &self.cluster);
+            injected.begin(sim, &self.cluster);
+            self.pass(sim, injected.lasts)?;
+            injected.end(sim, &self.cluster);
             self.cluster.record.note_at(sim.elapsed(), "healed");
         }
         self.cluster.record.faults_over.set(true);
         self.all_serve(sim, "healed", CONVERGENCE)?;
         self.pass(sim, SOON)?;
-        // All have served, so nothing is left of any fault.
+        // All members have served, so all faults are over.
         let (now, record) = (sim.elapsed(), &self.cluster.record);
         for (_, recovered) in record.faults.borrow_mut().iter_mut() {
             *recovered = now.min(*recovered);
         }
-        record.enough.set(true);
-        self.testify(sim)
+        record.stopping.set(true);
+        self.finish(sim)
     }
 
     /// A client on a host of its own.
@@ -344,7 +342,7 @@ impl Run {
         self.clients += 1;
         let record = self.cluster.record.clone();
         let client =
-            Client::new(name.to_owned(), self.dice.random(), self.cluster.members(), record);
+            Client::new(name.to_owned(), self.rng.random(), self.cluster.members(), record);
         sim.client(name.to_owned(), async move {
             work(client).await;
             Ok(())
@@ -357,7 +355,7 @@ impl Run {
         if let Some(runs) = self.cluster.spare.take_turn() {
             self.cluster.turn_spare(sim, runs);
         }
-        if sim.elapsed() >= self.logs_seen.get() + LOG_LOOK {
+        if sim.elapsed() >= self.logs_seen.get() + LOG_CHECK_INTERVAL {
             self.logs_seen.set(sim.elapsed());
             self.cluster.check_logs()?;
         }
@@ -392,7 +390,7 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until each member has taken a write, and given a lock and a leadership that were free.
+    /// Waits until each member has accepted a write, and granted a free lock and a free leadership.
     fn all_serve(&mut self, sim: &mut Sim<'_>, when: &str, limit: Duration) -> Result<(), String> {
         let members = self.cluster.voters();
         let served = Rc::new(Cell::new(0));
@@ -400,7 +398,7 @@ impl Run {
             let served = served.clone();
             self.client(sim, &format!("{when}-m{member}"), move |mut client| async move {
                 loop {
-                    client.turn_to(member);
+                    client.switch_to(member);
                     let value = client.unique();
                     let key = format!("probe/{member}");
                     let request = workloads::put_request(&key, &value, 0);
@@ -411,7 +409,7 @@ impl Run {
                     let within = Duration::from_millis(1_500);
                     let recorded = Request::Put { key, value, lease: 0 };
                     let put = client.call_within(within, recorded, put).await;
-                    // An error is tried again, but whoever waits in vain does so until it is too late.
+                    // Errors are retried, but a call that hangs exceeds the limit.
                     if matches!(put, Response::Done { .. })
                         && workloads::take_free_lock(&mut client).await
                         && workloads::lead_alone(&mut client).await
@@ -426,8 +424,8 @@ impl Run {
         self.wait(sim, when, limit, || served.get() == members)
     }
 
-    /// Asks everybody what has happened, and checks it.
-    fn testify(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
+    /// Collects the final state of all members and checks the run.
+    fn finish(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         self.pass(sim, REST)?;
         let last = Rc::new(RefCell::new(0));
         let found = last.clone();
@@ -446,42 +444,44 @@ impl Run {
         let last = *last.borrow();
         let record = self.cluster.record.clone();
         record.last_revision.set(Some(last));
-        let testimonies = Rc::new(RefCell::new(Vec::new()));
+        let states = Rc::new(RefCell::new(Vec::new()));
         let witnesses = self.cluster.voters();
         for member in 0..witnesses {
-            let testimonies = testimonies.clone();
+            let states = states.clone();
             self.client(sim, &format!("judge{member}"), move |client| async move {
-                match testify(member, last).await {
-                    Ok(testimony) => testimonies.borrow_mut().push(testimony),
-                    Err(why) => client.record.violation(format!("m{member} does not tell: {why}")),
+                match final_state(member, last).await {
+                    Ok(state) => states.borrow_mut().push(state),
+                    Err(why) => {
+                        client.record.violation(format!("m{member} returns no final state: {why}"))
+                    }
                 }
             });
         }
-        self.wait(sim, "what all members tell", CONVERGENCE, || {
-            record.witnessed.borrow().revision() >= last && testimonies.borrow().len() == witnesses
+        self.wait(sim, "the final state of all members", CONVERGENCE, || {
+            record.witnessed.borrow().revision() >= last && states.borrow().len() == witnesses
         })?;
-        agreement::check(&testimonies.borrow(), &record.witnessed.borrow().changes, last)?;
-        self.judge(sim.elapsed())?;
+        agreement::check(&states.borrow(), &record.witnessed.borrow().changes, last)?;
+        self.check(sim.elapsed())?;
         let calls = record.calls.borrow();
         let done =
             calls.iter().filter(|call| matches!(call.response, Response::Done { .. })).count();
         if done < 10 {
-            return Err(format!("only {done} writes: this was no test"));
+            return Err(format!("only {done} writes: the run proved nothing"));
         }
         Ok(())
     }
 
-    /// Checks what clients were told until `now` against the history as far as it was witnessed.
-    fn judge(&self, now: Duration) -> Result<(), String> {
+    /// Checks the responses up to `now` against the witnessed history.
+    fn check(&self, now: Duration) -> Result<(), String> {
         self.cluster.record.check(self.cluster.members(), now)
     }
 }
 
-/// Looks who leads.
+/// Tracks the current Raft leader.
 async fn observe(mut client: Client) {
     let mut ids = Vec::new();
     while !client.is_over() {
-        client.turn_to_any();
+        client.switch_to_any();
         let member = client.member();
         let mut maintenance = MaintenanceClient::new(client.channel());
         let status = maintenance.status(StatusRequest {});
@@ -501,9 +501,9 @@ async fn observe(mut client: Client) {
     }
 }
 
-async fn testify(member: usize, last: i64) -> Result<Testimony, String> {
+async fn final_state(member: usize, last: i64) -> Result<FinalState, String> {
     let channel = client::connect(member);
-    // Once it tells of the last revision, it has it.
+    // Awaited only after the member has applied the last revision.
     let hash = async {
         let mut maintenance = MaintenanceClient::new(channel.clone());
         let hash = maintenance.hash_kv(HashKvRequest { revision: last }).await;
@@ -515,10 +515,10 @@ async fn testify(member: usize, last: i64) -> Result<Testimony, String> {
         key: "last".into(),
         ..holdfast::pb::etcdserverpb::RangeRequest::default()
     };
-    // Linearizable: it has applied everything then.
+    // After a linearizable read, the member has applied all writes.
     kv.range(range).await.map_err(|status| status.message().to_owned())?;
     let hash = hash.await?;
     let from = hash.1.max(0) + 1;
     let history = workloads::history_of(channel, from, last).await?;
-    Ok(Testimony { member, from, history, hash })
+    Ok(FinalState { member, from, history, hash })
 }

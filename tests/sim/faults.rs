@@ -1,4 +1,4 @@
-//! What goes wrong, and when, as the seed says. Between two faults all is well for a while.
+//! The faults that the seed selects. A period without faults separates each from the next.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -15,13 +15,13 @@ use crate::member;
 
 const SHORTEST: Duration = Duration::from_millis(100);
 const LONGEST: Duration = Duration::from_millis(5_000);
-/// Too short for an election, and long enough to lose what is under way.
+/// Too short for an election, but long enough to lose messages in flight.
 const MOMENT: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(400);
 
-/// From far too little, of which a member refuses to use anything, to enough. It writes less than the
-/// smallest of it before it looks at its disk.
+/// Free space, from so little that a member refuses all writes to enough. A member writes less than the minimum
+/// between two checks of its disk.
 const ROOM: std::ops::Range<u64> = (4 << 20)..(320 << 20);
-/// What a slow disk writes in a second, and for how long it is slow.
+/// The bytes per second of a slow disk, and the duration of the fault.
 const SLOW_RATE: std::ops::Range<u64> = (20 << 10)..(60 << 10);
 const SLOW_FOR: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(9);
 const JUMP_MS: i64 = 300_000;
@@ -31,85 +31,85 @@ const OPERATIONS: [Operation; 5] =
 /// How a process ends.
 #[derive(Debug, Clone, Copy)]
 pub enum End {
-    /// What was not synced is lost, or some of it.
+    /// Some or all unsynced data is lost.
     PowerCut(Survival),
-    /// The files are as they were left.
+    /// All written data survives.
     Kill,
-    /// The disk stops taking anything in the midst of what it does, then the power is cut.
+    /// The disk stops in the middle of an operation, and then the power is cut.
     TornWrite { operations: u64, survival: Survival },
 }
 
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// These end and start again.
+    /// These members crash and restart.
     Crash(Vec<usize>, End),
-    /// Nothing passes between these and the others; what was on its way is lost.
+    /// These members are cut off from the others, and messages in flight are lost.
     Partition(Vec<usize>),
-    /// The same for a moment: connections break, and whoever leads goes on.
+    /// A brief partition: connections break, but the leader stays.
     Glitch(usize),
-    /// These hear nobody, but are heard; or the other way round.
+    /// The member can send but not receive; `Mute` is the reverse.
     Deaf(usize),
     Mute(usize),
-    /// What is sent between these and the others arrives when this is over.
+    /// Messages between these members and the others are delayed until the fault ends.
     Hold(Vec<usize>),
-    /// Each message takes up to so long.
+    /// Raises the maximum network latency.
     Slow(Duration),
-    /// Its disk takes less than clients write.
+    /// The member's disk is slower than the clients' writes.
     SlowDisk {
         member: usize,
         bytes_per_second: u64,
     },
-    /// There is room for so many bytes more.
+    /// The member's disk has only this many free bytes.
     FullDisk(usize, u64),
-    /// An operation fails after so many more of its sort; then the power is cut.
+    /// An operation fails once `after` more of its kind have succeeded; then the power is cut.
     DiskError {
         member: usize,
         operation: Operation,
         after: u64,
         survival: Survival,
     },
-    /// Its wall clock goes back or forth by so much.
+    /// The member's wall clock jumps forward or backward.
     ClockJump {
         member: usize,
         by_ms: i64,
     },
 }
 
-/// A fault that is on, and how long it lasts.
-pub struct Trouble {
+/// A fault and its duration.
+pub struct TimedFault {
     pub fault: Fault,
     pub lasts: Duration,
 }
 
-impl Trouble {
-    pub fn draw(dice: &mut StdRng, cluster: &Cluster) -> Trouble {
-        let mut lasts = dice.random_range(SHORTEST..LONGEST);
+impl TimedFault {
+    pub fn draw(rng: &mut StdRng, cluster: &Cluster) -> TimedFault {
+        let mut lasts = rng.random_range(SHORTEST..LONGEST);
         let members = cluster.members();
         let minority = (members - 1) / 2;
         let one = match cluster.record.leader.get() {
-            Some(leader) if dice.random_ratio(1, 2) => leader,
-            _ => dice.random_range(0..members),
+            Some(leader) if rng.random_ratio(1, 2) => leader,
+            _ => rng.random_range(0..members),
         };
         let mut several: Vec<usize> = (0..members).collect();
-        several.shuffle(dice);
+        several.shuffle(rng);
         several.retain(|member| *member != one);
         several.truncate(minority - 1);
         several.push(one);
         let all = (0..members).collect();
-        let seed = dice.random();
-        let survival = match dice.random_range(0..3) {
+        let seed = rng.random();
+        let survival = match rng.random_range(0..3) {
             0 => Survival::Nothing,
             _ => Survival::Some(seed),
         };
-        if cluster.record.spare_votes.get() && dice.random_ratio(1, 6) {
-            let end = if dice.random() { End::Kill } else { End::PowerCut(survival) };
-            return Trouble { fault: Fault::Crash(vec![cluster.spare.number()], end), lasts };
+        if cluster.record.spare_votes.get() && rng.random_ratio(1, 6) {
+            let end = if rng.random() { End::Kill } else { End::PowerCut(survival) };
+            return TimedFault { fault: Fault::Crash(vec![cluster.spare.number()], end), lasts };
         }
-        let fault = match dice.random_range(0..20) {
+        let fault = match rng.random_range(0..20) {
             0 => Fault::Crash(vec![one], End::Kill),
             1 => Fault::Crash(several, End::PowerCut(survival)),
             torn @ (2 | 3) => {
-                let operations = dice.random_range(0..12);
+                let operations = rng.random_range(0..12);
                 let members = if torn == 2 { vec![one] } else { all };
                 Fault::Crash(members, End::TornWrite { operations, survival })
             }
@@ -120,32 +120,32 @@ impl Trouble {
             9 => Fault::Mute(one),
             10 => Fault::Hold(several),
             11..14 => {
-                lasts = dice.random_range(MOMENT);
+                lasts = rng.random_range(MOMENT);
                 Fault::Glitch(one)
             }
-            14 => Fault::Slow(
-                dice.random_range(Duration::from_millis(20)..Duration::from_millis(400)),
-            ),
-            15 => Fault::FullDisk(one, dice.random_range(ROOM)),
+            14 => {
+                Fault::Slow(rng.random_range(Duration::from_millis(20)..Duration::from_millis(400)))
+            }
+            15 => Fault::FullDisk(one, rng.random_range(ROOM)),
             16 | 17 => {
-                let operation = *OPERATIONS.choose(dice).expect("there are some");
+                let operation = *OPERATIONS.choose(rng).expect("there are some");
                 Fault::DiskError {
                     member: one,
                     operation,
-                    after: dice.random_range(0..12),
+                    after: rng.random_range(0..12),
                     survival,
                 }
             }
             18 => {
-                lasts = dice.random_range(SLOW_FOR);
-                // A leader needs its own disk for no commit.
+                lasts = rng.random_range(SLOW_FOR);
+                // A leader can commit without its own disk.
                 let leader = cluster.record.leader.get();
                 let member = (0..members).rfind(|member| Some(*member) != leader).unwrap_or(one);
-                Fault::SlowDisk { member, bytes_per_second: dice.random_range(SLOW_RATE) }
+                Fault::SlowDisk { member, bytes_per_second: rng.random_range(SLOW_RATE) }
             }
-            _ => Fault::ClockJump { member: one, by_ms: dice.random_range(-JUMP_MS..JUMP_MS) },
+            _ => Fault::ClockJump { member: one, by_ms: rng.random_range(-JUMP_MS..JUMP_MS) },
         };
-        Trouble { fault, lasts }
+        TimedFault { fault, lasts }
     }
 
     pub fn begin(&self, sim: &mut Sim<'_>, cluster: &Cluster) {
@@ -187,7 +187,7 @@ impl Trouble {
             }
             Fault::FullDisk(member, room_bytes) => cluster.disk(*member).leave_room(*room_bytes),
             Fault::DiskError { member, operation, after, .. } => {
-                cluster.spoil(*member, |disk| disk.fail(*operation, *after, ErrorKind::Other));
+                cluster.fail_disk(*member, |disk| disk.fail(*operation, *after, ErrorKind::Other));
             }
             Fault::ClockJump { member, by_ms } => cluster.jump(*member, *by_ms),
         }
@@ -219,7 +219,7 @@ impl Trouble {
                 cluster.crash(sim, &[*member], End::PowerCut(*survival));
                 sim.bounce(member::address(*member));
             }
-            // It stays as it is.
+            // The clock keeps its offset.
             Fault::ClockJump { .. } => {}
         }
     }

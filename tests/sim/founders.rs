@@ -1,4 +1,4 @@
-//! Founders whose machines boot minutes apart, and of which some lose their disks.
+//! Founders that boot minutes apart, some of them after losing their disks.
 //!
 //! ```text
 //! boot -> write -> power cut of all, some disks are gone -> boot, while a client writes on -> what each member has
@@ -7,7 +7,7 @@
 //! 1. The cluster begins once all founders have booted, and after a power cut once a majority with its data has.
 //! 2. A member that has kept its disk has every write that was acknowledged before, and none of another cluster.
 //! 3. Founders that have lost their disks begin a new cluster only where they are a majority and have waited for
-//!    the others. It goes on serving when the others return.
+//!    the others. It continues to serve when the others return.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -31,17 +31,17 @@ use crate::member::{self, Shape, Start};
 use crate::record::Record;
 use crate::{determinism, workloads};
 
-/// Nothing here is about milliseconds.
+/// A coarse tick suffices for a scenario that takes minutes.
 const TICK: Duration = Duration::from_millis(20);
 const SYNC: Duration = Duration::from_millis(10);
 /// How long founders without data wait for the others, by default.
 const WAIT: Duration = Duration::from_secs(300);
-/// Machines that boot together differ by less.
+/// The maximum spread between machines that boot together.
 const BOOT: Duration = Duration::from_secs(240);
 /// A cluster that can serve does so within this time.
 const SERVES: Duration = Duration::from_secs(20);
 const WRITES: usize = 12;
-/// The last writes are not looked for: a member that restarts alone cannot know that they are committed.
+/// The last writes are not checked: a member that restarts alone cannot determine that they are committed.
 const UNSURE: usize = 3;
 const DEADLINE: Duration = Duration::from_secs(1);
 
@@ -50,7 +50,7 @@ const DEADLINE: Duration = Duration::from_secs(1);
 struct Machine {
     start: Start,
     boots_at: Duration,
-    /// Its disk is new, although the cluster knows the member.
+    /// The member belongs to the cluster but has an empty disk.
     is_lost: bool,
 }
 
@@ -59,34 +59,34 @@ type Written = Rc<RefCell<Vec<(String, Duration)>>>;
 
 struct Run<'a> {
     sim: Sim<'a>,
-    dice: StdRng,
+    rng: StdRng,
     record: Rc<Record>,
     machines: Rc<RefCell<Vec<Machine>>>,
 }
 
 pub fn run(seed: u64) -> Outcome {
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut builder = turmoil::Builder::new();
     builder
-        .rng_seed(dice.random())
+        .rng_seed(rng.random())
         .tick_duration(TICK)
         .simulation_duration(Duration::from_secs(3_600))
         .min_message_latency(Duration::from_micros(200))
         .max_message_latency(LATENCY)
         .tcp_capacity(65_536)
         .enable_random_order();
-    let members = if dice.random_ratio(1, 4) { 5 } else { 3 };
+    let members = if rng.random_ratio(1, 4) { 5 } else { 3 };
     let shape = Shape { members, strict: true, snapshot_count: 10_000, sizes: Sizes::default() };
     let machines = (0..members).map(|number| Machine {
         start: Start {
             number,
-            entropy: dice.random(),
+            entropy: rng.random(),
             drift_ppm: 0,
             wall_ms: Arc::new(AtomicU64::new(1_000_000)),
-            disk: disk(dice.random()),
+            disk: disk(rng.random()),
             fails: false,
         },
-        boots_at: dice.random_range(Duration::ZERO..BOOT),
+        boots_at: rng.random_range(Duration::ZERO..BOOT),
         is_lost: false,
     });
     let machines = Rc::new(RefCell::new(machines.collect::<Vec<_>>()));
@@ -96,10 +96,10 @@ pub fn run(seed: u64) -> Outcome {
         let (shape, machines, record) = (shape.clone(), machines.clone(), record.clone());
         sim.host(member::address(number), move || {
             let machine = machines.borrow()[number].clone();
-            live(shape.clone(), machine, record.clone())
+            run_member(shape.clone(), machine, record.clone())
         });
     }
-    let mut run = Run { sim, dice, record: record.clone(), machines };
+    let mut run = Run { sim, rng, record: record.clone(), machines };
     let end = run.through();
     let mut violations = record.violations.borrow().clone();
     violations.extend(end.err());
@@ -112,7 +112,7 @@ fn disk(seed: u64) -> MemVfs {
     disk
 }
 
-async fn live(shape: Shape, machine: Machine, record: Rc<Record>) -> turmoil::Result {
+async fn run_member(shape: Shape, machine: Machine, record: Rc<Record>) -> turmoil::Result {
     let Machine { start, boots_at, is_lost } = machine;
     let (number, disk) = (start.number, start.disk.clone());
     tokio::time::sleep(boots_at.saturating_sub(client::now())).await;
@@ -166,7 +166,7 @@ impl Run<'_> {
             Some((_, last)) => (true, *last + SERVES / 2 > end),
             None => (false, false),
         };
-        match self.may_begin_anew(&lost, majority) {
+        match self.may_bootstrap(&lost, majority) {
             _ if kept >= majority && !serves => {
                 Err("a majority has its data, and does not serve".to_owned())
             }
@@ -184,7 +184,7 @@ impl Run<'_> {
 
     /// Whether founders that have lost their disks must begin a new cluster, or must not. `None` where a founder
     /// with data boots at about the end of their wait.
-    fn may_begin_anew(&self, lost: &[usize], majority: usize) -> Option<bool> {
+    fn may_bootstrap(&self, lost: &[usize], majority: usize) -> Option<bool> {
         let machines = self.machines.borrow();
         let boots = |is_lost| {
             let chosen = machines.iter().filter(move |machine| machine.is_lost == is_lost);
@@ -206,14 +206,14 @@ impl Run<'_> {
         }
     }
 
-    /// Cuts the power of all members. Returns those whose disks are gone when they boot again: some, but not all.
+    /// Cuts the power of all members. Returns those that lose their disks: at least one, but not all.
     fn cut_power(&mut self, members: usize) -> Vec<usize> {
         let mut lost: Vec<usize> = (0..members).collect();
-        lost.shuffle(&mut self.dice);
-        let fewest = if self.dice.random_ratio(1, 2) { members / 2 + 1 } else { 1 };
-        lost.truncate(self.dice.random_range(fewest..members));
+        lost.shuffle(&mut self.rng);
+        let fewest = if self.rng.random_ratio(1, 2) { members / 2 + 1 } else { 1 };
+        lost.truncate(self.rng.random_range(fewest..members));
         // Machines of one rack may come back long after the others.
-        let is_apart = self.dice.random_ratio(1, 2);
+        let is_apart = self.rng.random_ratio(1, 2);
         let now = self.sim.elapsed();
         for (number, machine) in self.machines.borrow_mut().iter_mut().enumerate() {
             machine.is_lost = lost.contains(&number);
@@ -223,11 +223,11 @@ impl Run<'_> {
             if machine.is_lost {
                 start.disk = disk(start.entropy);
             }
-            machine.boots_at = now + self.dice.random_range(Duration::ZERO..BOOT);
+            machine.boots_at = now + self.rng.random_range(Duration::ZERO..BOOT);
             if is_apart {
                 let later =
                     if machine.is_lost { Duration::ZERO } else { WAIT + BOOT / 4 + 2 * SERVES };
-                machine.boots_at = now + later + self.dice.random_range(Duration::ZERO..BOOT / 4);
+                machine.boots_at = now + later + self.rng.random_range(Duration::ZERO..BOOT / 4);
             }
         }
         self.record.note_at(now, &format!("power cut, disks of {lost:?} are gone"));
@@ -240,7 +240,7 @@ impl Run<'_> {
         lost
     }
 
-    /// Writes keys that begin with `prefix` through one member after the other, `count` of them or on and on.
+    /// Writes `count` keys under `prefix`, or keys without end, through each member in turn.
     fn write(&mut self, prefix: &'static str, count: Option<usize>) -> Written {
         let written = Written::default();
         let (members, record) = (self.machines.borrow().len(), self.record.clone());
@@ -265,7 +265,7 @@ impl Run<'_> {
         result
     }
 
-    /// The keys that each member shows without asking others; none where it does not run.
+    /// The keys that a serializable read returns on each member; none if the member is down.
     fn read_all(&mut self, members: usize) -> Result<Vec<Vec<String>>, String> {
         let found = Rc::new(RefCell::new(Vec::new()));
         let result = found.clone();

@@ -1,5 +1,5 @@
-//! Whole clusters in a simulated world: the seed decides the network, the disks, the clocks, who
-//! crashes when, and what clients do. The same seed gives the same run, to the last message.
+//! Deterministic simulation of whole clusters. The seed determines the network, disks, clocks, crashes and clients,
+//! so the same seed repeats a run exactly.
 //!
 //! One process runs one seed: this program starts itself again for each (see `determinism.rs`).
 //!
@@ -33,11 +33,11 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// What the program runs in a process of its own, as `--seed N` or `--founders N`.
+/// Selects the run of a child process, as `--seed N` or `--founders N`.
 const CHILD: &str = "HOLDFAST_SIM_CHILD";
-/// Seeds that have found something, one a line, each with what it was.
+/// Seeds that found defects, one per line with a description.
 const CORPUS: &str = include_str!("corpus");
-/// Every so many-th seed runs twice, and must do the same twice.
+/// Seeds that are multiples of this run twice and must produce the same trace.
 const TWICE: u64 = 20;
 
 fn main() -> ExitCode {
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
     if let Some(run) = Run::parse(arguments.iter().map(String::as_str)) {
         return run_one(run, true);
     }
-    if !is_asked_for(&arguments) {
+    if !is_selected(&arguments) {
         return ExitCode::SUCCESS;
     }
     let first = number("HOLDFAST_SIM_FIRST").unwrap_or(1);
@@ -99,8 +99,8 @@ impl fmt::Display for Run {
     }
 }
 
-/// Whether the filter of `cargo test FILTER` is for this, if there is one.
-fn is_asked_for(arguments: &[String]) -> bool {
+/// Whether the filter of `cargo test FILTER`, if any, selects the simulation.
+fn is_selected(arguments: &[String]) -> bool {
     let mut filters = arguments.iter().filter(|a| a.starts_with(|c: char| c.is_alphabetic()));
     filters.next().is_none_or(|filter| "simulation".contains(filter.as_str()))
 }
@@ -111,7 +111,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 /// Runs `run` in this process.
-fn run_one(run: Run, tell: bool) -> ExitCode {
+fn run_one(run: Run, print_trace: bool) -> ExitCode {
     let seed = run.seed();
     determinism::begin(seed);
     if let Ok(filter) = env::var("HOLDFAST_SIM_LOG") {
@@ -124,18 +124,18 @@ fn run_one(run: Run, tell: bool) -> ExitCode {
         Run::Faults(seed) => cluster::run(seed),
         Run::Founders(seed) => founders::run(seed),
     };
-    if tell {
+    if print_trace {
         print!("{}", outcome.record.trace());
     }
     println!("seed {seed} trace {:016x}", outcome.record.trace_hash());
     for violation in &outcome.violations {
         println!("seed {seed}: {violation}");
     }
-    // Without taking the simulation apart: hosts that are dropped outside of it cannot look around.
+    // Skip destructors: hosts cannot be dropped outside the simulation.
     std::process::exit(i32::from(!outcome.violations.is_empty()));
 }
 
-/// Runs each in a process of its own, as many at a time as there are processors. Those that failed.
+/// Runs each in its own process, one per processor at a time, and returns the failures.
 #[allow(clippy::disallowed_methods, reason = "the threads only wait for processes")]
 fn run_all(runs: &[Run]) -> Vec<Run> {
     let workers = thread::available_parallelism().map_or(1, usize::from);
@@ -145,16 +145,16 @@ fn run_all(runs: &[Run]) -> Vec<Run> {
         for _ in 0..workers {
             scope.spawn(|| {
                 loop {
-                    let run = waiting.lock().expect("nobody panics with it").next();
+                    let run = waiting.lock().expect("not poisoned").next();
                     let Some(run) = run else { return };
                     if !passes(run) {
-                        failed.lock().expect("nobody panics with it").push(run);
+                        failed.lock().expect("not poisoned").push(run);
                     }
                 }
             });
         }
     });
-    let mut failed = failed.into_inner().expect("nobody panicked with it");
+    let mut failed = failed.into_inner().expect("not poisoned");
     failed.sort_unstable();
     failed
 }

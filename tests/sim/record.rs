@@ -1,4 +1,4 @@
-//! What happened in a run: each call with what came back, and a trace whose hash tells two runs apart.
+//! The record of a run: the input of the rules, and a trace whose hash identifies the run.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ impl Witnessed {
     }
 }
 
-/// Shared by all that is simulated. One thread runs it all.
+/// Shared by all simulated hosts, which run on one thread.
 #[derive(Default)]
 pub struct Record {
     pub calls: RefCell<Vec<Call>>,
@@ -45,20 +45,20 @@ pub struct Record {
     pub revisions_seen: RefCell<BTreeMap<i64, Duration>>,
     /// When each term acknowledged its first write.
     pub terms_seen: RefCell<BTreeMap<u64, Duration>>,
-    /// When each fault began, and by when the cluster has got over it.
+    /// The start of each fault, and the deadline for recovery.
     pub faults: RefCell<Vec<(Duration, Duration)>>,
-    /// Which member's process ended, and when; or its membership, as far as it was to.
+    /// When a member's process stopped, or its removal may have begun.
     pub stops: RefCell<Vec<(usize, Duration)>>,
-    /// The member that leads, as far as anybody knows.
+    /// The last observed Raft leader.
     pub leader: Cell<Option<usize>>,
-    /// The member that is no founder votes: it was promoted, and its removal not asked for.
+    /// Set from the promotion of the spare member until its removal is requested.
     pub spare_votes: Cell<bool>,
-    /// Set after the last fault. From then on nobody changes who belongs to the cluster or leads it: with
-    /// another leader, connections would matter that are dead since the fault, though all have served.
+    /// Set after the last fault; it stops membership changes and leadership transfers. A new leader could depend on
+    /// connections that are still dead although all members have served.
     pub faults_over: Cell<bool>,
-    /// Set when the workloads are to end.
-    pub enough: Cell<bool>,
-    /// The revision to which all have to come in the end.
+    /// Stops the workloads.
+    pub stopping: Cell<bool>,
+    /// The final revision, which all members and watchers must reach.
     pub last_revision: Cell<Option<i64>>,
     pub violations: RefCell<Vec<String>>,
     trace: RefCell<String>,
@@ -75,8 +75,8 @@ impl Record {
             .expect("a string takes all");
     }
 
-    /// Notes that `member` owes nobody an answer to what it was asked before now.
-    pub fn note_end(&self, member: usize) {
+    /// Records that `member` need not respond to the calls that are open now.
+    pub fn note_stop(&self, member: usize) {
         self.stops.borrow_mut().push((member, now()));
     }
 
@@ -145,7 +145,7 @@ impl Record {
         Ok(())
     }
 
-    /// Notes that something is not as it must be.
+    /// Records a violation, which aborts the run.
     pub fn violation(&self, text: String) {
         self.note(&format!("VIOLATION {text}"));
         self.violations.borrow_mut().push(text);

@@ -1,10 +1,9 @@
-//! A member that is none at the beginning: it starts when it has been added, and stops when it has
-//! been removed.
+//! A member that is not a founder. It starts after it is added and stops after it is removed.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Clones speak of the same one. The workload says what it wants; who steps the simulation does it.
+/// A shared handle. The workload requests a start or stop, and the simulation loop performs it.
 #[derive(Debug, Clone)]
 pub struct Spare(Rc<State>);
 

@@ -1,4 +1,4 @@
-//! Other clients beside a test: one that asks for little, and many calls at once.
+//! Background clients for tests: a latency probe, and many concurrent calls.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::check::{report, spread, within};
 use crate::process::Cluster;
 use crate::wire::Wire;
 
-/// Calls at the same time while a test fills the store.
+/// The number of concurrent calls while a test fills the store.
 const AT_ONCE: usize = 64;
 
-/// Nobody who asks for little waits longer than this, whatever others do.
+/// The limit for a small call under any load.
 pub const SERVED: Duration = Duration::from_secs(10);
 
 /// A number that the environment may set.
@@ -42,7 +42,7 @@ pub fn seed() -> u64 {
     }
 }
 
-/// A client with small wishes beside whatever a test does: how long do its puts take?
+/// A background client that measures the latency of small puts.
 #[derive(Debug)]
 pub struct Others {
     stop: Arc<AtomicBool>,
@@ -69,7 +69,7 @@ impl Others {
         Others { stop, task }
     }
 
-    /// Tells how long the puts took.
+    /// Reports the latencies.
     ///
     /// # Panics
     ///

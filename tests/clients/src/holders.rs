@@ -1,10 +1,9 @@
-//! Clients that take and leave locks and leaderships in all ways there are, and note everything for
+//! Clients that acquire and release locks and leaderships by every method, and record their calls for
 //! [`holdfast_rules`].
 //!
-//! Each client does one thing after the other on names that all share: the Lock service with a lease
-//! of its own or none, Campaign, or a client-side recipe on transactions and
-//! watches. What it does beside (cancelling, dropping its connection, asking again with the same lease,
-//! ending its lease while it waits or holds) is drawn from the run's seed.
+//! All clients share the same names. Each uses one [`Method`]: the Lock service with or without its own lease,
+//! Campaign, or a client-side recipe. The seed determines when it cancels, disconnects, retries with the same
+//! lease, or revokes its lease while it waits or holds.
 
 mod commands;
 mod renewing;
@@ -41,31 +40,30 @@ pub const QUEUES: &str = "h/q/";
 /// The holders of `NAME` make fenced writes to `h/g/NAME`.
 const FENCED: &str = "h/g/";
 
-/// Of the clients' own leases, which nobody renews: longer than any run waits for one of them. Those that
-/// are renewed, and run out, are those of [`renewing`].
+/// The TTL in seconds of leases that are never renewed and must outlast the run. [`renewing`] has short leases.
 const TTL: i64 = 600;
 
-/// A call that should be answered at once is given up after this time.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of a call that does not wait for a lock.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same of one that may wait for others.
-const LONG_PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout of a call that waits for a lock.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// After an error, which a member that is down answers at once.
+/// Prevents a busy loop, because calls to a dead member fail at once.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
-/// A key that is first of its queue for so long is nobody's: the janitor takes its lease away. Longer
-/// than the limits, so that the check finds it all the same.
-const JANITOR: Duration = Duration::from_secs(5);
+/// A key that is first in its queue for this long is an orphan, and the janitor revokes its lease. This exceeds the
+/// limits, so the rules still find the key.
+const ORPHAN_AFTER: Duration = Duration::from_secs(5);
 
-/// Those who follow who leads.
+/// The number of clients that call Observe.
 const OBSERVERS: u64 = 4;
 
 /// Everything that the clients share.
 pub struct Run {
     endpoints: Vec<String>,
     names: usize,
-    manners: &'static [Manner],
+    methods: &'static [Method],
     seed: u64,
     granted: AtomicUsize,
     stop: AtomicBool,
@@ -80,9 +78,9 @@ pub struct Run {
     pub swept: AtomicUsize,
 }
 
-/// How a client takes and leaves what it wants.
+/// How a client acquires and releases a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Manner {
+pub enum Method {
     Lock,
     LockWithoutLease,
     Campaign,
@@ -92,9 +90,9 @@ pub enum Manner {
     DecimalRecipe,
 }
 
-impl Manner {
+impl Method {
     fn is_recipe(self) -> bool {
-        matches!(self, Manner::Recipe | Manner::DecimalRecipe)
+        matches!(self, Method::Recipe | Method::DecimalRecipe)
     }
 
     fn wait(self) -> Wait {
@@ -104,31 +102,31 @@ impl Manner {
     /// The key that a client with `lease` has in `queue`.
     fn key(self, queue: &str, lease: i64) -> String {
         match self {
-            Manner::DecimalRecipe => format!("{queue}/{lease}"),
+            Method::DecimalRecipe => format!("{queue}/{lease}"),
             _ => format!("{queue}/{lease:x}"),
         }
     }
 
-    /// The inverse of [`Manner::key`].
+    /// The inverse of [`Method::key`].
     fn lease_of(self, key: &str) -> i64 {
-        let radix = if self == Manner::DecimalRecipe { 10 } else { 16 };
+        let radix = if self == Method::DecimalRecipe { 10 } else { 16 };
         let id = key.rsplit('/').next().unwrap_or_default();
         i64::from_str_radix(id, radix).expect("a queue key ends in its lease")
     }
 }
 
 /// For clusters that run only the current release.
-pub const MANNERS: &[Manner] = &[
-    Manner::Lock,
-    Manner::LockWithoutLease,
-    Manner::Campaign,
-    Manner::Recipe,
-    Manner::DecimalRecipe,
+pub const METHODS: &[Method] = &[
+    Method::Lock,
+    Method::LockWithoutLease,
+    Method::Campaign,
+    Method::Recipe,
+    Method::DecimalRecipe,
 ];
 
 /// For clusters with members of release 0.1, which ignores decimal keys.
-pub const HEX_MANNERS: &[Manner] =
-    &[Manner::Lock, Manner::LockWithoutLease, Manner::Campaign, Manner::Recipe];
+pub const HEX_METHODS: &[Method] =
+    &[Method::Lock, Method::LockWithoutLease, Method::Campaign, Method::Recipe];
 
 /// The first cluster version in which decimal keys are part of a queue.
 const DECIMAL_SINCE: u32 = 1;
@@ -142,14 +140,14 @@ struct SupportResponse {
 
 /// What a client does while it waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Whim {
-    Wait,
+enum Interruption {
+    None,
     Cancel,
     Disconnect,
     EndLease,
 }
 
-/// The connections of one client to one member, closed when the last clone goes.
+/// One client's connections to one member, closed when the last clone is dropped.
 #[derive(Clone)]
 struct Link {
     channel: Channel,
@@ -187,25 +185,25 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Starts so many clients on so many names, and an observer for [`Crowd::finish`].
+    /// Starts `clients` clients on `names` locks, and a witness for [`Crowd::finish`].
     pub fn start(
         cluster: &Addresses,
         clients: usize,
         names: usize,
-        manners: &'static [Manner],
+        methods: &'static [Method],
         seed: u64,
     ) -> Crowd {
-        let mut crowd = Crowd::unobserved(cluster, clients, names, manners, seed);
+        let mut crowd = Crowd::unobserved(cluster, clients, names, methods, seed);
         crowd.observer = Some(tokio::spawn(crowd.run.clone().observe()));
         crowd
     }
 
-    /// Starts so many clients on so many names, each of one of these manners, for [`Crowd::stop`].
+    /// Like [`Crowd::start`] without a witness; end it with [`Crowd::stop`].
     pub fn unobserved(
         cluster: &Addresses,
         clients: usize,
         names: usize,
-        manners: &'static [Manner],
+        methods: &'static [Method],
         seed: u64,
     ) -> Crowd {
         // Fixes the origin before the first call or fault begins.
@@ -214,7 +212,7 @@ impl Crowd {
         let run = Arc::new(Run {
             endpoints,
             names,
-            manners,
+            methods,
             seed,
             granted: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
@@ -227,7 +225,7 @@ impl Crowd {
         });
         let mut tasks = JoinSet::new();
         for client in 0..clients {
-            tasks.spawn(run.clone().live(client));
+            tasks.spawn(run.clone().run_client(client));
         }
         for client in 0..renewing::CLIENTS {
             tasks.spawn(run.clone().renew_and_hold(client));
@@ -239,11 +237,11 @@ impl Crowd {
         Crowd { run, clients: tasks, observer: None }
     }
 
-    /// Waits until so many grants were made since the start.
+    /// Waits for a total of `goal` grants.
     ///
     /// # Panics
     ///
-    /// If for a minute there is none.
+    /// If a minute passes without a grant.
     pub async fn grants(&self, goal: usize) {
         loop {
             let before = self.run.granted.load(Ordering::Relaxed);
@@ -257,20 +255,20 @@ impl Crowd {
         }
     }
 
-    /// Stops the clients, waits for the last of their keys to go, and gives the calls they made.
+    /// Stops the clients, waits until their keys are deleted, and returns their calls.
     pub async fn stop(&mut self) -> Vec<Call> {
         self.run.stop.store(true, Ordering::Relaxed);
         while let Some(done) = self.clients.join_next().await {
             done.expect("a client does not panic");
         }
-        std::mem::take(&mut *self.run.calls.lock().expect("noting does not panic"))
+        std::mem::take(&mut *self.run.calls.lock().expect("not poisoned"))
     }
 
-    /// As [`Crowd::stop`], and gives all that was recorded, for a crowd that was observed.
+    /// Like [`Crowd::stop`], but returns the whole record. The crowd must have a witness.
     ///
     /// # Panics
     ///
-    /// If the members tell different histories.
+    /// If the members report different histories.
     pub async fn finish(
         mut self,
         cluster: &Addresses,
@@ -283,20 +281,17 @@ impl Crowd {
         let put = client.clone().put("h/end", "", None).await.expect("a put");
         let last = put.header().expect("a header").revision();
         eventually(Duration::from_secs(60), "the observer sees the end", || async {
-            let changes = run.changes.lock().expect("noting does not panic");
+            let changes = run.changes.lock().expect("not poisoned");
             changes.last().is_some_and(|c| c.revision >= last).then_some(())
         })
         .await;
         self.observer.expect("it was observed").abort();
-        let changes = std::mem::take(&mut *run.changes.lock().expect("noting does not panic"));
+        let changes = std::mem::take(&mut *run.changes.lock().expect("not poisoned"));
         for member in 0..cluster.size() {
             let theirs = witness(&mut cluster.client(member).await, PREFIX, last).await;
-            assert!(
-                changes == theirs,
-                "member {member} tells another history than was seen as it happened"
-            );
+            assert!(changes == theirs, "member {member} reports another history than the witness");
         }
-        let seen = std::mem::take(&mut *run.seen.lock().expect("noting does not panic"));
+        let seen = std::mem::take(&mut *run.seen.lock().expect("not poisoned"));
         let faults =
             faults.into_iter().map(|(from, to)| (since_origin(from), since_origin(to))).collect();
         Recorded { calls, changes, clock: WallClock { end: seen[&last], seen, faults, limits } }
@@ -332,22 +327,22 @@ impl Run {
 
     /// Returns `manner`, or the hexadecimal recipe while the cluster ignores decimal keys. Even a new cluster
     /// starts at version 0.
-    async fn supported(&self, manner: Manner, link: &Link) -> Manner {
-        if manner != Manner::DecimalRecipe || self.supports_decimal.load(Ordering::Relaxed) {
-            return manner;
+    async fn supported(&self, method: Method, link: &Link) -> Method {
+        if method != Method::DecimalRecipe || self.supports_decimal.load(Ordering::Relaxed) {
+            return method;
         }
         let support =
             raw::unary::<_, SupportResponse>(&link.channel, "/holdfast.v1.Upgrade/Support", ());
-        match tokio::time::timeout(PATIENCE, support).await {
+        match tokio::time::timeout(TIMEOUT, support).await {
             Ok(Ok(support)) if support.get_ref().cluster_version >= DECIMAL_SINCE => {
                 self.supports_decimal.store(true, Ordering::Relaxed);
-                manner
+                method
             }
-            _ => Manner::Recipe,
+            _ => Method::Recipe,
         }
     }
 
-    /// Follows who leads, one name at a member after the other.
+    /// Observes the leaders of random elections on random members.
     async fn follow(self: Arc<Self>, observer: u64) {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_sub(1 + observer));
         while !self.stopped() {
@@ -357,14 +352,14 @@ impl Run {
             let until = Instant::now() + Duration::from_millis(random.random_range(200..4_000));
             let began = Instant::now();
             let opened = link.client.observe(format!("{QUEUES}{name}"));
-            let Ok(Ok(mut leaders)) = tokio::time::timeout(PATIENCE, opened).await else {
+            let Ok(Ok(mut leaders)) = tokio::time::timeout(TIMEOUT, opened).await else {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 continue;
             };
             while !self.stopped() && Instant::now() < until {
                 let next = tokio::time::timeout_at(until.into(), leaders.message()).await;
-                let Ok(Ok(Some(told))) = next else { break };
-                let Some(leads) = history::leader(&told) else { break };
+                let Ok(Ok(Some(reported))) = next else { break };
+                let Some(leads) = history::leader(&reported) else { break };
                 self.push(
                     Request::Observe { name: format!("{QUEUES}{name}"), observer: stream, stream },
                     leads,
@@ -374,7 +369,7 @@ impl Run {
         }
     }
 
-    /// The witness with its times, on whichever member is up.
+    /// Records the witness, from any member that is up.
     async fn observe(self: Arc<Self>) {
         let mut member = 0;
         loop {
@@ -395,8 +390,8 @@ impl Run {
         }
     }
 
-    /// Ends the leases of keys that nobody will ever remove, such as those of a killed member's
-    /// callers, until the clients are done and no key is left.
+    /// The janitor: revokes the leases of orphaned keys, such as those of a killed member's callers, until the
+    /// clients have stopped and no key is left.
     async fn sweep(self: Arc<Self>) {
         let mut random = StdRng::seed_from_u64(self.seed);
         let mut firsts: std::collections::HashMap<String, Instant> = Default::default();
@@ -407,14 +402,14 @@ impl Run {
             let options =
                 GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
             let Ok(Ok(answer)) =
-                tokio::time::timeout(PATIENCE, link.client.get(QUEUES, Some(options))).await
+                tokio::time::timeout(TIMEOUT, link.client.get(QUEUES, Some(options))).await
             else {
                 continue;
             };
             if self.stopped() {
                 let since = stopped.get_or_insert_with(Instant::now);
-                // What is left then, the check complains of.
-                if answer.kvs().is_empty() || since.elapsed() > 3 * JANITOR {
+                // The rules report any key that is left.
+                if answer.kvs().is_empty() || since.elapsed() > 3 * ORPHAN_AFTER {
                     return;
                 }
             }
@@ -423,13 +418,13 @@ impl Run {
             for kv in answer.kvs() {
                 let key = kv.key_str().expect("text");
                 let name = key.strip_prefix(QUEUES).and_then(queue_of).expect("a queue key");
-                // Leases that run out by themselves are left to do so.
+                // Short leases must expire by themselves.
                 if !names.insert(name.to_owned()) || renewing::is_name(name) {
                     continue;
                 }
                 let id = format!("{key} {}", kv.create_revision());
                 let since = firsts.get(&id).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() > JANITOR {
+                if since.elapsed() > ORPHAN_AFTER {
                     self.swept.fetch_add(1, Ordering::Relaxed);
                     self.revoke(&mut link, kv.lease()).await;
                 }
@@ -439,13 +434,13 @@ impl Run {
         }
     }
 
-    async fn note(
+    async fn record(
         &self,
         request: Request,
         call: impl Future<Output = Option<Response>>,
     ) -> Response {
         let began = Instant::now();
-        let response = tokio::time::timeout(PATIENCE, call).await;
+        let response = tokio::time::timeout(TIMEOUT, call).await;
         let response = response.ok().flatten().unwrap_or(Response::Unknown);
         self.push(request, response.clone(), began);
         response
@@ -454,25 +449,25 @@ impl Run {
     fn push(&self, request: Request, response: Response, began: Instant) {
         let (began, ended) = (since_origin(began), moment::now());
         let call = Call { member: None, request, response, began, ended };
-        self.calls.lock().expect("noting does not panic").push(call);
+        self.calls.lock().expect("not poisoned").push(call);
     }
 
     async fn revoke(&self, link: &mut Link, lease: i64) -> bool {
-        let response = self.note(Request::Revoke { lease }, async {
+        let response = self.record(Request::Revoke { lease }, async {
             let answer = link.client.lease_revoke(lease).await.ok()?;
             Some(Response::Done { revision: answer.header()?.revision() })
         });
         response.await != Response::Unknown
     }
 
-    /// Ends a lease whatever it takes; when it has ended already that will do.
-    async fn retire(&self, random: &mut StdRng, lease: i64) {
+    /// Retries revoking a lease until it no longer exists.
+    async fn ensure_revoked(&self, random: &mut StdRng, lease: i64) {
         loop {
             let mut link = self.link(random).await;
             if self.revoke(&mut link, lease).await {
                 return;
             }
-            let left = tokio::time::timeout(PATIENCE, link.client.lease_time_to_live(lease, None));
+            let left = tokio::time::timeout(TIMEOUT, link.client.lease_time_to_live(lease, None));
             if left.await.is_ok_and(|left| left.is_ok_and(|left| left.ttl() <= 0)) {
                 return;
             }
@@ -480,23 +475,23 @@ impl Run {
         }
     }
 
-    /// The life of a client.
-    async fn live(self: Arc<Self>, client: usize) {
+    /// The main loop of a client.
+    async fn run_client(self: Arc<Self>, client: usize) {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_add(1 + client as u64));
-        let manner = self.manners[client % self.manners.len()];
+        let method = self.methods[client % self.methods.len()];
         let mut link = self.link(&mut random).await;
         let mut own = None;
-        // What it has gone away from and wants all the same.
+        // The lock to retry after a cancellation.
         let mut again = None;
         let mut reapers = JoinSet::new();
         while !self.stopped() {
-            let manner = self.supported(manner, &link).await;
-            let lease = match (manner, own) {
-                (Manner::LockWithoutLease, _) => 0,
+            let method = self.supported(method, &link).await;
+            let lease = match (method, own) {
+                (Method::LockWithoutLease, _) => 0,
                 (_, Some(lease)) => lease,
                 (_, None) => {
                     let granted = link.client.lease_grant(TTL, None);
-                    let Ok(Ok(granted)) = tokio::time::timeout(PATIENCE, granted).await else {
+                    let Ok(Ok(granted)) = tokio::time::timeout(TIMEOUT, granted).await else {
                         tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                         link = self.link(&mut random).await;
                         continue;
@@ -506,22 +501,23 @@ impl Run {
             };
             let any = random.random_range(0..self.names).to_string();
             let name = again.take().unwrap_or(any);
-            // Where the grant crosses the cancellation, a lock on a lease that the server made is nobody's
-            // until the janitor comes, and everybody waits for that. So few of these go away.
-            let whims = if lease == 0 { 1600 } else { 100 };
-            let whim = match random.random_range(0..whims) {
-                0..8 => Whim::Cancel,
-                8..12 => Whim::Disconnect,
-                12..15 if lease != 0 => Whim::EndLease,
-                _ => Whim::Wait,
+            // If a grant on a server-made lease crosses the cancellation, the orphaned key blocks the queue until
+            // the janitor removes it. These clients therefore rarely cancel.
+            let odds = if lease == 0 { 1600 } else { 100 };
+            let interruption = match random.random_range(0..odds) {
+                0..8 => Interruption::Cancel,
+                8..12 => Interruption::Disconnect,
+                12..15 if lease != 0 => Interruption::EndLease,
+                _ => Interruption::None,
             };
             let delay = Duration::from_millis(random.random_range(1..60));
-            let (response, began) =
-                self.enter(&mut link, manner, &name, lease, (whim, delay), &mut random).await;
-            let key = (lease != 0).then(|| manner.key(&format!("{QUEUES}{name}"), lease));
-            // What a recipe's client leaves behind is its own affair.
-            let noted = match (&response, manner) {
-                (Response::Cancelled, Manner::Recipe | Manner::DecimalRecipe) => Response::Unknown,
+            let (response, began) = self
+                .enter(&mut link, method, &name, lease, (interruption, delay), &mut random)
+                .await;
+            let key = (lease != 0).then(|| method.key(&format!("{QUEUES}{name}"), lease));
+            // The server does not clean up after a cancelled recipe.
+            let recorded = match (&response, method) {
+                (Response::Cancelled, Method::Recipe | Method::DecimalRecipe) => Response::Unknown,
                 _ => response.clone(),
             };
             self.push(
@@ -529,28 +525,27 @@ impl Run {
                     name: format!("{QUEUES}{name}"),
                     key: key.clone(),
                     value: None,
-                    wait: manner.wait(),
+                    wait: method.wait(),
                 },
-                noted,
+                recorded,
                 began,
             );
             let kept = match response {
                 Response::Granted { key, token, .. } => {
                     self.granted.fetch_add(1, Ordering::Relaxed);
-                    self.hold(&mut link, manner, &name, key, token, &mut random).await
+                    self.hold(&mut link, method, &name, key, token, &mut random).await
                 }
                 Response::Cancelled
-                    if !manner.is_recipe() && lease != 0 && random.random_bool(0.5) =>
+                    if !method.is_recipe() && lease != 0 && random.random_bool(0.5) =>
                 {
-                    // As clients do that lost patience: the same call once more, with the same lease,
-                    // at this member or another.
+                    // Retry with the same lease, on this member or another, as after a timeout.
                     again = Some(name);
                     if random.random_bool(0.5) {
                         link = self.link(&mut random).await;
                     }
                     true
                 }
-                Response::Cancelled if !manner.is_recipe() && lease != 0 => {
+                Response::Cancelled if !method.is_recipe() && lease != 0 => {
                     own = None;
                     let key = key.expect("it has a lease");
                     let (run, seed) = (self.clone(), random.random());
@@ -559,57 +554,57 @@ impl Run {
                 }
                 _ => false,
             };
-            if whim == Whim::EndLease {
+            if interruption == Interruption::EndLease {
                 own = None;
             }
             if !kept {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 if let Some(lease) = own.take() {
-                    self.retire(&mut random, lease).await;
+                    self.ensure_revoked(&mut random, lease).await;
                 }
                 link = self.link(&mut random).await;
             }
         }
         while reapers.join_next().await.is_some() {}
         if let Some(lease) = own {
-            self.retire(&mut random, lease).await;
+            self.ensure_revoked(&mut random, lease).await;
         }
     }
 
-    /// Asks, and does what it likes while it waits.
+    /// Requests the lock, and applies the interruption after the delay.
     async fn enter(
         self: &Arc<Self>,
         link: &mut Link,
-        manner: Manner,
+        method: Method,
         name: &str,
         lease: i64,
-        (whim, delay): (Whim, Duration),
+        (interruption, delay): (Interruption, Duration),
         random: &mut StdRng,
     ) -> (Response, Instant) {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
         let (queue, asking) = (format!("{QUEUES}{name}"), link.clone());
         let began = Instant::now();
         let mut call = tokio::spawn(async move {
-            let call = ask(asking, manner, queue, lease, value);
-            tokio::time::timeout(LONG_PATIENCE, call).await.ok().flatten()
+            let call = acquire(asking, method, queue, lease, value);
+            tokio::time::timeout(ACQUIRE_TIMEOUT, call).await.ok().flatten()
         });
-        if whim != Whim::Wait
+        if interruption != Interruption::None
             && let Ok(done) = tokio::time::timeout(delay, &mut call).await
         {
             return (done.expect("no panic").unwrap_or(Response::Unknown), began);
         }
-        match whim {
-            Whim::Wait => {}
-            Whim::EndLease => {
+        match interruption {
+            Interruption::None => {}
+            Interruption::EndLease => {
                 self.revoke(&mut link.clone(), lease).await;
             }
-            Whim::Cancel | Whim::Disconnect => {
+            Interruption::Cancel | Interruption::Disconnect => {
                 call.abort();
-                if whim == Whim::Disconnect {
+                if interruption == Interruption::Disconnect {
                     *link = self.link(random).await;
                 }
                 let done = call.await;
-                // Unless the answer was there just before.
+                // The response may have arrived just before the abort.
                 let done = done.ok().map(|done| done.unwrap_or(Response::Unknown));
                 return (done.unwrap_or(Response::Cancelled), began);
             }
@@ -617,8 +612,8 @@ impl Run {
         (call.await.expect("no panic").unwrap_or(Response::Unknown), began)
     }
 
-    /// After going away from a member that is up: the key must go by itself, unless it was granted in
-    /// that moment. The lease follows when it is gone, or when it should have been for long.
+    /// Cleans up after a cancellation. The server must delete the key unless the grant crossed the cancellation, so
+    /// the lease is revoked only once the key is deleted, granted or overdue.
     async fn reap(&self, seed: u64, key: String, lease: i64) {
         let mut random = StdRng::seed_from_u64(seed);
         let since = Instant::now();
@@ -626,9 +621,9 @@ impl Run {
         let mut link = self.link(&mut random).await;
         let options =
             GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
-        while since.elapsed() < JANITOR {
+        while since.elapsed() < ORPHAN_AFTER {
             let answer = link.client.get(queue.as_str(), Some(options.clone()));
-            if let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, answer).await {
+            if let Ok(Ok(answer)) = tokio::time::timeout(TIMEOUT, answer).await {
                 let place = answer.kvs().iter().position(|kv| kv.key() == key.as_bytes());
                 let first = place == Some(0) && since.elapsed() < PAUSE_AFTER_ERROR;
                 if place.is_none() || first {
@@ -639,35 +634,35 @@ impl Run {
             }
             tokio::time::sleep(4 * PAUSE_AFTER_ERROR).await;
         }
-        self.retire(&mut random, lease).await;
+        self.ensure_revoked(&mut random, lease).await;
     }
 
-    /// What a holder does, to the end of its hold; whether its lease can be used again.
+    /// Uses and releases the lock. Returns whether the lease can be reused.
     async fn hold(
         &self,
         link: &mut Link,
-        manner: Manner,
+        method: Method,
         name: &str,
         key: String,
         token: Option<i64>,
         random: &mut StdRng,
     ) -> bool {
         let since = Instant::now();
-        let Some(hold) = self.held(link, manner, name, key, token).await else { return false };
+        let Some(hold) = self.held(link, method, name, key, token).await else { return false };
         if random.random_bool(0.6) {
             self.write(link, &hold).await;
         }
-        if manner == Manner::Campaign && random.random_bool(0.4) {
+        if method == Method::Campaign && random.random_bool(0.4) {
             self.proclaim(link, &hold).await;
         }
         if random.random_bool(0.2) {
             self.ask_leader(link, name).await;
         }
-        if manner == Manner::Lock && random.random_bool(0.05) {
-            // Again with the same lease: the same key and token.
+        if method == Method::Lock && random.random_bool(0.05) {
+            // A second call with the same lease must return the same key and token.
             let (began, queue) = (Instant::now(), format!("{QUEUES}{name}"));
-            let again = ask(link.clone(), manner, queue, hold.lease, String::new());
-            let again = tokio::time::timeout(PATIENCE, again).await.ok().flatten();
+            let again = acquire(link.clone(), method, queue, hold.lease, String::new());
+            let again = tokio::time::timeout(TIMEOUT, again).await.ok().flatten();
             let key = Some(hold.key.clone());
             let request = Request::Acquire {
                 name: format!("{QUEUES}{name}"),
@@ -682,23 +677,23 @@ impl Run {
         let left = if ends {
             self.revoke(link, hold.lease).await
         } else {
-            self.leave(link, manner, &hold).await
+            self.leave(link, method, &hold).await
         };
         if random.random_bool(0.1) {
-            // It has not noticed that it is over.
+            // Write as a holder that has not noticed the end of its hold.
             self.write(link, &hold).await;
         }
-        if !left && manner == Manner::LockWithoutLease {
-            self.retire(random, hold.lease).await;
+        if !left && method == Method::LockWithoutLease {
+            self.ensure_revoked(random, hold.lease).await;
         }
         left && !ends
     }
 
-    /// What was granted, with its token if that was not told.
+    /// Builds the hold, and reads the token if the grant did not carry it.
     async fn held(
         &self,
         link: &mut Link,
-        manner: Manner,
+        method: Method,
         name: &str,
         key: String,
         token: Option<i64>,
@@ -706,14 +701,14 @@ impl Run {
         let token = match token {
             Some(token) => token,
             None => {
-                let answer = tokio::time::timeout(PATIENCE, link.client.get(key.as_str(), None));
+                let answer = tokio::time::timeout(TIMEOUT, link.client.get(key.as_str(), None));
                 answer.await.ok()?.ok()?.kvs().first()?.create_revision()
             }
         };
-        Some(Hold { name: name.to_owned(), lease: manner.lease_of(&key), key, token })
+        Some(Hold { name: name.to_owned(), lease: method.lease_of(&key), key, token })
     }
 
-    /// Its client believed to hold it from `since` until now.
+    /// Records that the client assumed it held the lock from `since` until now.
     fn worked(&self, hold: &Hold, since: Instant) {
         self.push(Request::Work { key: hold.key.clone() }, Response::Unknown, since);
     }
@@ -724,7 +719,7 @@ impl Run {
         let put = TxnOp::put(key.as_str(), text.as_str(), None);
         let guard = Compare::create_revision(hold.key.as_str(), CompareOp::Equal, hold.token);
         let (holder, token) = (hold.key.clone(), hold.token);
-        self.note(Request::FencedPut { key, holder, token, value: text }, async {
+        self.record(Request::FencedPut { key, holder, token, value: text }, async {
             let answer = link.client.txn(Txn::new().when([guard]).and_then([put])).await.ok()?;
             let revision = answer.header()?.revision();
             Some(Response::of_txn(answer.succeeded(), revision))
@@ -736,7 +731,7 @@ impl Run {
         let value = format!("leader {}", self.next.fetch_add(1, Ordering::Relaxed));
         let options = ProclaimOptions::new().with_leader(hold.leader_key());
         let (key, token) = (hold.key.clone(), hold.token);
-        self.note(Request::Proclaim { key, token, value: value.clone() }, async {
+        self.record(Request::Proclaim { key, token, value: value.clone() }, async {
             let answer = link.client.proclaim(value, Some(options)).await.ok()?;
             Some(Response::Done { revision: answer.header()?.revision() })
         })
@@ -744,27 +739,27 @@ impl Run {
     }
 
     async fn ask_leader(&self, link: &mut Link, name: &str) {
-        self.note(Request::Leader { name: format!("{QUEUES}{name}") }, async {
+        self.record(Request::Leader { name: format!("{QUEUES}{name}") }, async {
             let answer = link.client.leader(format!("{QUEUES}{name}")).await.ok()?;
             history::leader(&answer)
         })
         .await;
     }
 
-    async fn leave(&self, link: &mut Link, manner: Manner, hold: &Hold) -> bool {
-        let response = self.note(Request::Release { key: hold.key.clone() }, async {
-            let revision = match manner {
-                Manner::Lock | Manner::LockWithoutLease => {
+    async fn leave(&self, link: &mut Link, method: Method, hold: &Hold) -> bool {
+        let response = self.record(Request::Release { key: hold.key.clone() }, async {
+            let revision = match method {
+                Method::Lock | Method::LockWithoutLease => {
                     let request = UnlockRequest { key: hold.key.clone().into_bytes() };
                     let path = "/v3lockpb.Lock/Unlock";
                     let answer = raw::unary::<_, UnlockResponse>(&link.channel, path, request);
                     answer.await.ok()?.into_inner().header?.revision
                 }
-                Manner::Campaign => {
+                Method::Campaign => {
                     let options = ResignOptions::new().with_leader(hold.leader_key());
                     link.client.resign(Some(options)).await.ok()?.header()?.revision()
                 }
-                Manner::Recipe | Manner::DecimalRecipe => {
+                Method::Recipe | Method::DecimalRecipe => {
                     let answer = link.client.delete(hold.key.as_str(), None).await.ok()?;
                     answer.header()?.revision()
                 }
@@ -776,15 +771,15 @@ impl Run {
 }
 
 /// Asks for a lock and waits for it; `None` for any error.
-async fn ask(
+async fn acquire(
     mut link: Link,
-    manner: Manner,
+    method: Method,
     queue: String,
     lease: i64,
     value: String,
 ) -> Option<Response> {
-    match manner {
-        Manner::Lock | Manner::LockWithoutLease => {
+    match method {
+        Method::Lock | Method::LockWithoutLease => {
             let request = LockRequest { name: queue.into_bytes(), lease };
             let path = "/v3lockpb.Lock/Lock";
             let answer = raw::unary::<_, LockResponse>(&link.channel, path, request).await.ok()?;
@@ -796,10 +791,10 @@ async fn ask(
                 revision: Some(answer.header?.revision),
             })
         }
-        Manner::Campaign => {
+        Method::Campaign => {
             let answer = link.client.campaign(queue, value, lease).await.ok()?;
             let leader = answer.leader()?;
-            // The header is from when the candidate began to wait, so a read tells when it leads.
+            // The header predates the wait, so a read provides a revision at which the candidate leads.
             let key = leader.key_str().ok()?;
             let read = link.client.get(key, None).await.ok();
             let read =
@@ -807,8 +802,8 @@ async fn ask(
             let revision = read.and_then(|read| Some(read.header()?.revision()));
             Some(Response::Granted { key: key.to_owned(), token: Some(leader.rev()), revision })
         }
-        Manner::Recipe | Manner::DecimalRecipe => {
-            let key = manner.key(&queue, lease);
+        Method::Recipe | Method::DecimalRecipe => {
+            let key = method.key(&queue, lease);
             recipe(&mut link.client, &queue, key, lease).await.ok().flatten()
         }
     }

@@ -1,15 +1,14 @@
-//! What the black-box tests stand on: clusters of real processes, etcd's own command line, and checks.
+//! The harness of the black-box tests: clusters of real processes, `etcdctl`, and workloads.
 //!
-//! Nothing here knows how the server is built. The program under test is a path, it is given etcd's
-//! flags, and it is asked through the network only, so the same tests run against Holdfast and
-//! against etcd itself:
+//! The harness does not depend on the server's code. It starts a binary with etcd's flags and uses only the
+//! network, so the same tests run against Holdfast and against etcd:
 //!
 //! ```text
 //! HOLDFAST_BIN=DIR/usr/bin/etcd ETCDCTL=DIR/usr/bin/etcdctl cargo test
 //! ```
 //!
-//! Where Holdfast differs from etcd on purpose, a test asks [`target_is_etcd`] and expects the
-//! behaviour of the one it talks to; there is no third possibility and no test is left out.
+//! Where Holdfast differs from etcd on purpose, a test calls [`target_is_etcd`] and expects the behaviour of its
+//! target. No test is skipped.
 
 pub mod addresses;
 pub mod certificates;

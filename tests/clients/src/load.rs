@@ -1,7 +1,7 @@
-//! Clients that write, swap and read all the time, and note everything for the revision check.
+//! Clients that continuously put, compare-and-swap and read, and record their calls for [`holdfast_rules`].
 //!
-//! Each worker talks to one member, one call at a time, and never repeats a call: what has no answer
-//! is noted as unknown and the next call is a new one with a new value.
+//! Each worker makes one call at a time to one member and never retries. A call without a response is recorded as
+//! unknown, and the next call writes a new value.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,19 +17,19 @@ use crate::check::eventually;
 use crate::history::{pair, witness};
 use crate::moment::{self, since_origin};
 
-/// All keys of the load are under this.
+/// The prefix of all keys of the load.
 pub const PREFIX: &str = "load/";
 
-/// A call without an answer by then is given up as unknown.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// After this time, the outcome of a call is recorded as unknown.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two probes of a member, which do not wait for each other.
+/// The interval between probes of a member. Probes may overlap.
 const PROBE_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Between two calls of a worker, so that two cores are busy but not so busy that elections are late.
+/// The pause between calls, which keeps two cores busy without delaying elections.
 const PAUSE: Duration = Duration::from_millis(3);
 
-/// After an error, which a member that is down answers at once.
+/// Prevents a busy loop, because calls to a dead member fail at once.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
 
 /// A load that runs until [`Load::finish`].
@@ -49,7 +49,7 @@ struct Recorder {
     pace: Option<Pace>,
 }
 
-/// The calls of all workers follow each other at this distance or a longer one.
+/// A rate limit that all workers share.
 #[derive(Debug)]
 struct Pace {
     interval: Duration,
@@ -69,7 +69,7 @@ impl Pace {
     }
 }
 
-/// How the load reads. Whatever it is, it is noted as a linearizable read.
+/// How the load reads. Both kinds are recorded as linearizable.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
     #[default]
@@ -79,8 +79,7 @@ pub enum Reads {
 }
 
 impl Load {
-    /// On each member two workers that put, each to a few keys of its own, and one that increments
-    /// one of two counters all members share.
+    /// Starts three workers per member: two put their own keys, and one increments one of two shared counters.
     pub fn start(cluster: &Addresses) -> Load {
         Load::start_reading(cluster, Reads::Linearizable)
     }
@@ -90,11 +89,11 @@ impl Load {
         Load::start_paced(cluster, reads, None)
     }
 
-    /// As [`Load::start_reading`], with no more than so many calls a second in all.
-    pub fn start_paced(cluster: &Addresses, reads: Reads, a_second: Option<u32>) -> Load {
+    /// Like [`Load::start_reading`], with a limit on the total calls per second.
+    pub fn start_paced(cluster: &Addresses, reads: Reads, per_second: Option<u32>) -> Load {
         // Fixes the origin before the caller takes any time that it passes back.
         moment::origin();
-        let pace = a_second.map(|calls| Pace {
+        let pace = per_second.map(|calls| Pace {
             interval: Duration::from_secs(1) / calls.max(1),
             next: Mutex::new(Instant::now()),
         });
@@ -106,7 +105,7 @@ impl Load {
         load
     }
 
-    /// The same on one more member.
+    /// Starts the workers for one more member.
     pub fn add(&mut self, cluster: &Addresses, member: usize) {
         let endpoint = cluster.endpoint(member);
         for worker in 0..2 {
@@ -123,7 +122,7 @@ impl Load {
 
     /// How many writes have been acknowledged so far.
     pub fn acknowledged(&self) -> usize {
-        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let calls = self.recorder.calls.lock().expect("not poisoned");
         calls.iter().filter(|call| matches!(call.response, Response::Done { .. })).count()
     }
 
@@ -136,8 +135,8 @@ impl Load {
         .await;
     }
 
-    /// From now on puts to each of `members` every 25 ms, whatever became of the puts before, so that
-    /// [`Load::longest_gap`] shows the cluster's silence and not the patience of stuck workers.
+    /// Starts a put to each of `members` every 25 ms without waiting for earlier ones, so that
+    /// [`Load::longest_gap`] measures the outage and not the workers' timeouts.
     pub async fn probe(&mut self, cluster: &Addresses, members: &[usize]) {
         for member in members {
             let (recorder, member) = (self.recorder.clone(), *member);
@@ -157,8 +156,8 @@ impl Load {
         }
     }
 
-    /// Puts to each of `members` every 25 ms until one is acknowledged, and gives the time from
-    /// `since` to that. The calls still open go on and are waited for by [`Load::finish`].
+    /// Puts to each of `members` every 25 ms, and returns the time from `since` to the first acknowledgement.
+    /// [`Load::finish`] waits for the calls that are still open.
     pub async fn time_to_next_write(
         &mut self,
         cluster: &Addresses,
@@ -180,7 +179,7 @@ impl Load {
                     self.workers.push(tokio::spawn(async move {
                         let key = format!("{PREFIX}probe{member}");
                         if recorder.put(member, &mut client, &key).await {
-                            // Only the first matters, so nobody may be listening.
+                            // The receiver is dropped after the first acknowledgement.
                             let _ = sender.send(Instant::now());
                         }
                     }));
@@ -189,10 +188,9 @@ impl Load {
         }
     }
 
-    /// The longest time between two acknowledged writes on `members`, one after the other, that
-    /// began after `since`.
+    /// The longest gap between acknowledged writes on `members` after `since`.
     pub fn longest_gap(&self, members: &[usize], since: Instant) -> Duration {
-        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let calls = self.recorder.calls.lock().expect("not poisoned");
         let done = |call: &Call| matches!(call.response, Response::Done { .. });
         let since = since_origin(since);
         let mut times: Vec<Duration> = calls
@@ -209,10 +207,9 @@ impl Load {
         times.windows(2).map(|w| w[1] - w[0]).max().unwrap_or_default()
     }
 
-    /// Of the calls to `members` that were open `at` that time: how much longer the last of them took.
-    /// A call that was given up counts as well.
+    /// The longest remaining duration of the calls to `members` that were open at `at`, including timeouts.
     pub fn longest_open_at(&self, members: &[usize], at: Instant) -> Duration {
-        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let calls = self.recorder.calls.lock().expect("not poisoned");
         let at = since_origin(at);
         let open = |call: &Call| call.began <= at && call.ended >= at;
         let rests = calls
@@ -222,21 +219,21 @@ impl Load {
         rests.max().unwrap_or_default()
     }
 
-    /// Stops the load and gives all that it noted, each with the member that was asked.
+    /// Stops the load and returns its calls.
     pub async fn stop(self) -> Vec<Call> {
         self.recorder.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
             worker.await.expect("a worker does not panic");
         }
-        std::mem::take(&mut *self.recorder.calls.lock().expect("noting does not panic"))
+        std::mem::take(&mut *self.recorder.calls.lock().expect("not poisoned"))
     }
 
-    /// Stops the load, writes once more, and checks everything against the history as each of the
-    /// members, all of which must serve by now, tells it.
+    /// Stops the load, writes once more, and checks all calls against each member's history. All members must
+    /// serve.
     ///
     /// # Panics
     ///
-    /// If the members differ or the history does not fit what the clients were told.
+    /// If the members differ or a rule is violated.
     pub async fn finish(self, cluster: &Addresses) -> Summary {
         self.recorder.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
@@ -247,7 +244,7 @@ impl Load {
             let key = format!("{PREFIX}end");
             let mut client = client.clone();
             self.recorder.put(0, &mut client, &key).await.then_some(())?;
-            let calls = self.recorder.calls.lock().expect("noting does not panic");
+            let calls = self.recorder.calls.lock().expect("not poisoned");
             match calls.last()?.response {
                 Response::Done { revision } => Some(revision),
                 _ => None,
@@ -258,9 +255,9 @@ impl Load {
         for member in 1..cluster.size() {
             let mut other = cluster.client(member).await;
             let theirs = witness(&mut other, PREFIX, last).await;
-            assert!(history == theirs, "members 0 and {member} tell different histories");
+            assert!(history == theirs, "members 0 and {member} report different histories");
         }
-        let calls = self.recorder.calls.lock().expect("noting does not panic");
+        let calls = self.recorder.calls.lock().expect("not poisoned");
         let (summary, violations) = check(&calls, &history);
         if let Some(first) = violations.first() {
             panic!("{} violations, the first: {first}", violations.len());
@@ -310,7 +307,7 @@ impl Recorder {
     async fn put(&self, member: usize, client: &mut Client, key: &str) -> bool {
         let value = format!("v{}", self.next.fetch_add(1, Ordering::Relaxed));
         let request = Request::Put { key: key.to_owned(), value: value.clone(), lease: 0 };
-        self.note(member, request, async {
+        self.record(member, request, async {
             let answer = client.put(key, value, None).await.ok()?;
             Some(Response::Done { revision: answer.header()?.revision() })
         })
@@ -318,14 +315,14 @@ impl Recorder {
         .is_some()
     }
 
-    /// Whether the swap was answered, be it with a refusal.
+    /// Whether the swap received a response, including a refusal.
     async fn swap(&self, member: usize, client: &mut Client, key: &str, at: i64, n: i64) -> bool {
         let value = format!("{n} v{}", self.next.fetch_add(1, Ordering::Relaxed));
         let request = Request::swap(key, &value, at);
         let txn = Txn::new()
             .when([Compare::mod_revision(key, CompareOp::Equal, at)])
             .and_then([TxnOp::put(key, value, None)]);
-        self.note(member, request, async {
+        self.record(member, request, async {
             let answer = client.txn(txn).await.ok()?;
             let revision = answer.header()?.revision();
             Some(Response::of_txn(answer.succeeded(), revision))
@@ -337,7 +334,7 @@ impl Recorder {
     /// The key's mod revision and value, when there was an answer.
     async fn read(&self, member: usize, client: &mut Client, key: &str) -> Option<(i64, String)> {
         let request = Request::Get { key: key.to_owned(), serializable: false };
-        let response = self.note(member, request, async {
+        let response = self.record(member, request, async {
             let options =
                 (self.reads == Reads::Serializable).then(|| GetOptions::new().with_serializable());
             let answer = client.get(key, options).await.ok()?;
@@ -352,7 +349,7 @@ impl Recorder {
         }
     }
 
-    async fn note(
+    async fn record(
         &self,
         member: usize,
         request: Request,
@@ -362,11 +359,11 @@ impl Recorder {
             pace.wait().await;
         }
         let began = moment::now();
-        let response = tokio::time::timeout(PATIENCE, call).await.ok().flatten();
+        let response = tokio::time::timeout(TIMEOUT, call).await.ok().flatten();
         let ended = moment::now();
         let recorded = response.clone().unwrap_or(Response::Unknown);
         let call = Call { member: Some(member), request, response: recorded, began, ended };
-        self.calls.lock().expect("noting does not panic").push(call);
+        self.calls.lock().expect("not poisoned").push(call);
         response
     }
 }

@@ -1,15 +1,14 @@
-//! A recorded time: microseconds since a moment that all records of one process share.
+//! Recorded times, relative to an origin that all records of one process share.
 //!
-//! An `Instant` means nothing outside of its process. With `#[serde(with = "crate::moment")]` one is
-//! written as the time since the first of them was asked for, and read back into another process
-//! such that the distances are the same.
+//! An `Instant` is meaningless outside its process. `#[serde(with = "crate::moment")]` writes it as microseconds
+//! since the origin, so that another process reads back the same intervals.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Deserializer, Serializer};
 
-/// Where recorded times count from. A process that records calls this before anything happens.
+/// The origin of recorded times. The first call fixes it, and must precede all recorded events.
 pub fn origin() -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     *ORIGIN.get_or_init(Instant::now)
@@ -25,7 +24,7 @@ pub fn since_origin(at: Instant) -> Duration {
     at.saturating_duration_since(origin())
 }
 
-/// Microseconds from the origin; 0 for what was before it.
+/// Microseconds since the origin; 0 for an earlier time.
 pub fn micros(at: Instant) -> u64 {
     u64::try_from(since_origin(at).as_micros()).expect("a process does not run for 500,000 years")
 }

@@ -1,10 +1,8 @@
-//! Writers of all kinds, and watches of all kinds beside them, which note everything for
-//! [`holdfast_rules::watches`].
+//! Concurrent writers and watchers that record their calls for [`holdfast_rules::watches`].
 //!
-//! Writers put, delete, delete ranges, write several keys at once and let leases end. Watches read
-//! beside them, at random speeds, leave at random moments, and go on from what they saw on whichever
-//! member comes next; compaction follows right behind the slowest of them, and one that stays away is
-//! overtaken by it. What happens to the members meanwhile is the caller's affair.
+//! Writers put, delete keys and ranges, run transactions and let leases end. Watchers read at random speeds,
+//! disconnect at random and resume on any member. Compaction follows the slowest of them, and overtakes one watcher
+//! that sleeps. The caller injects the faults.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -28,26 +26,26 @@ use crate::wire::{
     WatchUnion, Wire,
 };
 
-const WRITERS_A_MEMBER: usize = 2;
+const WRITERS_PER_MEMBER: usize = 2;
 
-/// Watches that move about, on a stream each.
+/// The number of watch streams that move between members.
 pub const READERS: usize = 10;
 
-/// Keys that are watched, and keys beside them.
+/// The number of keys inside and outside the watched prefix.
 const KEYS: usize = 12;
 const KEYS_BESIDE: usize = 4;
 
-/// Every so many values are this large, so that readers who pause fall behind and must catch up.
+/// Some values are large, so that readers that pause fall behind and must catch up.
 const LARGE_EVERY: u64 = 8;
 const LARGE_BYTES: usize = 32 << 10;
 
-/// What a reader takes in unread.
+/// A reader's HTTP/2 flow-control window.
 const WINDOW_BYTES: u32 = 64 << 10;
 
-/// A call without an answer by then is given up as unknown.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// After this time, the outcome of a call is recorded as unknown.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two calls of a writer, so that two cores are busy but not so busy that elections are late.
+/// The pause between calls, which keeps two cores busy without delaying elections.
 const WRITER_PAUSE_MS: std::ops::Range<u64> = 1..8;
 
 /// How often a reader asks for progress.
@@ -67,33 +65,33 @@ pub struct Watchers {
     compactor: JoinHandle<()>,
 }
 
-/// What the watches were told and the writers wrote.
+/// The record of all watchers and writers.
 #[derive(Debug, Default)]
 pub struct Recorded {
-    /// What each member told the watch of everything from revision 1.
+    /// For each member, a watch of all keys from revision 1.
     pub witnesses: Vec<Record>,
     pub readers: Vec<Record>,
     /// All calls that put a value.
     pub puts: Vec<Call>,
     pub calls: Vec<WriteCall>,
-    /// The revision that nothing follows, and up to where compaction went.
+    /// The final revision, and the last compaction revision.
     pub last: i64,
     pub compacted: i64,
-    /// How long after that revision the last watch had seen it.
+    /// How long the slowest watch took to reach the final revision.
     pub caught_up: Duration,
 }
 
 impl Recorded {
-    /// Checks that the members tell one history, that the writers' answers fit it, and every watch.
+    /// Checks that all members report one history, and that all writes and watches match it.
     ///
     /// # Errors
     ///
-    /// The first thing that is wrong.
+    /// The first violation.
     pub fn check(&self) -> Result<Summary, String> {
         let events: Vec<_> = self.witnesses.iter().map(Record::events).collect();
         let witness = Witness::new(&events[0]).map_err(|violation| violation.to_string())?;
         if let Some(member) = events.iter().position(|theirs| *theirs != events[0]) {
-            return Err(format!("members 0 and {member} tell different histories"));
+            return Err(format!("members 0 and {member} report different histories"));
         }
         let changes: Vec<_> = events[0].iter().map(|event| event.change.clone()).collect();
         let history = History::new(&self.puts, &changes).with_untracked(|change| change.deleted);
@@ -110,8 +108,7 @@ impl Recorded {
 }
 
 impl Watchers {
-    /// Starts two writers on each member, a witness of each, readers that move about, one that stays
-    /// away until it is overtaken, and what compacts behind them.
+    /// Starts two writers and a witness per member, the readers, the sleeper and the compactor.
     pub fn start(cluster: &Addresses, seed: u64) -> Watchers {
         let run = Run::new(cluster, seed);
         let members = cluster.size();
@@ -129,13 +126,13 @@ impl Watchers {
         readers.spawn(Reader::new(&run, 99, None, interests).sleep_and_read());
         let compactor = tokio::spawn(run.clone().compact());
         let mut writers = JoinSet::new();
-        for client in 0..members * WRITERS_A_MEMBER {
+        for client in 0..members * WRITERS_PER_MEMBER {
             writers.spawn(run.clone().write(client % members, client as u64));
         }
         Watchers { run, witnesses, readers, writers, compactor }
     }
 
-    /// The highest revision that a writer was told.
+    /// The highest acknowledged revision.
     pub fn newest(&self) -> i64 {
         self.run.newest.load(Ordering::Relaxed)
     }
@@ -149,17 +146,16 @@ impl Watchers {
         .await;
     }
 
-    /// Stops the writers, waits until every watch has seen the end, and gives what all were told.
+    /// Stops the writers, waits until every watch has reached the final revision, and returns the record.
     ///
     /// # Panics
     ///
-    /// If a watch was told what no watch may be told. One that does not see the end within 20 s is
-    /// left to the check.
+    /// If a watch received a malformed response. A watch that does not finish within 20 s is left to the check.
     pub async fn stop(mut self) -> Recorded {
         let run = self.run;
         run.stop_writing.store(true, Ordering::Relaxed);
         self.writers.join_all().await;
-        // Unknown writes and leases may still move the history: only from here on is it settled.
+        // Writes with unknown outcomes and expiring leases may still add revisions.
         let (last, settled) = settle(&run).await;
         run.last.store(last, Ordering::Relaxed);
         let mut readers = Vec::new();
@@ -186,7 +182,7 @@ impl Watchers {
             let records = within(SOON, "every witness sees the end", witness).await;
             witnesses.push(records.expect("no panic").remove(0));
         }
-        let writes = std::mem::take(&mut *run.writes.lock().expect("noting does not panic"));
+        let writes = std::mem::take(&mut *run.writes.lock().expect("not poisoned"));
         Recorded {
             witnesses,
             readers,
@@ -207,17 +203,17 @@ pub struct Run {
     next_value: AtomicU64,
     writes: Mutex<Writes>,
     stop_writing: AtomicBool,
-    /// Whoever has not seen the end by now has seen enough: what is missing is for the check.
+    /// Stops readers that have not reached the end; the check reports what they missed.
     give_up: AtomicBool,
-    /// The highest revision a writer was told.
+    /// The highest acknowledged revision.
     newest: AtomicI64,
-    /// The highest revision anyone asked to compact.
+    /// The highest requested compaction revision.
     compacting: AtomicI64,
     /// The highest revision that was compacted.
     compacted: AtomicI64,
     /// The last revision of the run, 0 until it is known.
     last: AtomicI64,
-    /// For each reader that compaction stays behind: up to where it has seen everything.
+    /// The revision that each reader has reached. Compaction stays behind all of them.
     seen: Vec<AtomicI64>,
 }
 
@@ -227,7 +223,7 @@ struct Writes {
     calls: Vec<WriteCall>,
 }
 
-/// When a writer did something, be it several calls, and whether all of it was acknowledged.
+/// One step of a writer, which may take several calls, and whether all were acknowledged.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteCall {
     pub member: usize,
@@ -269,14 +265,14 @@ impl Run {
         call: impl Future<Output = Result<i64, Status>>,
     ) -> Result<i64, Status> {
         let index = {
-            let puts = &mut self.writes.lock().expect("noting does not panic").puts;
+            let puts = &mut self.writes.lock().expect("not poisoned").puts;
             let (began, ended) = (moment::now(), Duration::MAX);
             puts.push(Call { member: None, request, response: Response::Unknown, began, ended });
             puts.len() - 1
         };
         let revision = call.await?;
         self.newest.fetch_max(revision, Ordering::Relaxed);
-        let call = &mut self.writes.lock().expect("noting does not panic").puts[index];
+        let call = &mut self.writes.lock().expect("not poisoned").puts[index];
         (call.response, call.ended) = (Response::Done { revision }, moment::now());
         Ok(revision)
     }
@@ -291,12 +287,12 @@ impl Run {
         let mut random = self.random(client);
         let wire = Wire::lazy(&self.endpoints[member]);
         while !self.stop_writing.load(Ordering::Relaxed) {
-            // What has no answer is unknown: the witness will tell.
+            // The witness shows the outcome of a call that times out.
             let began = moment::now();
-            let done = tokio::time::timeout(PATIENCE, self.write_once(&wire, &mut random)).await;
+            let done = tokio::time::timeout(TIMEOUT, self.write_once(&wire, &mut random)).await;
             let call =
                 WriteCall { member, began, ended: moment::now(), done: matches!(done, Ok(Ok(()))) };
-            self.writes.lock().expect("noting does not panic").calls.push(call);
+            self.writes.lock().expect("not poisoned").calls.push(call);
             let pause = match done {
                 Ok(Ok(())) => random.random_range(WRITER_PAUSE_MS),
                 _ => 20,
@@ -374,7 +370,7 @@ impl Run {
             }
             self.compacting.store(revision, Ordering::SeqCst);
             let call = wires[random.random_range(0..wires.len())].compact(revision);
-            if let Ok(Ok(_)) = tokio::time::timeout(PATIENCE, call).await {
+            if let Ok(Ok(_)) = tokio::time::timeout(TIMEOUT, call).await {
                 self.compacted.store(revision, Ordering::SeqCst);
             }
         }
@@ -385,7 +381,7 @@ fn name(number: u64) -> Bytes {
     format!("v{number}").into()
 }
 
-/// The value of this number: its name, and for some a long tail.
+/// The value for this number: its name, sometimes with long padding.
 fn value(number: u64) -> Bytes {
     let mut value = name(number).to_vec();
     if number.is_multiple_of(LARGE_EVERY) {
@@ -394,11 +390,11 @@ fn value(number: u64) -> Bytes {
     value.into()
 }
 
-/// The name of a value, which is kept instead of it.
+/// The name of a value, which is recorded instead of the value.
 ///
 /// # Panics
 ///
-/// If the value is none of ours, or not whole.
+/// If the value is foreign or truncated.
 fn name_in(found: &Bytes) -> Bytes {
     let digits = found[1..].iter().take_while(|b| b.is_ascii_digit()).count();
     let number = std::str::from_utf8(&found[1..=digits]).expect("digits").parse().expect("ours");
@@ -417,7 +413,7 @@ fn any_key(random: &mut StdRng) -> Bytes {
     }
 }
 
-/// What readers watch, by turns.
+/// A random key range and options.
 fn interest(random: &mut StdRng) -> Interest {
     let all = Interest { key: "k/".into(), range_end: "k0".into(), ..Interest::default() };
     let key = |n| text(&key(n));
@@ -445,11 +441,11 @@ struct Reader {
     /// The members it may read from.
     members: Vec<usize>,
     watches: Vec<Watch>,
-    /// Where the latest of the watches on its stream begins.
+    /// The highest start revision of the watches on the stream.
     ahead: i64,
-    /// Its place in [`Run::seen`]; `None` for the sleeper, which nothing waits for.
+    /// The index in [`Run::seen`]; `None` for the sleeper, which compaction does not wait for.
     place: Option<usize>,
-    /// What comes of it at random: to leave, and to pause.
+    /// Whether the reader pauses and disconnects at random.
     erratic: bool,
 }
 
@@ -473,7 +469,7 @@ impl Reader {
         }
     }
 
-    /// Everything that one member tells, read at once and in one piece as far as the member lives.
+    /// A reader of all keys on one member, which never pauses or disconnects.
     fn witness(run: &Arc<Run>, member: usize) -> Reader {
         let client = 800 + member as u64;
         let mut reader = Reader::new(run, client, Some(member), vec![Interest::everything()]);
@@ -504,7 +500,7 @@ impl Reader {
                 true => self.random.random_range(1..300),
                 false => usize::MAX,
             };
-            // A member that is down, or goes down, ends the turn: the next may be another.
+            // If the member is down, try another one.
             if self.turn(member, answers).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -512,7 +508,7 @@ impl Reader {
         self.watches.into_iter().map(|w| w.record).collect()
     }
 
-    /// Opens a stream on this member and takes so many answers, or until all is seen.
+    /// Opens a stream on this member and reads `answers` responses, or up to the final revision.
     async fn turn(&mut self, member: usize, answers: usize) -> Result<(), Status> {
         let mut call = self.open(member).await?;
         let mut progress = tokio::time::interval(PROGRESS_EVERY);
@@ -529,7 +525,7 @@ impl Reader {
                 tokio::select! {
                     answer = call.next() => {
                         if self.take(answer?) {
-                            // One of its watches is gone: all begin again.
+                            // One watch was cancelled, so all resume on a new stream.
                             return Ok(());
                         }
                         break;
@@ -557,8 +553,8 @@ impl Reader {
             let id = i64::try_from(id).expect("few") + 1;
             history::watch_request(&watch.record.interest, id, watch.next, fragment)
         };
-        // Progress is told of a whole stream, and not before its latest watch has begun: one that has
-        // seen the end would wait for what never comes, and keep the others waiting.
+        // Progress covers a whole stream and is withheld until all its watches have started. A watch beyond the
+        // final revision would block it for the others.
         let last = self.run.last.load(Ordering::Relaxed);
         let wants = |watch: &Watch| last == 0 || watch.next <= last;
         let watches = self.watches.iter().enumerate();
@@ -570,13 +566,13 @@ impl Reader {
         }
         let endpoint = &self.run.endpoints[member];
         let call = async { Wire::narrow(endpoint, WINDOW_BYTES).await?.watch(requests).await };
-        let call = tokio::time::timeout(PATIENCE, call).await;
+        let call = tokio::time::timeout(TIMEOUT, call).await;
         call.unwrap_or_else(|_| Err(Status::deadline_exceeded("no stream")))
     }
 
-    /// Notes an answer; true when it ends a watch.
+    /// Records a response, and returns whether it cancels a watch.
     fn take(&mut self, mut answer: wire::WatchResponse) -> bool {
-        // Before what was asked to be compacted since, which cannot have mattered.
+        // Compactions that are requested later cannot have affected this response.
         let compacted = self.run.compacting.load(Ordering::SeqCst);
         let revision = answer.revision();
         if answer.watch_id == -1 && !answer.created {
@@ -595,7 +591,7 @@ impl Reader {
                 assert!(revision > 0, "cancelled without a reason to know: {answer:?}");
                 assert!(
                     self.place.is_none(),
-                    "told to be past what is compacted, and then cancelled: {answer:?}"
+                    "cancelled although it is ahead of compaction: {answer:?}"
                 );
                 assert!(revision <= compacted, "not asked for yet: {answer:?}");
                 watch.record.notes.push(Note::Compacted { revision });
@@ -623,7 +619,7 @@ impl Reader {
         answer.canceled
     }
 
-    /// Reads a little, stays away until compaction has passed it, and finds that out.
+    /// Reads a little, then sleeps until compaction has overtaken it.
     async fn sleep_and_read(mut self) -> Vec<Record> {
         while !self.done() {
             let member = self.random.random_range(0..self.members.len());
@@ -644,7 +640,7 @@ impl Reader {
     }
 }
 
-/// Waits until no lease is left, and gives the revision that nothing follows, and since when.
+/// Waits until no lease is left, and returns the final revision and its time.
 async fn settle(run: &Run) -> (i64, Instant) {
     let wire = Wire::lazy(&run.endpoints[0]);
     let (wire, mut before) = (&wire, 0);

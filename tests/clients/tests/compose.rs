@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etcd_client::LockOptions;
 use holdfast_client_tests::check::{SOON, eventually, report, within};
 use holdfast_client_tests::compose::{Compose, Fault};
-use holdfast_client_tests::holders::{Crowd, MANNERS};
+use holdfast_client_tests::holders::{Crowd, METHODS};
 use holdfast_client_tests::load::Load;
 use holdfast_rules::{Limits, Rule};
 
@@ -17,7 +17,7 @@ const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
 /// As in `lock_histories.rs`.
 const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
-/// How long a member goes on with a call at default flags: 5 s and two election timeouts.
+/// The server's request timeout with default flags: 5 s plus two election timeouts.
 const OPEN_CALLS: Duration = Duration::from_secs(7);
 
 #[tokio::test]
@@ -39,7 +39,7 @@ async fn containers_come_healthy_and_keep_a_lock_when_they_are_replaced() {
     assert_eq!(found.kvs().first().map(|kv| kv.lease()), Some(lease), "the volumes keep the lock");
     let mut contender = compose.addresses.client(1).await;
     let contends = tokio::spawn(async move { contender.lock("kept", None).await });
-    eventually(SOON, "the contender stands behind", || {
+    eventually(SOON, "the contender is queued", || {
         let mut client = client.clone();
         async move {
             let options = etcd_client::GetOptions::new().with_prefix().with_count_only();
@@ -79,7 +79,7 @@ async fn registers_keep_their_history_while_containers_fail() {
 async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     let seed = rand::random();
     let compose = Compose::up().await;
-    let crowd = Crowd::start(&compose.addresses, 24, 6, MANNERS, seed);
+    let crowd = Crowd::start(&compose.addresses, 24, 6, METHODS, seed);
     let (mut faults, mut kinds) = (Vec::new(), Vec::new());
     let mut goal = 100;
     crowd.grants(goal).await;
@@ -96,16 +96,16 @@ async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     }
     let history = crowd.finish(&compose.addresses, faults, LIMITS).await;
     let (summary, mut broken) = history.check();
-    // A member that is cut off from a client does not hear that it goes. What that client had asked for
-    // may be done once the member is back, and stays until its lease ends.
-    let mut unheard = history.clone();
-    for (fault, window) in kinds.iter().zip(&mut unheard.clock.faults) {
+    // A disconnected member does not notice that a client has cancelled. It may apply the request after it
+    // reconnects, and the key then stays until its lease ends.
+    let mut extended = history.clone();
+    for (fault, window) in kinds.iter().zip(&mut extended.clock.faults) {
         if *fault == Fault::Disconnect {
             window.1 += OPEN_CALLS;
         }
     }
     broken.retain(|broken| broken.rule != Rule::NoGhost);
-    broken.extend(unheard.check().1.into_iter().filter(|broken| broken.rule == Rule::NoGhost));
+    broken.extend(extended.check().1.into_iter().filter(|broken| broken.rule == Rule::NoGhost));
     report(&format!("SEED={seed}: {} grants", summary.locks.grants));
     for broken in broken.iter().take(20) {
         eprintln!("{:?}: {}", broken.rule, broken.details);
@@ -117,8 +117,8 @@ async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     );
 }
 
-/// Lets one container fail, the leader's or another's, and heals it once the others have gone on.
-async fn fail(compose: &Compose, fault: Fault, leads: bool, goes_on: impl AsyncFnOnce()) {
+/// Injects a fault into the leader's or a follower's container, and heals it once the others have made progress.
+async fn fail(compose: &Compose, fault: Fault, leads: bool, progress: impl AsyncFnOnce()) {
     let addresses = &compose.addresses;
     let leader = addresses.leader_among(&[0, 1, 2]).await;
     let member = if leads { leader } else { addresses.others(leader)[0] };
@@ -127,7 +127,7 @@ async fn fail(compose: &Compose, fault: Fault, leads: bool, goes_on: impl AsyncF
     addresses.leader_among(&addresses.others(member)).await;
     let role = if leads { "the leader" } else { "a follower" };
     report(&format!("{fault:?} of {role}: the others agree again after {:?}", began.elapsed()));
-    goes_on().await;
+    progress().await;
     assert!(!addresses.serves(member).await, "{fault:?} must have taken hold");
     compose.heal(fault, member);
     compose.serving(member).await;

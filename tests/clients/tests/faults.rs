@@ -1,5 +1,4 @@
-//! What holds while members die: nothing acknowledged is lost, nothing happens twice, whoever waits
-//! goes on waiting in the same order.
+//! Members are killed: no acknowledged write is lost or applied twice, and waiters keep their order.
 //!
 //! `FAULT_KILLS` sets how often the leader is killed under load, 20 times by default, and
 //! `LOCK_LEADER_KILLS` how often while calls wait on each member, 4 times.
@@ -14,11 +13,11 @@ use holdfast_client_tests::load::Load;
 use holdfast_client_tests::process::Exit;
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
 
-/// The promise is much shorter; this only tells slow from broken on a busy machine.
+/// Much longer than promised; it only distinguishes slow from broken on a busy machine.
 const SERVICE_IS_BACK: Duration = Duration::from_secs(10);
 
 /// Writes between two kills. With fewer, the run would not have tested anything.
-const WRITES_A_ROUND: usize = 100;
+const WRITES_PER_ROUND: usize = 100;
 
 async fn term(client: &mut Client) -> u64 {
     client.status().await.expect("a status").raft_term()
@@ -53,7 +52,7 @@ async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
     let mut times = Vec::new();
     for _ in 0..kills {
         cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         let leader = cluster.leader().await;
         let others = cluster.others(leader);
         let before = term(&mut cluster.client(others[0]).await).await;
@@ -70,19 +69,19 @@ async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
     let summary = load.finish(&cluster).await;
     report(&format!("leader killed, time to the next acknowledged write: {}", spread(&times)));
     report(&format!("{summary:?}"));
-    assert!(summary.writes_done >= kills * WRITES_A_ROUND && summary.reads > 0);
+    assert!(summary.writes_done >= kills * WRITES_PER_ROUND && summary.reads > 0);
 }
 
 #[tokio::test]
 async fn after_a_kill_all_members_have_the_same_hash_of_every_revision() {
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster);
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
     cluster.restart(leader).await;
-    load.flows(WRITES_A_ROUND).await;
-    // Only when the load has ended has every member applied the same.
+    load.flows(WRITES_PER_ROUND).await;
+    // The members reach the same revision only after the load has stopped.
     load.finish(&cluster).await;
     let mut clients = Vec::new();
     for member in 0..cluster.size() {
@@ -139,7 +138,7 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
             silent(Duration::from_millis(50), "the lock is held", grants.recv()).await;
             client.unlock(held.as_slice()).await.expect("unlocked");
             let next = within(AFTER_ELECTION, "the next grant", grants.recv()).await;
-            let (who, answer) = next.expect("the waiters are there");
+            let (who, answer) = next.expect("the waiters are queued");
             let answer = answer.expect("no waiter sees an error");
             assert_eq!(who, waiter, "not in the order of asking");
             held = answer.key().to_vec();
@@ -151,8 +150,8 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
     }
 }
 
-/// Two calls wait on each member, the leader among them, while one leader after the other is killed.
-/// Whose member dies asks elsewhere with the same lease, which brings its place back.
+/// Two calls wait on each member while successive leaders are killed. A client whose member dies retries on another
+/// with the same lease, and keeps its position.
 #[tokio::test]
 async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_once() {
     let kills = size("LOCK_LEADER_KILLS", 4);
@@ -164,18 +163,18 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
     let holder = lease(&mut client).await;
     let options = LockOptions::new().with_lease(holder);
     let mut held = client.lock("many", Some(options)).await.expect("the lock").key().to_vec();
-    let (told, mut hears) = tokio::sync::mpsc::unbounded_channel();
+    let (reported, mut grants) = tokio::sync::mpsc::unbounded_channel();
     let (failed, mut failures) = tokio::sync::mpsc::unbounded_channel();
     for waiter in 0..waiters {
         let id = lease(&mut client).await;
-        let (told, failed, endpoints) = (told.clone(), failed.clone(), endpoints.clone());
+        let (reported, failed, endpoints) = (reported.clone(), failed.clone(), endpoints.clone());
         tokio::spawn(async move {
             for member in (waiter..).map(|n| n % 3) {
                 let mut asked = connect(&endpoints[member]).await;
                 let options = LockOptions::new().with_lease(id);
                 match asked.lock("many", Some(options)).await {
                     Ok(answer) => {
-                        told.send((waiter, answer.key().to_vec())).expect("the test listens");
+                        reported.send((waiter, answer.key().to_vec())).expect("the test listens");
                         return;
                     }
                     Err(error) => {
@@ -194,18 +193,18 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
             let leader = cluster.leader().await;
             cluster.kill(leader);
             cluster.leader().await;
-            silent(Duration::from_millis(50), "the lock is held", hears.recv()).await;
+            silent(Duration::from_millis(50), "the lock is held", grants.recv()).await;
             while let Ok((member, error)) = failures.try_recv() {
                 assert!(member == leader || target_is_etcd(), "on {member}, which lives: {error}");
             }
             cluster.restart(leader).await;
             client = cluster.client(0).await;
-            // All are back in the queue, be it because they never left it.
+            // All waiters are in the queue again, or never left it.
             wait_for_queue(&client, "many/", waiters + 1 - round).await;
         }
         client.unlock(held.as_slice()).await.expect("unlocked");
-        let next = within(AFTER_ELECTION, "the next grant", hears.recv()).await;
-        let (waiter, key) = next.expect("the waiters are there");
+        let next = within(AFTER_ELECTION, "the next grant", grants.recv()).await;
+        let (waiter, key) = next.expect("the waiters are queued");
         let kv = client.get(key.clone(), None).await.expect("a range").take_kvs().remove(0);
         assert!(kv.create_revision() > newest, "tokens go up");
         newest = kv.create_revision();
@@ -214,10 +213,10 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
     }
     client.unlock(held).await.expect("unlocked");
     assert_eq!(queue(&mut client, "many/").await, [""; 0]);
-    drop((told, failed));
-    assert_eq!(hears.recv().await, None, "each was granted once");
+    drop((reported, failed));
+    assert_eq!(grants.recv().await, None, "each was granted once");
     if target_is_etcd() {
-        // A waiter of etcd that hears of another leader loses its place.
+        // In etcd, a leader change costs a waiter its position.
         order.sort_unstable();
     }
     assert_eq!(order, Vec::from_iter(0..waiters));
@@ -308,13 +307,13 @@ async fn killing_everything_at_once_keeps_writes_leases_and_locks() {
 }
 
 #[tokio::test]
-async fn a_leader_asked_to_end_ends_well_and_writes_go_on() {
+async fn a_leader_shuts_down_gracefully_and_writes_continue() {
     let mut cluster = Cluster::start(3).await;
     let mut load = Load::start(&cluster);
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
     load.probe(&cluster, &others).await;
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     let asked = Instant::now();
     let exit = cluster.terminate(leader, Duration::from_secs(10)).await;
     report(&format!("SIGTERM to the leader: {exit:?} after {:?}", asked.elapsed()));
@@ -324,7 +323,7 @@ async fn a_leader_asked_to_end_ends_well_and_writes_go_on() {
     } else {
         assert_eq!(exit, Exit::Code(0));
     }
-    load.flows(3 * WRITES_A_ROUND).await;
+    load.flows(3 * WRITES_PER_ROUND).await;
     let gap = load.longest_gap(&others, asked);
     report(&format!("longest time without an acknowledged write on the others: {gap:?}"));
     assert!(gap < SERVICE_IS_BACK);
@@ -332,10 +331,10 @@ async fn a_leader_asked_to_end_ends_well_and_writes_go_on() {
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
-/// The leader's lease runs out while it stands still, but not long enough for another to be
-/// elected: what it is asked next it must refuse for a moment, and nobody may be left waiting.
+/// The leader is paused long enough for its leader lease to expire, but not for an election. It must briefly refuse
+/// proposals afterwards, and no call may hang.
 #[tokio::test]
-async fn a_leader_that_stood_still_for_a_moment_leaves_no_write_waiting() {
+async fn a_briefly_paused_leader_leaves_no_write_waiting() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for round in 0..5 {
@@ -353,7 +352,7 @@ async fn a_leader_that_stood_still_for_a_moment_leaves_no_write_waiting() {
         }
         // Long enough for the lease, too short for an election.
         tokio::time::sleep(Duration::from_millis(750)).await;
-        assert!(signal(cluster.pid(leader), "CONT"), "the leader can go on");
+        assert!(signal(cluster.pid(leader), "CONT"), "the leader resumes");
         let all = async {
             while let Some(done) = writes.join_next().await {
                 done.expect("no panic").expect("a put");
@@ -363,7 +362,7 @@ async fn a_leader_that_stood_still_for_a_moment_leaves_no_write_waiting() {
     }
 }
 
-/// A member that was away for longer than the log reaches back gets the whole state.
+/// A member that lags beyond the start of the log receives a snapshot.
 #[tokio::test]
 async fn a_member_far_behind_catches_up_by_a_snapshot() {
     // The flag is etcd's too; both keep another 5,000 entries behind a snapshot.

@@ -1,9 +1,7 @@
-//! Locks and leaderships under everything that happens to them, checked against the whole history.
+//! Locks and elections under cancellations and leader kills, checked against the whole history.
 //!
-//! Clients of the Lock service, candidates, and clients that follow Go's recipe share the same names.
-//! They cancel, drop their connections, ask again and end their leases; the leader is killed and comes
-//! back.
-//! What each was told is then held against a watch from revision 1: see `tests/promises/rules`.
+//! Clients of the Lock service, candidates and recipes share the same names. They cancel, disconnect, retry and
+//! revoke their leases while the leader is killed and restarted. [`holdfast_rules`] checks their calls.
 //!
 //! `SEED` replays the choices of the clients (what the machine does between them it cannot replay).
 //! `LOCK_CLIENTS`, `LOCK_NAMES`, `LOCK_GRANTS` and `LOCK_KILLS` set the size.
@@ -13,17 +11,16 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use holdfast_client_tests::check::{report, spread};
-use holdfast_client_tests::holders::{Crowd, MANNERS};
+use holdfast_client_tests::holders::{Crowd, METHODS};
 use holdfast_client_tests::{Cluster, target_is_etcd};
 use holdfast_rules::{Limits, Rule};
 
-/// Twice the election timeout, which is one second, and another; a wake-up takes a few milliseconds,
-/// but less than this is not told apart from a busy machine.
+/// Two election timeouts, plus one second. A wake-up takes milliseconds, but a busy machine can delay it.
 const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
-/// What etcd is known for: candidates elected after their lease ended, waiters that are not told of
-/// it, keys left behind by who goes away in the wrong moment, and keys taken from who asks again.
-const OF_ETCD: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
+/// The known defects of etcd: it elects candidates whose lease has ended, does not notify such waiters, leaves keys
+/// of cancelled calls, and deletes keys of retried calls.
+const ETCD_DEFECTS: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
 
 fn number(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
@@ -43,11 +40,11 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     let seed = number("SEED", rand::random());
     report(&format!("locks under faults: SEED={seed}"));
     let mut cluster = Cluster::start(3).await;
-    let crowd = Crowd::start(&cluster, clients, names, MANNERS, seed);
+    let crowd = Crowd::start(&cluster, clients, names, METHODS, seed);
     let began = Instant::now();
     let mut faults = Vec::new();
     for kill in 1..=kills {
-        // A grant at least every minute is asked for; that is what bounds the run.
+        // The run is bounded by requiring a grant every minute.
         cluster.may_live(Duration::from_secs(3600));
         crowd.grants(goal * kill / (kills + 1)).await;
         let leader = cluster.leader().await;
@@ -75,7 +72,7 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
         by_rule.entry(b.rule).or_default().push(&b.details);
     }
     if target_is_etcd() {
-        for rule in OF_ETCD {
+        for rule in ETCD_DEFECTS {
             let found = by_rule.remove(&rule).unwrap_or_default();
             report(&format!("etcd, {rule:?}: {}, such as {:?}", found.len(), found.first()));
         }
@@ -87,7 +84,7 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
         }
     }
     assert!(by_rule.is_empty(), "promises were broken: SEED={seed}");
-    // Otherwise it was no test of anything.
+    // Reject a run that exercised too little.
     assert!(
         summary.waiters.waited > goal / 4 && summary.fencing.accepted > goal / 4,
         "{summary:?}"

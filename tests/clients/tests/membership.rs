@@ -1,5 +1,4 @@
-//! Who belongs to a cluster, and how that changes: what is refused, how members join and leave, and
-//! that nothing is lost or doubled while they do.
+//! Membership changes: which are refused, how members join and leave, and that no write is lost or duplicated.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tonic::Code;
 
 /// A cluster is healthy, and takes changes, when its members have been connected for five seconds.
 const HEALTHY: Duration = Duration::from_secs(30);
-/// A start that must fail does so by then.
+/// A start that must fail does so within this time.
 const REFUSAL: Duration = Duration::from_secs(15);
 
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
@@ -44,7 +43,7 @@ async fn id(cluster: &Cluster, asked: usize, member: usize) -> u64 {
     known(cluster, asked, member).await.expect("it is a member").0
 }
 
-/// Repeats a change while the cluster is not healthy, which says that nothing was done.
+/// Retries a change while it is rejected because the cluster is unhealthy.
 async fn once_healthy<T>(
     mut change: impl AsyncFnMut() -> Result<T, etcd_client::Error>,
 ) -> Result<T, etcd_client::Error> {
@@ -146,8 +145,8 @@ fn first_segment(cluster: &Cluster, member: usize) -> Option<String> {
     names.filter(|name| name.ends_with(".log")).min()
 }
 
-/// Whether a member's state came from another member, as a whole.
-fn was_sent_the_state(cluster: &Cluster, member: usize) -> bool {
+/// Whether the member has installed a snapshot.
+fn installed_snapshot(cluster: &Cluster, member: usize) -> bool {
     let state = cluster.dir().join(cluster.name(member)).join("state");
     let current = std::fs::read_to_string(state.join("CURRENT")).expect("a state");
     // Its checksum follows.
@@ -155,7 +154,7 @@ fn was_sent_the_state(cluster: &Cluster, member: usize) -> bool {
 }
 
 #[tokio::test]
-async fn what_adding_and_updating_refuse() {
+async fn invalid_adds_and_updates_are_refused() {
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(0).await;
     let add = async |client: &mut Client, url: &str| client.member_add([url], None).await;
@@ -178,9 +177,9 @@ async fn what_adding_and_updating_refuse() {
     let (code, text) = eventually(SOON, "another second", || {
         let mut client = client.clone();
         async move {
-            let told = status_of(client.member_add([voters], None).await);
+            let reported = status_of(client.member_add([voters], None).await);
             // In the same second the id would be the same, too.
-            (told.1 != "etcdserver: member ID already exist").then_some(told)
+            (reported.1 != "etcdserver: member ID already exist").then_some(reported)
         }
     })
     .await;
@@ -202,9 +201,9 @@ async fn what_adding_and_updating_refuse() {
     }
     let moved =
         client.member_update(added.id(), ["http://127.0.0.1:5".to_owned()]).await.expect("moved");
-    let now = moved.members().iter().find(|member| member.id() == added.id()).expect("it is there");
+    let now = moved.members().iter().find(|member| member.id() == added.id()).expect("it exists");
     assert_eq!(now.peer_urls(), ["http://127.0.0.1:5"]);
-    // Every member says the same, whoever was asked.
+    // All members return the same list.
     for member in 0..3 {
         let list = cluster.client(member).await;
         eventually(SOON, "the change is known everywhere", || {
@@ -222,7 +221,7 @@ async fn what_adding_and_updating_refuse() {
 }
 
 #[tokio::test]
-async fn what_removing_and_promoting_refuse() {
+async fn invalid_removals_and_promotions_are_refused() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let [first, second] = cluster.others(leader)[..] else { panic!("three members") };
@@ -244,18 +243,18 @@ async fn what_removing_and_promoting_refuse() {
     refused(client.member_remove(learner).await, Code::NotFound, NOT_FOUND);
 
     cluster.kill(second);
-    // A URL that is taken: refused as such while nothing is amiss.
+    // A healthy cluster refuses a duplicate URL as such.
     let taken = peer_url(&cluster, first);
     let (code, text) = eventually(SOON, "the loss is noticed", || {
         let (mut client, taken) = (client.clone(), taken.clone());
         async move {
-            let told = status_of(client.member_add([taken], None).await);
-            (told.1 != URL_EXISTS).then_some(told)
+            let reported = status_of(client.member_add([taken], None).await);
+            (reported.1 != URL_EXISTS).then_some(reported)
         }
     })
     .await;
     assert_eq!((code, text.as_str()), (Code::Unavailable, UNHEALTHY));
-    // The one that is down may go, one of the others not.
+    // The dead member may be removed, but not a live one.
     refused(client.member_remove(ids[0]).await, Code::Unavailable, UNHEALTHY);
     client.member_remove(ids[1]).await.expect("the one that is down");
     put(&mut client, "still").await;
@@ -266,7 +265,7 @@ async fn what_removing_and_promoting_refuse() {
 }
 
 #[tokio::test]
-async fn leadership_goes_to_whom_it_is_given() {
+async fn leadership_moves_to_the_requested_member() {
     let mut cluster = Cluster::start(3).await;
     let mut load = Load::start(&cluster);
     load.flows(50).await;
@@ -275,14 +274,14 @@ async fn leadership_goes_to_whom_it_is_given() {
     let target = id(&cluster, leader, first).await;
     let (precondition, bad) = (Code::FailedPrecondition, "etcdserver: bad leader transferee");
     let mut client = cluster.client(leader).await;
-    for nobody in [0, 7] {
-        refused(client.move_leader(nobody).await, precondition, bad);
+    for unknown_id in [0, 7] {
+        refused(client.move_leader(unknown_id).await, precondition, bad);
     }
     let asked = cluster.client(second).await.move_leader(target).await;
     refused(asked, precondition, "etcdserver: not leader");
     let own = id(&cluster, leader, leader).await;
-    let told = client.move_leader(own).await.expect("it leads already");
-    assert!(told.header().is_none(), "etcd answers without a header");
+    let reported = client.move_leader(own).await.expect("it leads already");
+    assert!(reported.header().is_none(), "etcd answers without a header");
     load.probe(&cluster, &[second]).await;
     let asked = std::time::Instant::now();
     client.move_leader(target).await.expect("moved");
@@ -293,7 +292,7 @@ async fn leadership_goes_to_whom_it_is_given() {
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
-/// From one member to five, one at a time, and back to one, while all that are there write.
+/// Grows from one member to five and back, one at a time, with writes on all members.
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
@@ -317,7 +316,7 @@ async fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
     let mut left: Vec<usize> = (0..5).collect();
     while left.len() > 1 {
         cluster.may_live(Duration::from_secs(120));
-        // The leader goes, then the first of the others, and so on.
+        // Remove the leader, then the first follower, and so on.
         let leader = cluster.leader().await;
         let gone = if left.len() % 2 == 1 { leader } else { left[0] };
         let asked = *left.last().expect("some are left");
@@ -341,7 +340,7 @@ async fn a_dead_member_is_replaced_under_load() {
     let dead_id = id(&cluster, dead, dead).await;
     let others = cluster.others(dead);
     cluster.kill(dead);
-    // Other members of etcd go on counting a leader that died.
+    // etcd's other members still count a dead leader.
     let asked = cluster.leader().await;
     // Without its data it is another member.
     std::fs::remove_dir_all(cluster.dir().join(cluster.name(dead))).expect("removed");
@@ -374,7 +373,7 @@ async fn a_learner_gets_the_state_answers_little_and_is_promoted() {
         async move { client.get("load/m0w0k0", local()).await.ok()?.kvs().first().map(drop) }
     })
     .await;
-    assert!(target_is_etcd() || was_sent_the_state(&cluster, learner));
+    assert!(target_is_etcd() || installed_snapshot(&cluster, learner));
     let status = client.status().await.expect("a status");
     assert!(status.is_learner() && status.leader() != 0);
     for refusal in [
@@ -430,7 +429,7 @@ async fn a_member_away_for_longer_than_the_log_reaches_gets_the_state() {
     cluster.kill(away);
     outgrow_the_log(&cluster, leader).await;
     load.flows(50).await;
-    // Interrupted at any moment, it begins anew.
+    // An interrupted transfer starts again.
     for wait in [50, 150, 300] {
         cluster.spawn(away);
         tokio::time::sleep(Duration::from_millis(wait)).await;
@@ -438,17 +437,17 @@ async fn a_member_away_for_longer_than_the_log_reaches_gets_the_state() {
     }
     cluster.restart(away).await;
     load.flows(100).await;
-    assert!(target_is_etcd() || was_sent_the_state(&cluster, away));
+    assert!(target_is_etcd() || installed_snapshot(&cluster, away));
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
 #[tokio::test]
-async fn a_removed_member_ends_stays_away_and_disturbs_nobody() {
+async fn a_removed_member_ends_stays_away_and_disturbs_no_other() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let [gone, stays] = cluster.others(leader)[..] else { panic!("three members") };
     let gone_id = id(&cluster, leader, gone).await;
-    // It is down while it is removed, so nobody tells it.
+    // The member is down during its removal, so it is not notified.
     cluster.kill(gone);
     let mut client = cluster.client(stays).await;
     eventually(HEALTHY, "it is removed", || {
@@ -473,14 +472,14 @@ async fn a_removed_member_ends_stays_away_and_disturbs_nobody() {
     if target_is_etcd() {
         return;
     }
-    // Without its data it is no more welcome: neither as it was nor as one that joins.
+    // Without its data it is refused too, both as a founder and as a joining member.
     std::fs::remove_dir_all(cluster.dir().join(cluster.name(gone))).expect("removed");
     let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL).await;
     refuses(finished, "permanently removed from the cluster");
     cluster.set_flag(gone, "--initial-cluster-state", "existing");
     let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL).await;
     refuses(finished, "add it first");
-    // What is counted of it ends, too.
+    // Its metrics are removed too.
     let page = metrics(&cluster, leader).await;
     assert!(!page.contains(&format!("\"{gone_id:x}\"")), "{page}");
 }
@@ -499,7 +498,7 @@ async fn metrics(cluster: &Cluster, member: usize) -> String {
 /// Asserts a refusal to start whose last line contains `reason`.
 #[track_caller]
 fn refuses(finished: Option<Finished>, reason: &str) {
-    let finished = finished.expect("it goes on as if nothing were wrong");
+    let finished = finished.expect("the member started although it must refuse");
     assert!(!matches!(finished.exit, Exit::Code(0) | Exit::Signal(_)), "{finished:?}");
     if !target_is_etcd() {
         let last = finished.stderr.lines().next_back().unwrap_or_default();
@@ -508,7 +507,7 @@ fn refuses(finished: Option<Finished>, reason: &str) {
 }
 
 #[tokio::test]
-async fn joining_is_refused_to_whom_the_cluster_does_not_expect() {
+async fn an_unexpected_member_cannot_join() {
     let mut cluster = Cluster::start(1).await;
     let new = cluster.prepare_another(&[]);
     let name = cluster.name(new).to_owned();
@@ -537,7 +536,7 @@ async fn joining_is_refused_to_whom_the_cluster_does_not_expect() {
     cluster.introduce(new, variables);
     cluster.spawn(new);
     cluster.serving(new).await;
-    // Started again it asks nobody: the other one is not there.
+    // A restart contacts no other member; the other one is down.
     cluster.kill_all();
     cluster.spawn(new);
     cluster.spawn(0);
@@ -567,7 +566,7 @@ async fn a_member_moves_to_another_url() {
     cluster.set_flag(moves, "--listen-peer-urls", &url);
     cluster.restart(moves).await;
     load.flows(50).await;
-    // It counts: without it there would be no quorum.
+    // The quorum now depends on this member's vote.
     let other = cluster.others(moves).into_iter().find(|it| *it != leader).expect("three");
     cluster.kill(other);
     put(&mut cluster.client(moves).await, "moved").await;
@@ -583,7 +582,7 @@ async fn an_added_member_that_has_not_started_costs_no_quorum() {
     let variables = add(&cluster, 0, new, false).await;
     let mut client = cluster.client(0).await;
     if target_is_etcd() {
-        // There it counts at once, and nothing is written until it starts.
+        // etcd counts it at once, and accepts no write until it starts.
         let stuck = tokio::time::timeout(Duration::from_secs(3), client.put("k", "v", None)).await;
         assert!(stuck.is_err());
     } else {
@@ -598,13 +597,13 @@ async fn an_added_member_that_has_not_started_costs_no_quorum() {
     put(&mut cluster.client(new).await, "k").await;
 }
 
-/// The leader dies at some moment of a change that another member was asked for. Either all know of
-/// it afterwards, once, or nobody does; and whoever was told that it is made is right.
+/// The leader dies during a change that another member received. Afterwards all members or none have applied it,
+/// exactly once, and an acknowledged change is applied.
 #[tokio::test]
 async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
     let mut cluster = Cluster::start_with(3, &["--strict-reconfig-check=false"]).await;
     let load = Load::start(&cluster);
-    let (mut made, mut told) = (0, 0);
+    let (mut made, mut reported) = (0, 0);
     for round in 0..8u64 {
         cluster.may_live(Duration::from_secs(120));
         load.flows(20).await;
@@ -622,7 +621,7 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
         cluster.kill(leader);
         let answer = match tokio::time::timeout(SOON, change).await {
             Ok(answer) => answer.expect("no panic").ok(),
-            // There a proposal that is lost is waited for without end.
+            // etcd waits forever for a lost proposal.
             Err(_) if target_is_etcd() => None,
             Err(_) => panic!("no answer"),
         };
@@ -630,7 +629,7 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
         let mut found = Vec::new();
         for member in 0..3 {
             let client = cluster.client(member).await;
-            // A read that is linearizable: what was made is applied.
+            // After a linearizable read, any committed change is applied.
             client.clone().get("a", None).await.expect("a read");
             let list = client.clone().member_list().await.expect("a list");
             let those: Vec<u64> = list
@@ -645,14 +644,14 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
         assert!(found.iter().all(|those| *those == found[0]), "{found:?}");
         if let Some(answer) = &answer {
             let id = answer.member().expect("the member").id();
-            assert_eq!(found[0], [id], "told that it is made");
-            told += 1;
+            assert_eq!(found[0], [id], "the change was acknowledged");
+            reported += 1;
         }
         for id in &found[0] {
             made += 1;
             cluster.client(0).await.member_remove(*id).await.expect("removed");
         }
     }
-    report(&format!("of 8 changes {made} were made, {told} were said to be"));
+    report(&format!("of 8 changes {made} were made, {reported} were acknowledged"));
     report(&format!("{:?}", load.finish(&cluster).await));
 }

@@ -1,4 +1,4 @@
-//! What holds while disks fail: power cuts, full disks, broken disks, damaged files.
+//! Disk failures: power cuts, full disks, I/O errors and damaged files.
 //!
 //! Each member has a disk of its own ([`disks`](holdfast_client_tests::disks)), which takes root and
 //! loop mounts; without them these tests say so and do nothing. `POWER_CUTS_ONE` and
@@ -16,14 +16,14 @@ use holdfast_client_tests::process::run_to_end;
 use holdfast_client_tests::{Cluster, Exit, status_of, target_is_etcd};
 
 /// Writes between two faults. With fewer, the run would not have tested anything.
-const WRITES_A_ROUND: usize = 100;
+const WRITES_PER_ROUND: usize = 100;
 
-/// A member that cannot go on must end by then.
+/// A member that cannot continue must exit within this time.
 const ENDS: Duration = Duration::from_secs(10);
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Whether these tests can run here. How etcd behaves with a broken disk is not the question.
+/// Whether to skip these tests: they need their own disks, and do not apply to etcd.
 fn left_out() -> bool {
     !Disk::available() || target_is_etcd()
 }
@@ -45,11 +45,11 @@ async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
     let mut serving = Vec::new();
     for round in 0..times("POWER_CUTS_ONE", 8) {
         machines.cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         // The leader every other time, else each member in turn.
         let victim = if round % 2 == 0 { machines.cluster.leader().await } else { (round / 2) % 3 };
         machines.cut_power(&[victim]);
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         machines.restore_power(&[victim]);
         let restored = Instant::now();
         machines.cluster.serving(victim).await;
@@ -71,7 +71,7 @@ async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
     let mut serving = Vec::new();
     for _ in 0..times("POWER_CUTS_ALL", 4) {
         machines.cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         machines.cut_power(&[0, 1, 2]);
         machines.restore_power(&[0, 1, 2]);
         let restored = Instant::now();
@@ -80,7 +80,7 @@ async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
         }
         serving.push(restored.elapsed());
     }
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     machines.assert_cuts_were_real();
     let summary = load.finish(&machines.cluster).await;
     report(&format!("all without power, start to serving: {}", spread(&serving)));
@@ -95,7 +95,7 @@ async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     for round in 0..4 {
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         let leader = machines.cluster.leader().await;
         let victim = if round < 2 { leader } else { machines.cluster.others(leader)[0] };
         let said_before = machines.cluster.printed(victim).len();
@@ -110,10 +110,10 @@ async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
         report(&format!("read-only {read_only}: ended after {:?}", failed.elapsed()));
         assert_eq!(exit, Exit::Code(2));
         let said = machines.cluster.printed(victim).split_off(said_before);
-        // What else fails of the disk at that moment may be logged behind it.
+        // Other disk errors may be logged after this line.
         let why = said.lines().rfind(|line| line.starts_with("holdfast: this member stops: "));
         assert!(why.is_some_and(|why| why.contains("start this member again")), "{said}");
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         machines.disks[victim].make_writable();
         machines.cluster.restart(victim).await;
     }
@@ -144,13 +144,13 @@ async fn value(client: &Client, key: &str, serializable: bool) -> Option<String>
 }
 
 #[tokio::test]
-async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_goes_on_when_there_is_room() {
+async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_when_there_is_room() {
     if left_out() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     let leader = machines.cluster.leader().await;
     let victim = machines.cluster.others(leader)[0];
     let pid = machines.cluster.pid(victim);
@@ -174,7 +174,7 @@ async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_goes_on_when
     })
     .await;
     elsewhere.clone().put("full/b", "stored elsewhere", None).await.expect("a quorum has room");
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     assert_eq!(value(&client, "full/b", true).await, None, "what cannot be stored is not taken");
 
     machines.disks[victim].empty();
@@ -185,7 +185,7 @@ async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_goes_on_when
     report(&format!("{:?}", load.finish(&machines.cluster).await));
 }
 
-/// What a member says is wrong with it.
+/// The errors in a member's status.
 fn errors(status: &etcd_client::StatusResponse) -> String {
     status.errors().join("; ")
 }
@@ -197,10 +197,10 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     let old = machines.cluster.leader().await;
     let others = machines.cluster.others(old);
-    // One of the others has no room either: the third it must be.
+    // One follower's disk is full too, so leadership must move to the other.
     machines.disks[others[0]].fill(200);
     refuses_puts(&machines.cluster.client(others[0]).await).await;
     machines.disks[old].fill(200);
@@ -223,7 +223,7 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
     report(&format!("{:?}", load.finish(&machines.cluster).await));
 }
 
-/// The disk is full from one moment to the next, so the member may meet the error itself.
+/// The disk fills suddenly, so a write may fail before the member checks its free space.
 #[tokio::test]
 async fn a_disk_that_is_full_at_once_loses_nothing() {
     if left_out() {
@@ -232,13 +232,13 @@ async fn a_disk_that_is_full_at_once_loses_nothing() {
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     for round in 0..2 {
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         let leader = machines.cluster.leader().await;
         let victim = if round == 0 { leader } else { machines.cluster.others(leader)[0] };
         machines.disks[victim].fill(0);
-        // Long enough for the state to be flushed into what is not there.
+        // Long enough for a flush of the state to hit the full disk.
         tokio::time::sleep(Duration::from_secs(5)).await;
-        load.flows(WRITES_A_ROUND).await;
+        load.flows(WRITES_PER_ROUND).await;
         machines.disks[victim].empty();
         if machines.cluster.runs(victim) {
             report("the member stayed");
@@ -282,13 +282,13 @@ fn files(dir: &Path, part: &str) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test]
-async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_go_on() {
+async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue() {
     if target_is_etcd() {
         return;
     }
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster);
-    load.flows(10 * WRITES_A_ROUND).await;
+    load.flows(10 * WRITES_PER_ROUND).await;
     // Long enough for the state to be flushed at least once.
     tokio::time::sleep(Duration::from_secs(4)).await;
     let victim = 1;
@@ -336,7 +336,7 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_go_on() {
         }
     }
     report(&format!("{refused} kinds of damage refused"));
-    // What was removed is missed, too.
+    // Missing files are detected too.
     let (log, away) = (dir.join("log"), dir.join("elsewhere"));
     std::fs::rename(&log, &away).expect("renamed");
     let arguments = cluster.arguments(victim).to_vec();
@@ -345,8 +345,8 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_go_on() {
     assert!(ended.stderr.contains("is not there"), "{}", ended.stderr);
     std::fs::rename(&away, &log).expect("renamed");
 
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     cluster.restart(victim).await;
-    load.flows(WRITES_A_ROUND).await;
+    load.flows(WRITES_PER_ROUND).await;
     report(&format!("{:?}", load.finish(&cluster).await));
 }

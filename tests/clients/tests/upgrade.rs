@@ -1,5 +1,5 @@
-//! Upgrades from the released version and back: its members are replaced one by one by this build's
-//! while clients of all kinds go on, and its commands and files work with this build and the reverse.
+//! Rolling upgrades from the released version and back under load, and compatibility of commands and files in both
+//! directions.
 //!
 //! The clients and the checks of what they saw are those of the other tests: `src/load.rs`,
 //! `src/holders.rs` and `src/watchers.rs`. The longest pause of writes during each replacement is printed.
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{LockOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
 use holdfast_client_tests::crowd::seed;
-use holdfast_client_tests::holders::{Crowd, HEX_MANNERS};
+use holdfast_client_tests::holders::{Crowd, HEX_METHODS};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
@@ -23,7 +23,7 @@ use holdfast_rules::Limits;
 use serde_json::Value;
 use tokio::task::block_in_place;
 
-/// Set to true, it keeps the cluster version, and so the way back. The released version ignores it.
+/// If true, members keep the cluster version, which allows a downgrade. The released version ignores it.
 const HOLD_VERSION: &str = "HOLDFAST_HOLD_VERSION";
 const CLUSTER_VERSION: &str = "holdfast_cluster_version";
 
@@ -41,7 +41,7 @@ const COMMANDS: usize = 2;
 /// As in `lock_histories.rs`.
 const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
-/// What a command that does not wait for others takes at most.
+/// The timeout of a command that does not wait for a lock.
 const COMMAND: Duration = Duration::from_secs(60);
 
 /// Which member is replaced next.
@@ -70,8 +70,8 @@ fn hold_version(cluster: &mut Cluster, holds: bool) {
     }
 }
 
-/// Replaces the next one of the members `left`: stops it in good order, starts `program` on its data, and
-/// waits until `holdfast version` allows the next one. Returns the member, whether it led, and when it began.
+/// Replaces the next member in `left`: stops it gracefully, starts `program` on its data, and waits until `holdfast
+/// version` allows the next step. Returns the member, whether it led, and the start time.
 async fn replace_next(
     cluster: &mut Cluster,
     left: &mut HashSet<usize>,
@@ -97,7 +97,7 @@ async fn replace_next(
     (member, member == leader, began)
 }
 
-/// What `holdfast version` tells of all members.
+/// The output of `holdfast version` for all members.
 async fn version(cluster: &Cluster) -> Finished {
     let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
     run(program(), cluster, &["version", "--endpoints", &endpoints.join(",")]).await
@@ -114,7 +114,7 @@ async fn version_rises(cluster: &Cluster, before: f64) {
     }
 }
 
-/// Once the cluster version has risen, the earlier program refuses the data, and harms nobody.
+/// Once the cluster version has risen, the earlier program refuses the data without affecting other members.
 async fn refuses_the_earlier(cluster: &mut Cluster, earlier: &Path) {
     let later = cluster.program(0).to_owned();
     assert_eq!(cluster.terminate(0, SOON).await, Exit::Code(0));
@@ -159,7 +159,7 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
     let mut waits = LockCommand::start(program(), cluster, &["lock", "upgrade"]);
     let mut load = Load::start(cluster);
     load.probe(cluster, &[0, 1, 2]).await;
-    let mut crowd = Crowd::start(cluster, CLIENTS, NAMES, HEX_MANNERS, seed);
+    let mut crowd = Crowd::start(cluster, CLIENTS, NAMES, HEX_METHODS, seed);
     crowd.add_commands(cluster, holder, COMMANDS);
 
     let (mut replaced, mut grants) = (Vec::new(), 0);
@@ -206,7 +206,7 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_and_locks_go_on_while_released_members_are_upgraded_and_downgraded() {
+async fn writes_and_locks_continue_while_released_members_are_upgraded_and_downgraded() {
     if target_is_etcd() {
         return;
     }
@@ -221,7 +221,7 @@ async fn writes_and_locks_go_on_while_released_members_are_upgraded_and_downgrad
 /// The next release adds a command, a stored kind, a form of a record, a message between members and a rule.
 /// Members use them as soon as the cluster version allows it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_and_locks_go_on_while_members_change_to_the_next_release_and_back() {
+async fn writes_and_locks_continue_while_members_change_to_the_next_release_and_back() {
     if target_is_etcd() {
         return;
     }
@@ -259,9 +259,9 @@ async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
     }
     version_rises(&cluster, 0.0).await;
     watchers.flows(REVISIONS).await;
-    let told = watchers.stop().await;
-    let summary = told.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
-    report(&format!("{} revisions, {summary:?}", told.last));
+    let reported = watchers.stop().await;
+    let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
+    report(&format!("{} revisions, {summary:?}", reported.last));
     check_agreement(&mut cluster).await;
     refuses_the_earlier(&mut cluster, released()).await;
 }
@@ -315,8 +315,8 @@ fn contents(cluster: &Cluster) -> [Value; 4] {
     ]
 }
 
-/// What each version has written, the other one opens: its data directory, with entries in the log that no
-/// flush has put into the state, and snapshots of the running and of the stopped member.
+/// Each version opens the other's files: a data directory with unflushed log entries, and snapshots of a running
+/// and of a stopped member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_and_snapshots_of_either_version_open_in_the_other() {
     if target_is_etcd() {

@@ -1,5 +1,4 @@
-//! What a watch guarantees, held against a run with faults: the nine guarantees of
-//! [`holdfast_rules::watches`].
+//! Checks the nine guarantees of [`holdfast_rules::watches`] under faults.
 //!
 //! The clients are those of `src/watchers.rs`. Meanwhile members are killed and restarted, and leaders
 //! change.
@@ -17,7 +16,7 @@ use holdfast_client_tests::watchers::{READERS, Watchers};
 const MEMBERS: usize = 3;
 
 /// Revisions between two faults. With fewer, the run would not have tested anything.
-const REVISIONS_A_FAULT: i64 = 400;
+const REVISIONS_PER_FAULT: i64 = 400;
 
 /// All watches see the last revision this soon after the last fault and the last write. The promise
 /// is 2 s; the rest is for a machine busy with other tests.
@@ -38,36 +37,36 @@ async fn watches_keep_all_nine_guarantees_while_members_die() {
         cluster.may_live(Duration::from_secs(120));
         faults(&mut cluster, &watchers).await;
     }
-    watchers.flows(REVISIONS_A_FAULT).await;
+    watchers.flows(REVISIONS_PER_FAULT).await;
     let recorded = watchers.stop().await;
     let total = recorded.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
     let (last, compacted, caught_up) = (recorded.last, recorded.compacted, recorded.caught_up);
     report(&format!("{last} revisions, compacted up to {compacted}, in {:?}", start.elapsed()));
     report(&format!("{total:?}; all watches at the end after {caught_up:?}"));
     assert!(caught_up < CAUGHT_UP, "the last watch took {caught_up:?}");
-    // A run in which these did not happen has not tested what it is for.
+    // Reject a run that exercised too little.
     assert!(total.compacted > 0, "the sleeper was never overtaken");
     assert!(total.begun > 2 * READERS && total.progress > READERS, "{total:?}");
     assert!(
-        compacted > last / 2 && last > 3 * REVISIONS_A_FAULT,
+        compacted > last / 2 && last > 3 * REVISIONS_PER_FAULT,
         "compacted {compacted} of {last}"
     );
 }
 
-/// A follower dies, the leader dies, and the leader leaves in good order; each comes back.
+/// Kills a follower, kills the leader, and stops the leader gracefully; restarts each.
 async fn faults(cluster: &mut Cluster, watchers: &Watchers) {
     for leads in [false, true] {
-        watchers.flows(REVISIONS_A_FAULT).await;
+        watchers.flows(REVISIONS_PER_FAULT).await;
         let leader = cluster.leader().await;
         let victim = if leads { leader } else { cluster.others(leader)[0] };
         cluster.kill(victim);
-        watchers.flows(REVISIONS_A_FAULT).await;
+        watchers.flows(REVISIONS_PER_FAULT).await;
         cluster.restart(victim).await;
     }
-    watchers.flows(REVISIONS_A_FAULT).await;
+    watchers.flows(REVISIONS_PER_FAULT).await;
     let leader = cluster.leader().await;
     cluster.terminate(leader, SOON).await;
-    watchers.flows(REVISIONS_A_FAULT).await;
+    watchers.flows(REVISIONS_PER_FAULT).await;
     assert_ne!(cluster.leader().await, leader, "the leader did not change");
     cluster.restart(leader).await;
 }

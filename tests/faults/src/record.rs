@@ -1,8 +1,7 @@
-//! What a run leaves behind: `history.jsonl` and `nemesis.jsonl`, a value a line.
+//! The record of a run: `history.jsonl` and `nemesis.jsonl`, with one JSON value per line.
 //!
-//! The first holds what clients asked and were told, and the witness; the second what was done to the
-//! members and what became of it. The verdict is a function of these two and nothing else. Times are
-//! microseconds since the run began.
+//! The first holds the calls and the witness, the second the faults and their effects. The verdict depends only on
+//! the record. Times count from the start of the run, in microseconds where they are plain numbers.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,17 +30,17 @@ pub enum Line {
     Call(Call),
     /// A call that is checked but is no load: a message to an observer, or a put within [`Line::Wrote`].
     Uncounted(Call),
-    /// One revision as the witnesses of all members tell it.
+    /// A revision that all members report identically.
     Revision(Witnessed),
-    /// One revision as this member tells it, which another does not tell so.
+    /// One member's version of a revision on which the members disagree.
     Differs { member: usize, witnessed: Witnessed },
-    /// What one watch was told, and whether it is the witness of `watch`.
+    /// The responses of one watch of the `watch` workload, and whether it is a witness.
     Watched { witness: bool, record: Record },
     /// One turn of a writer of `watch`.
     Wrote(Span),
-    /// The revision that nothing follows in `watch`, and how soon all watches had seen it.
+    /// The final revision of `watch`, and how soon all watches reached it.
     End { revision: i64, compacted: i64, caught_up_ms: u64 },
-    /// A client was told what it cannot go on with, or waited in vain for what had to come.
+    /// A client received an unusable response, or timed out on a required one.
     Failed { what: String },
 }
 
@@ -55,7 +54,7 @@ pub struct Span {
 }
 
 impl Line {
-    /// What the witness tells of one revision.
+    /// The revision in this line, if all members agree on it.
     pub fn witnessed(&self) -> Option<&Witnessed> {
         if let Line::Revision(witnessed) = self { Some(witnessed) } else { None }
     }
@@ -101,7 +100,7 @@ pub fn seen(lines: &[Line]) -> BTreeMap<i64, Duration> {
         .collect()
 }
 
-/// One line of what was done to the members.
+/// One line of the nemesis log.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deed {
     #[serde(with = "moment")]
@@ -114,36 +113,36 @@ pub struct Deed {
 pub enum What {
     /// The first line.
     Setup(Setup),
-    /// From here to the first fault nothing is wrong.
+    /// The start of the period without faults.
     Quiet,
-    /// Why this fault cannot be had with this program or on this machine.
+    /// The fault cannot be injected with this program or on this machine.
     Impossible {
         why: String,
     },
-    /// A fault is about to be there: all limits count from its end.
+    /// A fault is about to start. All limits restart at its end.
     Begins {
         fault: Fault,
         leader: usize,
     },
-    /// It was done to these.
+    /// The fault was injected into these members.
     Began {
         targets: Vec<usize>,
         how: String,
     },
-    /// What shows that the fault is there.
+    /// The evidence that the fault took effect.
     TookHold {
         by: String,
     },
     DidNotTakeHold {
         why: String,
     },
-    /// This many of the members that should serve meanwhile do, and how many should.
+    /// How many members serve during the fault, and how many should.
     Meanwhile {
         serving: usize,
         should: usize,
         limit_ms: u64,
     },
-    /// The power of so many members was cut, and so many of them lost what they had not synced.
+    /// How many members lost power, and how many of them lost unsynced data.
     PowerLost {
         members: usize,
         lost: usize,
@@ -158,12 +157,12 @@ pub enum What {
     },
     /// All members serve again.
     Serving,
-    /// These do not, though they had this much time.
+    /// These members did not serve within the limit.
     NotServing {
         members: Vec<usize>,
         limit_ms: u64,
     },
-    /// Whom a member takes for the leader, when that changes.
+    /// A member reports a new leader or term.
     Leads {
         by: usize,
         leader: Option<usize>,
@@ -175,24 +174,23 @@ pub enum What {
         revision: i64,
         hashes: Vec<Option<(u32, i64)>>,
     },
-    /// Nothing more is done; clients end.
+    /// The faults are over and the clients stop.
     Over,
 }
 
-/// Whether all members told a hash, and of histories that are compacted alike: others differ for no
-/// fault.
+/// Whether all members returned a hash with the same compaction revision. Other hashes differ legitimately.
 pub fn comparable(hashes: &[Option<(u32, i64)>]) -> bool {
     let compacted = |hash: &Option<(u32, i64)>| hash.map(|(_, compacted)| compacted);
     hashes.iter().all(|hash| hash.is_some() && compacted(hash) == compacted(&hashes[0]))
 }
 
-/// Whether two members have other contents, compacted alike.
+/// Whether two members have different hashes with the same compaction revision.
 pub fn apart(hashes: &[Option<(u32, i64)>]) -> bool {
     let witnessed: Vec<(u32, i64)> = hashes.iter().copied().flatten().collect();
     witnessed.iter().any(|a| witnessed.iter().any(|b| a.1 == b.1 && a.0 != b.0))
 }
 
-/// The deeds, written as they are done.
+/// The nemesis log, written as events happen.
 pub struct Deeds {
     file: Mutex<File>,
 }
@@ -208,12 +206,12 @@ impl Deeds {
         let deed = Deed { at: Instant::now(), what };
         let mut line = serde_json::to_string(&deed).expect("it is plain data");
         line.push('\n');
-        let mut file = self.file.lock().expect("noting does not panic");
+        let mut file = self.file.lock().expect("not poisoned");
         file.write_all(line.as_bytes()).expect("the record can be written");
     }
 }
 
-/// Writes a value a line.
+/// Writes one value per line.
 pub fn write<T: Serialize>(path: &Path, values: &[T]) -> Result<(), String> {
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
     let mut file = BufWriter::new(File::create(path).map_err(io)?);
@@ -235,7 +233,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, String> {
     BufReader::new(file).lines().enumerate().map(line).collect()
 }
 
-/// From the beginning of a fault to when all served again, for each of them.
+/// Each fault, from its start until all members served again.
 pub fn faults(deeds: &[Deed]) -> Vec<(Fault, Instant, Instant)> {
     let mut faults = Vec::new();
     let mut open: Option<(Fault, Instant)> = None;

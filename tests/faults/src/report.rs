@@ -1,4 +1,4 @@
-//! The page about a run: one file of HTML with its pictures in it, and nothing from elsewhere.
+//! The report of a run: one self-contained HTML file with charts.
 
 mod resources;
 
@@ -15,13 +15,13 @@ use crate::resources::Sample;
 use crate::verdict::Judgement;
 
 const WIDTH: f64 = 1100.0;
-/// Left of every picture, for what its rows and values are called.
+/// The space for labels on the left of each chart.
 const MARGIN: f64 = 70.0;
 /// Latencies are drawn from 0.1 ms to 100 s, a decade each.
 const DECADES: f64 = 6.0;
 const LATENCY_HEIGHT: f64 = 260.0;
 const RATE_HEIGHT: f64 = 140.0;
-/// The names of more faults than these would cover each other, and more seconds below.
+/// More fault names or axis labels than this would overlap.
 const MOST_NAMES: usize = 60;
 const MOST_STEPS: f64 = 24.0;
 const ROW: f64 = 18.0;
@@ -51,9 +51,9 @@ pub fn page(judgement: &Judgement, lines: &[Line], deeds: &[Deed], samples: &[Sa
 
 struct Page {
     html: String,
-    /// What the pictures are wide enough for.
+    /// The length of the time axis.
     seconds: f64,
-    /// When faults were there, and what they are called.
+    /// The name, start and end of each fault.
     faults: Vec<(String, f64, f64)>,
 }
 
@@ -102,7 +102,7 @@ impl Page {
         }
     }
 
-    /// Begins a picture with the faults shaded and the seconds below.
+    /// Starts a chart with shaded faults and a time axis.
     fn begin(&mut self, title: &str, height: f64) {
         let _ = write!(
             self.html,
@@ -147,7 +147,7 @@ impl Page {
         self.put("</svg>");
     }
 
-    /// A point for each call, at its end; points that would cover each other are one.
+    /// Draws a point at the end of each call, and merges overlapping points.
     fn latencies(&mut self, lines: &[Line]) {
         self.begin("Latency: answered blue, refused orange, unknown red", LATENCY_HEIGHT);
         let y_of = |millis: f64| {
@@ -197,17 +197,17 @@ impl Page {
             let counts = if span.outcome == Outcome::Unknown { &mut unknown } else { &mut done };
             *counts.entry(bucket).or_default() += 1;
         }
-        let a_second = 1e6 / BUCKET_MICROS as f64;
+        let per_second = 1e6 / BUCKET_MICROS as f64;
         let most = done.values().chain(unknown.values()).max().copied().unwrap_or(1) as f64;
         self.begin("Operations a second: answered blue, unknown red", RATE_HEIGHT);
-        self.label(12.0, &format!("{:.0}/s", most * a_second));
+        self.label(12.0, &format!("{:.0}/s", most * per_second));
         self.label(12.0 + RATE_HEIGHT, "0");
         for (counts, colour) in [(&done, COLOURS[0]), (&unknown, COLOURS[5])] {
-            let last = (self.seconds * a_second) as u64;
+            let last = (self.seconds * per_second) as u64;
             let mut points = String::new();
             for bucket in 0..=last {
                 let count = counts.get(&bucket).copied().unwrap_or(0) as f64;
-                let x = self.x((bucket as f64 + 0.5) / a_second);
+                let x = self.x((bucket as f64 + 0.5) / per_second);
                 let y = 12.0 + RATE_HEIGHT * (1.0 - count / most);
                 let _ = write!(points, "{x:.1},{y:.1} ");
             }
@@ -219,7 +219,7 @@ impl Page {
         self.end();
     }
 
-    /// A row a member: whom it took for the leader.
+    /// Draws one row per member with the leaders that it reported.
     fn leaders(&mut self, deeds: &[Deed]) {
         let mut rows: BTreeMap<usize, Vec<(f64, Option<usize>, u64)>> = BTreeMap::new();
         for deed in deeds {
@@ -227,7 +227,7 @@ impl Page {
                 rows.entry(*by).or_default().push((seconds(deed.at), *leader, *term));
             }
         }
-        self.begin("Who leads, as each member says", ROW * rows.len() as f64);
+        self.begin("The leader according to each member", ROW * rows.len() as f64);
         for (row, (member, changes)) in rows.into_iter().enumerate() {
             let y = 12.0 + ROW * row as f64;
             self.label(y + ROW / 2.0, &format!("m{member}"));
@@ -241,7 +241,7 @@ impl Page {
         self.end();
     }
 
-    /// A bar with its text on it where there is room, and to be read in any case.
+    /// Draws a bar with a tooltip, and with a label if that fits.
     fn bar(&mut self, (from, to): (f64, f64), y: f64, colour: &str, text: &str) {
         let (from, to) = (self.x(from), self.x(to));
         let (width, text) = ((to - from).max(0.7), escaped(text));
@@ -261,7 +261,7 @@ impl Page {
         }
     }
 
-    /// A row a lock: who held it.
+    /// Draws one row per lock with its holders.
     fn holds(&mut self, lines: &[Line]) {
         let changes = record::changes(lines, QUEUES);
         if changes.is_empty() {
@@ -271,7 +271,7 @@ impl Page {
         let history = History::new(&calls, &changes);
         let mut names: Vec<&str> = history.queued().map(|(name, _)| name).collect();
         names.dedup();
-        self.begin("Who held each lock, or led each election", ROW * names.len() as f64);
+        self.begin("Lock holders and election leaders", ROW * names.len() as f64);
         for (row, name) in names.iter().enumerate() {
             let y = 12.0 + ROW * row as f64;
             self.label(y + ROW / 2.0, name.trim_start_matches(QUEUES));

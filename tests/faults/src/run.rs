@@ -21,21 +21,21 @@ use crate::workloads::Running;
 
 /// All members serve this soon after their first start.
 const START: Duration = Duration::from_secs(30);
-/// The load is given this long to come up before its rate is taken.
+/// The time for the load to ramp up before its rate is measured.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// In which nothing is wrong and the rate is taken.
+/// The period without faults in which the rate is measured.
 const QUIET: Duration = Duration::from_secs(5);
-/// At the end nothing is wrong for so long.
+/// The period without faults at the end.
 const TAIL: Duration = Duration::from_secs(3);
 /// Clients end within this time.
 const STOP: Duration = Duration::from_secs(90);
-/// Between two questions who leads.
+/// The interval between polls for the leader.
 const ASK_LEADER: Duration = Duration::from_millis(250);
 
-/// Of each member's disk, where a fault needs one: room for some log segments and the state.
+/// The size of each member's disk, if a fault needs one: enough for some log segments and the state.
 const DISK_MIB: u64 = 400;
 
-/// Entries between two snapshots, where a fault is to make members need one.
+/// The entries between snapshots, for faults that must force a snapshot transfer.
 const SNAPSHOT_COUNT: &str = "1000";
 
 /// Runs it and leaves the record in `dir`.
@@ -53,8 +53,7 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     }
     let learners = MAX_LEARNERS.to_string();
     if setup.workload == Workload::Member {
-        // The check asks that all have been connected for five seconds before a learner is added:
-        // hardly ever, while faults follow each other.
+        // The strict check requires five seconds of full connectivity, which is rare between faults.
         flags.extend(["--max-learners", &learners, "--strict-reconfig-check=false"]);
     }
     let retention = setup.retention.map(|revisions| revisions.to_string());
@@ -104,7 +103,7 @@ async fn whole_run(
     deeds: &Arc<Deeds>,
 ) -> Result<Vec<Line>, String> {
     let addresses = members.addresses().clone();
-    let asking = tokio::spawn(ask_who_leads(addresses.clone(), deeds.clone()));
+    let asking = tokio::spawn(poll_leaders(addresses.clone(), deeds.clone()));
     // The watches of `watch` have witnesses of their own, behind which they compact.
     let witnesses = (setup.workload != Workload::Watch).then(|| Witnesses::start(&addresses));
     let running = Running::start(&addresses, setup).await?;
@@ -119,7 +118,7 @@ async fn whole_run(
     }
     tokio::time::sleep_until(until.max(Instant::now() + TAIL)).await;
     deeds.note(What::Over);
-    // What a client panics with is part of the record.
+    // A client's panic message is part of the record.
     let stopping = tokio::spawn({
         let addresses = addresses.clone();
         async move { running.stop(&addresses).await }
@@ -162,8 +161,8 @@ async fn last_revision(cluster: &Addresses) -> Option<i64> {
     None
 }
 
-/// Notes whom each member takes for the leader, whenever that changes.
-async fn ask_who_leads(cluster: Addresses, deeds: Arc<Deeds>) {
+/// Records each change of the leader that a member reports.
+async fn poll_leaders(cluster: Addresses, deeds: Arc<Deeds>) {
     let mut ids = vec![0; cluster.size()];
     let mut last = vec![None; cluster.size()];
     loop {
@@ -184,7 +183,7 @@ async fn ask_who_leads(cluster: Addresses, deeds: Arc<Deeds>) {
     }
 }
 
-/// What a program says of its version.
+/// The first line of a program's `--version`.
 ///
 /// # Errors
 ///

@@ -17,46 +17,45 @@ use crate::record::{Deed, Line, What, apart, calls, changes, comparable, faults,
 use crate::resources::{Sample, Use, growth, uses};
 use crate::workloads::{lease, member, txn};
 
-/// The judgement, beside the record.
+/// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";
 
-/// Twice the election timeout, which is one second, and another.
+/// Two election timeouts, plus one second.
 const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The promise is two seconds; the rest is for a machine that is busy with the run itself.
 const CAUGHT_UP_MS: u64 = 8000;
 
-/// With fewer faults than this a run of at least [`LONG_SECONDS`] has not tested what it is for.
-const LEAST_FAULTS: usize = 2;
+/// The minimum number of faults in a valid run of at least [`LONG_SECONDS`].
+const MIN_FAULTS: usize = 2;
 const LONG_SECONDS: u64 = 30;
 
 /// A run of this length that compacts its history must not grow.
 const FLAT_SECONDS: u64 = 20 * 60;
 
-/// In a run that compacts its history, which is made of hundreds of faults, one in so many may fail to
-/// take hold.
+/// A run with compaction has hundreds of faults; one in this many may fail to take effect.
 const ONE_IN: usize = 20;
 
-/// With fewer adds, updates or removals of learners than this `member` has not tested them.
-const LEAST_CHANGES: usize = 10;
+/// The minimum number of adds, updates and removals in a valid run of `member`.
+const MIN_CHANGES: usize = 10;
 
 /// A kind of violation is listed with this many examples.
 const EXAMPLES: usize = 20;
 
-/// How long wake-ups took is told for so many in a hundred: a busy machine keeps one or the other waiting.
+/// The reported percentile of wake-up latencies. A busy machine causes outliers.
 const WOKEN_PERCENT: usize = 95;
 
-/// What Holdfast reads and compares with checksums at each start, by parts of the path.
+/// Path fragments of the files whose checksums Holdfast verifies at each start.
 const CHECKED: [&str; 3] = ["member.json", "/state/", ".log"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// Everything that was promised was kept.
+    /// All promises were kept.
     Passed,
-    /// Something that was promised was not kept.
+    /// A promise was broken.
     Violated,
-    /// It was no test: too little happened, or the fault did not take hold.
+    /// The run proved nothing: the load was too low, or a fault did not take effect.
     Invalid,
 }
 
@@ -89,9 +88,9 @@ pub struct Judgement {
     pub seed: u64,
     /// Promises that were not kept.
     pub violations: Vec<String>,
-    /// Why it was no test.
+    /// The reasons why the run is invalid.
     pub invalid: Vec<String>,
-    /// What the run was.
+    /// Statistics of the run.
     pub facts: Vec<String>,
     /// Acknowledged operations a second before the first fault.
     pub rate: f64,
@@ -103,7 +102,7 @@ pub struct Judgement {
 }
 
 impl Judgement {
-    /// What the run that left its record in `dir` came to, if it came to an end.
+    /// Reads the judgement in `dir`; `None` if the run did not finish.
     pub fn left_in(dir: &Path) -> Option<Judgement> {
         serde_json::from_slice(&std::fs::read(dir.join(VERDICT)).ok()?).ok()
     }
@@ -113,7 +112,7 @@ impl Judgement {
 ///
 /// # Errors
 ///
-/// If it is no record of a run.
+/// If the record has no setup.
 pub fn judge(lines: &[Line], deeds: &[Deed], samples: &[Sample]) -> Result<Judgement, String> {
     let setup = deeds.iter().find_map(|d| match &d.what {
         What::Setup(setup) => Some(setup.clone()),
@@ -164,7 +163,7 @@ struct Judge<'a> {
     facts: Vec<String>,
 }
 
-/// Some violations of each kind, which is their first word, and how many more there are.
+/// Keeps some violations of each kind and counts the rest. The kind is the first word.
 fn examples(violations: Vec<String>) -> Vec<String> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut listed = Vec::new();
@@ -182,8 +181,8 @@ fn examples(violations: Vec<String>) -> Vec<String> {
 }
 
 impl Judge<'_> {
-    /// Whether there was enough to do: the rate before the first fault, and all acknowledged. What was
-    /// refused is no load: a cluster that refuses everything does so at any rate.
+    /// Checks the load, and returns the rate before the first fault and the number of acknowledged calls. Refusals
+    /// do not count, because a broken cluster can refuse at any rate.
     fn load(&mut self) -> (f64, usize) {
         let quiet = self.deeds.iter().find(|d| matches!(d.what, What::Quiet)).map(|d| d.at);
         let until = self
@@ -215,7 +214,7 @@ impl Judge<'_> {
         (rate, acknowledged)
     }
 
-    /// Whether every fault took hold, and the cluster served as it must.
+    /// Checks that every fault took effect and that the cluster served in time.
     fn nemesis(&mut self) -> usize {
         let mut missed = Vec::new();
         for deed in self.deeds {
@@ -260,7 +259,7 @@ impl Judge<'_> {
         let least = match (self.setup.fault, self.setup.seconds >= LONG_SECONDS) {
             (Fault::None, _) => 0,
             (Fault::Snapshot, _) => 1,
-            (_, true) => LEAST_FAULTS,
+            (_, true) => MIN_FAULTS,
             (_, false) => 1,
         };
         if count < least {
@@ -276,8 +275,7 @@ impl Judge<'_> {
         count
     }
 
-    /// Whether power cuts lost anything, and damage was noticed: a single one may be without effect, but not
-    /// all of a run.
+    /// Checks that at least one power cut lost data, and that at least one damaged file was detected.
     fn losses(&mut self) {
         let (mut cut, mut lost, mut checked, mut refused) = (0, 0, 0, 0);
         for deed in self.deeds {
@@ -310,7 +308,7 @@ impl Judge<'_> {
         }
     }
 
-    /// What the members used, and whether it was flat where it has to be.
+    /// Returns the members' resource usage, and checks that it did not grow in a long run.
     fn resources(&mut self, samples: &[Sample]) -> Vec<Use> {
         let at = |wanted: fn(&What) -> bool| self.deeds.iter().find(|d| wanted(&d.what));
         let from = at(|what| matches!(what, What::Quiet)).map(|d| d.at);
@@ -331,7 +329,7 @@ impl Judge<'_> {
             match line {
                 Line::Failed { what } => self.violations.push(what.clone()),
                 Line::Differs { member, witnessed } => self.violations.push(format!(
-                    "members tell different histories: member {member} at {}: {:?}",
+                    "members report different histories: member {member} at {}: {:?}",
                     witnessed.revision, witnessed.changes
                 )),
                 _ => {}
@@ -427,7 +425,7 @@ impl Judge<'_> {
         match sequence::check(calls, self.setup.members) {
             Ok(summary) => {
                 let least = summary.adds.min(summary.updates).min(summary.removals);
-                if least < LEAST_CHANGES {
+                if least < MIN_CHANGES {
                     self.invalid.push(format!("{least} adds, updates or removals"));
                 }
                 self.facts.push(format!("{summary:?}"));
@@ -453,7 +451,7 @@ impl Judge<'_> {
         self.wake_ups(&summary);
     }
 
-    /// How soon who waited was told, and how long two believed to hold the same.
+    /// Reports wake-up latencies, and the longest time in which two clients assumed they held one lock.
     fn wake_ups(&mut self, summary: &Summary) {
         let mut took = summary.waiters.wake_ups.0.clone();
         took.sort_unstable();

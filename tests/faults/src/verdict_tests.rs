@@ -1,4 +1,4 @@
-//! Records in which nothing is wrong, and what is made of them when something is.
+//! Verdicts on a correct record and on records with injected defects.
 
 use std::time::Duration;
 
@@ -104,11 +104,11 @@ fn a_good_record_passes_and_is_the_same_when_it_is_read_back() {
 }
 
 #[test]
-fn what_clients_must_not_see_is_a_violation() {
+fn a_wrong_response_is_a_violation() {
     let (good, deeds) = good();
     let with = |line| [&good[..], &[line]].concat();
     assert_eq!(verdict(&with(read(5000, 501, 501, "v499")), &deeds), Verdict::Passed);
-    // Stale; of a value that never was; a client that gave up; a member with another history.
+    // A stale read, an invented value, a failed client, and a member with another history.
     assert_eq!(verdict(&with(read(5000, 400, 400, "v398")), &deeds), Verdict::Violated);
     assert_eq!(verdict(&with(read(5000, 501, 501, "other")), &deeds), Verdict::Violated);
     let failed = Line::Failed { what: "no answer".to_owned() };
@@ -118,7 +118,7 @@ fn what_clients_must_not_see_is_a_violation() {
 }
 
 #[test]
-fn what_the_cluster_must_not_do_is_a_violation() {
+fn an_outage_or_a_hash_mismatch_is_a_violation() {
     let (lines, good) = good();
     let hashes = vec![Some((1, -1)), Some((2, -1)), None];
     for what in [
@@ -132,7 +132,7 @@ fn what_the_cluster_must_not_do_is_a_violation() {
 }
 
 #[test]
-fn what_was_no_test_is_invalid_and_never_passed() {
+fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
     let (lines, good) = good();
     let without = |at: usize| [&good[..at], &good[at + 1..]].concat();
     // No fault took hold; the hashes were never compared; it did not come to its end.
@@ -190,7 +190,7 @@ fn each_kind_of_violation_has_its_examples() {
 }
 
 #[test]
-fn what_was_refused_is_no_load() {
+fn a_refused_call_is_no_load() {
     let (mut lines, deeds) = good();
     lines.retain(|line| line.witnessed().is_none());
     for line in &mut lines {
@@ -251,7 +251,7 @@ fn a_long_run_that_compacts_its_history_must_not_grow() {
     let violated = verdict(&long, &growing);
     assert_eq!(violated.verdict, Verdict::Violated);
     assert!(violated.violations.iter().all(|v| v.starts_with("growth: ")), "{violated:?}");
-    // Nobody looked; a history that is kept takes room; a short run tells nothing.
+    // No samples; an uncompacted history may grow; a short run proves nothing.
     assert_eq!(verdict(&long, &[]).verdict, Verdict::Invalid);
     assert_eq!(verdict(&setup(FLAT_SECONDS, None), &growing).verdict, Verdict::Passed);
     assert_eq!(verdict(&setup(600, Some(10_000)), &growing).verdict, Verdict::Passed);

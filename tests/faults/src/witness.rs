@@ -1,7 +1,7 @@
-//! The witness: what a watch of everything from revision 1 is told, live, on every member.
+//! The witness: a watch of all keys from revision 1 on every member.
 //!
-//! It is read while the run goes on, so that the history may be compacted behind it. A stream that
-//! ends is followed by one that goes on where it ended.
+//! It is read during the run, so that the history may be compacted behind it. A broken stream resumes at its next
+//! revision.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -17,29 +17,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Line;
 
-/// After a stream ended.
+/// The pause before a stream resumes.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a member may take to tell the end of the history, with everything healed.
+/// How long a healthy member may take to deliver the final revision.
 const END: Duration = Duration::from_secs(30);
 
-/// The changes of one revision, and when each member told of it.
+/// The changes of one revision, and when each member delivered them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Witnessed {
     pub revision: i64,
     pub changes: Vec<Change>,
-    /// Microseconds since the run began, a member each.
+    /// Microseconds since the start of the run, per member.
     pub seen: Vec<u64>,
 }
 
 impl Witnessed {
-    /// When the first member told of it.
+    /// When the first member delivered the revision.
     pub fn first_seen(&self) -> Duration {
-        Duration::from_micros(self.seen.iter().copied().min().expect("some member told it"))
+        Duration::from_micros(self.seen.iter().copied().min().expect("a member delivered it"))
     }
 }
 
-/// What one member told.
+/// The revisions that one member delivered.
 #[derive(Default)]
 struct MemberWitness {
     revisions: Mutex<BTreeMap<i64, (Vec<Change>, u64)>>,
@@ -64,12 +64,12 @@ impl Witnesses {
         Witnesses { tasks: tasks.collect(), witnesses }
     }
 
-    /// The revision that all of them have seen: what is compacted up to here, nobody misses.
+    /// The revision that all witnesses have reached, up to which compaction is safe.
     pub fn seen_by_all(&self) -> i64 {
         self.witnesses.iter().map(|a| a.last.load(Ordering::SeqCst)).min().expect("some members")
     }
 
-    /// Waits until all have seen this revision, and gives what they told.
+    /// Waits until all witnesses have reached `last`, and returns their record.
     pub async fn finish(self, last: i64) -> Vec<Line> {
         let deadline = Instant::now() + END;
         let mut lines = Vec::new();
@@ -101,10 +101,9 @@ impl Witnesses {
     }
 }
 
-/// One line for each revision up to `last` that all members tell alike, one of each member for the
-/// others. What comes later, like the end of a lease, some tell and some were not asked for any more.
-/// What was told is given away bit by bit, as hours of it take room. Every revision is a change, so none
-/// may be missing, not even where all members agree.
+/// Returns one line for each revision up to `last` on which the members agree, and one per member otherwise. Later
+/// revisions, such as lease expiries, reached only some witnesses and are ignored. A revision that all members omit
+/// is a failure. The input is freed incrementally, because it is large after hours.
 fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Vec<Line> {
     let mut lines = Vec::new();
     let revisions: std::collections::BTreeSet<i64> =
@@ -113,7 +112,8 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
     let mut before = 1;
     for revision in revisions.iter().copied().chain([last + 1]) {
         if revision > before + 1 {
-            let what = format!("no member tells what changed after {before} and before {revision}");
+            let what =
+                format!("no member reports the revisions after {before} and before {revision}");
             lines.push(Line::Failed { what });
         }
         before = revision;
@@ -126,7 +126,7 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
             given.len() == witnessed.len() && given.iter().all(|changes| *changes == given[0]);
         if alike {
             let seen = reports.iter().flatten().map(|(_, seen)| *seen).collect();
-            let (changes, _) = reports.swap_remove(0).expect("all tell it");
+            let (changes, _) = reports.swap_remove(0).expect("all members report it");
             lines.push(Line::Revision(Witnessed { revision, changes, seen }));
             continue;
         }
@@ -142,7 +142,7 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
 impl MemberWitness {
     async fn follow(&self, endpoint: &str) {
         while !self.stop.load(Ordering::SeqCst) {
-            // What is there is taken; the next stream goes on.
+            // The next stream resumes after the last received revision.
             if self.stream(endpoint).await.is_err() {
                 tokio::time::sleep(PAUSE).await;
             }
@@ -198,14 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn what_only_some_tell_counts_up_to_the_last_revision() {
+    fn disagreement_counts_up_to_the_last_revision() {
         assert_eq!(differing(&[&[2, 3], &[2, 3, 4], &[2, 3]], 3), []);
         assert_eq!(differing(&[&[2, 3], &[2, 3, 4]], 4), [(0, 4), (1, 4)]);
         assert_eq!(differing(&[&[3], &[2, 3]], 3), [(0, 2), (1, 2)]);
     }
 
     #[test]
-    fn what_no_member_tells_is_missed() {
+    fn a_revision_that_all_members_omit_is_found() {
         let missing = |revisions: &[i64], last| {
             let lines = merge(vec![witnessed(revisions), witnessed(revisions)], last);
             lines.iter().filter(|line| matches!(line, Line::Failed { .. })).count()

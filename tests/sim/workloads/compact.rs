@@ -13,7 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(4);
 pub async fn compact(mut client: Client) {
     loop {
         client.pause(INTERVAL).await;
-        // Whoever judges afterwards asks for the history from the last compaction on.
+        // The final check reads the history since the last compaction.
         if client.is_over() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Candidates of one election, those who ask who leads, and those who are told.
+//! Candidates and observers of one election.
 
 use std::time::Duration;
 
@@ -14,65 +14,65 @@ use rand::Rng;
 use tonic::Status;
 
 use super::lease::{grant, keep_alive};
-use super::lock::{PATIENCE, patience};
+use super::lock::{LONG_WAIT, wait_limit};
 use crate::client::{Client, Reply, done, now, reply, text};
 
 const NAME: &str = "elections/one";
 const BRIEF_TTL_SECONDS: i64 = 2;
-/// An observer turns to another member after so long at most.
+/// The maximum time before the client switches to another member.
 const STREAM_LIFETIME: Duration = Duration::from_secs(4);
 
 pub async fn candidates(mut client: Client) {
     while !client.is_over() {
-        let ttl_seconds = client.dice.random_range(2..6);
+        let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
-        let patience = patience(&mut client);
-        let Some(leader) = campaign(&mut client, NAME, lease, patience).await else { continue };
-        for _ in 0..client.dice.random_range(0..4) {
+        let wait_limit = wait_limit(&mut client);
+        let Some(leader) = campaign(&mut client, NAME, lease, wait_limit).await else { continue };
+        for _ in 0..client.rng.random_range(0..4) {
             proclaim(&mut client, &leader).await;
             client.pause(Duration::from_millis(300)).await;
         }
-        if client.dice.random_ratio(1, 3) {
+        if client.rng.random_ratio(1, 3) {
             keep_alive(&mut client, lease).await;
         }
-        // One that does not resign is found out by its lease.
-        if client.dice.random_ratio(3, 4) {
+        // Otherwise the key stays until its lease expires.
+        if client.rng.random_ratio(3, 4) {
             resign(&mut client, leader).await;
         }
         client.pause(Duration::from_millis(400)).await;
     }
 }
 
-/// Leads where nobody else wants to, and resigns. Whether it could.
+/// Wins an uncontested election and resigns. Returns whether both succeeded.
 pub async fn lead_alone(client: &mut Client) -> bool {
     let name = format!("elections/free{}", client.member());
     let Some(lease) = grant(client, BRIEF_TTL_SECONDS).await else { return false };
-    let Some(leader) = campaign(client, &name, lease, PATIENCE).await else { return false };
+    let Some(leader) = campaign(client, &name, lease, LONG_WAIT).await else { return false };
     resign(client, leader).await
 }
 
-/// Asks who leads, and between that watches for a while, on one member after the other.
+/// Alternates between Leader and Observe, on random members.
 pub async fn observers(mut client: Client) {
     let mut stream = 0;
     while !client.is_over() {
         stream += 1;
         leader(&mut client).await;
-        let until = STREAM_LIFETIME.mul_f64(client.dice.random());
-        // Whatever ends it, the next member tells more.
+        let until = STREAM_LIFETIME.mul_f64(client.rng.random());
+        // After any error, continue on another member.
         if let Ok(Err(status)) = tokio::time::timeout(until, observe(&mut client, stream)).await {
             client.record.note(&format!("{}: {}", client.name, status.message()));
         }
-        client.turn_to_any();
+        client.switch_to_any();
         client.pause(Duration::from_millis(100)).await;
     }
 }
 
-/// The header of a Campaign is from before the wait, so the elected one looks at its key once more.
+/// The header of a Campaign response predates the wait, so the winner reads its key to get a revision.
 async fn campaign(
     client: &mut Client,
     name: &str,
     lease: i64,
-    patience: Duration,
+    wait_limit: Duration,
 ) -> Option<LeaderKey> {
     let value = client.unique();
     let channel = client.channel();
@@ -103,7 +103,7 @@ async fn campaign(
         value: Some(value),
         wait: Wait::OnServer,
     };
-    client.call_within(patience, recorded, call).await;
+    client.call_within(wait_limit, recorded, call).await;
     elected
 }
 

@@ -18,38 +18,38 @@ const BULK_BYTES: usize = 2_000;
 
 pub async fn kv(mut client: Client) {
     while !client.is_over() {
-        let key = format!("kv/{}", client.dice.random_range(0..KEYS));
-        match client.dice.random_range(0..10) {
+        let key = format!("kv/{}", client.rng.random_range(0..KEYS));
+        match client.rng.random_range(0..10) {
             0..4 => put(&mut client, key).await,
             4 | 5 => swap(&mut client, key).await,
             6 => put_both(&mut client).await,
             7 => drop(read(&mut client, key, true).await),
             _ => drop(read(&mut client, key, false).await),
         }
-        if client.dice.random_ratio(1, 8) {
-            client.turn_to_any();
+        if client.rng.random_ratio(1, 8) {
+            client.switch_to_any();
         }
         client.pause(Duration::from_millis(120)).await;
     }
 }
 
-/// Reads only, on one member after the other: it does not get stuck where nothing can be written.
+/// Only reads, on random members, so that it never blocks on a write.
 pub async fn read_around(mut client: Client) {
     while !client.is_over() {
-        let key = format!("kv/{}", client.dice.random_range(0..KEYS));
-        let serializable = client.dice.random_ratio(1, 6);
+        let key = format!("kv/{}", client.rng.random_range(0..KEYS));
+        let serializable = client.rng.random_ratio(1, 6);
         read(&mut client, key, serializable).await;
-        if client.dice.random_ratio(1, 3) {
-            client.turn_to_any();
+        if client.rng.random_ratio(1, 3) {
+            client.switch_to_any();
         }
         client.pause(Duration::from_millis(80)).await;
     }
 }
 
-/// Writes as much as it can until then.
+/// Writes large values as fast as possible until `until`.
 pub async fn bulk(mut client: Client, until: Duration) {
     while now() < until && !client.is_over() {
-        let key = format!("bulk/{}", client.dice.random_range(0..KEYS));
+        let key = format!("bulk/{}", client.rng.random_range(0..KEYS));
         let value = client.unique() + &"-".repeat(BULK_BYTES);
         put_value(&mut client, key, value).await;
         client.pause(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! Leases with a key each, renewed for a while and then left to end, or renewed at the last moment.
+//! Leases with one key each, which are renewed for a while and then expire, or are renewed just before expiry.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use tonic::Status;
 use super::kv::put_request;
 use crate::client::{Client, done, now};
 
-const BRINK_TTL_SECONDS: i64 = 2;
-/// As long as an entry may take while all is well.
-const BRINK: Duration = Duration::from_millis(60);
+const LATE_RENEWAL_TTL_SECONDS: i64 = 2;
+/// The maximum commit latency without faults.
+const LATE_RENEWAL_MARGIN: Duration = Duration::from_millis(60);
 
 pub async fn leases(mut client: Client) {
     while !client.is_over() {
-        let ttl_seconds = client.dice.random_range(2..5);
+        let ttl_seconds = client.rng.random_range(2..5);
         if let Some(id) = grant(&mut client, ttl_seconds).await {
             attach(&mut client, id).await;
-            for _ in 0..client.dice.random_range(0..6) {
+            for _ in 0..client.rng.random_range(0..6) {
                 client.pause(Duration::from_secs(1)).await;
                 keep_alive(&mut client, id).await;
             }
@@ -31,23 +31,23 @@ pub async fn leases(mut client: Client) {
     }
 }
 
-/// Renews at the last moment, again and again. Often the renewal is in the log and not yet applied
-/// where the leader finds that the time is over: then one of the two must come to nothing.
-pub async fn brink(mut client: Client) {
+/// Repeatedly renews just before expiry. The renewal is often in the log but not yet applied when the leader
+/// proposes the expiry, and only one of the two may take effect.
+pub async fn renew_late(mut client: Client) {
     while !client.is_over() {
         let mut renewed = now();
-        if let Some(id) = grant(&mut client, BRINK_TTL_SECONDS).await {
+        if let Some(id) = grant(&mut client, LATE_RENEWAL_TTL_SECONDS).await {
             attach(&mut client, id).await;
             let mut alive = true;
             while alive && !client.is_over() {
-                let over = renewed + Duration::from_secs(BRINK_TTL_SECONDS.unsigned_abs());
-                let early = BRINK.mul_f64(client.dice.random());
+                let over = renewed + Duration::from_secs(LATE_RENEWAL_TTL_SECONDS.unsigned_abs());
+                let early = LATE_RENEWAL_MARGIN.mul_f64(client.rng.random());
                 tokio::time::sleep(over.saturating_sub(now() + early)).await;
                 renewed = now();
                 alive = keep_alive(&mut client, id).await;
             }
         }
-        client.pause(BRINK).await;
+        client.pause(LATE_RENEWAL_MARGIN).await;
     }
 }
 
@@ -73,11 +73,11 @@ async fn attach(client: &mut Client, lease: i64) {
     client.call(Request::Put { key, value, lease }, call).await;
 }
 
-/// One renewal, on a stream of its own. Whether the lease lives.
+/// Renews once on a new stream, and returns whether the lease exists.
 pub async fn keep_alive(client: &mut Client, lease: i64) -> bool {
     let mut leases = LeaseClient::new(client.channel());
     let call = async {
-        // Open until the answer is there.
+        // Keep the stream open until the response arrives.
         let requests = stream::iter([LeaseKeepAliveRequest { id: lease }]);
         let requests = futures::StreamExt::chain(requests, stream::pending());
         let mut answers = leases.lease_keep_alive(requests).await?.into_inner();

@@ -1,4 +1,4 @@
-//! Holders of one lock: each waits, writes what its token guards, and lets go, or dies with it.
+//! Clients of one lock. Each acquires it, makes fenced writes, and releases it or lets its lease expire.
 
 use std::time::Duration;
 
@@ -17,53 +17,53 @@ use crate::client::{Client, done, reply};
 
 pub const NAME: &str = "locks/one";
 const BRIEF_TTL_SECONDS: i64 = 2;
-/// Waiting for a lock takes as long as others hold it,
-pub const PATIENCE: Duration = Duration::from_secs(12);
-/// which some do not wait for.
-const IMPATIENCE: Duration = Duration::from_millis(700);
+/// Long enough to wait for all earlier holders.
+pub const LONG_WAIT: Duration = Duration::from_secs(12);
+/// The maximum wait of a client that cancels early.
+const SHORT_WAIT: Duration = Duration::from_millis(700);
 
 pub async fn locks(mut client: Client) {
     while !client.is_over() {
-        let ttl_seconds = client.dice.random_range(2..6);
+        let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
-        let patience = patience(&mut client);
-        let mut owner = lock(&mut client, NAME, lease, patience).await;
-        if owner.is_none() && client.dice.random_ratio(2, 3) {
-            // As clients do that were cut off: what became of the first call is not known yet.
-            owner = lock(&mut client, NAME, lease, PATIENCE).await;
+        let wait_limit = wait_limit(&mut client);
+        let mut owner = lock(&mut client, NAME, lease, wait_limit).await;
+        if owner.is_none() && client.rng.random_ratio(2, 3) {
+            // Retry as a disconnected client does, while the outcome of the first call is unknown.
+            owner = lock(&mut client, NAME, lease, LONG_WAIT).await;
         }
         let Some(owner) = owner else { continue };
         if let Some(token) = token(&mut client, &owner).await {
-            for _ in 0..client.dice.random_range(1..4) {
-                guarded(&mut client, &owner, token).await;
+            for _ in 0..client.rng.random_range(1..4) {
+                fenced_put(&mut client, &owner, token).await;
                 client.pause(Duration::from_millis(300)).await;
             }
         }
-        if client.dice.random_ratio(1, 3) {
+        if client.rng.random_ratio(1, 3) {
             keep_alive(&mut client, lease).await;
         }
-        // One that does not let go is found out by its lease.
-        if client.dice.random_ratio(3, 4) {
+        // Otherwise the key stays until its lease expires.
+        if client.rng.random_ratio(3, 4) {
             unlock(&mut client, owner).await;
         }
         client.pause(Duration::from_millis(400)).await;
     }
 }
 
-/// Takes a lock that nobody else wants, and gives it up. Whether it could.
+/// Acquires and releases an uncontested lock. Returns whether both succeeded.
 pub async fn take_free_lock(client: &mut Client) -> bool {
     let name = format!("locks/free{}", client.member());
     let Some(lease) = grant(client, BRIEF_TTL_SECONDS).await else { return false };
-    let Some(owner) = lock(client, &name, lease, PATIENCE).await else { return false };
+    let Some(owner) = lock(client, &name, lease, LONG_WAIT).await else { return false };
     unlock(client, owner).await
 }
 
-/// How long a client waits for its turn before it goes away.
-pub fn patience(client: &mut Client) -> Duration {
-    if client.dice.random_ratio(1, 4) { IMPATIENCE.mul_f64(client.dice.random()) } else { PATIENCE }
+/// How long a client waits for its turn before it cancels.
+pub fn wait_limit(client: &mut Client) -> Duration {
+    if client.rng.random_ratio(1, 4) { SHORT_WAIT.mul_f64(client.rng.random()) } else { LONG_WAIT }
 }
 
-async fn lock(client: &mut Client, name: &str, lease: i64, patience: Duration) -> Option<String> {
+async fn lock(client: &mut Client, name: &str, lease: i64, wait_limit: Duration) -> Option<String> {
     let mut locks = LockClient::new(client.channel());
     let call = async {
         let request = LockRequest { name: Bytes::from(name.to_owned()), lease };
@@ -74,7 +74,7 @@ async fn lock(client: &mut Client, name: &str, lease: i64, patience: Duration) -
     let key = Some(format!("{name}/{lease:x}"));
     let recorded =
         Request::Acquire { name: name.to_owned(), key, value: None, wait: Wait::OnServer };
-    match client.call_within(patience, recorded, call).await {
+    match client.call_within(wait_limit, recorded, call).await {
         Response::Granted { key, .. } => Some(key),
         _ => None,
     }
@@ -94,7 +94,7 @@ pub async fn token(client: &mut Client, owner: &str) -> Option<i64> {
     token
 }
 
-pub async fn guarded(client: &mut Client, owner: &str, token: i64) {
+pub async fn fenced_put(client: &mut Client, owner: &str, token: i64) {
     let (key, value) = ("guarded".to_owned(), client.unique());
     let request = TxnRequest {
         compare: vec![Compare {

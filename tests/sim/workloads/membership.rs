@@ -1,5 +1,4 @@
-//! One more member that is added, catches up, votes for a while and is removed, over and over; and
-//! those who ask meanwhile who belongs to the cluster.
+//! Clients that repeatedly add, promote and remove the spare member, and clients that list the members.
 
 use std::time::Duration;
 
@@ -18,11 +17,11 @@ use crate::client::{Client, done};
 use crate::member;
 use crate::spare::Spare;
 
-/// One that joins under faults may take long.
+/// A learner may take long to catch up under faults.
 const ATTEMPTS: usize = 40;
 
-/// Changes the members until the faults are over. Nobody else does, so only its own calls of unknown
-/// outcome are in its way.
+/// Changes the membership until the faults are over. No other client does, so only its own calls with unknown
+/// outcomes can conflict.
 pub async fn change_members(mut client: Client, spare: Spare) {
     let url = member::peer_url(spare.number());
     while !client.record.faults_over.get() {
@@ -38,25 +37,25 @@ pub async fn change_members(mut client: Client, spare: Spare) {
                 client.record.spare_votes.set(false);
             }
         }
-        // Once it is removed it may be alone for long before it knows, and answers nobody.
-        client.record.note_end(spare.number());
-        if !without(&mut client, &url).await {
-            client.record.note_end(spare.number());
+        // A removed member may be isolated and unresponsive for long before it detects its removal.
+        client.record.note_stop(spare.number());
+        if !remove(&mut client, &url).await {
+            client.record.note_stop(spare.number());
             return;
         }
         spare.stop();
     }
 }
 
-/// Asks who belongs to the cluster, and now and then has the leadership moved, as long.
+/// Lists the members and occasionally transfers leadership, until the faults are over.
 pub async fn list_members(mut client: Client) {
     while !client.record.faults_over.get() {
         let members = list(&mut client).await;
-        client.turn_to_any();
-        if client.dice.random_ratio(1, 12) {
+        client.switch_to_any();
+        if client.rng.random_ratio(1, 12) {
             let voters: Vec<u64> =
                 members.iter().flatten().filter(|m| !m.learner).map(|m| m.id).collect();
-            if let Some(to) = voters.choose(&mut client.dice).copied() {
+            if let Some(to) = voters.choose(&mut client.rng).copied() {
                 move_leader(&mut client, to).await;
             }
         }
@@ -69,7 +68,7 @@ async fn add(client: &mut Client, url: &str) -> Option<u64> {
     let mut cluster = ClusterClient::new(client.channel());
     let call = async {
         let added = cluster.member_add(request).await?.into_inner();
-        let member = added.member.ok_or(Status::data_loss("added nobody"))?;
+        let member = added.member.ok_or(Status::data_loss("the response has no member"))?;
         Ok((added.header, Response::Added { id: member.id, list: listed(added.members) }))
     };
     match client.call(Request::AddLearner { urls: vec![url.to_owned()], taken: false }, call).await
@@ -79,7 +78,7 @@ async fn add(client: &mut Client, url: &str) -> Option<u64> {
     }
 }
 
-/// Tries until it votes.
+/// Retries the promotion, and returns whether it succeeded.
 async fn promoted(client: &mut Client, id: u64) -> bool {
     for _ in 0..ATTEMPTS {
         client.pause(Duration::from_millis(400)).await;
@@ -98,8 +97,8 @@ async fn promoted(client: &mut Client, id: u64) -> bool {
     false
 }
 
-/// Goes on until nobody with this URL is a member. False if the time is over before.
-async fn without(client: &mut Client, url: &str) -> bool {
+/// Retries until no member has this URL. Returns false if the faults are over first.
+async fn remove(client: &mut Client, url: &str) -> bool {
     while !client.record.faults_over.get() {
         if let Some(members) = list(client).await {
             let Some(member) = members.iter().find(|member| member.urls == [url]) else {
@@ -141,10 +140,10 @@ fn listed(members: Vec<etcdserverpb::Member>) -> Vec<Member> {
     members.collect()
 }
 
-/// Whoever is asked refuses unless it leads.
+/// Only the leader accepts this call.
 async fn move_leader(client: &mut Client, to: u64) {
     if let Some(leader) = client.record.leader.get() {
-        client.turn_to(leader);
+        client.switch_to(leader);
     }
     let mut maintenance = MaintenanceClient::new(client.channel());
     let call = async {

@@ -1,4 +1,4 @@
-//! What clients do, over and over until there is enough of it.
+//! The workloads. Each repeats until the run stops it.
 
 mod compact;
 mod election;
@@ -13,7 +13,7 @@ mod witness;
 pub use compact::compact;
 pub use election::{candidates, lead_alone, observers};
 pub use kv::{bulk, kv, put_request, read_around};
-pub use lease::{brink, leases};
+pub use lease::{leases, renew_late};
 pub use lock::{locks, take_free_lock};
 pub use membership::{change_members, list_members};
 pub use recipe::recipes;

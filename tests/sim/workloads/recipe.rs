@@ -1,5 +1,5 @@
-//! Clients that lock without the Lock service: a transaction makes a key on their lease, and whoever has the
-//! oldest key holds the lock. Go's `concurrency` package names the lease in hexadecimal, npm's `etcd3` in decimal.
+//! Clients that lock without the Lock service: each puts a key on its lease, and the oldest key holds the lock.
+//! Go's `concurrency` package writes the lease id in hexadecimal, npm's `etcd3` in decimal.
 
 use std::time::Duration;
 
@@ -14,45 +14,45 @@ use rand::Rng;
 
 use super::kv::put_request;
 use super::lease::grant;
-use super::lock::{NAME, guarded, token};
+use super::lock::{NAME, fenced_put, token};
 use crate::client::{Client, done, reply};
 
-/// The cluster version from which on decimal ids count.
+/// The first cluster version in which decimal keys are part of a queue.
 const DECIMAL_SINCE: u32 = 1;
-/// Between two looks at the queue.
-const LOOK: Duration = Duration::from_millis(200);
-const LOOKS: usize = 20;
+/// The interval between reads of the queue.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLLS: usize = 20;
 
 pub async fn recipes(mut client: Client) {
-    let mut knows_decimal = false;
+    let mut supports_decimal = false;
     while !client.is_over() {
-        knows_decimal = knows_decimal || version(&mut client).await >= DECIMAL_SINCE;
-        let ttl_seconds = client.dice.random_range(2..6);
+        supports_decimal = supports_decimal || version(&mut client).await >= DECIMAL_SINCE;
+        let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
-        let key = match knows_decimal && client.dice.random_ratio(2, 3) {
+        let key = match supports_decimal && client.rng.random_ratio(2, 3) {
             true => format!("{NAME}/{lease}"),
             false => format!("{NAME}/{lease:x}"),
         };
         enter(&mut client, &key, lease).await;
-        for _ in 0..LOOKS {
+        for _ in 0..POLLS {
             if is_first(&mut client, &key).await {
                 if let Some(token) = token(&mut client, &key).await {
-                    guarded(&mut client, &key, token).await;
-                    client.pause(LOOK).await;
+                    fenced_put(&mut client, &key, token).await;
+                    client.pause(POLL_INTERVAL).await;
                 }
                 break;
             }
-            client.pause(LOOK).await;
+            client.pause(POLL_INTERVAL).await;
         }
-        // One that does not let go is found out by its lease.
-        if client.dice.random_ratio(3, 4) {
+        // Otherwise the key stays until its lease expires.
+        if client.rng.random_ratio(3, 4) {
             leave(&mut client, key).await;
         }
         client.pause(Duration::from_millis(400)).await;
     }
 }
 
-/// What the member has learned of the cluster version; 0 where it does not answer.
+/// The cluster version according to the member; 0 if it does not respond.
 async fn version(client: &mut Client) -> u32 {
     let mut upgrade = UpgradeClient::new(client.channel());
     let support = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));

@@ -1,4 +1,4 @@
-//! Watchers of a part of the keys, who leave one member and go on with another.
+//! Watchers of a key range, which repeatedly resume on another member.
 
 use std::time::Duration;
 
@@ -13,30 +13,30 @@ use super::witness::{change, changed, watch};
 use crate::client::{Client, now};
 use crate::record::WatchStream;
 
-/// A watcher turns to another member after so long at most.
+/// The maximum time before the client switches to another member.
 const STREAM_LIFETIME: Duration = Duration::from_secs(4);
 
-/// Each a key and the end of a range, as in the API.
+/// Pairs of key and range end, as in the API.
 const RANGES: [(&str, &str); 4] =
     [("kv/", "kv0"), ("kv/1", ""), ("kv/2", "\0"), ("locks/", "locks0")];
 
-/// Until the last revision is known.
+/// Runs until the final revision is set.
 pub async fn watchers(mut client: Client) {
-    let (key, end) = *RANGES.choose(&mut client.dice).expect("there are some");
+    let (key, end) = *RANGES.choose(&mut client.rng).expect("there are some");
     let (puts, deletes) =
-        [(true, true), (true, false), (false, true)][client.dice.random_range(0..3)];
+        [(true, true), (true, false), (false, true)][client.rng.random_range(0..3)];
     let interest = Interest {
         key: key.to_owned(),
         range_end: end.to_owned(),
         no_put: !puts,
         no_delete: !deletes,
-        prev_kv: client.dice.random(),
+        prev_kv: client.rng.random(),
     };
     let record = client.record.clone();
     let mut from = 1;
     while record.last_revision.get().is_none() {
-        client.turn_to_any();
-        let lifetime = STREAM_LIFETIME.mul_f64(client.dice.random());
+        client.switch_to_any();
+        let lifetime = STREAM_LIFETIME.mul_f64(client.rng.random());
         record.note(&format!("{} watches m{} from {from}", client.name, client.member()));
         let index = record.watch_streams.borrow().len();
         let began = now();
@@ -58,11 +58,11 @@ pub async fn watchers(mut client: Client) {
             record.watch_streams.borrow_mut()[index].responses.push(events);
             true
         });
-        // Whatever ended it, the next member tells more.
+        // After any error, continue on another member.
         if let Ok(Err(why)) = tokio::time::timeout(lifetime, watched).await {
             record.note(&format!("{}: {why}", client.name));
             if why.contains("compacted") {
-                // Only what was witnessed is.
+                // Only witnessed revisions are compacted.
                 from = record.witnessed.borrow().revision();
             }
         }

@@ -1,4 +1,4 @@
-//! The one who watches everything, from the first revision, on one member after the other.
+//! The witness: a watch of all keys from the first revision, which moves between members.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use tonic::transport::Channel;
 
 use crate::client::{Client, text};
 
-/// A member that tells nothing for so long may be cut off from the others.
+/// A member that sends nothing for this long may be partitioned.
 const SILENCE: Duration = Duration::from_millis(1500);
 
-/// Until the history reaches the last revision, which is known in the end.
+/// Runs until the history reaches the final revision.
 pub async fn witness(mut client: Client) {
     loop {
-        client.turn_to_any();
+        client.switch_to_any();
         let (member, record) = (client.member(), client.record.clone());
         let from = record.witnessed.borrow().revision() + 1;
-        let many = client.dice.random_range(1..40);
+        let many = client.rng.random_range(1..40);
         record.note(&format!("{} watches m{member} from {from}", client.name));
         let mut taken = 0;
         let ended = watch(client.channel(), everything(from), SILENCE, |events| {
@@ -53,7 +53,7 @@ pub async fn witness(mut client: Client) {
     }
 }
 
-/// All that one member tells from revision `from` to `last`.
+/// One member's changes from revision `from` to `last`.
 pub async fn history_of(channel: Channel, from: i64, last: i64) -> Result<Vec<Change>, String> {
     let mut history = Vec::new();
     watch(channel, everything(from), SILENCE, |events| {
@@ -73,7 +73,7 @@ fn everything(from: i64) -> WatchCreateRequest {
     }
 }
 
-/// Hands over whole revisions until `take` returns false.
+/// Passes whole revisions to `take` until it returns false.
 pub async fn watch(
     channel: Channel,
     create: WatchCreateRequest,

@@ -1,4 +1,4 @@
-//! Clients that are programs: `holdfast lock` and `holdfast elect`, on the names that all share.
+//! Clients that run `holdfast lock` and `holdfast elect` on the shared names.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const WAIT: &str = "20s";
 const HOLD_MS: std::ops::Range<u64> = 20..300;
 
 impl Crowd {
-    /// Adds so many clients that take and leave locks and leaderships with the commands of `program`.
+    /// Adds `clients` clients that run the commands of `program`.
     pub fn add_commands(&mut self, cluster: &Addresses, program: &Path, clients: usize) {
         for client in 0..clients {
             let (run, cluster, program) = (self.run.clone(), cluster.clone(), program.to_owned());
@@ -43,7 +43,7 @@ impl Run {
         }
     }
 
-    /// One hold from the start of the process to its end; whether there was one.
+    /// Runs one command, and returns whether it was granted the lock.
     fn hold_by_command(
         &self,
         cluster: &Addresses,
@@ -87,7 +87,7 @@ impl Run {
         self.granted.fetch_add(1, Ordering::Relaxed);
         std::thread::sleep(hold);
         let leaves = Instant::now();
-        // Its exit code says whether it was lost; the check finds that in the history.
+        // Ignore the exit code: the rules find a lost lock in the history.
         command.release();
         self.push(Request::Release { key }, Response::Unknown, leaves);
         true

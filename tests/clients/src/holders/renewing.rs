@@ -1,8 +1,7 @@
-//! Clients that keep a short lease alive while they wait and hold, until some of them fall silent.
+//! Clients that renew a short lease while they wait and hold, and sometimes stop renewing.
 //!
-//! What holds a lock then is a lease that must live through every fault, as far as its renewals are
-//! acknowledged, and that must end soon after the last of them. So these clients have names of their own:
-//! their holds last for seconds, and who is next has to wait for those who fell silent.
+//! Such a lease must survive every fault while its renewals are acknowledged, and must expire soon after the last
+//! one. These clients use separate names, because their holds and expiries take seconds.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +15,9 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::{Hold, LONG_PATIENCE, Link, Manner, PATIENCE, PAUSE_AFTER_ERROR, QUEUES, Run, ask};
+use super::{
+    ACQUIRE_TIMEOUT, Hold, Link, Method, PAUSE_AFTER_ERROR, QUEUES, Run, TIMEOUT, acquire,
+};
 
 /// Longer than the smallest that a server grants, and shorter than most faults.
 const TTL_SECONDS: i64 = 3;
@@ -28,7 +29,7 @@ const WORK_MS: std::ops::Range<u64> = 500..4500;
 const NAMES: usize = 4;
 /// One to hold and one to wait, for each name.
 pub(super) const CLIENTS: usize = 2 * NAMES;
-/// What their names begin with; those of the others are numbers.
+/// The prefix of their lock names; all other names are numbers.
 const PREFIX: &str = "renewed-";
 
 pub(super) fn is_name(name: &str) -> bool {
@@ -42,7 +43,7 @@ struct Renewals {
 }
 
 impl Renewals {
-    /// No renewal is sent any more, and none is on its way without being noted.
+    /// Stops renewing, and waits until the last renewal is recorded.
     async fn end(self) {
         drop(self.alive);
         self.task.await.expect("a renewal does not panic");
@@ -50,12 +51,12 @@ impl Renewals {
 }
 
 impl Run {
-    /// The life of one of these clients: a lease, a hold, and another lease.
+    /// The main loop of a client, which uses a new lease for each hold.
     pub(super) async fn renew_and_hold(self: Arc<Self>, client: usize) {
         let mut random =
             StdRng::seed_from_u64(self.seed.wrapping_mul(3).wrapping_add(client as u64));
-        let with_lease = |manner: &&Manner| **manner != Manner::LockWithoutLease;
-        let manners: Vec<Manner> = self.manners.iter().filter(with_lease).copied().collect();
+        let with_lease = |method: &&Method| **method != Method::LockWithoutLease;
+        let methods: Vec<Method> = self.methods.iter().filter(with_lease).copied().collect();
         let name = format!("{PREFIX}{}", client % NAMES);
         while !self.stopped() {
             let mut link = self.link(&mut random).await;
@@ -64,11 +65,11 @@ impl Run {
                 continue;
             };
             let renewals = self.clone().renew(lease, random.random());
-            let manner = *manners.choose(&mut random).expect("some manners have leases");
-            let manner = self.supported(manner, &link).await;
-            match self.wait_for(&link, manner, &name, lease).await {
-                Some(hold) => self.work(&mut link, manner, &hold, renewals, &mut random).await,
-                // Whatever it leaves behind goes with its lease.
+            let method = *methods.choose(&mut random).expect("some methods have leases");
+            let method = self.supported(method, &link).await;
+            match self.wait_for(&link, method, &name, lease).await {
+                Some(hold) => self.work(&mut link, method, &hold, renewals, &mut random).await,
+                // Any key that is left expires with the lease.
                 None => renewals.end().await,
             }
         }
@@ -76,7 +77,7 @@ impl Run {
 
     async fn grant(&self, link: &mut Link) -> Option<i64> {
         let began = Instant::now();
-        let granted = tokio::time::timeout(PATIENCE, link.client.lease_grant(TTL_SECONDS, None));
+        let granted = tokio::time::timeout(TIMEOUT, link.client.lease_grant(TTL_SECONDS, None));
         let granted = granted.await.ok()?.ok()?;
         let lease = granted.id();
         let request = Request::Grant { ttl_seconds: TTL_SECONDS };
@@ -104,7 +105,7 @@ impl Run {
                         false => Some(Response::LeaseNotFound),
                     }
                 };
-                let renewed = self.note(request, renewed).await;
+                let renewed = self.record(request, renewed).await;
                 if renewed == Response::LeaseNotFound {
                     return;
                 }
@@ -116,34 +117,34 @@ impl Run {
         Renewals { alive, task }
     }
 
-    async fn wait_for(&self, link: &Link, manner: Manner, name: &str, lease: i64) -> Option<Hold> {
+    async fn wait_for(&self, link: &Link, method: Method, name: &str, lease: i64) -> Option<Hold> {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
         let (queue, began) = (format!("{QUEUES}{name}"), Instant::now());
-        let key = Some(manner.key(&queue, lease));
-        let response = ask(link.clone(), manner, queue, lease, value);
-        let response = tokio::time::timeout(LONG_PATIENCE, response).await.ok().flatten();
+        let key = Some(method.key(&queue, lease));
+        let response = acquire(link.clone(), method, queue, lease, value);
+        let response = tokio::time::timeout(ACQUIRE_TIMEOUT, response).await.ok().flatten();
         let response = response.unwrap_or(Response::Unknown);
         self.push(
             Request::Acquire {
                 name: format!("{QUEUES}{name}"),
                 key,
                 value: None,
-                wait: manner.wait(),
+                wait: method.wait(),
             },
             response.clone(),
             began,
         );
         let Response::Granted { key, token, .. } = response else { return None };
         self.granted.fetch_add(1, Ordering::Relaxed);
-        self.held(&mut link.clone(), manner, name, key, token).await
+        self.held(&mut link.clone(), method, name, key, token).await
     }
 
-    /// Works for a while and leaves; or falls silent in the middle, as a process does that dies, and what it
-    /// had sent last arrives late.
+    /// Either works and releases the lock, or acts like a dead process: renewals stop and a last write arrives
+    /// late.
     async fn work(
         &self,
         link: &mut Link,
-        manner: Manner,
+        method: Method,
         hold: &Hold,
         renewals: Renewals,
         random: &mut StdRng,
@@ -161,14 +162,14 @@ impl Run {
         tokio::time::sleep(work).await;
         self.write(link, hold).await;
         self.worked(hold, since);
-        self.leave(link, manner, hold).await;
+        self.leave(link, method, hold).await;
         renewals.end().await;
     }
 }
 
-/// Renews a lease: whether it lives; `None` if there is no answer.
+/// Renews a lease and returns whether it exists; `None` without a response.
 pub async fn keep_alive(client: &mut Client, lease: i64) -> Option<bool> {
-    // The library renews it once to begin with, and has an error of its own for a lease that is gone.
+    // The library renews once when it opens the stream, and has its own error for a missing lease.
     match client.lease_keep_alive(lease).await {
         Ok(_) => Some(true),
         Err(Error::LeaseKeepAliveError(why)) if why.contains("lease not found") => Some(false),

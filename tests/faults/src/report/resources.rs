@@ -1,4 +1,4 @@
-//! Pictures of what the members use.
+//! Charts of the members' resource usage.
 
 use std::fmt::Write;
 
@@ -6,10 +6,10 @@ use super::{COLOURS, MARGIN, Page, WIDTH, seconds};
 use crate::resources::Sample;
 
 const HEIGHT: f64 = 90.0;
-/// Between two samples of a member that follow each other the line is drawn, over longer gaps not.
+/// Samples that are further apart than this are not connected.
 const GAP_SECONDS: f64 = 12.0;
 
-/// What is drawn, and one of what is called so much.
+/// A charted quantity with its unit.
 type Quantity = (&'static str, fn(&Sample) -> u64, f64, &'static str);
 
 const QUANTITIES: [Quantity; 3] = [
@@ -19,7 +19,7 @@ const QUANTITIES: [Quantity; 3] = [
 ];
 
 impl Page {
-    /// A line a member.
+    /// Draws one line per member.
     pub(super) fn resources(&mut self, samples: &[Sample]) {
         let members = samples.iter().map(|s| s.member + 1).max().unwrap_or(0);
         if members == 0 {

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 pub const PREFIX: &str = "l/";
 const CLIENTS_PER_MEMBER: usize = 40;
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 pub struct Clients {
@@ -37,7 +37,7 @@ impl Clients {
         let mut clients = JoinSet::new();
         for client in 0..cluster.size() * CLIENTS_PER_MEMBER {
             let random = StdRng::seed_from_u64(seed.wrapping_add(client as u64));
-            clients.spawn(run.clone().live(client, random));
+            clients.spawn(run.clone().work(client, random));
         }
         Clients { run, clients }
     }
@@ -45,20 +45,20 @@ impl Clients {
     pub async fn stop(self) -> Vec<Call> {
         self.run.stop.store(true, Ordering::Relaxed);
         self.clients.join_all().await;
-        std::mem::take(&mut *self.run.calls.lock().expect("noting does not panic"))
+        std::mem::take(&mut *self.run.calls.lock().expect("not poisoned"))
     }
 }
 
 impl Run {
-    /// One lease after the other.
-    async fn live(self: Arc<Run>, client: usize, mut random: StdRng) {
+    /// The main loop of a client, which uses one lease at a time.
+    async fn work(self: Arc<Run>, client: usize, mut random: StdRng) {
         let mut turn = 0;
         while !self.stop.load(Ordering::Relaxed) {
             turn += 1;
             let lease = i64::try_from(client * 1_000_000 + turn).expect("few") + 1;
             let member = random.random_range(0..self.endpoints.len());
             let mut session = Session { run: &self, member, lease, random: &mut random };
-            session.live().await;
+            session.work().await;
         }
     }
 }
@@ -76,12 +76,12 @@ impl Session<'_> {
         connect(&self.run.endpoints[self.member]).await
     }
 
-    async fn live(&mut self) {
+    async fn work(&mut self) {
         let (lease, ttl) = (self.lease, self.random.random_range(2..5));
         let alive = || Response::Lease { id: lease, ttl_seconds: ttl };
         let mut client = self.client().await;
         let mut leases = client.clone();
-        let granted = self.note(Request::Grant { ttl_seconds: ttl }, async {
+        let granted = self.record(Request::Grant { ttl_seconds: ttl }, async {
             let options = LeaseGrantOptions::new().with_id(lease);
             classify(leases.lease_grant(ttl, Some(options)).await.map(|_| alive()))
         });
@@ -92,7 +92,7 @@ impl Session<'_> {
         for n in 0..self.random.random_range(1..4) {
             let key = format!("{PREFIX}{lease}/{n}");
             let mut keys = client.clone();
-            self.note(Request::Put { key: key.clone(), value: String::new(), lease }, async {
+            self.record(Request::Put { key: key.clone(), value: String::new(), lease }, async {
                 let options = PutOptions::new().with_lease(lease);
                 classify(
                     keys.put(key, "", Some(options)).await.map(|response| done(response.header())),
@@ -108,7 +108,7 @@ impl Session<'_> {
             }
             let mut leases = client.clone();
             let renewed = if self.random.random_bool(0.8) {
-                self.note(Request::KeepAlive { lease }, async {
+                self.record(Request::KeepAlive { lease }, async {
                     match keep_alive(&mut leases, lease).await {
                         Some(true) => alive(),
                         Some(false) => Response::LeaseNotFound,
@@ -117,9 +117,9 @@ impl Session<'_> {
                 })
                 .await
             } else {
-                self.note(Request::TimeToLive { lease }, async {
+                self.record(Request::TimeToLive { lease }, async {
                     let left = leases.lease_time_to_live(lease, None).await;
-                    // Whole seconds that are left: 0 in the last of them, -1 when it is gone.
+                    // The remaining whole seconds: 0 in the last second, -1 after expiry.
                     classify(left.map(|left| match left.ttl() {
                         ttl_seconds @ 0.. => Response::Lease { id: lease, ttl_seconds },
                         _ => Response::LeaseNotFound,
@@ -134,23 +134,23 @@ impl Session<'_> {
             }
         }
         if self.random.random_bool(0.3) {
-            self.note(Request::Revoke { lease }, async {
+            self.record(Request::Revoke { lease }, async {
                 classify(client.lease_revoke(lease).await.map(|response| done(response.header())))
             })
             .await;
         } else if !self.run.stop.load(Ordering::Relaxed) {
-            // It runs out, while other leases of this tenant live.
+            // The lease expires while the client uses its next ones.
             let pause = self.random.random_range(0..200);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
     }
 
-    async fn note(&self, request: Request, call: impl Future<Output = Response>) -> Response {
+    async fn record(&self, request: Request, call: impl Future<Output = Response>) -> Response {
         let began = now();
-        let response = tokio::time::timeout(PATIENCE, call).await.unwrap_or(Response::Unknown);
+        let response = tokio::time::timeout(TIMEOUT, call).await.unwrap_or(Response::Unknown);
         let (member, ended) = (Some(self.member), now());
         let call = Call { member, request, response: response.clone(), began, ended };
-        self.run.calls.lock().expect("noting does not panic").push(call);
+        self.run.calls.lock().expect("not poisoned").push(call);
         response
     }
 }

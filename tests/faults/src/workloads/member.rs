@@ -19,23 +19,20 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-/// One more than there may be learners.
+/// One more than the learner limit.
 const CHANGERS: usize = MAX_LEARNERS + 1;
-const READERS_A_MEMBER: usize = 3;
+const READERS_PER_MEMBER: usize = 3;
 pub const PREFIX: &str = "m/";
 
-/// A leader asks all members who is there before it makes a change, and waits 2 s for one that is
-/// silent.
-const PATIENCE: Duration = Duration::from_secs(4);
-const PATIENCE_OF_READERS: Duration = Duration::from_secs(2);
+/// A leader probes all members before a change, and waits 2 s for an unresponsive one.
+const TIMEOUT: Duration = Duration::from_secs(4);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const BETWEEN_CHANGES_MS: std::ops::Range<u64> = 5..60;
 const BETWEEN_READS: Duration = Duration::from_millis(8);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
-/// A member that joins must name all members, so the clients hold still when they see that one has
-/// not started. If it does not, they go on after this time.
+/// A joining member must name all members, so clients pause while one has not started, at most for this long.
 const JOINING: Duration = Duration::from_secs(8);
-/// By then all members tell the same when no client changes anything. A change that nobody waits for
-/// any more may still be made for 7 s.
+/// All members agree this long after the last request. An abandoned change may still be applied for 7 s.
 const SETTLED: Duration = Duration::from_secs(20);
 
 /// The running clients.
@@ -47,7 +44,7 @@ pub struct Clients {
 struct Run {
     endpoints: Vec<String>,
     calls: Mutex<Vec<Call>>,
-    /// How many there were of each.
+    /// Counters that make URLs and keys unique.
     urls: AtomicUsize,
     keys: AtomicUsize,
     stop: AtomicBool,
@@ -69,20 +66,20 @@ impl Clients {
             let (run, random) = (run.clone(), random(number));
             clients.spawn(async move { Changer::new(&run, number, random).await.work().await });
         }
-        for reader in 0..cluster.size() * READERS_A_MEMBER {
+        for reader in 0..cluster.size() * READERS_PER_MEMBER {
             let random = random(CHANGERS + reader);
             clients.spawn(run.clone().read(reader % cluster.size(), random));
         }
         Clients { run, clients }
     }
 
-    /// Removes all learners and gives all calls; the last are what each member tells when all tell
-    /// the same, or when they have had enough time to.
+    /// Removes all learners and returns all calls. The last calls are each member's final list, taken when all
+    /// agree or the time is up.
     pub async fn stop(self) -> Vec<Call> {
         self.run.stop.store(true, Ordering::Relaxed);
         self.clients.join_all().await;
         let last = self.run.settle().await;
-        let mut calls = std::mem::take(&mut *self.run.calls.lock().expect("noting does not panic"));
+        let mut calls = std::mem::take(&mut *self.run.calls.lock().expect("not poisoned"));
         calls.extend(last);
         calls
     }
@@ -105,15 +102,15 @@ impl Run {
         Call { member: Some(member), request, response, began, ended: now() }
     }
 
-    fn note(&self, call: Call) -> Response {
+    fn record(&self, call: Call) -> Response {
         let response = call.response.clone();
-        self.calls.lock().expect("noting does not panic").push(call);
+        self.calls.lock().expect("not poisoned").push(call);
         response
     }
 
     async fn list(&self, member: usize, wire: &Wire, request: Request) -> Call {
         let linearizable = matches!(request, Request::ListMembers { linearizable: true });
-        self.call(member, request, PATIENCE_OF_READERS, async {
+        self.call(member, request, READ_TIMEOUT, async {
             let list = wire.member_list(linearizable).await?;
             Ok(Response::Members { list: list.into_iter().map(listed).collect() })
         })
@@ -127,12 +124,12 @@ impl Run {
                 let key = format!("{PREFIX}{}", self.keys.fetch_add(1, Ordering::Relaxed));
                 let request = Request::Put { key: key.clone(), value: String::new(), lease: 0 };
                 let put = async { Ok(Response::Done { revision: wire.put(key, "").await? }) };
-                self.call(member, request, PATIENCE_OF_READERS, put).await
+                self.call(member, request, READ_TIMEOUT, put).await
             } else {
                 let linearizable = random.random_bool(0.6);
                 self.list(member, &wire, Request::ListMembers { linearizable }).await
             };
-            let pause = match self.note(call) {
+            let pause = match self.record(call) {
                 Response::Unknown => PAUSE_AFTER_ERROR,
                 _ => BETWEEN_READS,
             };
@@ -140,7 +137,7 @@ impl Run {
         }
     }
 
-    /// Waits until all members tell the same without a learner.
+    /// Waits until all members return the same list without a learner.
     async fn settle(&self) -> Vec<Call> {
         let since = Instant::now();
         loop {
@@ -155,7 +152,7 @@ impl Run {
             if same || since.elapsed() > SETTLED {
                 return last;
             }
-            // From a change that was made after its client had stopped.
+            // A change may have been applied after its client stopped.
             let learner = |m: &&Member| m.learner;
             let left = last.iter().filter_map(Call::list).flatten().find(learner).map(|m| m.id);
             if let Some(id) = left {
@@ -164,23 +161,23 @@ impl Run {
                     let answer = client.member_remove(id).await.map_err(status)?;
                     Ok(Response::Members { list: members_of(answer.members()) })
                 };
-                let call = self.call(0, Request::RemoveMember { id }, PATIENCE, remove).await;
-                self.note(call);
+                let call = self.call(0, Request::RemoveMember { id }, TIMEOUT, remove).await;
+                self.record(call);
             }
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;
         }
     }
 }
 
-/// A client with a learner of its own, or none.
+/// A client that owns at most one learner.
 struct Changer<'a> {
     run: &'a Run,
-    /// Tells its URLs from those of others.
+    /// Distinguishes its URLs from those of other clients.
     number: usize,
     random: StdRng,
     member: usize,
     client: Client,
-    /// What it was told last.
+    /// The last member list that it received.
     list: Vec<Member>,
 }
 
@@ -197,7 +194,7 @@ impl<'a> Changer<'a> {
     async fn work(&mut self) {
         while !self.stopped() {
             self.turn().await;
-            // Whatever an add left behind whose outcome was not known.
+            // Remove learners from additions with unknown outcomes.
             for id in self.own() {
                 self.remove(id).await;
             }
@@ -213,7 +210,7 @@ impl<'a> Changer<'a> {
         }
     }
 
-    /// Does this and that with its learner, which has these URLs, until it is removed.
+    /// Makes random changes to the learner, and then removes it.
     async fn keep(&mut self, id: u64, mut urls: Vec<String>) {
         for _ in 0..self.random.random_range(1..7) {
             let request = match self.random.random_range(0..10) {
@@ -225,13 +222,13 @@ impl<'a> Changer<'a> {
                     Request::AddLearner { urls, taken: true }
                 }
                 _ => {
-                    let nobody = self.random.random();
-                    self.about(nobody)
+                    let unknown_id = self.random.random();
+                    self.about(unknown_id)
                 }
             };
             match (self.ask(request.clone()).await, request) {
                 (Response::Members { .. }, Request::UpdateMember { urls: new, .. }) => urls = new,
-                // What it is from now on is not known.
+                // The learner's URLs are now unknown.
                 (Response::Unknown, Request::UpdateMember { .. }) => break,
                 _ => {}
             }
@@ -246,7 +243,7 @@ impl<'a> Changer<'a> {
         }
     }
 
-    /// A change of a member that is not there.
+    /// A change of a member that does not exist.
     fn about(&mut self, id: u64) -> Request {
         match self.random.random_range(0..3) {
             0 => Request::UpdateMember { id, urls: vec![self.url()] },
@@ -255,7 +252,7 @@ impl<'a> Changer<'a> {
         }
     }
 
-    /// Removes a learner, for as long as it takes; when it is to stop, until it should have worked.
+    /// Retries the removal of a learner; once the workload stops, only for a limited time.
     async fn remove(&mut self, id: u64) {
         let mut stopped = None;
         loop {
@@ -298,18 +295,18 @@ impl<'a> Changer<'a> {
             .map(|list| Response::Members { list })
             .map_err(status)
         };
-        let call = self.run.call(self.member, request.clone(), PATIENCE, call).await;
+        let call = self.run.call(self.member, request.clone(), TIMEOUT, call).await;
         if let Some(list) = call.list() {
             self.list = list.to_vec();
         }
-        let response = self.run.note(call);
+        let response = self.run.record(call);
         if response == Response::Unknown {
             self.turn().await;
         }
         response
     }
 
-    /// From now on asks some member that tells who is one.
+    /// Switches to a member that returns a member list.
     async fn turn(&mut self) {
         loop {
             self.member = self.random.random_range(0..self.run.endpoints.len());
@@ -318,7 +315,7 @@ impl<'a> Changer<'a> {
             let request = Request::ListMembers { linearizable: true };
             let call = self.run.list(self.member, &Wire::lazy(endpoint), request).await;
             let list = call.list().map(<[Member]>::to_vec);
-            self.run.note(call);
+            self.run.record(call);
             if let Some(list) = list {
                 self.list = list;
                 return;
@@ -335,15 +332,14 @@ impl<'a> Changer<'a> {
         }
     }
 
-    /// A URL that nothing else in the run has. To most there is no way, which shows at once; some
-    /// are on the network of the members, but nobody answers.
+    /// A unique URL. Most are unroutable and fail at once; some are on the members' network and time out.
     fn url(&mut self) -> String {
         let number = self.run.urls.fetch_add(1, Ordering::Relaxed);
         let network = if self.random.random_range(0..40) == 0 { "10.77.0" } else { "10.78.0" };
         format!("http://{network}.{}:{}", 200 + self.number, 1024 + number % 60_000)
     }
 
-    /// The learners that it was told of and that have its URLs.
+    /// The learners in the last list that have this client's URLs.
     fn own(&self) -> Vec<u64> {
         let host = format!(".{}:", 200 + self.number);
         let own = |m: &&Member| m.learner && m.urls.iter().any(|url| url.contains(&host));
@@ -374,7 +370,7 @@ fn status(error: Error) -> Status {
     }
 }
 
-/// A refusal that says that nothing was done, or an outcome that is not known.
+/// Classifies an error as a definite rejection or an unknown outcome.
 fn refused(status: &Status) -> Response {
     let text = status.message().to_owned();
     let definite = match status.code() {

@@ -1,6 +1,6 @@
-//! What clients do, started and stopped alike; what they were told comes out as lines of the record.
+//! Starts and stops the workloads, and turns their calls into lines of the record.
 //!
-//! No client repeats a call by itself: what has no answer is noted as unknown.
+//! Clients never retry implicitly: a call without a response is recorded as unknown.
 
 pub mod lease;
 pub mod member;
@@ -8,7 +8,7 @@ pub mod observing;
 pub mod txn;
 
 use holdfast_client_tests::addresses::Addresses;
-use holdfast_client_tests::holders::{Crowd, Manner};
+use holdfast_client_tests::holders::{Crowd, Method};
 use holdfast_client_tests::load::{Load, Reads};
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_rules::Outcome;
@@ -16,22 +16,21 @@ use holdfast_rules::Outcome;
 use crate::cell::{Setup, Workload};
 use crate::record::{Line, Span, millis};
 
-/// Clients of the lock service and candidates, and the names they share: enough that some always
-/// wait, and that nobody waits for long.
+/// The numbers of lock clients and locks, chosen so that some clients always wait, but never for long.
 const HOLDERS: usize = 36;
 const NAMES: usize = 12;
 
-const LOCKS: &[Manner] = &[
-    Manner::Lock,
-    Manner::LockWithoutLease,
-    Manner::Recipe,
-    Manner::Lock,
-    Manner::LockWithoutLease,
-    Manner::DecimalRecipe,
+const LOCKS: &[Method] = &[
+    Method::Lock,
+    Method::LockWithoutLease,
+    Method::Recipe,
+    Method::Lock,
+    Method::LockWithoutLease,
+    Method::DecimalRecipe,
 ];
 /// For clusters with members of release 0.1, which ignores decimal keys.
-const HEX_LOCKS: &[Manner] = &[Manner::Lock, Manner::LockWithoutLease, Manner::Recipe];
-const CANDIDATES: &[Manner] = &[Manner::Campaign];
+const HEX_LOCKS: &[Method] = &[Method::Lock, Method::LockWithoutLease, Method::Recipe];
+const CANDIDATES: &[Method] = &[Method::Campaign];
 
 /// A workload that runs.
 pub enum Running {
@@ -59,8 +58,8 @@ impl Running {
             Workload::Watch => Running::Watch(Watchers::start(cluster, seed)),
             Workload::Lease => Running::Lease(lease::Clients::start(cluster, seed)),
             Workload::Lock => {
-                let manners = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
-                Running::Lock(Crowd::unobserved(cluster, HOLDERS, NAMES, manners, seed))
+                let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
+                Running::Lock(Crowd::unobserved(cluster, HOLDERS, NAMES, methods, seed))
             }
             Workload::Election => {
                 let observers = observing::Observers::start(cluster, NAMES);
@@ -71,7 +70,7 @@ impl Running {
         })
     }
 
-    /// Stops the clients and gives what they were told. All members serve by now.
+    /// Stops the clients and returns their record. All members must serve.
     pub async fn stop(self, cluster: &Addresses) -> Vec<Line> {
         let (calls, observers) = match self {
             Running::Register(load) => (load.stop().await, None),

@@ -1,7 +1,7 @@
-//! Observers of elections: who leads, as it happens, on one member after the other.
+//! Observers of elections that move between members.
 //!
-//! One observer a name. When its stream ends it goes on at the next member. In the end somebody leads
-//! each name for good, and all must see that soon.
+//! Each election has one observer, which resumes on the next member when its stream ends. At the end, each election
+//! gets a final leader that its observer must receive in time.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,13 +16,12 @@ use tokio::task::JoinHandle;
 
 use crate::record::Line;
 
-/// A stream that has told nothing for so long may hang on a member that is stopped: it is left for
-/// one on another member.
+/// A stream that is silent for this long may be on a paused member, so the observer moves on.
 const SILENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last leader is seen this soon: two seconds are promised, one more is for a busy machine.
+/// The limit for observing the final leader: the promised two seconds, plus one for a busy machine.
 const LAST_SEEN: Duration = Duration::from_secs(3);
 
 pub struct Observers {
@@ -42,7 +41,7 @@ impl Observers {
         Observers { tasks: tasks.collect(), seen, names }
     }
 
-    /// Elects a last leader of each name, which all must see soon, and gives what they were told.
+    /// Elects and awaits the final leaders, and returns all observations.
     pub async fn finish(self, cluster: &Addresses) -> Vec<Line> {
         let mut lines = Vec::new();
         let mut client = cluster.client(0).await;
@@ -54,7 +53,7 @@ impl Observers {
         for task in self.tasks {
             task.abort();
         }
-        let seen = std::mem::take(&mut *self.seen.lock().expect("noting does not panic"));
+        let seen = std::mem::take(&mut *self.seen.lock().expect("not poisoned"));
         lines.extend(seen.into_iter().map(Line::Uncounted));
         lines
     }
@@ -65,24 +64,24 @@ impl Observers {
             client.campaign(format!("{QUEUES}{name}"), "the last", lease).await?;
             Ok::<i64, etcd_client::Error>(lease)
         };
-        let elected = tokio::time::timeout(PATIENCE, elect).await;
+        let elected = tokio::time::timeout(TIMEOUT, elect).await;
         let lease = elected
-            .map_err(|_| format!("nobody can be elected for {name} in the end"))?
-            .map_err(|e| format!("nobody can be elected for {name} in the end: {e}"))?;
+            .map_err(|_| format!("the final campaign for {name} failed"))?
+            .map_err(|e| format!("the final campaign for {name} failed: {e}"))?;
         let since = Instant::now();
         let queue = format!("{QUEUES}{name}/");
         let is_last = |call: &Call| match &call.response {
             Response::Leader { key, value, .. } => key.starts_with(&queue) && value == "the last",
             _ => false,
         };
-        while !self.seen.lock().expect("noting does not panic").iter().any(is_last) {
+        while !self.seen.lock().expect("not poisoned").iter().any(is_last) {
             if since.elapsed() > LAST_SEEN {
                 return Err(format!("the observer of {name} does not see the last leader"));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        // Gone again, so that no hold is left over.
-        let revoked = tokio::time::timeout(PATIENCE, client.lease_revoke(lease)).await;
+        // Revoke the lease, so that no key is left.
+        let revoked = tokio::time::timeout(TIMEOUT, client.lease_revoke(lease)).await;
         revoked.map_err(|e| e.to_string())?.map_err(|e| e.to_string()).map(|_| ())
     }
 }
@@ -100,7 +99,7 @@ async fn observe(name: usize, endpoints: &[String], seen: &Mutex<Vec<Call>>) {
                 let request =
                     Request::Observe { name: name.clone(), observer: 0, stream: stream as u64 };
                 let call = Call { member: Some(member), request, response, began, ended: now() };
-                seen.lock().expect("noting does not panic").push(call);
+                seen.lock().expect("not poisoned").push(call);
             }
         }
         tokio::time::sleep(PAUSE).await;

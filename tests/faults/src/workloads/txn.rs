@@ -1,8 +1,8 @@
-//! Transfers between accounts, and reads of all accounts in one moment.
+//! Transfers between accounts, and atomic reads of all accounts.
 //!
-//! A transfer reads two accounts and moves money if neither has changed since, both in one
-//! transaction; refused, it reads them again in the same. Values are unique by a number, so the
-//! witness tells whether a transfer happened, when, and whether as a whole.
+//! A transfer is a transaction that updates two accounts if neither has changed since it was read, and otherwise
+//! reads them again. Values carry a unique number, so the witness shows whether, when and how completely each
+//! transfer was applied.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,9 +22,9 @@ pub const PREFIX: &str = "t/";
 pub const ACCOUNTS: usize = 8;
 const INITIAL: i64 = 100;
 pub const TOTAL: i64 = INITIAL * ACCOUNTS as i64;
-const WORKERS_A_MEMBER: usize = 3;
+const WORKERS_PER_MEMBER: usize = 3;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(2);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
 
@@ -46,7 +46,7 @@ impl Accounts {
         let puts: Vec<_> = (0..ACCOUNTS).map(|n| (key(n), format!("{INITIAL} open{n}"))).collect();
         let open = puts.iter().map(|(key, value)| TxnOp::put(key.as_str(), value.as_str(), None));
         let (open, began) = (Txn::new().and_then(open.collect::<Vec<_>>()), now());
-        let opened = tokio::time::timeout(PATIENCE, cluster.client(0).await.txn(open)).await;
+        let opened = tokio::time::timeout(TIMEOUT, cluster.client(0).await.txn(open)).await;
         let opened = opened.map_err(|e| e.to_string())?.map_err(|e| format!("no accounts: {e}"))?;
         let request = Request::Txn { compares: Vec::new(), puts };
         let response = Response::Done { revision: opened.header().map_or(0, |h| h.revision()) };
@@ -55,7 +55,7 @@ impl Accounts {
         let next = AtomicU64::new(1);
         let run = Arc::new(Run { calls, next, stop: AtomicBool::new(false) });
         let mut workers = JoinSet::new();
-        for worker in 0..cluster.size() * WORKERS_A_MEMBER {
+        for worker in 0..cluster.size() * WORKERS_PER_MEMBER {
             let member = worker % cluster.size();
             let random = StdRng::seed_from_u64(seed.wrapping_add(worker as u64));
             workers.spawn(run.clone().work(member, cluster.endpoint(member), random));
@@ -66,7 +66,7 @@ impl Accounts {
     pub async fn stop(self) -> Vec<Call> {
         self.run.stop.store(true, Ordering::Relaxed);
         self.workers.join_all().await;
-        std::mem::take(&mut *self.run.calls.lock().expect("noting does not panic"))
+        std::mem::take(&mut *self.run.calls.lock().expect("not poisoned"))
     }
 }
 
@@ -114,7 +114,7 @@ impl Run {
         if serializable {
             options = options.with_serializable();
         }
-        let response = self.note(
+        let response = self.record(
             member,
             Request::GetPrefix { prefix: PREFIX.to_owned(), serializable },
             async {
@@ -129,7 +129,7 @@ impl Run {
         }
     }
 
-    /// The two accounts as they are now, as far as there was an answer.
+    /// Returns the new state of both accounts; `None` without a response.
     async fn transfer(
         &self,
         member: usize,
@@ -153,7 +153,7 @@ impl Run {
             compares: before.iter().map(|pair| (pair.key.clone(), pair.mod_revision)).collect(),
             puts: before.iter().map(|pair| pair.key.clone()).zip(values.clone()).collect(),
         };
-        let response = self.note(member, request, async {
+        let response = self.record(member, request, async {
             let answer = client.txn(txn).await.ok()?;
             let revision = answer.header()?.revision();
             if answer.succeeded() {
@@ -181,18 +181,18 @@ impl Run {
         }
     }
 
-    async fn note(
+    async fn record(
         &self,
         member: usize,
         request: Request,
         call: impl Future<Output = Option<Response>>,
     ) -> Response {
         let began = now();
-        let response = tokio::time::timeout(PATIENCE, call).await.ok().flatten();
+        let response = tokio::time::timeout(TIMEOUT, call).await.ok().flatten();
         let response = response.unwrap_or(Response::Unknown);
         let call =
             Call { member: Some(member), request, response: response.clone(), began, ended: now() };
-        self.calls.lock().expect("noting does not panic").push(call);
+        self.calls.lock().expect("not poisoned").push(call);
         response
     }
 }

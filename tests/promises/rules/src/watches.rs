@@ -27,19 +27,19 @@ pub enum Guarantee {
     Filter,
     /// Revisions never go backward, and within a revision the order is the witness's.
     Ordered,
-    /// Nothing comes twice.
+    /// No event is delivered twice.
     Unique,
-    /// All events of a revision come in one answer, or in fragments that say so.
+    /// All events of a revision arrive in one response, or in marked fragments.
     Atomic,
-    /// After progress at a revision nothing at or before it comes.
+    /// No event at or before a revision follows a progress notification for it.
     Bookmarkable,
-    /// A watch that starts again after what it has seen goes on there, on any member.
+    /// A watch can resume after its last revision on any member.
     Resumable,
-    /// Nothing is missing, and nothing comes that did not happen.
+    /// No event is missing or invented.
     Reliable,
     /// Create revision equals mod revision exactly when the put made the key.
     IsCreate,
-    /// The pair before the change is the right one, and there unless compacted.
+    /// `prev_kv` is correct, and present unless it is compacted.
     PrevKv,
 }
 
@@ -60,7 +60,7 @@ fn broken<T>(guarantee: Guarantee, details: String) -> Result<T, Broken> {
     Err(Broken { guarantee, details })
 }
 
-/// What a watch asks for.
+/// The key range and options of a watch.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Interest {
     pub key: String,
@@ -72,7 +72,7 @@ pub struct Interest {
 }
 
 impl Interest {
-    /// Everything, with the pairs before.
+    /// All keys, with `prev_kv`.
     pub fn everything() -> Interest {
         let zero = "\0".to_owned();
         Interest { key: zero.clone(), range_end: zero, prev_kv: true, ..Interest::default() }
@@ -156,27 +156,27 @@ impl Witness {
     }
 }
 
-/// What a watch was told, in the order it was told.
+/// One step in the life of a watch.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Note {
-    /// It was created, again or for the first time, to start at this revision.
+    /// The watch was created or resumed at this revision.
     Began { from: i64 },
-    /// An answer with events, while nothing above `compacted` had been asked to be compacted.
+    /// A response with events. `compacted` is at least the highest compaction revision requested so far.
     Events { events: Vec<Event>, fragment: bool, compacted: i64 },
-    /// Everything up to this revision has been told.
+    /// All events up to this revision have been delivered.
     Progress { revision: i64 },
-    /// It was cancelled: the history it wants is gone before this revision.
+    /// The watch was cancelled because the history before this revision is compacted.
     Compacted { revision: i64 },
 }
 
-/// One watch and all it was told.
+/// One watch and all its responses.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Record {
     pub interest: Interest,
     pub notes: Vec<Note>,
 }
 
-/// What a record that keeps all guarantees consists of, for the test to judge whether it was a test.
+/// Counts of what a correct record exercised.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
     pub events: usize,
@@ -199,7 +199,7 @@ impl Record {
         Record { interest, notes: Vec::new() }
     }
 
-    /// All events it was told, in order.
+    /// All received events, in order.
     pub fn events(&self) -> Vec<Event> {
         let mut all = Vec::new();
         for note in &self.notes {
@@ -210,7 +210,7 @@ impl Record {
         all
     }
 
-    /// Checks the record of a watch that was read until it had seen revision `last`.
+    /// Checks the record of a watch that must have received all events up to revision `last`.
     ///
     /// # Errors
     ///
@@ -218,7 +218,7 @@ impl Record {
     ///
     /// # Panics
     ///
-    /// If the reader itself began again elsewhere than after what it had seen.
+    /// If the client resumed at another revision than its next one.
     pub fn check(&self, witness: &Witness, last: i64) -> Result<Summary, Broken> {
         let mut check = Checker {
             witness,
@@ -241,12 +241,12 @@ impl Record {
 struct Checker<'a> {
     witness: &'a Witness,
     interest: &'a Interest,
-    /// The first revision whose events are still to come. `None` before it began.
+    /// The next expected revision; `None` before the watch is created.
     next: Option<i64>,
-    /// Where the present stream started.
+    /// The start revision of the current stream.
     from: i64,
     bookmark: i64,
-    /// Whether nothing has come since it began again.
+    /// Whether no event has arrived since the watch resumed.
     resumed: bool,
     fragments: Vec<Event>,
     summary: Summary,
@@ -259,7 +259,7 @@ impl Checker<'_> {
                 assert!(self.next.is_none_or(|n| n == *from), "began at {from}: {:?}", self.next);
                 self.resumed = self.next.is_some();
                 (self.next, self.from) = (Some(*from), *from);
-                // A revision of which only a part came is told again.
+                // A partly delivered revision is delivered again.
                 self.fragments.clear();
                 self.summary.begun += 1;
                 Ok(())
@@ -307,10 +307,10 @@ impl Checker<'_> {
     }
 
     fn started(&self) -> i64 {
-        self.next.expect("a watch begins before it is told anything")
+        self.next.expect("a watch begins before its first response")
     }
 
-    /// Takes the events of one revision, which came together.
+    /// Checks the events of one revision from one response.
     fn revision(&mut self, events: &[Event], compacted: i64, later: &[Note]) -> Result<(), Broken> {
         let (revision, next) = (events[0].change.revision, self.started());
         if let Some(event) = events.iter().find(|e| !self.interest.wants(e)) {
@@ -357,7 +357,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Nothing may be still to come up to `to`.
+    /// Checks that no event up to `to` is outstanding.
     fn missing(&self, to: i64, later: &[Note]) -> Result<(), Broken> {
         let next = self.started();
         let Some(event) = self.witness.first(next, to, self.interest) else { return Ok(()) };
@@ -380,7 +380,7 @@ impl Checker<'_> {
         if actual.change != witnessed.change {
             return broken(Guarantee::Reliable, details());
         }
-        // The pair before is read just before the revision, where it may be compacted.
+        // `prev_kv` is read at the preceding revision, which may be compacted.
         let gone = actual.prev_kv.is_none() && actual.change.revision <= compacted;
         let right = match self.interest.prev_kv {
             true => actual.prev_kv == witnessed.prev_kv || gone,
@@ -390,7 +390,7 @@ impl Checker<'_> {
     }
 }
 
-/// Whether this event comes later, before the watch begins again.
+/// Whether this event arrives later on the same stream.
 fn arrives(event: &Event, later: &[Note]) -> bool {
     let until = |note: &&Note| !matches!(note, Note::Began { .. });
     let same = |e: &Event| {

@@ -7,13 +7,13 @@ use holdfast_rules::{Request, Response, Rule, Wait, queue_of};
 use crate::scenario::{MS, Scenario, at};
 
 impl Scenario {
-    /// A queue key is made at this revision.
+    /// Creates a queue key.
     fn enters(&mut self, revision: i64, key: &str) {
         let (_, hex) = key.rsplit_once('/').expect("a queue key");
         self.put(revision, key, "", i64::from_str_radix(hex, 16).expect("a lease id"));
     }
 
-    /// Its client deletes it.
+    /// Releases a queue key.
     fn releases(&mut self, revision: i64, key: &str) {
         self.delete(revision, key);
         let request = Request::Release { key: key.to_owned() };
@@ -30,7 +30,7 @@ impl Scenario {
         );
     }
 
-    /// Asked at `began`, granted at `revision` with `token`, answered at once.
+    /// Requested at `began`, and granted at `revision` with `token` without delay.
     fn granted(&mut self, began: i64, key: &str, token: i64, revision: i64) {
         let (key, granted) = (key.to_owned(), (Some(token), Some(revision)));
         let response =
@@ -66,7 +66,7 @@ const A: &str = "h/q/m/a";
 const B: &str = "h/q/m/b";
 const C: &str = "h/q/m/c";
 
-/// A holds, B and C wait; A leaves at 10. What becomes of B and C is for the test to say.
+/// A holds the lock, and B and C wait.
 fn three() -> Scenario {
     let mut scenario = Scenario::default();
     scenario.enters(2, A);
@@ -130,7 +130,7 @@ fn a_hold_that_ends_by_itself_is_found() {
 }
 
 #[test]
-fn who_asks_again_with_the_same_lease_keeps_the_key() {
+fn a_retry_with_the_same_lease_keeps_the_key() {
     let retries = || {
         let mut scenario = in_turn();
         scenario.enters(19, A);
@@ -161,7 +161,7 @@ fn a_reordered_grant_is_found() {
 }
 
 #[test]
-fn a_token_that_was_another_holds_is_found() {
+fn the_token_of_another_hold_is_found() {
     let mut scenario = in_turn();
     scenario.enters(20, A);
     scenario.granted(19, A, 2, 20);
@@ -182,7 +182,7 @@ fn a_lock_taken_again_has_the_same_token() {
 }
 
 #[test]
-fn a_grant_of_a_key_that_never_was_is_found() {
+fn a_grant_of_a_key_that_never_existed_is_found() {
     let mut scenario = in_turn();
     scenario.granted(2, "h/q/m/d", 9, 16);
     scenario.finds(Rule::NoPhantom);
@@ -247,7 +247,7 @@ fn a_ghost_key_is_found() {
 }
 
 #[test]
-fn a_key_of_nobody_that_others_wait_for_is_found() {
+fn an_orphan_that_blocks_its_queue_is_found() {
     let mut scenario = in_turn();
     scenario.enters(20, "h/q/m/d");
     scenario.releases(30, "h/q/m/d");
@@ -255,7 +255,7 @@ fn a_key_of_nobody_that_others_wait_for_is_found() {
     scenario.enters(31, "h/q/m/d");
     scenario.releases(100, "h/q/m/d");
     scenario.finds(Rule::NoGhost);
-    // Unless the grant crossed with its going away.
+    // Unless the grant crossed a cancellation.
     let request =
         Request::Acquire { name: NAME.to_owned(), key: None, value: None, wait: Wait::OnServer };
     scenario.call(31, 33, request, Response::Cancelled);
@@ -263,7 +263,7 @@ fn a_key_of_nobody_that_others_wait_for_is_found() {
 }
 
 #[test]
-fn a_key_that_its_holder_was_told_is_gone_is_found() {
+fn a_key_that_survives_its_release_is_found() {
     let mut scenario = three();
     scenario.call(8, 9, Request::Release { key: A.to_owned() }, Response::Done { revision: 9 });
     scenario.finds(Rule::NoGhost);
@@ -283,7 +283,7 @@ fn a_lost_wake_up_is_found_and_a_fault_excuses_it() {
 }
 
 #[test]
-fn a_waiter_that_is_not_told_of_its_end_is_found() {
+fn a_waiter_that_is_not_notified_of_its_deleted_key_is_found() {
     let mut scenario = three();
     scenario.releases(6, B);
     scenario.releases(10, A);
@@ -291,7 +291,7 @@ fn a_waiter_that_is_not_told_of_its_end_is_found() {
     scenario.granted(3, C, 4, 10);
     scenario.releases(18, C);
     scenario.finds(Rule::WaitEnds);
-    // A client that waits by itself has only itself to ask.
+    // A recipe does not notice the loss of its own key.
     for call in &mut scenario.calls {
         if let Request::Acquire { wait, .. } = &mut call.request {
             *wait = Wait::OnClient;
@@ -302,7 +302,7 @@ fn a_waiter_that_is_not_told_of_its_end_is_found() {
 
 #[test]
 fn a_write_outside_of_its_hold_is_found() {
-    // After it, between the others' writes, and before it.
+    // After the hold, between other holders' writes, and before the hold.
     for revision in [13, 17] {
         let mut scenario = in_turn();
         scenario.writes(revision, A, 2, Response::Done { revision });
@@ -325,7 +325,7 @@ fn a_write_that_was_wrongly_refused_or_lost_is_found() {
 }
 
 #[test]
-fn what_is_wrong_about_the_leader_is_found() {
+fn a_wrong_leader_is_found() {
     let proclaim = |scenario: &mut Scenario, revision, key: &str, token, value: &str| {
         scenario.put(revision, key, value, 0xb);
         let (key, value) = (key.to_owned(), value.to_owned());
@@ -345,14 +345,14 @@ fn what_is_wrong_about_the_leader_is_found() {
         scenario.leader(revision, key, token, mod_revision, value);
         scenario.finds(Rule::Leader);
     }
-    // It waits still.
+    // C is still waiting.
     let mut scenario = in_turn();
     proclaim(&mut scenario, 13, C, 4, "theirs");
     scenario.finds(Rule::Leader);
 }
 
 #[test]
-fn a_stream_that_tells_of_who_did_not_lead_or_goes_backward_is_found() {
+fn a_stream_that_reports_a_wrong_leader_or_goes_backward_is_found() {
     let observes =
         |scenario: &mut Scenario, at: i64, key: &str, token: i64, modified: i64, value: &str| {
             let (key, value) = (key.to_owned(), value.to_owned());
@@ -404,13 +404,13 @@ fn an_answer_from_the_past_is_found() {
     scenario.finds(Rule::RealTime);
 }
 
-/// A holds on a lease of a second, granted at 1 and renewed at 50, while B waits. A's key goes at this
-/// revision, and B is told a moment later.
+/// A holds the lock on a lease of one second, granted at 1 and renewed at 50, while B waits. A's key is deleted at
+/// this revision, and B is granted at once.
 fn stops_renewing(deleted: i64) -> Scenario {
     next_is_granted(deleted, deleted)
 }
 
-/// As [`stops_renewing`], and B is told only at this revision.
+/// Like [`stops_renewing`], but B is granted only at `granted_at`.
 fn next_is_granted(deleted: i64, granted_at: i64) -> Scenario {
     let mut scenario = Scenario::default();
     scenario.call(1, 1, Request::Grant { ttl_seconds: 1 }, RENEWED);
@@ -438,14 +438,14 @@ fn a_hold_may_end_with_its_lease_and_neither_early_nor_late() {
         scenario.renews(90, Response::Unknown);
         scenario.passes();
     }
-    // What a lease lives longer while there is no leader.
+    // A fault extends the deadline.
     let mut scenario = stops_renewing(202);
     scenario.faults.push((at(100), at(130)));
     scenario.passes();
 }
 
 #[test]
-fn a_lease_that_is_said_to_be_gone_too_early_is_found() {
+fn a_lease_that_is_reported_missing_too_early_is_found() {
     let mut scenario = stops_renewing(150);
     scenario.renews(151, Response::LeaseNotFound);
     scenario.passes();
@@ -455,13 +455,13 @@ fn a_lease_that_is_said_to_be_gone_too_early_is_found() {
 }
 
 #[test]
-fn who_is_next_must_be_told_when_a_lease_has_run_out() {
+fn the_next_waiter_is_woken_when_a_lease_expires() {
     next_is_granted(150, 199).passes();
     next_is_granted(150, 201).finds(Rule::NoLostWakeUp);
 }
 
 #[test]
-fn the_longest_overlap_of_two_who_believe_to_hold_is_told() {
+fn the_longest_overlap_of_two_assumed_holds_is_reported() {
     let mut scenario = in_turn();
     let works = |scenario: &mut Scenario, began, ended, key: &str| {
         scenario.call(began, ended, Request::Work { key: key.to_owned() }, Response::Unknown);

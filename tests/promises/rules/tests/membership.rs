@@ -1,4 +1,4 @@
-//! A record in which nothing is wrong, and one for each thing that can be.
+//! Defects of membership changes and member lists.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn of(urls: &[&str]) -> Vec<String> {
     urls.iter().map(|url| (*url).to_owned()).collect()
 }
 
-/// The three voters and these.
+/// The three voters and `learners`.
 fn list(learners: &[Member]) -> Vec<Member> {
     [&[voter(1, 1), voter(2, 2), voter(3, 3)], learners].concat()
 }
@@ -41,7 +41,7 @@ fn update(id: u64, url: &str) -> Request {
     Request::UpdateMember { id, urls: of(&[url]) }
 }
 
-/// A call that lasts from this second for so many.
+/// A call with its start and duration in seconds.
 fn during(began: u64, seconds: u64, request: Request, response: Response) -> Call {
     let at = Duration::from_secs;
     Call { member: Some(0), request, response, began: at(began), ended: at(began + seconds) }
@@ -86,7 +86,7 @@ fn checked(calls: &[Call]) -> Result<Summary, Vec<String>> {
     check(calls, 3)
 }
 
-/// The good record with the call that began at this second made another.
+/// The good record, with the call that began at this second replaced.
 fn with(began: u64, request: Request, response: Response) -> Vec<Call> {
     let mut calls = good();
     let at = calls.iter().position(|c| c.began == Duration::from_secs(began));
@@ -114,33 +114,33 @@ fn a_good_record_passes() {
 }
 
 #[test]
-fn what_was_acknowledged_shows_until_it_is_undone_and_then_no_more() {
-    finds(&with(12, LINEARIZABLE, listing(&[])), "7 is there, and is not listed");
+fn an_acknowledged_change_is_listed_until_it_is_undone() {
+    finds(&with(12, LINEARIZABLE, listing(&[])), "7 exists but is not listed");
     let moved = [learner(7, &["b"])];
     finds(&with(30, LINEARIZABLE, listing(&moved)), "which is earlier");
     finds(&with(16, LINEARIZABLE, listing(&[learner(7, &["a"])])), "which is earlier");
     // An answer without its own change.
-    finds(&with(14, update(7, "b"), listing(&[learner(7, &["a"])])), "circle");
-    finds(&with(28, Request::RemoveMember { id: 7 }, listing(&moved)), "circle");
-    // Gone, though nobody asked for it, or all who did were refused.
-    finds(&with(28, Request::RemoveMember { id: 7 }, refused(NOT_FOUND)), "before anybody asked");
+    finds(&with(14, update(7, "b"), listing(&[learner(7, &["a"])])), "cycle");
+    finds(&with(28, Request::RemoveMember { id: 7 }, listing(&moved)), "cycle");
+    // Removed, although the removal was refused or never requested.
+    finds(&with(28, Request::RemoveMember { id: 7 }, refused(NOT_FOUND)), "before any request");
     let mut calls = good();
     calls.retain(|call| !matches!(call.request, Request::RemoveMember { id: 7 }));
     calls.retain(|call| call.response != refused(NOT_FOUND));
-    finds(&calls, "7 is there, and is not listed");
+    finds(&calls, "7 exists but is not listed");
     finds(&and(&[call(50, Request::RemoveMember { id: 7 }, listing(&[]))]), "removed twice");
 }
 
 #[test]
-fn what_was_refused_has_no_effect() {
+fn a_refused_call_has_no_effect() {
     finds(&with(16, LINEARIZABLE, listing(&[learner(7, &["f"])])), "refused yet done");
     let another = [learner(7, &["b"]), learner(9, &["e"])];
     finds(&and(&[call(25, SERIALIZABLE, listing(&another))]), "refused yet done");
-    finds(&and(&[call(50, LINEARIZABLE, listing(&[learner(9, &["z"])]))]), "nobody asked");
+    finds(&and(&[call(50, LINEARIZABLE, listing(&[learner(9, &["z"])]))]), "no client requested");
 }
 
 #[test]
-fn what_is_not_known_took_place_once_or_not() {
+fn a_change_with_an_unknown_outcome_applies_at_most_once() {
     let unknown = |began, request| call(began, request, Response::Unknown);
     let (maybe, shown) = (unknown(40, add("g")), [learner(9, &["g"])]);
     let seen = call(42, LINEARIZABLE, listing(&shown));
@@ -149,11 +149,11 @@ fn what_is_not_known_took_place_once_or_not() {
     checked(&and(&[maybe.clone(), seen.clone(), gone.clone()])).expect("it may have been done");
     let again = call(50, LINEARIZABLE, listing(&[learner(10, &["g"])]));
     finds(&and(&[maybe.clone(), seen.clone(), gone.clone(), again]), "added twice");
-    // It was there, and then not, and then again.
+    // The member is listed, missing, and listed again.
     let early = call(44, LINEARIZABLE, listing(&[]));
     let late = call(46, LINEARIZABLE, listing(&shown));
     let flickers = [maybe.clone(), seen.clone(), early, late, gone];
-    finds(&and(&flickers), "9 is there, and is not listed");
+    finds(&and(&flickers), "9 exists but is not listed");
     let removal = unknown(44, Request::RemoveMember { id: 9 });
     let back = [
         maybe,
@@ -162,7 +162,7 @@ fn what_is_not_known_took_place_once_or_not() {
         call(46, LINEARIZABLE, listing(&[])),
         call(48, LINEARIZABLE, listing(&shown)),
     ];
-    finds(&and(&back), "9 is there, and is not listed");
+    finds(&and(&back), "9 exists but is not listed");
     // An update shows from some time on.
     let moving = unknown(17, update(7, "h"));
     let [before, after] = [18, 21].map(|at| call(at, LINEARIZABLE, listing(&[learner(7, &["h"])])));
@@ -195,8 +195,8 @@ fn lists_are_states_of_one_sequence() {
     finds(&and(&[call(5, SERIALIZABLE, listing(&[learner(7, &["a"])]))]), "which is earlier");
     let mixed = [learner(7, &["a"]), b.clone()];
     finds(&and(&[call(50, SERIALIZABLE, listing(&mixed))]), "which is earlier");
-    finds(&and(&[call(50, SERIALIZABLE, listing(&[b]))]), "7 is there, and is not listed");
-    // Two that each show one of two adds, all at one time.
+    finds(&and(&[call(50, SERIALIZABLE, listing(&[b]))]), "7 exists but is not listed");
+    // Two concurrent lists each show only one of two additions.
     let both = |id, url| Response::Added { id, list: list(&[learner(id, &[url])]) };
     let [one, other] = [(11, "k"), (12, "l")].map(|(id, url)| [learner(id, &[url])]);
     let calls = [
@@ -212,14 +212,14 @@ fn lists_are_states_of_one_sequence() {
         call(52, Request::RemoveMember { id: 12 }, listing(&[])),
     ];
     checked(&and(&calls)).expect("11 first");
-    finds(&and(&[&calls[..], &[during(40, 9, LINEARIZABLE, listing(&other))]].concat()), "circle");
+    finds(&and(&[&calls[..], &[during(40, 9, LINEARIZABLE, listing(&other))]].concat()), "cycle");
     // A voter that was replaced does not come back.
     let replaced = [voter(1, 1), voter(2, 2), voter(4, 3), a];
     let [replaced, old] = [(17, 2), (20, 1)].map(|(at, seconds)| {
         during(at, seconds, LINEARIZABLE, Response::Members { list: replaced.to_vec() })
     });
     let mut calls = and(&[replaced]);
-    finds(&calls, "3 is there, and is not listed");
+    finds(&calls, "3 exists but is not listed");
     for call in calls.iter_mut().filter(|call| call.began > Duration::from_secs(17)) {
         if let Response::Members { list } | Response::Added { list, .. } = &mut call.response {
             list.retain(|member| member.id != 3);
@@ -228,7 +228,7 @@ fn lists_are_states_of_one_sequence() {
     }
     checked(&calls).expect("4 is in the place of 3");
     calls.push(Call { response: listing(&[learner(7, &["b"])]), ..old });
-    finds(&calls, "3 is there, and is not listed");
+    finds(&calls, "3 exists but is not listed");
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn refusals_have_a_reason_and_its_text() {
     finds(&with(20, taken, refused(TOO_MANY)), "not refused as taken");
     finds(
         &with(34, Request::RemoveMember { id: 99 }, listing(&[])),
-        "63 was removed and is nowhere",
+        "63 was reupdated but never listed",
     );
 }
 
@@ -262,9 +262,9 @@ fn all_final_lists_agree() {
     let mut calls = good();
     let last = calls.len() - 1;
     calls[last].response = Response::Members { list: list(&[])[1..].to_vec() };
-    finds(&calls, "in the end member 0 tells");
+    finds(&calls, "the final list of member 0 is");
     calls.pop();
-    finds(&calls, "member 2 tells no list");
+    finds(&calls, "member 2 returned no final list");
 }
 
 #[test]

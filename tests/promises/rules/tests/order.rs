@@ -19,13 +19,13 @@ fn bounds_narrow_each_other_until_nothing_is_left() {
 }
 
 #[test]
-fn a_circle_is_found_whatever_hangs_on_it() {
+fn a_cycle_is_found_among_other_moments() {
     let mut order = Order::default();
     let [a, b, c, d, e] = [0; 5].map(|_| order.moment(0, 100));
     for (first, then) in [(a, b), (b, c), (c, d), (d, b), (d, e)] {
         order.before(first, then);
     }
-    let Err(Conflict::Cycle(mut cycle)) = order.narrow() else { panic!("a circle") };
+    let Err(Conflict::Cycle(mut cycle)) = order.narrow() else { panic!("a cycle") };
     cycle.sort_unstable();
     assert_eq!(cycle, [b, c, d]);
 }

@@ -1,4 +1,4 @@
-//! The check of watches finds each kind of defect: one of each is injected into a good record.
+//! Defects of watches.
 
 use holdfast_rules::Change;
 use holdfast_rules::watches::{Event, Guarantee, Interest, Note, Record, Summary, Witness};
@@ -24,7 +24,7 @@ fn delete(before: Change, revision: i64) -> Event {
     Event { change: kv, prev_kv: Some(before) }
 }
 
-/// Revision 4 writes a and c together, 5 deletes a, 6 makes it anew, 8 deletes b and c.
+/// Revision 4 writes a and c together, 5 deletes a, 6 creates it again, 8 deletes b and c.
 fn history() -> Vec<Event> {
     vec![
         put("a", 2, 2, 1, None),
@@ -44,7 +44,7 @@ fn witness() -> Witness {
     Witness::new(&history()).expect("a history")
 }
 
-/// What a watch of a to c should be told, an answer for each revision.
+/// The correct record of a watch from a to c, with one response per revision.
 fn good() -> Record {
     let interest =
         Interest { key: "a".into(), range_end: "d".into(), prev_kv: true, ..Interest::default() };
@@ -68,13 +68,13 @@ fn events_of(note: &mut Note) -> &mut Vec<Event> {
     }
 }
 
-/// The place of the answer with this revision.
+/// The index of the response with this revision.
 fn index_of(record: &Record, revision: i64) -> usize {
     let is_it = |note: &Note| match note {
         Note::Events { events, .. } => events[0].change.revision == revision,
         _ => false,
     };
-    record.notes.iter().position(is_it).expect("the revision is there")
+    record.notes.iter().position(is_it).expect("the revision exists")
 }
 
 /// Asserts that exactly this guarantee is reported as broken.
@@ -206,7 +206,7 @@ fn progress_that_covers_a_lost_event() {
 }
 
 #[test]
-fn a_revision_told_again_after_its_bookmark() {
+fn a_revision_delivered_again_after_its_bookmark() {
     let mut record = good();
     let at = index_of(&record, 6);
     record.notes.insert(at + 1, Note::Progress { revision: 6 });
@@ -223,7 +223,7 @@ fn a_gap_where_a_watch_begins_again() {
 }
 
 #[test]
-fn a_watch_that_begins_again_and_is_told_what_it_knew() {
+fn a_watch_that_resumes_and_receives_an_old_event() {
     let mut record = good();
     let at = index_of(&record, 5);
     record.notes.insert(at + 1, Note::Began { from: 6 });
@@ -280,7 +280,7 @@ fn a_put_that_falsely_made_its_key_or_falsely_did_not() {
 }
 
 #[test]
-fn a_wrong_absent_or_unasked_pair_before() {
+fn a_wrong_absent_or_unrequested_prev_kv() {
     let mut record = good();
     let at = index_of(&record, 9);
     events_of(&mut record.notes[at])[0].prev_kv = Some(pair("a", 2, 4, 2));

@@ -1,15 +1,14 @@
-//! What became of each member, as far as calls and lists say: when it was added, when it was given
-//! which URLs, and when it was removed.
+//! Derives from the calls when each member was added, was assigned URLs, and was removed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::sequence::{Findings, NOT_FOUND, micros};
 use crate::{Call, Member, Outcome, Request, Response};
 
-/// It did not happen, or it is not known when.
+/// The bound of a change that did not happen, or whose time is unknown.
 pub const NEVER: u64 = u64::MAX;
 
-/// From when on, at the earliest and at the latest, in microseconds, a member had these URLs.
+/// A member's URLs, and the interval in microseconds in which it received them.
 #[derive(Debug)]
 pub struct Assignment<'a> {
     pub urls: &'a [String],
@@ -17,21 +16,21 @@ pub struct Assignment<'a> {
     pub latest: u64,
 }
 
-/// One member from its beginning to its end.
+/// One member from its addition to its removal.
 #[derive(Debug)]
 pub struct Lifetime<'a> {
-    /// Whether a client added it, as a learner, and no nemesis as a voter.
+    /// Clients add learners; only the nemesis adds voters.
     pub is_learner: bool,
-    /// In the order of time, at least one.
+    /// In chronological order, never empty.
     pub assigned: Vec<Assignment<'a>>,
-    /// When it was removed, at the earliest and at the latest.
+    /// The interval in which the member was removed.
     pub removed: (u64, u64),
 }
 
 #[derive(Debug, Default)]
 pub struct Lifetimes<'a> {
     pub by_id: BTreeMap<u64, Lifetime<'a>>,
-    /// The place of URLs in what a member was given.
+    /// The index of a member's URLs in [`Lifetime::assigned`].
     positions: HashMap<(u64, &'a [String]), usize>,
 }
 
@@ -45,7 +44,7 @@ impl<'a> Lifetimes<'a> {
         lifetimes
     }
 
-    /// The place of these URLs among what the member was given.
+    /// The index of a member's URLs in [`Lifetime::assigned`].
     pub fn position(&self, id: u64, urls: &[String]) -> Option<usize> {
         self.positions.get(&(id, urls)).copied()
     }
@@ -72,7 +71,7 @@ impl<'a> Lifetimes<'a> {
         }
     }
 
-    /// Other members, as lists show them; gives all that lists show.
+    /// Adds the members that appear only in lists. Returns all listed pairs of id and URLs.
     fn listed(&mut self, calls: &'a [Call], found: &mut Findings) -> HashSet<(u64, &'a [String])> {
         let mut requested: HashMap<&[String], (&Call, Option<u64>)> = HashMap::new();
         for call in calls {
@@ -84,7 +83,7 @@ impl<'a> Lifetimes<'a> {
                 requested.insert(urls, (call, id));
             }
         }
-        // Voters are replaced, but not moved.
+        // Voters may be replaced, but their URLs never change.
         let first = calls.iter().filter(|c| c.list().is_some()).min_by_key(|c| c.ended);
         let first = first.and_then(Call::list).unwrap_or_default();
         let voters: HashSet<&[String]> =
@@ -103,8 +102,7 @@ impl<'a> Lifetimes<'a> {
         seen
     }
 
-    /// Why there is this member with these URLs: the call that asked for them and the id they got, or
-    /// that it is a voter.
+    /// Checks that a listed member is a voter, or that a call requested its URLs for this id.
     fn explain(
         &mut self,
         member: &'a Member,
@@ -114,7 +112,7 @@ impl<'a> Lifetimes<'a> {
         let (id, urls) = (member.id, member.urls.as_slice());
         let Some((call, got)) = requested else {
             if !voters.contains(urls) {
-                return Err(format!("nobody asked for {urls:?}"));
+                return Err(format!("no client requested {urls:?}"));
             }
             if self.by_id.contains_key(&id) {
                 return Err(format!("it has the URLs of another one: {urls:?}"));
@@ -145,7 +143,7 @@ impl<'a> Lifetimes<'a> {
         }
     }
 
-    /// Updates that were acknowledged, or that show.
+    /// Adds the updates that were acknowledged or appear in a list.
     fn updated(
         &mut self,
         calls: &'a [Call],
@@ -163,7 +161,7 @@ impl<'a> Lifetimes<'a> {
         updates.sort_by_key(|(call, ..)| call.began);
         for (call, id, urls) in updates {
             let Some(lifetime) = self.by_id.get_mut(&id) else {
-                found.add(format!("{id:x} was moved and is nowhere"), call);
+                found.add(format!("{id:x} was updated but never listed"), call);
                 continue;
             };
             let done = call.outcome() == Outcome::Done;
@@ -173,7 +171,7 @@ impl<'a> Lifetimes<'a> {
         }
     }
 
-    /// When members went, by the calls that asked for it or were told of it.
+    /// Bounds each removal by the calls that requested or observed it.
     fn removed(&mut self, calls: &'a [Call], found: &mut Findings) {
         let mut done = HashSet::new();
         for call in calls {
@@ -186,14 +184,14 @@ impl<'a> Lifetimes<'a> {
             let removes = matches!(call.request, Request::RemoveMember { .. });
             let Some(lifetime) = self.by_id.get_mut(&id) else {
                 if removes && call.outcome() == Outcome::Done {
-                    found.add(format!("{id:x} was removed and is nowhere"), call);
+                    found.add(format!("{id:x} was reupdated but never listed"), call);
                 }
                 continue;
             };
             let (requested, removed) = &mut lifetime.removed;
             match (&call.response, removes) {
                 (Response::Rejected { text, .. }, _) => {
-                    // It was there before, so it was gone by then.
+                    // The member existed before the call, so it was removed before the response.
                     if text == NOT_FOUND.1 && lifetime.assigned[0].latest <= micros(call.began) {
                         *removed = micros(call.ended).min(*removed);
                     }

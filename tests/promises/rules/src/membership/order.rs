@@ -1,7 +1,6 @@
-//! Moments of which only bounds are known, and which of them come before which others.
+//! A solver for ordering constraints between moments whose times are known only as intervals.
 //!
-//! Each bound and each relation narrows the others. Where nothing is left, or moments come before
-//! themselves in a circle, what is said of them cannot all be true.
+//! Each constraint narrows the intervals. An empty interval or a cycle means that the constraints conflict.
 
 use std::ops::Range;
 
@@ -17,21 +16,21 @@ struct Moment {
 #[derive(Debug, Default)]
 pub struct Order {
     moments: Vec<Moment>,
-    /// Of each moment those that come after it.
+    /// The successors of each moment.
     later: Vec<Vec<usize>>,
 }
 
-/// What cannot be.
+/// A proof that the constraints cannot all hold.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// Each before the next, the last before the first.
+    /// Each moment precedes the next, and the last precedes the first.
     Cycle(Vec<usize>),
-    /// A moment that is not before the second and not after the third, which is earlier than that.
+    /// A moment with an empty interval, and the sources of its lower and upper bound.
     Bounds(usize, usize, usize),
 }
 
 impl Order {
-    /// A moment between these two times; gives its number.
+    /// Adds a moment within an interval and returns its index.
     pub fn moment(&mut self, earliest: u64, latest: u64) -> usize {
         let number = self.moments.len();
         self.moments.push(Moment { earliest, latest, from: [number, number] });
@@ -51,11 +50,11 @@ impl Order {
         self.moments[moment].latest
     }
 
-    /// Narrows all bounds by each other.
+    /// Propagates all bounds along the constraints.
     ///
     /// # Errors
     ///
-    /// What cannot be.
+    /// If the constraints conflict.
     pub fn narrow(&mut self) -> Result<(), Conflict> {
         let sorted = self.sorted()?;
         for &moment in &sorted {
@@ -86,7 +85,7 @@ impl Order {
         }
     }
 
-    /// All moments, each before those that come after it.
+    /// All moments in topological order.
     fn sorted(&self) -> Result<Vec<usize>, Conflict> {
         let all: Range<usize> = 0..self.moments.len();
         let mut earlier = vec![0; self.moments.len()];
@@ -108,7 +107,7 @@ impl Order {
         if left.contains(&true) { Err(self.cycle(&left)) } else { Ok(sorted) }
     }
 
-    /// A circle of those that are left, of which each comes after another one.
+    /// Finds a cycle among the moments that the topological sort left over.
     fn cycle(&self, left: &[bool]) -> Conflict {
         let mut before = vec![0; left.len()];
         for moment in (0..left.len()).filter(|moment| left[*moment]) {

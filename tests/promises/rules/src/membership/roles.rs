@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use crate::{Call, Member, Outcome, Request, Response};
 
-/// What is known of one that was added: when each change was asked for first, and was acknowledged.
+/// When each change of an added member was first requested and acknowledged.
 #[derive(Debug, Default)]
 struct Milestones {
     added: Option<Duration>,
     promotion: Change,
     removal: Change,
-    /// When a list was there that showed it, and after that one that did not.
+    /// When a list first showed the member, and when a later list first omitted it.
     shown: Option<Duration>,
     disappeared: Option<Duration>,
 }
@@ -28,7 +28,7 @@ struct Change {
 }
 
 impl Milestones {
-    /// Takes what a list says: whether it is a learner, if it is there.
+    /// Checks the member's role in one list; `None` means that it is not listed.
     fn check_listing(&mut self, list: &Call, is_learner: Option<bool>) -> Result<(), &'static str> {
         let (began, ended) = (list.began, list.ended);
         let is_over = |moment: Option<Duration>| moment.is_some_and(|moment| moment < began);
@@ -40,7 +40,9 @@ impl Milestones {
             None => {}
             Some(_) if is_over(self.removal.done) => return Err("was removed"),
             Some(_) if is_over(self.disappeared) => return Err("is back"),
-            Some(true) if is_over(self.promotion.done) => return Err("learns after its promotion"),
+            Some(true) if is_over(self.promotion.done) => {
+                return Err("is a learner after its promotion");
+            }
             Some(false) if !self.promotion.may_be_done_by(ended) => {
                 return Err("votes without a promotion");
             }
@@ -94,7 +96,7 @@ pub fn check(calls: &[Call], founders: &[String]) -> Result<(), String> {
         if founding.len() != founders.len() || founding.iter().any(|member| member.learner) {
             return Err(format!("not all founders vote: {call:?}"));
         }
-        // Those too whose addition was never acknowledged.
+        // Include members whose addition was never acknowledged.
         for member in &others {
             known.entry(member.id).or_default();
         }

@@ -1,10 +1,9 @@
-//! Whether there is one sequence of changes that explains what all clients were told.
+//! One sequence of membership changes explains all responses.
 //!
-//! Every change and every list has one moment in which it takes effect: between its call and its
-//! answer, or at any time before the answer for a serializable list. A list that shows a member with
-//! some URLs lies between the moment when it got them and the next change of it; one that does not
-//! show it lies before its add or after its removal. Which of the two is settled as far as the other
-//! moments leave but one; the few that they leave both are not looked at.
+//! Every change and every list takes effect at one moment: during its call, or for a serializable list at any time
+//! before the response. A list that shows a member with some URLs lies between their assignment and the member's
+//! next change. A list without the member lies before its addition or after its removal. The other constraints
+//! usually decide which; the few undecided cases are not checked.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -35,13 +34,13 @@ pub struct Summary {
     pub linearizable: usize,
     pub serializable: usize,
     pub puts: usize,
-    /// Learners and voters, one after the other.
+    /// All learners and voters that ever existed.
     pub members: usize,
-    /// For each member the linearizable lists that may lie before as well as after its whole stay.
+    /// Pairs of a member and a linearizable list that may lie either before or after its lifetime.
     pub undecided: usize,
 }
 
-/// What does not fit, each once, with the first call that shows it.
+/// Distinct violations, each with the first call that shows it.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     known: HashSet<String>,
@@ -57,11 +56,11 @@ impl Findings {
     }
 }
 
-/// Checks the calls of a cluster of so many members.
+/// Checks the calls to a cluster with `members` voters.
 ///
 /// # Errors
 ///
-/// All that does not fit.
+/// All violations.
 pub fn check(calls: &[Call], members: usize) -> Result<Summary, Vec<String>> {
     let mut found = Findings::default();
     for call in calls {
@@ -72,7 +71,7 @@ pub fn check(calls: &[Call], members: usize) -> Result<Summary, Vec<String>> {
     let lifetimes = Lifetimes::of(calls, &mut found);
     let mut summary = count(calls);
     summary.members += lifetimes.by_id.len();
-    // What is not explained has no place in the order.
+    // Unexplained members cannot be ordered.
     if found.messages.is_empty() {
         let mut timeline = Timeline::of(calls, &lifetimes, &mut found);
         match timeline.settle() {
@@ -85,7 +84,7 @@ pub fn check(calls: &[Call], members: usize) -> Result<Summary, Vec<String>> {
     if found.messages.is_empty() { Ok(summary) } else { Err(found.messages) }
 }
 
-/// What no list may show.
+/// Checks one list by itself.
 fn check_list(list: &[Member]) -> Option<String> {
     if let Err(problem) = super::check_unique(list) {
         return Some(problem);
@@ -97,14 +96,14 @@ fn check_list(list: &[Member]) -> Option<String> {
     (learners > MAX_LEARNERS).then(|| format!("{learners} learners, {MAX_LEARNERS} are allowed"))
 }
 
-/// What a moment is of.
+/// The event that a moment represents.
 enum Subject<'a> {
     Assignment(u64, &'a [String]),
     Removal(u64),
     Call(&'a Call),
 }
 
-/// The moments of a member: when it was given each of its URLs, and when it went.
+/// The moments of a member's URL assignments and of its removal.
 struct Moments {
     assigned: Vec<usize>,
     removed: usize,
@@ -183,7 +182,7 @@ impl<'a> Timeline<'a> {
             self.order.before(assigned[position], moment);
             self.order.before(moment, *assigned.get(position + 1).unwrap_or(removed));
         }
-        // A change is told with a list that has it.
+        // The list in the response to a change includes that change.
         let changed = match (&call.request, &call.response) {
             (_, Response::Added { id, .. }) => Some(self.moments[id].assigned[0]),
             (Request::UpdateMember { id, urls }, _) => {
@@ -204,7 +203,7 @@ impl<'a> Timeline<'a> {
         self.undecided.extend(missing.map(|(id, _)| (moment, *id)));
     }
 
-    /// The learner is there, to be refused.
+    /// A promotion that is refused as not in sync proves that the learner existed.
     fn refused_promotion(&mut self, call: &'a Call) {
         let Request::PromoteMember { id } = call.request else { return };
         if let Some(Moments { assigned, removed }) = self.moments.get(&id) {
@@ -215,8 +214,7 @@ impl<'a> Timeline<'a> {
         }
     }
 
-    /// Narrows all moments, and with that decides which lists lie before and which after the stays of
-    /// the members that they do not show.
+    /// Narrows all moments, and places each list before or after the lifetimes of the members that it omits.
     fn settle(&mut self) -> Result<(), String> {
         loop {
             self.order.narrow().map_err(|conflict| self.explain(&conflict))?;
@@ -239,7 +237,7 @@ impl<'a> Timeline<'a> {
                         let Subject::Call(call) = self.of[list] else {
                             unreachable!("it is a list")
                         };
-                        return Err(format!("{id:x} is there, and is not listed: {call}"));
+                        return Err(format!("{id:x} exists but is not listed: {call}"));
                     }
                 }
                 decided |= may_be_before != may_be_after;
@@ -264,7 +262,7 @@ impl<'a> Timeline<'a> {
             Subject::Assignment(id, urls) => format!("{id:x} gets {urls:?}"),
             Subject::Removal(id) => match self.lifetimes.by_id[id].removed {
                 (requested, known) if requested > known => {
-                    format!("{id:x} is removed before anybody asked for it")
+                    format!("{id:x} is removed before any request")
                 }
                 _ => format!("{id:x} is removed"),
             },
@@ -273,7 +271,7 @@ impl<'a> Timeline<'a> {
         match conflict {
             Conflict::Cycle(cycle) => {
                 let cycle: Vec<String> = cycle.iter().map(describe).collect();
-                format!("each before the next, in a circle: {}", cycle.join(", "))
+                format!("each before the next, in a cycle: {}", cycle.join(", "))
             }
             Conflict::Bounds(_, first, then) if first == then => describe(first),
             Conflict::Bounds(moment, first, then) => {
@@ -285,7 +283,7 @@ impl<'a> Timeline<'a> {
         }
     }
 
-    /// Whether each refusal is one that there is a reason for, and what must be refused was.
+    /// Checks that each refusal has a reason, and that invalid changes were refused.
     fn refusals(&self, found: &mut Findings) {
         for call in self.calls {
             let refused = match &call.response {
@@ -339,7 +337,7 @@ impl<'a> Timeline<'a> {
                     if self.order.latest(assigned[0]) <= began
                         && self.order.earliest(*removed) >= ended =>
                 {
-                    Err("not found though it is there")
+                    Err("not found although it exists")
                 }
                 _ => Ok(()),
             },
@@ -349,7 +347,7 @@ impl<'a> Timeline<'a> {
     }
 }
 
-/// In the end all members tell the same.
+/// Checks that all members return the same final list.
 fn check_final_lists(calls: &[Call], members: usize, found: &mut Findings) {
     let mut lists: HashMap<usize, (&Call, Vec<&Member>)> = HashMap::new();
     for call in calls.iter().filter(|call| call.request == Request::FinalMembers) {
@@ -362,10 +360,10 @@ fn check_final_lists(calls: &[Call], members: usize, found: &mut Findings) {
     for member in 0..members {
         match (lists.get(&member), lists.get(&0)) {
             (Some((call, list)), Some((_, first))) if list != first => {
-                found.add(format!("in the end member 0 tells {first:?}"), call);
+                found.add(format!("the final list of member 0 is {first:?}"), call);
             }
             (Some(_), _) => {}
-            (None, _) => found.messages.push(format!("member {member} tells no list in the end")),
+            (None, _) => found.messages.push(format!("member {member} returned no final list")),
         }
     }
 }
