@@ -1,4 +1,4 @@
-//! The page about a run: one file of HTML with its pictures in it, and nothing from elsewhere.
+//! The report of a run: one self-contained HTML file with charts.
 
 mod resources;
 
@@ -6,22 +6,22 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write;
 use std::time::Instant;
 
-use holdfast_client_tests::holding::tenures;
+use holdfast_client_tests::holders::QUEUES;
 use holdfast_client_tests::moment::micros;
+use holdfast_rules::{History, Outcome};
 
-use crate::record::{Deed, Line, Outcome, What, faults};
+use crate::record::{self, Deed, Line, What, faults};
 use crate::resources::Sample;
 use crate::verdict::Judgement;
-use crate::witness::{Told, held};
 
 const WIDTH: f64 = 1100.0;
-/// Left of every picture, for what its rows and values are called.
+/// The space for labels on the left of each chart.
 const MARGIN: f64 = 70.0;
 /// Latencies are drawn from 0.1 ms to 100 s, a decade each.
 const DECADES: f64 = 6.0;
 const LATENCY_HEIGHT: f64 = 260.0;
 const RATE_HEIGHT: f64 = 140.0;
-/// The names of more faults than these would cover each other, and more seconds below.
+/// More fault names or axis labels than this would overlap.
 const MOST_NAMES: usize = 60;
 const MOST_STEPS: f64 = 24.0;
 const ROW: f64 = 18.0;
@@ -51,9 +51,9 @@ pub fn page(judgement: &Judgement, lines: &[Line], deeds: &[Deed], samples: &[Sa
 
 struct Page {
     html: String,
-    /// What the pictures are wide enough for.
+    /// The length of the time axis.
     seconds: f64,
-    /// When faults were there, and what they are called.
+    /// The name, start and end of each fault.
     faults: Vec<(String, f64, f64)>,
 }
 
@@ -102,7 +102,7 @@ impl Page {
         }
     }
 
-    /// Begins a picture with the faults shaded and the seconds below.
+    /// Starts a chart with shaded faults and a time axis.
     fn begin(&mut self, title: &str, height: f64) {
         let _ = write!(
             self.html,
@@ -147,7 +147,7 @@ impl Page {
         self.put("</svg>");
     }
 
-    /// A point for each call, at its end; points that would cover each other are one.
+    /// Draws a point at the end of each call, and merges overlapping points.
     fn latencies(&mut self, lines: &[Line]) {
         self.begin("Latency: answered blue, refused orange, unknown red", LATENCY_HEIGHT);
         let y_of = |millis: f64| {
@@ -171,8 +171,8 @@ impl Page {
         }
         let mut drawn = HashSet::new();
         for span in lines.iter().filter_map(Line::span) {
-            let x = self.x(seconds(span.ended));
-            let y = y_of(span.ended.saturating_duration_since(span.began).as_secs_f64() * 1e3);
+            let x = self.x(span.ended.as_secs_f64());
+            let y = y_of(span.ended.saturating_sub(span.began).as_secs_f64() * 1e3);
             let colour = match span.outcome {
                 Outcome::Done => COLOURS[0],
                 Outcome::Refused => COLOURS[1],
@@ -193,21 +193,21 @@ impl Page {
         let mut done: BTreeMap<u64, usize> = BTreeMap::new();
         let mut unknown: BTreeMap<u64, usize> = BTreeMap::new();
         for span in lines.iter().filter_map(Line::span) {
-            let bucket = micros(span.ended) / BUCKET_MICROS;
+            let bucket = span.ended.as_micros() as u64 / BUCKET_MICROS;
             let counts = if span.outcome == Outcome::Unknown { &mut unknown } else { &mut done };
             *counts.entry(bucket).or_default() += 1;
         }
-        let a_second = 1e6 / BUCKET_MICROS as f64;
+        let per_second = 1e6 / BUCKET_MICROS as f64;
         let most = done.values().chain(unknown.values()).max().copied().unwrap_or(1) as f64;
         self.begin("Operations a second: answered blue, unknown red", RATE_HEIGHT);
-        self.label(12.0, &format!("{:.0}/s", most * a_second));
+        self.label(12.0, &format!("{:.0}/s", most * per_second));
         self.label(12.0 + RATE_HEIGHT, "0");
         for (counts, colour) in [(&done, COLOURS[0]), (&unknown, COLOURS[5])] {
-            let last = (self.seconds * a_second) as u64;
+            let last = (self.seconds * per_second) as u64;
             let mut points = String::new();
             for bucket in 0..=last {
                 let count = counts.get(&bucket).copied().unwrap_or(0) as f64;
-                let x = self.x((bucket as f64 + 0.5) / a_second);
+                let x = self.x((bucket as f64 + 0.5) / per_second);
                 let y = 12.0 + RATE_HEIGHT * (1.0 - count / most);
                 let _ = write!(points, "{x:.1},{y:.1} ");
             }
@@ -219,7 +219,7 @@ impl Page {
         self.end();
     }
 
-    /// A row a member: whom it took for the leader.
+    /// Draws one row per member with the leaders that it reported.
     fn leaders(&mut self, deeds: &[Deed]) {
         let mut rows: BTreeMap<usize, Vec<(f64, Option<usize>, u64)>> = BTreeMap::new();
         for deed in deeds {
@@ -227,7 +227,7 @@ impl Page {
                 rows.entry(*by).or_default().push((seconds(deed.at), *leader, *term));
             }
         }
-        self.begin("Who leads, as each member says", ROW * rows.len() as f64);
+        self.begin("The leader according to each member", ROW * rows.len() as f64);
         for (row, (member, changes)) in rows.into_iter().enumerate() {
             let y = 12.0 + ROW * row as f64;
             self.label(y + ROW / 2.0, &format!("m{member}"));
@@ -241,7 +241,7 @@ impl Page {
         self.end();
     }
 
-    /// A bar with its text on it where there is room, and to be read in any case.
+    /// Draws a bar with a tooltip, and with a label if that fits.
     fn bar(&mut self, (from, to): (f64, f64), y: f64, colour: &str, text: &str) {
         let (from, to) = (self.x(from), self.x(to));
         let (width, text) = ((to - from).max(0.7), escaped(text));
@@ -261,23 +261,26 @@ impl Page {
         }
     }
 
-    /// A row a lock: who held it.
+    /// Draws one row per lock with its holders.
     fn holds(&mut self, lines: &[Line]) {
-        let told: Vec<&Told> = lines.iter().filter_map(Line::told).collect();
-        let tenures = tenures(&held(&told));
-        if tenures.is_empty() {
+        let changes = record::changes(lines, QUEUES);
+        if changes.is_empty() {
             return;
         }
-        let mut names: Vec<&str> = tenures.iter().map(|t| t.name.as_str()).collect();
+        let (calls, seen) = (record::calls(lines), record::seen(lines));
+        let history = History::new(&calls, &changes);
+        let mut names: Vec<&str> = history.queued().map(|(name, _)| name).collect();
         names.dedup();
-        self.begin("Who held each lock, or led each election", ROW * names.len() as f64);
+        self.begin("Lock holders and election leaders", ROW * names.len() as f64);
         for (row, name) in names.iter().enumerate() {
             let y = 12.0 + ROW * row as f64;
-            self.label(y + ROW / 2.0, name);
-            for (at, tenure) in tenures.iter().filter(|t| t.name == *name).enumerate() {
-                let from = seconds(tenure.from.1);
-                let to = tenure.until.map_or(self.seconds, |until| seconds(until.1));
-                let text = format!("{} with token {}", tenure.key, tenure.token);
+            self.label(y + ROW / 2.0, name.trim_start_matches(QUEUES));
+            let queue = history.queued().filter(|(queue, _)| queue == name);
+            let holds = queue.filter_map(|(_, hold)| Some((hold.turn?, hold)));
+            for (at, (turn, hold)) in holds.enumerate() {
+                let from = seen[&turn].as_secs_f64();
+                let to = hold.deleted.map_or(self.seconds, |deleted| seen[&deleted].as_secs_f64());
+                let text = format!("{} with token {}", hold.key, hold.created);
                 self.bar((from, to), y, COLOURS[at % 2], &text);
             }
         }

@@ -5,57 +5,57 @@ use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::watchers::Told as Watched;
-use holdfast_client_tests::{history, holding, load};
+use holdfast_client_tests::moment::since_origin;
+use holdfast_client_tests::{holders, load, watchers};
+use holdfast_rules::membership::sequence;
+use holdfast_rules::transactions::check_balances;
+use holdfast_rules::{Call, History, Limits, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup, Workload};
-use crate::record::{Deed, Line, Outcome, What, apart, comparable, faults, millis};
+use crate::record::{Deed, Line, What, apart, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Use, growth, uses};
-use crate::witness::{Told, held, written};
-use crate::workloads::{lease, member, observing, txn};
+use crate::workloads::{lease, member, txn};
 
-/// The judgement, beside the record.
+/// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";
 
-/// Twice the election timeout, which is one second, and another.
-const LIMITS: holding::Limits =
-    holding::Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
+/// Two election timeouts, plus one second.
+const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The promise is two seconds; the rest is for a machine that is busy with the run itself.
 const CAUGHT_UP_MS: u64 = 8000;
 
-/// With fewer faults than this a run of at least [`LONG_SECONDS`] has not tested what it is for.
-const LEAST_FAULTS: usize = 2;
+/// The minimum number of faults in a valid run of at least [`LONG_SECONDS`].
+const MIN_FAULTS: usize = 2;
 const LONG_SECONDS: u64 = 30;
 
 /// A run of this length that compacts its history must not grow.
 const FLAT_SECONDS: u64 = 20 * 60;
 
-/// In a run that compacts its history, which is made of hundreds of faults, one in so many may fail to
-/// take hold.
+/// A run with compaction has hundreds of faults; one in this many may fail to take effect.
 const ONE_IN: usize = 20;
 
-/// With fewer adds, updates or removals of learners than this `member` has not tested them.
-const LEAST_CHANGES: usize = 10;
+/// The minimum number of adds, updates and removals in a valid run of `member`.
+const MIN_CHANGES: usize = 10;
 
 /// A kind of violation is listed with this many examples.
 const EXAMPLES: usize = 20;
 
-/// How long wake-ups took is told for so many in a hundred: a busy machine keeps one or the other waiting.
+/// The reported percentile of wake-up latencies. A busy machine causes outliers.
 const WOKEN_PERCENT: usize = 95;
 
-/// What Holdfast reads and compares with checksums at each start, by parts of the path.
+/// Path fragments of the files whose checksums Holdfast verifies at each start.
 const CHECKED: [&str; 3] = ["member.json", "/state/", ".log"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// Everything that was promised was kept.
+    /// All promises were kept.
     Passed,
-    /// Something that was promised was not kept.
+    /// A promise was broken.
     Violated,
-    /// It was no test: too little happened, or the fault did not take hold.
+    /// The run proved nothing: the load was too low, or a fault did not take effect.
     Invalid,
 }
 
@@ -88,9 +88,9 @@ pub struct Judgement {
     pub seed: u64,
     /// Promises that were not kept.
     pub violations: Vec<String>,
-    /// Why it was no test.
+    /// The reasons why the run is invalid.
     pub invalid: Vec<String>,
-    /// What the run was.
+    /// Statistics of the run.
     pub facts: Vec<String>,
     /// Acknowledged operations a second before the first fault.
     pub rate: f64,
@@ -102,7 +102,7 @@ pub struct Judgement {
 }
 
 impl Judgement {
-    /// What the run that left its record in `dir` came to, if it came to an end.
+    /// Reads the judgement in `dir`; `None` if the run did not finish.
     pub fn left_in(dir: &Path) -> Option<Judgement> {
         serde_json::from_slice(&std::fs::read(dir.join(VERDICT)).ok()?).ok()
     }
@@ -112,7 +112,7 @@ impl Judgement {
 ///
 /// # Errors
 ///
-/// If it is no record of a run.
+/// If the record has no setup.
 pub fn judge(lines: &[Line], deeds: &[Deed], samples: &[Sample]) -> Result<Judgement, String> {
     let setup = deeds.iter().find_map(|d| match &d.what {
         What::Setup(setup) => Some(setup.clone()),
@@ -163,7 +163,7 @@ struct Judge<'a> {
     facts: Vec<String>,
 }
 
-/// Some violations of each kind, which is their first word, and how many more there are.
+/// Keeps some violations of each kind and counts the rest. The kind is the first word.
 fn examples(violations: Vec<String>) -> Vec<String> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut listed = Vec::new();
@@ -181,8 +181,8 @@ fn examples(violations: Vec<String>) -> Vec<String> {
 }
 
 impl Judge<'_> {
-    /// Whether there was enough to do: the rate before the first fault, and all acknowledged. What was
-    /// refused is no load: a cluster that refuses everything does so at any rate.
+    /// Checks the load, and returns the rate before the first fault and the number of acknowledged calls. Refusals
+    /// do not count, because a broken cluster can refuse at any rate.
     fn load(&mut self) -> (f64, usize) {
         let quiet = self.deeds.iter().find(|d| matches!(d.what, What::Quiet)).map(|d| d.at);
         let until = self
@@ -196,7 +196,8 @@ impl Judge<'_> {
             }
             acknowledged += 1;
             if let (Some(from), Some(until)) = (quiet, until) {
-                early += usize::from((from..until.at).contains(&span.ended));
+                early +=
+                    usize::from((since_origin(from)..since_origin(until.at)).contains(&span.ended));
             }
         }
         let time = match (quiet, until) {
@@ -213,7 +214,7 @@ impl Judge<'_> {
         (rate, acknowledged)
     }
 
-    /// Whether every fault took hold, and the cluster served as it must.
+    /// Checks that every fault took effect and that the cluster served in time.
     fn nemesis(&mut self) -> usize {
         let mut missed = Vec::new();
         for deed in self.deeds {
@@ -258,7 +259,7 @@ impl Judge<'_> {
         let least = match (self.setup.fault, self.setup.seconds >= LONG_SECONDS) {
             (Fault::None, _) => 0,
             (Fault::Snapshot, _) => 1,
-            (_, true) => LEAST_FAULTS,
+            (_, true) => MIN_FAULTS,
             (_, false) => 1,
         };
         if count < least {
@@ -274,8 +275,7 @@ impl Judge<'_> {
         count
     }
 
-    /// Whether power cuts lost anything, and damage was noticed: a single one may be without effect, but not
-    /// all of a run.
+    /// Checks that at least one power cut lost data, and that at least one damaged file was detected.
     fn losses(&mut self) {
         let (mut cut, mut lost, mut checked, mut refused) = (0, 0, 0, 0);
         for deed in self.deeds {
@@ -308,7 +308,7 @@ impl Judge<'_> {
         }
     }
 
-    /// What the members used, and whether it was flat where it has to be.
+    /// Returns the members' resource usage, and checks that it did not grow in a long run.
     fn resources(&mut self, samples: &[Sample]) -> Vec<Use> {
         let at = |wanted: fn(&What) -> bool| self.deeds.iter().find(|d| wanted(&d.what));
         let from = at(|what| matches!(what, What::Quiet)).map(|d| d.at);
@@ -328,73 +328,67 @@ impl Judge<'_> {
         for line in self.lines {
             match line {
                 Line::Failed { what } => self.violations.push(what.clone()),
-                Line::Differs { member, told } => self.violations.push(format!(
-                    "members tell different histories: member {member} at {}: {:?}",
-                    told.revision, told.changes
+                Line::Differs { member, witnessed } => self.violations.push(format!(
+                    "members report different histories: member {member} at {}: {:?}",
+                    witnessed.revision, witnessed.changes
                 )),
                 _ => {}
             }
         }
     }
 
-    fn told(&self) -> Vec<&Told> {
-        self.lines.iter().filter_map(Line::told).collect()
+    fn clock(&self) -> WallClock {
+        let faults = faults(self.deeds).into_iter();
+        WallClock {
+            seen: seen(self.lines),
+            faults: faults.map(|(_, from, to)| (since_origin(from), since_origin(to))).collect(),
+            limits: LIMITS,
+            end: since_origin(self.deeds.last().expect("the setup is recorded").at),
+        }
+    }
+
+    /// Adds the result of a check to the judgement, and returns its summary.
+    fn report<S: fmt::Debug>(&mut self, (summary, violations): (S, Vec<Violation>)) -> S {
+        self.violations.extend(violations.iter().map(ToString::to_string));
+        self.facts.push(format!("{summary:?}"));
+        summary
     }
 
     fn workload(&mut self) {
+        let calls = calls(self.lines);
         match self.setup.workload {
-            Workload::Register => self.register(),
-            Workload::Txn => self.txn(),
-            Workload::Watch => self.watch(),
-            Workload::Lease => self.lease(),
-            Workload::Lock | Workload::Election => self.hold(),
-            Workload::Member => self.member(),
+            Workload::Register => {
+                self.report(load::check(&calls, &changes(self.lines, load::PREFIX)));
+            }
+            Workload::Txn => self.txn(&calls),
+            Workload::Watch => self.watch(calls),
+            Workload::Lease => self.lease(&calls),
+            Workload::Lock | Workload::Election => self.hold(calls),
+            Workload::Member => self.member(&calls),
         }
     }
 
-    fn register(&mut self) {
-        let operation = |l: &Line| match l {
-            Line::Operation { operation, .. } => Some(operation.clone()),
-            _ => None,
-        };
-        let operations: Vec<_> = self.lines.iter().filter_map(operation).collect();
-        let checked = written(&self.told(), load::PREFIX).and_then(|history| {
-            let summary = history::check(&operations, &history)?;
-            load::check_counters(&operations, &history)?;
-            Ok(summary)
-        });
-        match checked {
-            Ok(summary) => self.facts.push(format!("{summary:?}")),
-            Err(what) => self.violations.push(what),
+    fn keys(&mut self, calls: &[Call], prefix: &str) {
+        self.report(holdfast_rules::check_keys(&History::new(calls, &changes(self.lines, prefix))));
+    }
+
+    fn txn(&mut self, calls: &[Call]) {
+        self.keys(calls, txn::PREFIX);
+        if let Err(violation) = check_balances(calls, txn::ACCOUNTS, txn::TOTAL) {
+            self.violations.push(violation.to_string());
         }
     }
 
-    fn txn(&mut self) {
-        let call = |l: &Line| if let Line::Txn(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<txn::Call> = self.lines.iter().filter_map(call).collect();
-        match txn::check(&calls, &self.told()) {
-            Ok(summary) => self.facts.push(format!("{summary:?}")),
-            Err(what) => self.violations.push(what),
-        }
-    }
-
-    fn watch(&mut self) {
-        let mut told = Watched::default();
+    fn watch(&mut self, puts: Vec<Call>) {
+        let mut witnessed = watchers::Recorded { puts, ..Default::default() };
         let mut ended = false;
         for line in self.lines {
             match line {
-                Line::Watched { witness: true, record } => told.witnesses.push(record.clone()),
-                Line::Watched { witness: false, record } => told.readers.push(record.clone()),
-                Line::Acknowledged { revision, key, value } => {
-                    let (key, value) = (key.clone().into(), value.clone().into());
-                    told.acknowledged.push((*revision, key, value));
-                }
-                Line::Issued { value } => {
-                    told.issued.insert(value.clone().into());
-                }
+                Line::Watched { witness: true, record } => witnessed.witnesses.push(record.clone()),
+                Line::Watched { witness: false, record } => witnessed.readers.push(record.clone()),
                 Line::End { revision, compacted, caught_up_ms } => {
                     ended = true;
-                    (told.last, told.compacted) = (*revision, *compacted);
+                    (witnessed.last, witnessed.compacted) = (*revision, *compacted);
                     if *caught_up_ms > CAUGHT_UP_MS {
                         let what = format!("the last watch caught up after {caught_up_ms} ms");
                         self.violations.push(what);
@@ -407,38 +401,31 @@ impl Judge<'_> {
             self.invalid.push("the watches did not come to an end".to_owned());
             return;
         }
-        match told.check() {
-            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", told.last)),
+        match witnessed.check() {
+            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", witnessed.last)),
             Err(what) => self.violations.push(what),
         }
     }
 
-    fn lease(&mut self) {
-        let call = |l: &Line| if let Line::Lease(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<lease::Call> = self.lines.iter().filter_map(call).collect();
-        let mut disturbed: Vec<(Instant, Instant)> =
-            faults(self.deeds).into_iter().map(|(_, from, to)| (from, to)).collect();
-        let elected = self.deeds.iter().filter(|d| matches!(d.what, What::Leads { .. }));
-        disturbed.extend(elected.map(|d| (d.at, d.at)));
-        let over = self.deeds.last().expect("there is a setup").at;
-        match lease::check(&calls, &self.told(), &disturbed, over) {
-            Ok(summary) => {
-                if summary.ran_out < 10 {
-                    self.invalid.push(format!("{} leases ran out", summary.ran_out));
-                }
-                self.facts.push(format!("{summary:?}"));
-            }
-            Err(found) => self.violations.extend(found),
+    fn lease(&mut self, calls: &[Call]) {
+        let mut clock = self.clock();
+        // A new leader may restart the TTL, even without a fault.
+        let elections = self.deeds.iter().filter(|d| matches!(d.what, What::Leads { .. }));
+        clock.faults.extend(elections.map(|d| (since_origin(d.at), since_origin(d.at))));
+        let changes = changes(self.lines, lease::PREFIX);
+        let (summary, violations) = holdfast_rules::check(&History::new(calls, &changes), &clock);
+        let expired = self.report((summary.leases, violations)).expired;
+        if expired < 10 {
+            self.invalid.push(format!("only {expired} leases expired"));
         }
     }
 
-    fn member(&mut self) {
-        let call = |l: &Line| if let Line::Member(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<member::Call> = self.lines.iter().filter_map(call).collect();
-        match member::check(&calls, &self.told(), self.setup.members) {
+    fn member(&mut self, calls: &[Call]) {
+        self.keys(calls, member::PREFIX);
+        match sequence::check(calls, self.setup.members) {
             Ok(summary) => {
                 let least = summary.adds.min(summary.updates).min(summary.removals);
-                if least < LEAST_CHANGES {
+                if least < MIN_CHANGES {
                     self.invalid.push(format!("{least} adds, updates or removals"));
                 }
                 self.facts.push(format!("{summary:?}"));
@@ -447,34 +434,26 @@ impl Judge<'_> {
         }
     }
 
-    fn hold(&mut self) {
-        let call = |l: &Line| if let Line::Hold(call) = l { Some(call.clone()) } else { None };
-        let calls: Vec<holding::Call> = self.lines.iter().filter_map(call).collect();
-        let faults = faults(self.deeds).into_iter().map(|(_, from, to)| (from, to)).collect();
-        let changes = held(&self.told());
-        let seen = |l: &Line| if let Line::Observed(seen) = l { Some(seen.clone()) } else { None };
-        let seen: Vec<_> = self.lines.iter().filter_map(seen).collect();
-        self.violations.extend(observing::check(&seen, &changes));
-        let history = holding::History { changes, calls, faults, limits: LIMITS };
-        let (summary, broken) = history.check();
-        self.violations.extend(broken.iter().map(ToString::to_string));
-        if summary.waited < 20 {
-            self.invalid.push(format!("only {} grants waited", summary.waited));
+    fn hold(&mut self, calls: Vec<Call>) {
+        let changes = changes(self.lines, holders::PREFIX);
+        let summary =
+            self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
+        if summary.waiters.waited < 20 {
+            self.invalid.push(format!("only {} grants waited", summary.waiters.waited));
         }
         if self.setup.workload == Workload::Election {
-            self.facts.push(format!("{} sights of leaders", seen.len()));
-            if seen.len() < 20 {
-                self.invalid.push(format!("observers were told {} times", seen.len()));
+            let observed =
+                self.lines.iter().filter(|line| matches!(line, Line::Uncounted(_))).count();
+            if observed < 20 {
+                self.invalid.push(format!("the observers received only {observed} leaders"));
             }
         }
         self.wake_ups(&summary);
-        let counts = holding::Summary { wake_ups: Vec::new(), ..summary };
-        self.facts.push(format!("{counts:?}"));
     }
 
-    /// How soon who waited was told, and how long two believed to hold the same.
-    fn wake_ups(&mut self, summary: &holding::Summary) {
-        let mut took = summary.wake_ups.clone();
+    /// Reports wake-up latencies, and the longest time in which two clients assumed they held one lock.
+    fn wake_ups(&mut self, summary: &Summary) {
+        let mut took = summary.waiters.wake_ups.0.clone();
         took.sort_unstable();
         if let Some(longest) = took.last() {
             let most = took[(took.len() - 1) * WOKEN_PERCENT / 100];
@@ -484,7 +463,7 @@ impl Judge<'_> {
                 millis(*longest)
             ));
         }
-        let overlap = millis(summary.overlap);
+        let overlap = millis(summary.locks.overlap);
         self.facts
             .push(format!("longest time in which two believed to hold the same: {overlap} ms"));
     }

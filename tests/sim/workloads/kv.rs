@@ -8,48 +8,48 @@ use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op,
 };
+use holdfast_rules::{Pair, Request, Response};
 use rand::Rng;
 
-use crate::client::{Client, now};
-use crate::record::{Answered, Asked};
+use crate::client::{Client, Reply, done, now, reply, text};
 
 const KEYS: usize = 4;
 const BULK_BYTES: usize = 2_000;
 
 pub async fn kv(mut client: Client) {
     while !client.is_over() {
-        let key = format!("kv/{}", client.dice.random_range(0..KEYS));
-        match client.dice.random_range(0..10) {
+        let key = format!("kv/{}", client.rng.random_range(0..KEYS));
+        match client.rng.random_range(0..10) {
             0..4 => put(&mut client, key).await,
             4 | 5 => swap(&mut client, key).await,
             6 => put_both(&mut client).await,
             7 => drop(read(&mut client, key, true).await),
             _ => drop(read(&mut client, key, false).await),
         }
-        if client.dice.random_ratio(1, 8) {
-            client.turn_to_any();
+        if client.rng.random_ratio(1, 8) {
+            client.switch_to_any();
         }
         client.pause(Duration::from_millis(120)).await;
     }
 }
 
-/// Reads only, on one member after the other: it does not get stuck where nothing can be written.
+/// Only reads, on random members, so that it never blocks on a write.
 pub async fn read_around(mut client: Client) {
     while !client.is_over() {
-        let key = format!("kv/{}", client.dice.random_range(0..KEYS));
-        let serializable = client.dice.random_ratio(1, 6);
+        let key = format!("kv/{}", client.rng.random_range(0..KEYS));
+        let serializable = client.rng.random_ratio(1, 6);
         read(&mut client, key, serializable).await;
-        if client.dice.random_ratio(1, 3) {
-            client.turn_to_any();
+        if client.rng.random_ratio(1, 3) {
+            client.switch_to_any();
         }
         client.pause(Duration::from_millis(80)).await;
     }
 }
 
-/// Writes as much as it can until then.
+/// Writes large values as fast as possible until `until`.
 pub async fn bulk(mut client: Client, until: Duration) {
     while now() < until && !client.is_over() {
-        let key = format!("bulk/{}", client.dice.random_range(0..KEYS));
+        let key = format!("bulk/{}", client.rng.random_range(0..KEYS));
         let value = client.unique() + &"-".repeat(BULK_BYTES);
         put_value(&mut client, key, value).await;
         client.pause(Duration::from_millis(10)).await;
@@ -64,10 +64,8 @@ pub async fn put(client: &mut Client, key: String) {
 async fn put_value(client: &mut Client, key: String, value: String) {
     let request = put_request(&key, &value, 0);
     let mut kv = KvClient::new(client.channel());
-    let asked = Asked::Put { key, value };
-    client
-        .call(asked, async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) })
-        .await;
+    let recorded = Request::Put { key, value, lease: 0 };
+    client.call(recorded, async { Ok(done(kv.put(request).await?.into_inner().header)) }).await;
 }
 
 async fn put_both(client: &mut Client) {
@@ -76,10 +74,9 @@ async fn put_both(client: &mut Client) {
     let puts = keys.iter().map(|key| op(put_request(key, &value, 0))).collect();
     let request = TxnRequest { success: puts, ..TxnRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let asked = Asked::PutBoth { keys, value };
-    client
-        .call(asked, async { Ok((kv.txn(request).await?.into_inner().header, Answered::Done)) })
-        .await;
+    let recorded =
+        Request::Txn { compares: Vec::new(), puts: keys.map(|key| (key, value.clone())).to_vec() };
+    client.call(recorded, async { Ok(done(kv.txn(request).await?.into_inner().header)) }).await;
 }
 
 async fn swap(client: &mut Client, key: String) {
@@ -100,10 +97,9 @@ async fn swap(client: &mut Client, key: String) {
     let mut kv = KvClient::new(client.channel());
     let call = async {
         let answer = kv.txn(request).await?.into_inner();
-        let done = if answer.succeeded { Answered::Done } else { Answered::Refused };
-        Ok((answer.header, done))
+        Ok(reply(answer.header, |revision| Response::of_txn(answer.succeeded, revision)))
     };
-    client.call(Asked::Swap { key, value, if_at }, call).await;
+    client.call(Request::swap(&key, &value, if_at), call).await;
 }
 
 /// The mod revision of the key, zero if it is absent, `None` without an answer.
@@ -111,18 +107,21 @@ async fn read(client: &mut Client, key: String, serializable: bool) -> Option<i6
     let request =
         RangeRequest { key: Bytes::from(key.clone()), serializable, ..RangeRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let call = async {
-        let RangeResponse { header, kvs, .. } = kv.range(request).await?.into_inner();
-        let (mod_revision, value) = kvs.first().map_or((0, String::new()), |kv| {
-            (kv.mod_revision, String::from_utf8_lossy(&kv.value).into_owned())
-        });
-        Ok((header, Answered::Found { mod_revision, value }))
-    };
-    let (answered, _) = client.call(Asked::Read { key, serializable }, call).await;
-    match answered {
-        Answered::Found { mod_revision, .. } => Some(mod_revision),
+    let call = async { Ok(found(kv.range(request).await?.into_inner())) };
+    let response = client.call(Request::Get { key, serializable }, call).await;
+    match response {
+        Response::Found { pairs, .. } => Some(pairs.first().map_or(0, |pair| pair.mod_revision)),
         _ => None,
     }
+}
+
+pub fn found(range: RangeResponse) -> Reply {
+    let pairs = range.kvs.iter().map(|kv| Pair {
+        key: text(&kv.key),
+        mod_revision: kv.mod_revision,
+        value: text(&kv.value),
+    });
+    reply(range.header, |revision| Response::Found { revision, pairs: pairs.collect() })
 }
 
 pub fn put_request(key: &str, value: &str, lease: i64) -> PutRequest {

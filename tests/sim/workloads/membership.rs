@@ -1,28 +1,27 @@
-//! One more member that is added, catches up, votes for a while and is removed, over and over; and
-//! those who ask meanwhile who belongs to the cluster.
+//! Clients that repeatedly add, promote and remove the spare member, and clients that list the members.
 
 use std::time::Duration;
 
 use holdfast::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast::pb::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    self, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MoveLeaderRequest,
 };
+use holdfast_rules::{Member, Request, Response};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tonic::Status;
 
-use crate::client::Client;
+use crate::client::{Client, done};
 use crate::member;
-use crate::record::{Answered, Asked, Listed};
 use crate::spare::Spare;
 
-/// One that joins under faults may take long.
+/// A learner may take long to catch up under faults.
 const ATTEMPTS: usize = 40;
 
-/// Changes the members until the faults are over. Nobody else does, so only its own calls of unknown
-/// outcome are in its way.
+/// Changes the membership until the faults are over. No other client does, so only its own calls with unknown
+/// outcomes can conflict.
 pub async fn change_members(mut client: Client, spare: Spare) {
     let url = member::peer_url(spare.number());
     while !client.record.faults_over.get() {
@@ -38,25 +37,25 @@ pub async fn change_members(mut client: Client, spare: Spare) {
                 client.record.spare_votes.set(false);
             }
         }
-        // Once it is removed it may be alone for long before it knows, and answers nobody.
-        client.record.note_end(spare.number());
-        if !without(&mut client, &url).await {
-            client.record.note_end(spare.number());
+        // A removed member may be isolated and unresponsive for long before it detects its removal.
+        client.record.note_stop(spare.number());
+        if !remove(&mut client, &url).await {
+            client.record.note_stop(spare.number());
             return;
         }
         spare.stop();
     }
 }
 
-/// Asks who belongs to the cluster, and now and then has the leadership moved, as long.
+/// Lists the members and occasionally transfers leadership, until the faults are over.
 pub async fn list_members(mut client: Client) {
     while !client.record.faults_over.get() {
         let members = list(&mut client).await;
-        client.turn_to_any();
-        if client.dice.random_ratio(1, 12) {
+        client.switch_to_any();
+        if client.rng.random_ratio(1, 12) {
             let voters: Vec<u64> =
-                members.iter().flatten().filter(|m| !m.is_learner).map(|m| m.id).collect();
-            if let Some(to) = voters.choose(&mut client.dice).copied() {
+                members.iter().flatten().filter(|m| !m.learner).map(|m| m.id).collect();
+            if let Some(to) = voters.choose(&mut client.rng).copied() {
                 move_leader(&mut client, to).await;
             }
         }
@@ -69,25 +68,26 @@ async fn add(client: &mut Client, url: &str) -> Option<u64> {
     let mut cluster = ClusterClient::new(client.channel());
     let call = async {
         let added = cluster.member_add(request).await?.into_inner();
-        let member = added.member.ok_or(Status::data_loss("added nobody"))?;
-        Ok((added.header, Answered::Member { id: member.id }))
+        let member = added.member.ok_or(Status::data_loss("the response has no member"))?;
+        Ok((added.header, Response::Added { id: member.id, list: listed(added.members) }))
     };
-    match client.call(Asked::AddLearner { url: url.to_owned() }, call).await.0 {
-        Answered::Member { id } => Some(id),
+    match client.call(Request::AddLearner { urls: vec![url.to_owned()], taken: false }, call).await
+    {
+        Response::Added { id, .. } => Some(id),
         _ => None,
     }
 }
 
-/// Tries until it votes.
+/// Retries the promotion, and returns whether it succeeded.
 async fn promoted(client: &mut Client, id: u64) -> bool {
     for _ in 0..ATTEMPTS {
         client.pause(Duration::from_millis(400)).await;
         let mut cluster = ClusterClient::new(client.channel());
         let call = async {
             let promoted = cluster.member_promote(MemberPromoteRequest { id }).await?.into_inner();
-            Ok((promoted.header, Answered::Done))
+            Ok((promoted.header, Response::Members { list: listed(promoted.members) }))
         };
-        if let Answered::Done = client.call(Asked::Promote { id }, call).await.0 {
+        if let Response::Members { .. } = client.call(Request::PromoteMember { id }, call).await {
             return true;
         }
         if client.record.faults_over.get() {
@@ -97,51 +97,58 @@ async fn promoted(client: &mut Client, id: u64) -> bool {
     false
 }
 
-/// Goes on until nobody with this URL is a member. False if the time is over before.
-async fn without(client: &mut Client, url: &str) -> bool {
+/// Retries until no member has this URL. Returns false if the faults are over first.
+async fn remove(client: &mut Client, url: &str) -> bool {
     while !client.record.faults_over.get() {
         if let Some(members) = list(client).await {
-            let Some(member) = members.iter().find(|member| member.url == url) else { return true };
+            let Some(member) = members.iter().find(|member| member.urls == [url]) else {
+                return true;
+            };
             let id = member.id;
             let mut cluster = ClusterClient::new(client.channel());
             let call = async {
                 let removed = cluster.member_remove(MemberRemoveRequest { id }).await?.into_inner();
-                Ok((removed.header, Answered::Done))
+                Ok((removed.header, Response::Members { list: listed(removed.members) }))
             };
-            client.call(Asked::Remove { id }, call).await;
+            client.call(Request::RemoveMember { id }, call).await;
         }
         client.pause(Duration::from_millis(200)).await;
     }
     false
 }
 
-async fn list(client: &mut Client) -> Option<Vec<Listed>> {
+async fn list(client: &mut Client) -> Option<Vec<Member>> {
     let mut cluster = ClusterClient::new(client.channel());
     let call = async {
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await?;
         let list = list.into_inner();
-        Ok((list.header, Answered::Members(list.members.into_iter().map(listed).collect())))
+        Ok((list.header, Response::Members { list: listed(list.members) }))
     };
-    match client.call(Asked::ListMembers, call).await.0 {
-        Answered::Members(members) => Some(members),
+    match client.call(Request::ListMembers { linearizable: true }, call).await {
+        Response::Members { list } => Some(list),
         _ => None,
     }
 }
 
-fn listed(member: Member) -> Listed {
-    let Member { id, peer_ur_ls, is_learner, .. } = member;
-    Listed { id, url: peer_ur_ls.join(","), is_learner }
+fn listed(members: Vec<etcdserverpb::Member>) -> Vec<Member> {
+    let members = members.into_iter().map(|member| Member {
+        id: member.id,
+        urls: member.peer_ur_ls,
+        learner: member.is_learner,
+        started: !member.name.is_empty(),
+    });
+    members.collect()
 }
 
-/// Whoever is asked refuses unless it leads.
+/// Only the leader accepts this call.
 async fn move_leader(client: &mut Client, to: u64) {
     if let Some(leader) = client.record.leader.get() {
-        client.turn_to(leader);
+        client.switch_to(leader);
     }
     let mut maintenance = MaintenanceClient::new(client.channel());
     let call = async {
         let moved = maintenance.move_leader(MoveLeaderRequest { target_id: to }).await?;
-        Ok((moved.into_inner().header, Answered::Done))
+        Ok(done(moved.into_inner().header))
     };
-    client.call(Asked::MoveLeader { to }, call).await;
+    client.call(Request::MoveLeader { to }, call).await;
 }

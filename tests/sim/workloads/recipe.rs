@@ -1,5 +1,5 @@
-//! Clients that lock without the Lock service: a transaction makes a key on their lease, and whoever has the
-//! oldest key holds the lock. Go's `concurrency` package names the lease in hexadecimal, npm's `etcd3` in decimal.
+//! Clients that lock without the Lock service: each puts a key on its lease, and the oldest key holds the lock.
+//! Go's `concurrency` package writes the lease id in hexadecimal, npm's `etcd3` in decimal.
 
 use std::time::Duration;
 
@@ -9,62 +9,62 @@ use holdfast::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use holdfast::pb::holdfastpb::SupportRequest;
 use holdfast::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 
 use super::kv::put_request;
 use super::lease::grant;
-use super::lock::{NAME, guarded, token};
-use crate::client::Client;
-use crate::record::{Answered, Asked};
+use super::lock::{NAME, fenced_put, token};
+use crate::client::{Client, done, reply};
 
-/// The cluster version from which on decimal ids count.
+/// The first cluster version in which decimal keys are part of a queue.
 const DECIMAL_SINCE: u32 = 1;
-/// Between two looks at the queue.
-const LOOK: Duration = Duration::from_millis(200);
-const LOOKS: usize = 20;
+/// The interval between reads of the queue.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLLS: usize = 20;
 
 pub async fn recipes(mut client: Client) {
-    let mut knows_decimal = false;
+    let mut supports_decimal = false;
     while !client.is_over() {
-        knows_decimal = knows_decimal || version(&mut client).await >= DECIMAL_SINCE;
-        let ttl_seconds = client.dice.random_range(2..6);
+        supports_decimal = supports_decimal || version(&mut client).await >= DECIMAL_SINCE;
+        let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
-        let key = match knows_decimal && client.dice.random_ratio(2, 3) {
+        let key = match supports_decimal && client.rng.random_ratio(2, 3) {
             true => format!("{NAME}/{lease}"),
             false => format!("{NAME}/{lease:x}"),
         };
         enter(&mut client, &key, lease).await;
-        for _ in 0..LOOKS {
+        for _ in 0..POLLS {
             if is_first(&mut client, &key).await {
                 if let Some(token) = token(&mut client, &key).await {
-                    guarded(&mut client, &key, token).await;
-                    client.pause(LOOK).await;
+                    fenced_put(&mut client, &key, token).await;
+                    client.pause(POLL_INTERVAL).await;
                 }
                 break;
             }
-            client.pause(LOOK).await;
+            client.pause(POLL_INTERVAL).await;
         }
-        // One that does not let go is found out by its lease.
-        if client.dice.random_ratio(3, 4) {
+        // Otherwise the key stays until its lease expires.
+        if client.rng.random_ratio(3, 4) {
             leave(&mut client, key).await;
         }
         client.pause(Duration::from_millis(400)).await;
     }
 }
 
-/// What the member has learned of the cluster version; 0 where it does not answer.
+/// The cluster version according to the member; 0 if it does not respond.
 async fn version(client: &mut Client) -> u32 {
     let mut upgrade = UpgradeClient::new(client.channel());
-    let asked = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
-    asked.await.ok().and_then(Result::ok).map_or(0, |answer| answer.into_inner().cluster_version)
+    let support = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
+    support.await.ok().and_then(Result::ok).map_or(0, |answer| answer.into_inner().cluster_version)
 }
 
 async fn enter(client: &mut Client, key: &str, lease: i64) {
     let value = client.unique();
     let request = put_request(key, &value, lease);
     let mut kv = KvClient::new(client.channel());
-    let call = async { Ok((kv.put(request).await?.into_inner().header, Answered::Done)) };
-    client.call(Asked::Put { key: key.to_owned(), value }, call).await;
+    let call = async { Ok(done(kv.put(request).await?.into_inner().header)) };
+    client.call(Request::Put { key: key.to_owned(), value, lease }, call).await;
 }
 
 /// Whether `key` is the oldest below the lock's name.
@@ -82,16 +82,24 @@ async fn is_first(client: &mut Client, key: &str) -> bool {
         let found = kv.range(request).await?.into_inner();
         let is_first = found.kvs.first().is_some_and(|first| first.key == key);
         let key = key.to_owned();
-        Ok((found.header, if is_first { Answered::Locked { key } } else { Answered::Refused }))
+        Ok(reply(found.header, |revision| match is_first {
+            true => Response::Granted { key, token: None, revision: Some(revision) },
+            false => Response::Refused { revision },
+        }))
     };
-    let asked = Asked::Recipe { name: NAME.to_owned() };
-    matches!(client.call(asked, call).await.0, Answered::Locked { .. })
+    let recorded = Request::Acquire {
+        name: NAME.to_owned(),
+        key: Some(key.to_owned()),
+        value: None,
+        wait: Wait::Never,
+    };
+    matches!(client.call(recorded, call).await, Response::Granted { .. })
 }
 
 async fn leave(client: &mut Client, key: String) {
     let request =
         DeleteRangeRequest { key: Bytes::from(key.clone()), ..DeleteRangeRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let call = async { Ok((kv.delete_range(request).await?.into_inner().header, Answered::Done)) };
-    client.call(Asked::Unlock { key }, call).await;
+    let call = async { Ok(done(kv.delete_range(request).await?.into_inner().header)) };
+    client.call(Request::Release { key }, call).await;
 }

@@ -1,16 +1,16 @@
-//! Clients that are programs: `holdfast lock` and `holdfast elect`, on the names that all share.
+//! Clients that run `holdfast lock` and `holdfast elect` on the shared names.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use holdfast_rules::{Request, Response, Wait};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Crowd, PAUSE_AFTER_ERROR, Run};
+use super::{Crowd, PAUSE_AFTER_ERROR, QUEUES, Run};
 use crate::addresses::Addresses;
-use crate::holding::{Answered, Asked, QUEUES};
 use crate::lock_command::LockCommand;
 
 /// How long a command waits for its turn: the same as other clients.
@@ -19,7 +19,7 @@ const WAIT: &str = "20s";
 const HOLD_MS: std::ops::Range<u64> = 20..300;
 
 impl Crowd {
-    /// Adds so many clients that take and leave locks and leaderships with the commands of `program`.
+    /// Adds `clients` clients that run the commands of `program`.
     pub fn add_commands(&mut self, cluster: &Addresses, program: &Path, clients: usize) {
         for client in 0..clients {
             let (run, cluster, program) = (self.run.clone(), cluster.clone(), program.to_owned());
@@ -43,7 +43,7 @@ impl Run {
         }
     }
 
-    /// One hold from the start of the process to its end; whether there was one.
+    /// Runs one command, and returns whether it was granted the lock.
     fn hold_by_command(
         &self,
         cluster: &Addresses,
@@ -52,7 +52,7 @@ impl Run {
         name: &str,
         hold: Duration,
     ) -> bool {
-        let (queue, served) = (format!("{QUEUES}{name}"), true);
+        let queue = format!("{QUEUES}{name}");
         let arguments = match client % 2 {
             0 => vec!["lock", &queue, "--wait", WAIT],
             _ => vec!["elect", &queue, "candidate", "--wait", WAIT],
@@ -62,24 +62,34 @@ impl Run {
         let Some((key, token)) = command.granted() else {
             command.release();
             self.push(
-                Asked::Enter { name: name.to_owned(), key: None, served },
-                Answered::Failed,
+                Request::Acquire {
+                    name: format!("{QUEUES}{name}"),
+                    key: None,
+                    value: None,
+                    wait: Wait::OnServer,
+                },
+                Response::Unknown,
                 began,
             );
             return false;
         };
-        let granted = Answered::Granted { key: key.clone(), token: Some(token), revision: None };
+        let granted = Response::Granted { key: key.clone(), token: Some(token), revision: None };
         self.push(
-            Asked::Enter { name: name.to_owned(), key: Some(key.clone()), served },
+            Request::Acquire {
+                name: format!("{QUEUES}{name}"),
+                key: Some(key.clone()),
+                value: None,
+                wait: Wait::OnServer,
+            },
             granted,
             began,
         );
         self.granted.fetch_add(1, Ordering::Relaxed);
         std::thread::sleep(hold);
         let leaves = Instant::now();
-        // Its exit code says whether it was lost; the check finds that in the history.
+        // Ignore the exit code: the rules find a lost lock in the history.
         command.release();
-        self.push(Asked::Leave { key }, Answered::Failed, leaves);
+        self.push(Request::Release { key }, Response::Unknown, leaves);
         true
     }
 }

@@ -1,28 +1,30 @@
-//! The check of watches finds each kind of defect: one of each is injected into a good record.
+//! Defects of watches.
 
-use super::*;
+use holdfast_rules::Change;
+use holdfast_rules::watches::{Event, Guarantee, Interest, Note, Record, Summary, Witness};
 
-fn pair(key: &str, create: i64, revision: i64, version: i64) -> KeyValue {
-    KeyValue {
-        key: key.to_owned().into(),
+fn pair(key: &str, create: i64, revision: i64, version: i64) -> Change {
+    Change {
+        key: key.to_owned(),
         create_revision: create,
-        mod_revision: revision,
+        revision,
+        deleted: false,
         version,
-        value: format!("{key}@{revision}").into(),
+        value: format!("{key}@{revision}"),
         lease: 0,
     }
 }
 
-fn put(key: &str, create: i64, revision: i64, version: i64, before: Option<KeyValue>) -> Event {
-    Event { kind: PUT, kv: Some(pair(key, create, revision, version)), prev_kv: before }
+fn put(key: &str, create: i64, revision: i64, version: i64, before: Option<Change>) -> Event {
+    Event { change: pair(key, create, revision, version), prev_kv: before }
 }
 
-fn delete(before: KeyValue, revision: i64) -> Event {
-    let kv = KeyValue { key: before.key.clone(), mod_revision: revision, ..KeyValue::default() };
-    Event { kind: DELETE, kv: Some(kv), prev_kv: Some(before) }
+fn delete(before: Change, revision: i64) -> Event {
+    let kv = Change { key: before.key.clone(), revision, deleted: true, ..Change::default() };
+    Event { change: kv, prev_kv: Some(before) }
 }
 
-/// Revision 4 writes a and c together, 5 deletes a, 6 makes it anew, 8 deletes b and c.
+/// Revision 4 writes a and c together, 5 deletes a, 6 creates it again, 8 deletes b and c.
 fn history() -> Vec<Event> {
     vec![
         put("a", 2, 2, 1, None),
@@ -42,20 +44,20 @@ fn witness() -> Witness {
     Witness::new(&history()).expect("a history")
 }
 
-/// What a watch of a to c should be told, an answer for each revision.
+/// The correct record of a watch from a to c, with one response per revision.
 fn good() -> Record {
     let interest =
         Interest { key: "a".into(), range_end: "d".into(), prev_kv: true, ..Interest::default() };
     let own: Vec<Event> = history().into_iter().filter(|e| interest.wants(e)).collect();
     let mut record = Record::new(interest);
     record.notes.push(Note::Began { from: 1 });
-    for revision in own.chunk_by(|a, b| a.revision() == b.revision()) {
-        record.notes.push(answer(revision));
+    for revision in own.chunk_by(|a, b| a.change.revision == b.change.revision) {
+        record.notes.push(response(revision));
     }
     record
 }
 
-fn answer(events: &[Event]) -> Note {
+fn response(events: &[Event]) -> Note {
     Note::Events { events: events.to_vec(), fragment: false, compacted: 0 }
 }
 
@@ -66,13 +68,13 @@ fn events_of(note: &mut Note) -> &mut Vec<Event> {
     }
 }
 
-/// The place of the answer with this revision.
-fn place(record: &Record, revision: i64) -> usize {
+/// The index of the response with this revision.
+fn index_of(record: &Record, revision: i64) -> usize {
     let is_it = |note: &Note| match note {
-        Note::Events { events, .. } => events[0].revision() == revision,
+        Note::Events { events, .. } => events[0].change.revision == revision,
         _ => false,
     };
-    record.notes.iter().position(is_it).expect("the revision is there")
+    record.notes.iter().position(is_it).expect("the revision exists")
 }
 
 /// Asserts that exactly this guarantee is reported as broken.
@@ -100,7 +102,7 @@ fn answers_may_hold_several_revisions_and_several_streams_may_follow_each_other(
     let second = std::mem::take(events_of(&mut record.notes[2]));
     events_of(&mut record.notes[1]).extend(second);
     record.notes.remove(2);
-    let at = place(&record, 6);
+    let at = index_of(&record, 6);
     record.notes.insert(at, Note::Began { from: 6 });
     record.notes.insert(at + 2, Note::Progress { revision: 7 });
     record.notes.insert(at + 3, Note::Began { from: 8 });
@@ -110,8 +112,8 @@ fn answers_may_hold_several_revisions_and_several_streams_may_follow_each_other(
 #[test]
 fn a_key_outside_the_range_breaks_the_filter() {
     let mut record = good();
-    let at = place(&record, 8);
-    record.notes.insert(at, answer(&[put("x", 7, 7, 1, None)]));
+    let at = index_of(&record, 8);
+    record.notes.insert(at, response(&[put("x", 7, 7, 1, None)]));
     finds(&record, Guarantee::Filter);
 }
 
@@ -128,7 +130,7 @@ fn an_event_of_a_kind_left_out_breaks_the_filter() {
 #[test]
 fn two_answers_in_the_wrong_order() {
     let mut record = good();
-    let at = place(&record, 5);
+    let at = index_of(&record, 5);
     record.notes.swap(at, at + 1);
     finds(&record, Guarantee::Ordered);
 }
@@ -136,7 +138,7 @@ fn two_answers_in_the_wrong_order() {
 #[test]
 fn events_of_one_revision_in_the_wrong_order() {
     let mut record = good();
-    let at = place(&record, 8);
+    let at = index_of(&record, 8);
     events_of(&mut record.notes[at]).reverse();
     finds(&record, Guarantee::Ordered);
 }
@@ -144,7 +146,7 @@ fn events_of_one_revision_in_the_wrong_order() {
 #[test]
 fn an_answer_that_comes_twice() {
     let mut record = good();
-    let at = place(&record, 5);
+    let at = index_of(&record, 5);
     record.notes.insert(at + 1, record.notes[at].clone());
     finds(&record, Guarantee::Unique);
 }
@@ -152,7 +154,7 @@ fn an_answer_that_comes_twice() {
 #[test]
 fn an_event_that_comes_twice_in_its_answer() {
     let mut record = good();
-    let at = place(&record, 5);
+    let at = index_of(&record, 5);
     let events = events_of(&mut record.notes[at]);
     events.push(events[0].clone());
     finds(&record, Guarantee::Unique);
@@ -161,18 +163,18 @@ fn an_event_that_comes_twice_in_its_answer() {
 #[test]
 fn a_revision_in_two_answers_is_not_atomic() {
     let mut record = good();
-    let at = place(&record, 4);
+    let at = index_of(&record, 4);
     let rest = events_of(&mut record.notes[at]).split_off(1);
-    record.notes.insert(at + 1, answer(&rest));
+    record.notes.insert(at + 1, response(&rest));
     finds(&record, Guarantee::Atomic);
 }
 
 #[test]
 fn a_revision_in_fragments_is_atomic_unless_progress_comes_between() {
     let mut record = good();
-    let at = place(&record, 4);
+    let at = index_of(&record, 4);
     let rest = events_of(&mut record.notes[at]).split_off(1);
-    record.notes.insert(at + 1, answer(&rest));
+    record.notes.insert(at + 1, response(&rest));
     match &mut record.notes[at] {
         Note::Events { fragment, .. } => *fragment = true,
         other => panic!("{other:?}"),
@@ -180,7 +182,7 @@ fn a_revision_in_fragments_is_atomic_unless_progress_comes_between() {
     accepts(&record);
     let mut cut = record.clone();
     cut.notes.insert(at + 1, Note::Began { from: 4 });
-    cut.notes.insert(at + 2, answer(&history()[2..4]));
+    cut.notes.insert(at + 2, response(&history()[2..4]));
     cut.notes.remove(at + 3);
     accepts(&cut);
     record.notes.insert(at + 1, Note::Progress { revision: 3 });
@@ -190,7 +192,7 @@ fn a_revision_in_fragments_is_atomic_unless_progress_comes_between() {
 #[test]
 fn progress_that_comes_too_early() {
     let mut record = good();
-    let at = place(&record, 6);
+    let at = index_of(&record, 6);
     record.notes.insert(at, Note::Progress { revision: 6 });
     finds(&record, Guarantee::Bookmarkable);
 }
@@ -198,15 +200,15 @@ fn progress_that_comes_too_early() {
 #[test]
 fn progress_that_covers_a_lost_event() {
     let mut record = good();
-    let at = place(&record, 6);
+    let at = index_of(&record, 6);
     record.notes[at] = Note::Progress { revision: 6 };
     finds(&record, Guarantee::Reliable);
 }
 
 #[test]
-fn a_revision_told_again_after_its_bookmark() {
+fn a_revision_delivered_again_after_its_bookmark() {
     let mut record = good();
-    let at = place(&record, 6);
+    let at = index_of(&record, 6);
     record.notes.insert(at + 1, Note::Progress { revision: 6 });
     record.notes.insert(at + 2, record.notes[at].clone());
     finds(&record, Guarantee::Bookmarkable);
@@ -215,15 +217,15 @@ fn a_revision_told_again_after_its_bookmark() {
 #[test]
 fn a_gap_where_a_watch_begins_again() {
     let mut record = good();
-    let at = place(&record, 5);
+    let at = index_of(&record, 5);
     record.notes[at] = Note::Began { from: 5 };
     finds(&record, Guarantee::Resumable);
 }
 
 #[test]
-fn a_watch_that_begins_again_and_is_told_what_it_knew() {
+fn a_watch_that_resumes_and_receives_an_old_event() {
     let mut record = good();
-    let at = place(&record, 5);
+    let at = index_of(&record, 5);
     record.notes.insert(at + 1, Note::Began { from: 6 });
     record.notes.insert(at + 2, record.notes[at].clone());
     finds(&record, Guarantee::Resumable);
@@ -239,13 +241,13 @@ fn an_event_before_the_start() {
 #[test]
 fn a_lost_event_in_the_middle_at_the_end_and_in_a_revision() {
     let mut record = good();
-    record.notes.remove(place(&record, 5));
+    record.notes.remove(index_of(&record, 5));
     finds(&record, Guarantee::Reliable);
     let mut record = good();
     record.notes.pop();
     finds(&record, Guarantee::Reliable);
     let mut record = good();
-    let at = place(&record, 4);
+    let at = index_of(&record, 4);
     events_of(&mut record.notes[at]).pop();
     finds(&record, Guarantee::Reliable);
 }
@@ -253,16 +255,16 @@ fn a_lost_event_in_the_middle_at_the_end_and_in_a_revision() {
 #[test]
 fn an_event_that_never_happened() {
     let mut record = good();
-    let at = place(&record, 8);
-    record.notes.insert(at, answer(&[put("b", 3, 7, 2, Some(pair("b", 3, 3, 1)))]));
+    let at = index_of(&record, 8);
+    record.notes.insert(at, response(&[put("b", 3, 7, 2, Some(pair("b", 3, 3, 1)))]));
     finds(&record, Guarantee::Reliable);
 }
 
 #[test]
 fn a_wrong_value() {
     let mut record = good();
-    let at = place(&record, 9);
-    events_of(&mut record.notes[at])[0].kv.as_mut().expect("a pair").value = "other".into();
+    let at = index_of(&record, 9);
+    events_of(&mut record.notes[at])[0].change.value = "other".into();
     finds(&record, Guarantee::Reliable);
 }
 
@@ -270,17 +272,17 @@ fn a_wrong_value() {
 fn a_put_that_falsely_made_its_key_or_falsely_did_not() {
     for (revision, create) in [(9, 9), (6, 2)] {
         let mut record = good();
-        let at = place(&record, revision);
-        let pair = events_of(&mut record.notes[at])[0].kv.as_mut().expect("a pair");
+        let at = index_of(&record, revision);
+        let pair = &mut events_of(&mut record.notes[at])[0].change;
         pair.create_revision = create;
         finds(&record, Guarantee::IsCreate);
     }
 }
 
 #[test]
-fn a_wrong_absent_or_unasked_pair_before() {
+fn a_wrong_absent_or_unrequested_prev_kv() {
     let mut record = good();
-    let at = place(&record, 9);
+    let at = index_of(&record, 9);
     events_of(&mut record.notes[at])[0].prev_kv = Some(pair("a", 2, 4, 2));
     finds(&record, Guarantee::PrevKv);
     events_of(&mut record.notes[at])[0].prev_kv = None;
@@ -298,7 +300,7 @@ fn a_wrong_absent_or_unasked_pair_before() {
 #[test]
 fn compaction_excuses_what_is_before_it_and_nothing_else() {
     let mut record = good();
-    let (at, compacted) = (place(&record, 5), Note::Compacted { revision: 6 });
+    let (at, compacted) = (index_of(&record, 5), Note::Compacted { revision: 6 });
     record.notes[at] = compacted;
     record.notes.insert(at + 1, Note::Began { from: 6 });
     accepts(&record);
@@ -321,34 +323,12 @@ fn a_witness_must_be_a_history() {
             let gone = delete(pair("q", 2, 2, 1), 10);
             h.push(Event { prev_kv: None, ..gone });
         }),
-        ("a wrong version", |h| h[9].kv.as_mut().expect("a pair").version = 3),
-        ("a wrong create revision", |h| h[5].kv.as_mut().expect("a pair").create_revision = 2),
+        ("a wrong version", |h| h[9].change.version = 3),
+        ("a wrong create revision", |h| h[5].change.create_revision = 2),
     ];
     for (name, defect) in defects {
         let mut history = history();
         defect(&mut history);
         assert!(Witness::new(&history).is_err(), "not found: {name}");
     }
-}
-
-#[test]
-fn writes_must_be_where_their_answers_say() {
-    let witness = witness();
-    let key = |k: &str| Bytes::from(k.to_owned());
-    let issued: HashSet<Bytes> =
-        history().iter().filter(|e| e.kind == PUT).map(|e| e.pair().value.clone()).collect();
-    let done = (4, key("c"), key("c@4"));
-    witness.check_writes(std::slice::from_ref(&done), &issued).expect("it is there");
-    let elsewhere = (5, done.1.clone(), done.2.clone());
-    witness.check_writes(&[elsewhere], &issued).expect_err("it is at another revision");
-    let lost = (10, key("c"), key("c@10"));
-    witness.check_writes(&[lost], &issued).expect_err("it is lost");
-    let mut fewer = issued.clone();
-    fewer.remove(&done.2);
-    witness.check_writes(&[], &fewer).expect_err("nobody wrote it");
-    let mut twice = history();
-    twice.push(put("b", 10, 10, 1, None));
-    twice.last_mut().expect("one").kv.as_mut().expect("a pair").value = "a@2".into();
-    let witness = Witness::new(&twice).expect("a history");
-    witness.check_writes(&[], &issued).expect_err("it was applied twice");
 }

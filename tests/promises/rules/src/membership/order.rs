@@ -1,7 +1,6 @@
-//! Moments of which only bounds are known, and which of them come before which others.
+//! A solver for ordering constraints between moments whose times are known only as intervals.
 //!
-//! Each bound and each relation narrows the others. Where nothing is left, or moments come before
-//! themselves in a circle, what is said of them cannot all be true.
+//! Each constraint narrows the intervals. An empty interval or a cycle means that the constraints conflict.
 
 use std::ops::Range;
 
@@ -17,21 +16,21 @@ struct Moment {
 #[derive(Debug, Default)]
 pub struct Order {
     moments: Vec<Moment>,
-    /// Of each moment those that come after it.
+    /// The successors of each moment.
     later: Vec<Vec<usize>>,
 }
 
-/// What cannot be.
+/// A proof that the constraints cannot all hold.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// Each before the next, the last before the first.
-    Circle(Vec<usize>),
-    /// A moment that is not before the second and not after the third, which is earlier than that.
+    /// Each moment precedes the next, and the last precedes the first.
+    Cycle(Vec<usize>),
+    /// A moment with an empty interval, and the sources of its lower and upper bound.
     Bounds(usize, usize, usize),
 }
 
 impl Order {
-    /// A moment between these two times; gives its number.
+    /// Adds a moment within an interval and returns its index.
     pub fn moment(&mut self, earliest: u64, latest: u64) -> usize {
         let number = self.moments.len();
         self.moments.push(Moment { earliest, latest, from: [number, number] });
@@ -51,11 +50,11 @@ impl Order {
         self.moments[moment].latest
     }
 
-    /// Narrows all bounds by each other.
+    /// Propagates all bounds along the constraints.
     ///
     /// # Errors
     ///
-    /// What cannot be.
+    /// If the constraints conflict.
     pub fn narrow(&mut self) -> Result<(), Conflict> {
         let sorted = self.sorted()?;
         for &moment in &sorted {
@@ -86,7 +85,7 @@ impl Order {
         }
     }
 
-    /// All moments, each before those that come after it.
+    /// All moments in topological order.
     fn sorted(&self) -> Result<Vec<usize>, Conflict> {
         let all: Range<usize> = 0..self.moments.len();
         let mut earlier = vec![0; self.moments.len()];
@@ -105,59 +104,26 @@ impl Order {
             }
         }
         let left: Vec<bool> = earlier.iter().map(|count| *count > 0).collect();
-        if left.contains(&true) { Err(self.circle(&left)) } else { Ok(sorted) }
+        if left.contains(&true) { Err(self.cycle(&left)) } else { Ok(sorted) }
     }
 
-    /// A circle of those that are left, of which each comes after another one.
-    fn circle(&self, left: &[bool]) -> Conflict {
+    /// Finds a cycle among the moments that the topological sort left over.
+    fn cycle(&self, left: &[bool]) -> Conflict {
         let mut before = vec![0; left.len()];
         for moment in (0..left.len()).filter(|moment| left[*moment]) {
             for &later in &self.later[moment] {
                 before[later] = moment;
             }
         }
-        let mut way = vec![left.iter().position(|left| *left).expect("some are left")];
+        let mut path = vec![left.iter().position(|left| *left).expect("some are left")];
         loop {
-            let next = before[way[way.len() - 1]];
-            if let Some(at) = way.iter().position(|moment| *moment == next) {
-                way.drain(..at);
-                way.reverse();
-                return Conflict::Circle(way);
+            let next = before[path[path.len() - 1]];
+            if let Some(at) = path.iter().position(|moment| *moment == next) {
+                path.drain(..at);
+                path.reverse();
+                return Conflict::Cycle(path);
             }
-            way.push(next);
+            path.push(next);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bounds_narrow_each_other_until_nothing_is_left() {
-        let mut order = Order::default();
-        let [a, b, c] = [(10, 20), (0, 15), (0, 100)].map(|(from, to)| order.moment(from, to));
-        order.before(a, b);
-        order.before(b, c);
-        assert_eq!(order.narrow(), Ok(()));
-        assert_eq!((order.earliest(c), order.latest(a)), (10, 15));
-        let early = order.moment(0, 5);
-        order.before(c, early);
-        let Err(Conflict::Bounds(_, not_before, not_after)) = order.narrow() else {
-            panic!("nothing is left");
-        };
-        assert_eq!((not_before, not_after), (a, early));
-    }
-
-    #[test]
-    fn a_circle_is_found_whatever_hangs_on_it() {
-        let mut order = Order::default();
-        let [a, b, c, d, e] = [0; 5].map(|_| order.moment(0, 100));
-        for (first, then) in [(a, b), (b, c), (c, d), (d, b), (d, e)] {
-            order.before(first, then);
-        }
-        let Err(Conflict::Circle(mut circle)) = order.narrow() else { panic!("a circle") };
-        circle.sort_unstable();
-        assert_eq!(circle, [b, c, d]);
     }
 }
