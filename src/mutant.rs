@@ -4,7 +4,7 @@
 //! can return true, for the name in the environment variable `HOLDFAST_MUTANT`. In a release build the function
 //! is the constant `false`, and the defect is not compiled.
 //!
-//! `tests/mutants/table` lists each defect with the test run that must fail because of it.
+//! `tests/promises/mutants/table` lists each defect with the test run that must fail because of it.
 
 /// Returns whether the defect `name` is enabled.
 #[cfg(debug_assertions)]

@@ -252,7 +252,7 @@ pub mod tests {
     #[test]
     fn the_format_is_what_it_was() {
         let (header, blocks) = example();
-        let golden = include_bytes!("../../tests/data/snapshot-v1.holdsnap");
+        let golden = include_bytes!("../../tests/formats/data/snapshot-v1.holdsnap");
         assert!(encode(&header, &blocks) == golden, "a changed format needs a new version");
     }
 

@@ -27,7 +27,7 @@ use crate::types::{ClusterId, Incarnation, LeaseId, MemberId, Revision, Timestam
 
 /// A snapshot of an etcd 3.5.30: two transactions of 60 puts each, a value of 9,000 bytes, deletes,
 /// two leases of which one was revoked, a compaction, a user and a role.
-const ETCD: &[u8] = include_bytes!("../../tests/data/etcd-3.5.snapshot");
+const ETCD: &[u8] = include_bytes!("../../tests/formats/data/etcd-3.5.snapshot");
 
 const UNCHANGED: RestoreRebase =
     RestoreRebase { bump_revision: 0, mark_compacted: false, forget_leases: false };

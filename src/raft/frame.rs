@@ -44,9 +44,9 @@ pub fn decode<T: DeserializeOwned>(frame: &Frame) -> Result<T, Status> {
     Ok(message)
 }
 
-/// Compares with the files in `tests/golden/`.
+/// Compares with the files in `tests/formats/golden/`.
 #[cfg(test)]
-#[path = "../../tests/golden/lines.rs"]
+#[path = "../../tests/formats/golden/lines.rs"]
 pub(crate) mod golden;
 
 /// A golden line: the bytes of `message`. Asserts that they decode to the same message.

@@ -1,4 +1,4 @@
-//! The JSON API, for cases that need more than one call. `tests/gateway/` has the answers to single requests.
+//! The JSON API, for cases that need more than one call. `tests/answers/gateway/` has the answers to single requests.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};

@@ -203,7 +203,7 @@ fn a_state_in_another_engines_files_is_migrated_whole_and_once() {
 
 #[test]
 fn a_state_that_the_first_release_wrote_is_migrated_whole() {
-    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/state-0.1.0");
+    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/data/state-0.1.0");
     let directory = tempfile::tempdir().expect("tempdir");
     let copy = |name: &str| {
         let root = directory.path().join(name);

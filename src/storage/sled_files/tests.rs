@@ -51,7 +51,8 @@ fn leaves_of_every_size_are_read() {
 /// A state written by the binary of release 0.1.0. Another program has computed the expected checksum.
 #[test]
 fn the_files_of_the_first_release_are_read() {
-    let state = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/state-0.1.0/state-1");
+    let state =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/data/state-0.1.0/state-1");
     let found = pairs(&OsVfs, &state).expect("read");
     let mut checksum = crc32fast::Hasher::new();
     found.iter().flat_map(|(key, value)| [key, value]).for_each(|bytes| checksum.update(bytes));

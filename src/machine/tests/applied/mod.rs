@@ -4,7 +4,7 @@
 //! `apply` changes without a check of the cluster version, the first upgraded member differs: it raises
 //! CORRUPT, and the cluster refuses all writes. This test finds such a change in seconds.
 //!
-//! `tests/golden/applied/` has one file for each release, compressed with zstd: histories of encoded
+//! `tests/formats/golden/applied/` has one file for each release, compressed with zstd: histories of encoded
 //! entries, with a checksum for each entry of its changes to the stored state. The digest is a part of that
 //! state and covers the answers.
 //!
@@ -180,7 +180,7 @@ fn shortened(mut text: String) -> String {
 }
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/applied")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden/applied")
 }
 
 fn read(path: &Path) -> Vec<History> {

@@ -1,6 +1,6 @@
 //! The data of every earlier release can be opened.
 //!
-//! `tests/golden/data/` has a folder for each release, made by its binary (`record.rs`):
+//! `tests/formats/golden/data/` has a folder for each release, made by its binary (`record.rs`):
 //!
 //! | file | |
 //! | --- | --- |
@@ -42,7 +42,7 @@ fn peer_url(member: usize) -> String {
 }
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden/data")
 }
 
 /// The directory of each release.

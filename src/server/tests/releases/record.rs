@@ -4,7 +4,7 @@
 //! HOLDFAST_RELEASED=PATH cargo test --lib -- --ignored a_release_records_its_files
 //! ```
 //!
-//! It writes `tests/golden/data/VERSION`, which must not exist, because the files of a release never change.
+//! It writes `tests/formats/golden/data/VERSION`, which must not exist, because the files of a release never change.
 //! Its members listen on 127.0.0.1, ports 42360 to 42390.
 
 use std::process::Stdio;
@@ -145,7 +145,7 @@ async fn a_release_records_its_files() {
     released.keep("cluster", processes, &into).await;
     drop(waiting);
 
-    let etcd = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/etcd-3.5.snapshot");
+    let etcd = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/data/etcd-3.5.snapshot");
     for (cluster, command, file) in
         [("restored", "restore", into.join("saved.holdsnap")), ("imported", "import", etcd)]
     {

@@ -1,6 +1,6 @@
 //! Bytes as this release writes them, which every later one must read.
 //!
-//! Each file in `tests/golden/` holds lines of a name and the bytes in hexadecimal. Changing one
+//! Each file in `tests/formats/golden/` holds lines of a name and the bytes in hexadecimal. Changing one
 //! changes a stored or sent format: raise its version, keep reading the old one, and add lines
 //! rather than change them. `HOLDFAST_GOLDEN=record` rewrites the files. Messages with private
 //! types are tested in their own modules, with files here.

@@ -3,20 +3,16 @@
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
 
-#[path = "cli_lock/accounts.rs"]
 mod accounts;
-#[path = "semantics/cluster.rs"]
+#[path = "../../answers/semantics/cluster.rs"]
 #[allow(dead_code)]
 mod cluster;
-#[path = "cli_lock/habits.rs"]
 mod habits;
 // Shared with the client tests, so that the two never take each other's ports.
-#[path = "clients/src/ports.rs"]
+#[path = "../src/ports.rs"]
 #[allow(dead_code)]
 mod ports;
-#[path = "cli_lock/proxy.rs"]
 mod proxy;
-#[path = "cli_lock/terminal.rs"]
 mod terminal;
 
 use std::process::{Output, Stdio};

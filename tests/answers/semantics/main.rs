@@ -9,6 +9,6 @@ mod gateway;
 mod scripts;
 
 // Shared with the client tests, so that the two never take each other's ports.
-#[path = "../clients/src/ports.rs"]
+#[path = "../../clients/src/ports.rs"]
 #[allow(dead_code)]
 mod ports;

@@ -1,6 +1,6 @@
 //! The files beside this one: lines of a name and bytes in hexadecimal.
 //!
-//! Used by `tests/golden.rs`, and by the tests of private types in `src/`.
+//! Used by `tests/formats/golden.rs`, and by the tests of private types in `src/`.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 pub type Lines = Vec<(String, Vec<u8>)>;
 
 fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden").join(name)
 }
 
 /// The lines of `file`.

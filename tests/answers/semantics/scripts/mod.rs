@@ -1,7 +1,7 @@
 //! Scripts: semantics as text, answered alike by the machine alone, by a cluster of Holdfast, and by
 //! a cluster of etcd.
 //!
-//! They are in `tests/scripts/`, whose README describes the language. Here they are read ([`text`],
+//! They are in `tests/answers/scripts/`, whose README describes the language. Here they are read ([`text`],
 //! [`parse`]), run ([`session`]) against one of the targets ([`core`], [`live`]), and printed
 //! ([`print`]); all three targets share everything but the call itself.
 

@@ -5,9 +5,8 @@
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
 
-#[path = "deployments/member.rs"]
 mod member;
-#[path = "clients/src/ports.rs"]
+#[path = "../src/ports.rs"]
 #[allow(dead_code)]
 mod ports;
 

@@ -8,9 +8,9 @@ const ANSWERS: &str = "---";
 /// Separates etcd's answers from Holdfast's, where they differ on purpose.
 const HOLDFAST_ANSWERS: &str = "--- holdfast";
 
-/// A script. Its file is described in `tests/scripts/README.md`.
+/// A script. Its file is described in `tests/answers/scripts/README.md`.
 pub struct Script {
-    /// Its path below `tests/scripts/`, without the extension.
+    /// Its path below `tests/answers/scripts/`, without the extension.
     pub name: String,
     path: PathBuf,
     /// Everything before the answers.
@@ -97,7 +97,7 @@ impl Script {
 
 /// The scripts whose name contains what `HOLDFAST_SCRIPT` says, all when it is not set.
 pub fn all() -> Vec<Script> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/answers/scripts");
     let mut paths = Vec::new();
     collect(&root, &mut paths);
     paths.sort();

@@ -1,7 +1,7 @@
 //! The JSON gateway: requests and answers as text, which a member of Holdfast and one of etcd must both
 //! give.
 //!
-//! They are in `tests/gateway/`, one file per topic, and each file gets a fresh store. [`script`]
+//! They are in `tests/answers/gateway/`, one file per topic, and each file gets a fresh store. [`script`]
 //! describes the language, [`http`] sends the requests.
 
 mod http;
