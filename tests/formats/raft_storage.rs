@@ -46,6 +46,7 @@ impl StoreBuilder<Raft, LogStore, Applier, TempDir> for Builder {
 }
 
 #[tokio::test]
+#[ignore = "takes long; .ci/run runs it"]
 async fn openrafts_storage_suite_passes() {
     Suite::<Raft, LogStore, Applier, Builder, TempDir>::test_all(Builder)
         .await

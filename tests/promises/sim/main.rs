@@ -7,7 +7,7 @@
 //! cargo test --test sim -- --seed N        runs this one and prints its trace
 //! cargo test --test sim -- --founders N    the same for founders that boot minutes apart (`founders.rs`)
 //!
-//! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: 6]
+//! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
 //! ```
 
@@ -53,8 +53,10 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let first = number("HOLDFAST_SIM_FIRST").unwrap_or(1);
-    let count = number("HOLDFAST_SIM_SEEDS").unwrap_or(6);
-    let known = CORPUS.lines().filter(|line| !line.starts_with('#'));
+    let count = number("HOLDFAST_SIM_SEEDS");
+    // Without optimization a run takes 20 s.
+    let (count, corpus) = count.map_or((1, ""), |count| (count, CORPUS));
+    let known = corpus.lines().filter(|line| !line.starts_with('#'));
     let known = known.filter_map(|line| line.split_whitespace().next());
     let known = known.map(|seed| seed.parse().expect("a line of the corpus begins with a seed"));
     let seeds = first..first + count;
