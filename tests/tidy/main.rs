@@ -2,7 +2,7 @@
 //! dependency may be named at all, and how a file opens and ends. Documents refer only to files and headings that exist.
 //!
 //! The checks read text. They look at code without its comments and strings, and most of them leave
-//! tests out. Where one stands in the way of a better design, change both together.
+//! tests out. If one prevents a better design, change both together.
 
 mod dependencies;
 
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// From the bottom up: a module names itself and what stands in an earlier row.
+/// From the bottom up: a module names itself and what is in an earlier row.
 const LAYERS: [&[&str]; 9] = [
     &["mutant", "types"],
     &["clock", "codec", "dial", "metrics", "pb", "vfs"],
@@ -104,50 +104,14 @@ const NOT_IN_MACHINE: [&str; 21] = [
     "println!",
 ];
 
-/// Where it makes no difference: two tables are built at a time, each from the same keys, and both are
-/// there before anybody goes on.
-const UNSEEN: [(&str, &str); 1] = [("machine/mvcc/space.rs", "std::thread")];
+/// Exceptions that cannot change a result: two tables are built in parallel from the same keys, and the
+/// machine waits for both.
+const PURITY_EXCEPTIONS: [(&str, &str); 1] = [("machine/mvcc/space.rs", "std::thread")];
 
 /// Marks of unfinished work, tests included.
 const UNFINISHED: [&str; 3] = ["todo!", "unimplemented!", "dbg!"];
 
 const LONGEST_FILE_LINES: usize = 800;
-
-/// Files and folders below `src/` whose comments are free of [`REPLACED_WORDS`]. This list only grows.
-const PLAIN: [&str; 28] = [
-    "api/",
-    "cli/",
-    "clock.rs",
-    "codec.rs",
-    "codec/",
-    "concurrency/",
-    "config/",
-    "dial.rs",
-    "fuzz.rs",
-    "gather.rs",
-    "lib.rs",
-    "machine/",
-    "main.rs",
-    "metrics/",
-    "mutant.rs",
-    "node/",
-    "pb.rs",
-    "pb/",
-    "raft/",
-    "server.rs",
-    "server/tests/",
-    "storage/",
-    "telemetry.rs",
-    "telemetry/",
-    "tls/",
-    "types/",
-    "vfs",
-    "watch/",
-];
-
-/// Files in these folders that are not done yet. This list only shrinks.
-const NOT_PLAIN_YET: [&str; 4] =
-    ["api/maintenance.rs", "api/patience.rs", "cli/restore.rs", "cli/snapshot.rs"];
 
 /// Words that hide who does what, and what to write instead.
 const REPLACED_WORDS: [(&str, &str); 17] = [
@@ -212,7 +176,7 @@ fn dependencies_are_named_only_where_they_belong() {
 fn the_machine_is_pure() {
     report(check_sources(|file, found| {
         for word in NOT_IN_MACHINE.iter().filter(|_| file.module() == "machine") {
-            if UNSEEN.contains(&(file.path.as_str(), *word)) {
+            if PURITY_EXCEPTIONS.contains(&(file.path.as_str(), *word)) {
                 continue;
             }
             for line in lines_naming(&file.code, word) {
@@ -245,11 +209,7 @@ fn files_say_what_they_are_for_and_are_finished_and_short() {
 
 #[test]
 fn comments_use_standard_terms() {
-    report(check_sources(|file, found| {
-        let is_in = |places: &[&str]| places.iter().any(|place| file.path.starts_with(place));
-        if !is_in(&PLAIN) || is_in(&NOT_PLAIN_YET) {
-            return;
-        }
+    let check = |file: &Source, found: &mut Vec<String>| {
         let comments = only_comments(&file.text);
         for (word, better) in REPLACED_WORDS {
             for line in lines_naming(&comments.to_lowercase(), word) {
@@ -259,7 +219,13 @@ fn comments_use_standard_terms() {
         for line in lines_naming(&comments, "/ Of ") {
             found.push(file.at(line, "begins with \"Of\": begin with the subject"));
         }
-    }));
+    };
+    report(
+        ["src", "tests", "benches"]
+            .into_iter()
+            .flat_map(|folder| check_folder(folder, check))
+            .collect(),
+    );
 }
 
 #[test]
@@ -337,7 +303,7 @@ fn without_code_blocks(document: &str) -> String {
 }
 
 struct Source {
-    /// Below `src/`, with slashes.
+    /// Below the checked folder, with slashes.
     path: String,
     text: String,
     /// Without comments, strings and tests.
@@ -359,12 +325,16 @@ impl Source {
     }
 
     fn at(&self, line: usize, text: &str) -> String {
-        format!("src/{}:{line}: {text}", self.path)
+        format!("{}:{line}: {text}", self.path)
     }
 }
 
 fn check_sources(check: impl Fn(&Source, &mut Vec<String>)) -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    check_folder("src", check)
+}
+
+fn check_folder(folder: &str, check: impl Fn(&Source, &mut Vec<String>)) -> Vec<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     let mut paths = Vec::new();
     collect_files(&root, &mut paths);
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
@@ -377,7 +347,7 @@ fn check_sources(check: impl Fn(&Source, &mut Vec<String>)) -> Vec<String> {
         let name = name.collect::<Vec<_>>().join("/");
         check(&Source::new(name, fs::read_to_string(&path).unwrap()), &mut found);
     }
-    found
+    found.iter().map(|finding| format!("{folder}/{finding}")).collect()
 }
 
 /// All files below `folder`, but for what cargo has built there.
