@@ -361,7 +361,11 @@ impl Run {
                 let Ok(Ok(Some(reported))) = next else { break };
                 let Some(leads) = history::leader(&reported) else { break };
                 self.push(
-                    Request::Observe { name: format!("{QUEUES}{name}"), observer: stream, stream },
+                    Request::Observe {
+                        name: format!("{QUEUES}{name}"),
+                        observer: stream,
+                        may_repeat: false,
+                    },
                     leads,
                     began,
                 );

@@ -53,13 +53,11 @@ pub async fn lead_alone(client: &mut Client) -> bool {
 
 /// Alternates between Leader and Observe, on random members.
 pub async fn observers(mut client: Client) {
-    let mut stream = 0;
     while !client.is_over() {
-        stream += 1;
         leader(&mut client).await;
         let until = STREAM_LIFETIME.mul_f64(client.rng.random());
         // After any error, continue on another member.
-        if let Ok(Err(status)) = tokio::time::timeout(until, observe(&mut client, stream)).await {
+        if let Ok(Err(status)) = tokio::time::timeout(until, observe(&mut client)).await {
             client.record.note(&format!("{}: {}", client.name, status.message()));
         }
         client.switch_to_any();
@@ -134,7 +132,7 @@ async fn leader(client: &mut Client) {
 }
 
 /// A run has only one observer.
-async fn observe(client: &mut Client, stream: u64) -> Result<(), Status> {
+async fn observe(client: &mut Client) -> Result<(), Status> {
     let (began, member) = (now(), client.member());
     let request = LeaderRequest { name: Bytes::from_static(NAME.as_bytes()) };
     let answers = ElectionClient::new(client.channel()).observe(request).await?;
@@ -142,7 +140,7 @@ async fn observe(client: &mut Client, stream: u64) -> Result<(), Status> {
     while let Some(answer) = answers.message().await? {
         let (_, response) = leader_reply(answer)?;
         client.record.note(&format!("{} m{member} observes {response:?}", client.name));
-        let request = Request::Observe { name: NAME.to_owned(), observer: 0, stream };
+        let request = Request::Observe { name: NAME.to_owned(), observer: 0, may_repeat: true };
         client.record.push(Call { member: Some(member), request, response, began, ended: now() });
     }
     Ok(())

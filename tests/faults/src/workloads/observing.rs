@@ -97,7 +97,7 @@ async fn observe(name: usize, endpoints: &[String], seen: &Mutex<Vec<Call>>) {
             {
                 let Some(response) = history::leader(&answer) else { continue };
                 let request =
-                    Request::Observe { name: name.clone(), observer: 0, stream: stream as u64 };
+                    Request::Observe { name: name.clone(), observer: 0, may_repeat: true };
                 let call = Call { member: Some(member), request, response, began, ended: now() };
                 seen.lock().expect("not poisoned").push(call);
             }

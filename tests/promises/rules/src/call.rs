@@ -53,7 +53,12 @@ pub enum Request {
     /// Reads the leader.
     Leader { name: String },
     /// One message on one of an observer's streams, recorded in order. The call begins when the stream opens.
-    Observe { name: String, observer: u64, stream: u64 },
+    Observe {
+        name: String,
+        observer: u64,
+        /// Set if the observer may have resumed or been overtaken by compaction. Both resend the current leader.
+        may_repeat: bool,
+    },
 
     /// Grants a lease. Leases without a recorded grant must outlast the run, unless they are revoked.
     Grant { ttl_seconds: i64 },

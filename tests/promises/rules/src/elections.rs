@@ -3,7 +3,7 @@
 //! 1. Only the leader's proclamations are applied.
 //! 2. Leader returns the leader and its value at the revision in the header.
 //! 3. Observe reports only values that a key had while it led, no later than the revision in the header.
-//! 4. An observer never moves backward, even across members, and one stream never repeats a value.
+//! 4. An observer never moves backward, even across members, and an uninterrupted stream never repeats a value.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,8 +19,8 @@ pub struct Summary {
 
 pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
     let mut summary = Summary::default();
-    // For each election and observer: its latest stream, and the revision at which its latest value began to lead.
-    let mut positions: HashMap<(&str, u64), (u64, i64)> = HashMap::new();
+    // For each election and observer: the revision at which its latest value began to lead.
+    let mut positions: HashMap<(&str, u64), i64> = HashMap::new();
     for call in history.calls {
         let mut report =
             |problem: &str| found.push(Rule::Leader.violated(format!("{problem}: {call}")));
@@ -40,18 +40,20 @@ pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
                     report(&format!("the value led at {led:?}"));
                 }
             }
-            (Request::Observe { name, observer, stream }, Response::Leader { revision, .. }) => {
+            (
+                Request::Observe { name, observer, may_repeat },
+                Response::Leader { revision, .. },
+            ) => {
                 summary.observations += 1;
                 let led = leading_revisions(history, name, call);
                 let Some(led) = led.filter(|led| led.start <= *revision) else {
                     report("the value had never led");
                     continue;
                 };
-                let position = (*stream, led.start);
-                if let Some(previous) = positions.insert((name, *observer), position)
-                    && (led.start < previous.1 || position == previous)
+                if let Some(previous) = positions.insert((name, *observer), led.start)
+                    && (led.start < previous || (led.start == previous && !may_repeat))
                 {
-                    report(&format!("not newer than the leader at revision {}", previous.1));
+                    report(&format!("not newer than the leader at revision {previous}"));
                 }
             }
             _ => {}

@@ -362,7 +362,7 @@ fn a_stream_that_reports_a_wrong_leader_or_goes_backward_is_found() {
             scenario.call(
                 at,
                 at,
-                Request::Observe { name: NAME.to_owned(), observer: 1, stream: 1 },
+                Request::Observe { name: NAME.to_owned(), observer: 1, may_repeat: false },
                 leads,
             );
         };
@@ -476,7 +476,7 @@ fn the_longest_overlap_of_two_assumed_holds_is_reported() {
 
 #[test]
 fn an_observer_may_repeat_a_leader_on_a_new_stream_but_not_move_backward() {
-    let observes = |scenario: &mut Scenario, stream, key: &str, token| {
+    let observes = |scenario: &mut Scenario, key: &str, token| {
         let response = Response::Leader {
             revision: 18,
             key: key.to_owned(),
@@ -487,20 +487,20 @@ fn an_observer_may_repeat_a_leader_on_a_new_stream_but_not_move_backward() {
         scenario.call(
             1,
             20,
-            Request::Observe { name: NAME.to_owned(), observer: 1, stream },
+            Request::Observe { name: NAME.to_owned(), observer: 1, may_repeat: true },
             response,
         );
     };
     let mut scenario = in_turn();
-    observes(&mut scenario, 1, B, 3);
-    observes(&mut scenario, 2, B, 3);
+    observes(&mut scenario, B, 3);
+    observes(&mut scenario, B, 3);
     scenario.passes();
-    observes(&mut scenario, 3, A, 2);
+    observes(&mut scenario, A, 2);
     scenario.finds(Rule::Leader);
     // C leaves before its turn.
     let mut scenario = three();
     scenario.releases(6, C);
-    observes(&mut scenario, 1, C, 4);
+    observes(&mut scenario, C, 4);
     scenario.finds(Rule::Leader);
 }
 
