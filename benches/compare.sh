@@ -182,7 +182,7 @@ errors() {
 most_touched_mib=16384
 
 # On a virtual machine memory that was never used takes several times as long at its first touch, which
-# would count for whoever comes by it: the one whose state grows fastest.
+# would count for the cluster whose state grows fastest.
 touch_memory() {
     local free_mib room_mib
     free_mib=$(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo)

@@ -119,7 +119,7 @@ impl BlockingPool {
         let done = blocking(false, move || {
             let _place = place;
             if given_up.load(Ordering::Relaxed) {
-                return Err(io::Error::other("nobody waits for it"));
+                return Err(io::Error::other("the caller has stopped waiting"));
             }
             Ok(work(&given_up))
         });
@@ -237,7 +237,7 @@ mod tests {
         if steps == STEPS {
             return None;
         }
-        begun.send(()).expect("somebody waits for it");
+        begun.send(()).expect("the test waits for it");
         let nothing = Range::all(KeyRange::One(Bytes::from_static(b"k")));
         (0..100_000_000).try_for_each(|_| view.range_within(steps, &nothing).map(drop)).map(Ok)
     }

@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(first[0].as_ptr(), second[0].as_ptr());
         let large = event(8, 0, LARGEST_KEPT_BYTES, false);
         events.pack(&[large]);
-        let kept = events.kept.lock().expect("nobody panicked");
+        let kept = events.kept.lock().expect("no thread panicked");
         assert!(kept.iter().flatten().all(|kept| kept.packed.len() <= LARGEST_KEPT_BYTES));
     }
 }

@@ -141,11 +141,11 @@ async fn run(name: String, value: Option<String>, guard: Guard) -> ExitCode {
         Ok(endpoints) => endpoints,
         Err(error) => return failed(&error, 2),
     };
-    let told = waiting::show(endpoints.clone(), name.clone(), wanted.owner.clone());
+    let progress = waiting::show(endpoints.clone(), name.clone(), wanted.owner.clone());
     let mut session = Session::new(endpoints, wanted);
     let taken = tokio::select! {
         taken = session.take() => taken,
-        never = told, if io::stderr().is_terminal() => match never {},
+        never = progress, if io::stderr().is_terminal() => match never {},
         signal = signals.next() => {
             session.abandon().await;
             return ExitCode::from(128 + u8::try_from(signal.as_raw()).unwrap_or(0));

@@ -481,14 +481,14 @@ pub(super) fn variable(flag: &str) -> String {
 /// Formats an error of the command-line parser as one line. Not for help and version texts.
 pub fn one_line(error: &clap::Error) -> String {
     let text = error.render().to_string();
-    let told: Vec<&str> = text
+    let message: Vec<&str> = text
         .lines()
         .map(str::trim)
         .take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"))
         // These tips suggest something that would be parsed as a value.
         .filter(|line| !line.is_empty() && !line.starts_with("tip: to pass"))
         .collect();
-    let told = told.join(" ");
-    let told = told.strip_prefix("error: ").unwrap_or(&told);
-    format!("{told}; see --help for what is accepted")
+    let message = message.join(" ");
+    let message = message.strip_prefix("error: ").unwrap_or(&message);
+    format!("{message}; see --help for what is accepted")
 }

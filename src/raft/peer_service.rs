@@ -359,7 +359,7 @@ impl raft_server::Raft for PeerService {
         self.check_participation()?;
         let request: wire::TransferRequest = frame::decode(request.get_ref())?;
         self.contact.is_transferring.store(true, Ordering::Relaxed);
-        // It is off while the leader is heard.
+        // openraft's timer is off while the leader's messages arrive.
         self.raft.runtime_config().tick(true);
         let answer = self.raft.handle_transfer_leader(request.into()).await;
         let answer = wire::TransferResponse::from(answer.map_err(unavailable)?);

@@ -51,9 +51,9 @@ mod tests {
         for name in [path, abstract_name] {
             let socket = UnixDatagram::bind_addr(&address(&name).unwrap()).unwrap();
             send(&name, State::Ready).unwrap();
-            let mut told = [0; 64];
-            let length = socket.recv(&mut told).unwrap();
-            assert_eq!(&told[..length], b"READY=1\n", "{name:?}");
+            let mut message = [0; 64];
+            let length = socket.recv(&mut message).unwrap();
+            assert_eq!(&message[..length], b"READY=1\n", "{name:?}");
         }
     }
 }

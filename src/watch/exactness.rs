@@ -212,9 +212,9 @@ fn run_schedule(seed: u64) {
         client.check(&fixture.history, fixture.store.revision(), &fixture.store);
         let live = client.observers.len();
         client.stream.request_progress();
-        let told = ready(&mut client.stream);
+        let progress = ready(&mut client.stream);
         let revision = fixture.store.revision();
-        assert_eq!(told, (live > 0).then_some(Delivery::Progress { id: None, revision }));
+        assert_eq!(progress, (live > 0).then_some(Delivery::Progress { id: None, revision }));
     }
 }
 
@@ -277,7 +277,7 @@ fn watches_that_join_while_a_thread_writes_miss_nothing() {
         .enable_time()
         .build()
         .unwrap();
-    runtime.spawn(fixture.hub.clone().keep_waking());
+    runtime.spawn(fixture.hub.clone().run_deferred_wake_ups());
     let last = Arc::new(AtomicI64::new(0));
     let followers: Vec<_> = (0..24)
         .map(|seed| {

@@ -131,7 +131,7 @@ impl Hub {
 
     /// Wakes the streams whose wake-up was deferred, in rounds with pauses in between. Runs forever. Each
     /// member needs one such task, otherwise events with many watchers are not delivered.
-    pub async fn keep_waking(self) {
+    pub async fn run_deferred_wake_ups(self) {
         let mut last_round = Instant::now();
         loop {
             self.0.round_due.notified().await;

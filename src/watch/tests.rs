@@ -750,7 +750,7 @@ fn dropping_a_deferred_stream_leaves_nothing_behind() {
 async fn a_round_begins_at_once_after_a_rest_and_else_after_the_pause() {
     let mut fixture = Fixture::new();
     fixture.crowd();
-    tokio::spawn(fixture.hub.clone().keep_waking());
+    tokio::spawn(fixture.hub.clone().run_deferred_wake_ups());
     let mut stream = fixture.stream();
     watch(&mut stream, one("a"), 0);
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -765,7 +765,7 @@ async fn a_round_begins_at_once_after_a_rest_and_else_after_the_pause() {
 #[tokio::test]
 async fn wake_ups_are_deferred_only_with_many_watchers_and_lose_no_events() {
     let mut fixture = Fixture::new();
-    tokio::spawn(fixture.hub.clone().keep_waking());
+    tokio::spawn(fixture.hub.clone().run_deferred_wake_ups());
     let mut streams: Vec<WatchStream> = (0..100).map(|_| fixture.stream()).collect();
     watch(&mut streams[0], one("a"), 0);
     fixture.put("a", "1");

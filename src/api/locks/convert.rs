@@ -93,9 +93,9 @@ impl Moment<'_> {
         }
     }
 
-    pub fn hold_response(&self, tell: ToClient) -> pb::HoldResponse {
+    pub fn hold_response(&self, message: ToClient) -> pb::HoldResponse {
         let holder = |not: &NotGranted| not.holder.as_ref().map(|key| self.place(key, 0, not.now));
-        let response = match tell {
+        let response = match message {
             ToClient::Queued { lease, place } => Response::Queued(hold_response::Queued {
                 position: count(place.ahead),
                 holder: holder(&place),

@@ -104,7 +104,7 @@ struct Observer {
 impl Observer {
     async fn run(mut self) {
         loop {
-            let heard = match self.answers.message().await {
+            let observed = match self.answers.message().await {
                 Ok(Some(answer)) => answer.kv.map(|kv| kv.value).unwrap_or_default(),
                 Ok(None) => {
                     return self.failed(&Status::unavailable("the server ended the stream"));
@@ -112,7 +112,7 @@ impl Observer {
                 Err(status) => return self.failed(&status),
             };
             let now = Instant::now();
-            let stamp = heard.first_chunk::<STAMP_BYTES>().map_or(0, |s| u64::from_be_bytes(*s));
+            let stamp = observed.first_chunk::<STAMP_BYTES>().map_or(0, |s| u64::from_be_bytes(*s));
             let before = self.newest.swap(stamp, Ordering::Relaxed);
             let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
             if stamp < before {
@@ -143,9 +143,9 @@ pub async fn observe(
     let plan = options.plan();
     let (window, origin) = (Arc::new(plan.window()), Instant::now());
     let tallies: Vec<_> = (0..plan.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
-    let heard: Vec<_> = (0..observers).map(|_| Arc::new(AtomicU64::new(0))).collect();
+    let observed: Vec<_> = (0..observers).map(|_| Arc::new(AtomicU64::new(0))).collect();
     let mut running = JoinSet::new();
-    for (number, newest) in heard.iter().enumerate() {
+    for (number, newest) in observed.iter().enumerate() {
         let request = LeaderRequest { name: election.clone() };
         let answers = ElectionClient::new(channels.of(number))
             .observe(request)
@@ -170,7 +170,7 @@ pub async fn observe(
         newest: Arc::clone(&newest),
     };
     let mut measured = closed_loop(vec![herald], &plan, window, meter).await?;
-    let behind = await_last(&heard, newest.load(Ordering::Relaxed)).await;
+    let behind = await_last(&observed, newest.load(Ordering::Relaxed)).await;
     drop(running);
 
     let proclaimed = std::mem::replace(&mut measured.tally, Tally::new());
@@ -189,10 +189,11 @@ pub async fn observe(
 
 /// Waits until every observer has received the last acknowledged proclamation. Returns how many have not after
 /// [`CATCH_UP`].
-async fn await_last(heard: &[Arc<AtomicU64>], last: u64) -> u64 {
+async fn await_last(observed: &[Arc<AtomicU64>], last: u64) -> u64 {
     let deadline = Instant::now() + CATCH_UP;
     loop {
-        let behind = heard.iter().filter(|heard| heard.load(Ordering::Relaxed) < last).count();
+        let behind =
+            observed.iter().filter(|observed| observed.load(Ordering::Relaxed) < last).count();
         if behind == 0 || Instant::now() >= deadline {
             return behind as u64;
         }

@@ -46,11 +46,11 @@ pub async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, 
 pub async fn watch(
     endpoints: &mut Endpoints,
     name: &str,
-    tell: &mut impl FnMut(Lock) -> Result<(), LocksError>,
+    on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
     // Read before opening the watch, because a rejected watch does not trigger a new login.
     let mut last = queue(endpoints, name).await?;
-    tell(timed(endpoints, last.clone()).await?)?;
+    on_change(timed(endpoints, last.clone()).await?)?;
     let prefix = format!("{name}/");
     let create = WatchCreateRequest {
         range_end: end_of(prefix.as_bytes()),
@@ -78,7 +78,7 @@ pub async fn watch(
         let now = queue(endpoints, name).await?;
         if now != last {
             last = now;
-            tell(timed(endpoints, last.clone()).await?)?;
+            on_change(timed(endpoints, last.clone()).await?)?;
         }
     }
 }
@@ -213,11 +213,11 @@ mod tests {
             key("1f", 8, 0x1f),
         ];
         let locks = locks(found);
-        let told: Vec<(&[u8], i64, i64)> = locks
+        let listed: Vec<(&[u8], i64, i64)> = locks
             .iter()
             .map(|lock| (&lock.name[..], lock.holder.as_ref().unwrap().token, lock.waiting))
             .collect();
-        assert_eq!(told, [(&b"a"[..], 9, 1), (&b"b/c"[..], 6, 0)]);
+        assert_eq!(listed, [(&b"a"[..], 9, 1), (&b"b/c"[..], 6, 0)]);
     }
 
     #[test]

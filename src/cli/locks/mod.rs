@@ -321,7 +321,7 @@ async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>
 /// used and prints the current state again.
 async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), LocksError> {
     let mut header = !json;
-    let mut tell = |lock: Lock| {
+    let mut on_change = |lock: Lock| {
         print(&[lock], json, |locks| {
             let text = table::of_locks(locks);
             let rows = if header { 0 } else { text.find('\n').map_or(0, |at| at + 1) };
@@ -337,9 +337,9 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
         let why = match opened.await {
             Err(error) if error.is_unimplemented() => {
                 inferred::say();
-                inferred::watch(&mut endpoints, name, &mut tell).await?
+                inferred::watch(&mut endpoints, name, &mut on_change).await?
             }
-            opened => follow(opened?, &mut tell).await?,
+            opened => follow(opened?, &mut on_change).await?,
         };
         eprintln!("holdfast: {}: reopening the watch: {why}", endpoints.address());
         endpoints.turn();
@@ -350,11 +350,11 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
 /// Prints all received states until the stream ends. Returns the reason for that.
 async fn follow(
     mut answers: tonic::Streaming<WatchResponse>,
-    tell: &mut impl FnMut(Lock) -> Result<(), LocksError>,
+    on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
     loop {
         match answers.message().await {
-            Ok(Some(answer)) => answer.lock.map_or(Ok(()), &mut *tell)?,
+            Ok(Some(answer)) => answer.lock.map_or(Ok(()), &mut *on_change)?,
             Ok(None) => return Ok("the stream ended".to_owned()),
             Err(status) => return Ok(reason(&status)),
         }

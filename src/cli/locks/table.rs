@@ -150,8 +150,8 @@ fn forced_json(forced: &Forced) -> Value {
     })
 }
 
-fn shown(told: &str) -> String {
-    if told.is_empty() { NOTHING.to_owned() } else { printable(told) }
+fn shown(text: &str) -> String {
+    if text.is_empty() { NOTHING.to_owned() } else { printable(text) }
 }
 
 fn text_of(value: &Bytes) -> String {

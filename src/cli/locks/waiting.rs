@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Prints the holder of lock `name` on standard error while `owner` waits for it: after a second, and whenever
 /// the holder or the position has changed. Never returns.
 pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infallible {
-    let mut told = None;
+    let mut last_shown = None;
     tokio::time::sleep(FIRST_LOOK).await;
     loop {
         // Errors are reported at the end of the wait.
@@ -24,9 +24,9 @@ pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infa
         {
             let before = lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
             let state = Some((holder.token, before));
-            if told != state && holder.owner != owner {
+            if last_shown != state && holder.owner != owner {
                 eprintln!("holdfast: waiting for {name}: {}", text(&lock, before));
-                told = state;
+                last_shown = state;
             }
         }
         tokio::time::sleep(INTERVAL).await;

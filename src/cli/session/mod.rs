@@ -230,8 +230,8 @@ fn publish(publisher: &watch::Sender<HoldState>, news: HoldState) {
 }
 
 /// Replaces the control characters in a text from other clients, which could disturb the terminal.
-pub fn printable(told: &str) -> String {
-    told.chars().map(|char| if char.is_control() { '?' } else { char }).collect()
+pub fn printable(text: &str) -> String {
+    text.chars().map(|char| if char.is_control() { '?' } else { char }).collect()
 }
 
 /// The owner of a place, for people. Shows the key if the name is unknown.

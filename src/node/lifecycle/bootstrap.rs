@@ -281,7 +281,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     #[cfg(feature = "next-release")]
     tasks.spawn(node.clone().propose_marks());
     tasks.spawn(node.clone().run_disk_space_check());
-    tasks.spawn(node.hub().clone().keep_waking());
+    tasks.spawn(node.hub().clone().run_deferred_wake_ups());
     if let Some(asked) = settings.auto_compaction {
         tasks.spawn(node.clone().run_auto_compaction(asked));
     }
