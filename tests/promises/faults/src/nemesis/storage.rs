@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_client_tests::addresses::connect;
 use holdfast_client_tests::program::target_is_etcd;
 use holdfast_client_tests::wire::Wire;
 use rand::Rng;
@@ -23,8 +24,8 @@ const SLOW_SYNC: Duration = Duration::from_millis(40);
 const REFUSAL: Duration = Duration::from_secs(8);
 
 /// More entries than the others keep behind a snapshot, which is 5,000.
-const ENTRIES_BEHIND: usize = 8000;
-const FILLERS: usize = 32;
+const ENTRIES_BEHIND: u64 = 8000;
+const FILLERS: usize = 4;
 /// The time for a follower to take the snapshots that are due and purge its log.
 const UNTIL_PURGED: Duration = Duration::from_millis(2500);
 
@@ -181,8 +182,11 @@ impl Nemesis<'_> {
         let mut fillers = tokio::task::JoinSet::new();
         for _ in 0..FILLERS {
             let wire = Wire::lazy(&self.members.endpoint(leader));
+            let mut client = connect(&self.members.endpoint(leader)).await;
             fillers.spawn(async move {
-                for _ in 0..ENTRIES_BEHIND / FILLERS + 1 {
+                // Commands that arrive together share an entry, so the index counts, not the calls.
+                let goal = last_index(&mut client).await? + ENTRIES_BEHIND;
+                while last_index(&mut client).await? < goal {
                     // Adds a log entry but no revision, because the key does not exist.
                     wire.delete("nobody has this key", "").await.map_err(|e| e.to_string())?;
                 }
@@ -244,6 +248,12 @@ impl Nemesis<'_> {
             Err(why) => Err(why),
         });
     }
+}
+
+async fn last_index(client: &mut etcd_client::Client) -> Result<u64, String> {
+    let status =
+        tokio::time::timeout(RECOVERY, client.status()).await.map_err(|e| e.to_string())?;
+    Ok(status.map_err(|e| e.to_string())?.raft_index())
 }
 
 fn find_files(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
