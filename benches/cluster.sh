@@ -5,7 +5,7 @@ holdfast_bin=${HOLDFAST_BIN:?set HOLDFAST_BIN to the holdfast binary}
 base_port=${BASE_PORT:-24890}
 work_dir=$(mktemp -d)
 pids=()
-trap '{ kill -9 "${pids[@]}"; wait; } 2>/dev/null || true; rm -rf -- "$work_dir"' EXIT
+trap 'exec 2>/dev/null; { kill -9 "${pids[@]}"; wait; } || true; rm -rf -- "$work_dir"' EXIT
 trap 'exit 130' INT TERM
 
 client() { echo "http://127.0.0.1:$((base_port + 2 * $1))"; }
