@@ -13,10 +13,10 @@ FROM scratch
 COPY --from=build /image/holdfast /usr/local/bin/holdfast
 # Links called etcd and etcdctl, for containers that name the program to run, and for their health checks.
 COPY --from=build /image/bin/ /usr/local/bin/
-# A new named volume takes over the owner of what the image has in its place.
+# A new named volume inherits the owner of the image's directory at its mount point.
 COPY --from=build --chown=65532:65532 /image/data /var/lib/holdfast
 USER 65532:65532
-# Where data are by default, also where a file takes the place of these variables.
+# The default location of the data, also when a configuration file replaces these variables.
 WORKDIR /var/lib/holdfast
 # Without any other setting: a cluster of one for clients on this host.
 ENV ETCD_DATA_DIR=/var/lib/holdfast \

@@ -94,7 +94,7 @@ spec:
             - {name: ETCD_ADVERTISE_CLIENT_URLS, value: "http://$(POD_NAME).holdfast-peers:2379"}
             # Answers before there is a leader, so a member that waits for the others is not restarted.
             - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
-            # A folder in the volume, whose root belongs to the file system.
+            # A subdirectory, because the file system keeps its own files in the root of the volume.
             - {name: ETCD_DATA_DIR, value: /var/lib/holdfast/data}
           readinessProbe:
             httpGet: {path: /readyz, port: client}
