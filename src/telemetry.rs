@@ -131,7 +131,7 @@ pub fn init(settings: &LogSettings, clock: Arc<dyn Clock>) -> Result<(), TryInit
 
 /// These modules log a warning for each message to a member that is down or refuses this one, hundreds per
 /// second under load. `node/membership/contacts.rs` reports once which member does not answer, and why.
-const CALLING_THE_DEAD: [&str; 3] = [
+const NOISY_WHEN_PEER_IS_DOWN: [&str; 3] = [
     "openraft::core::raft_core",
     "openraft::replication",
     "openraft::engine::handler::replication_handler",
@@ -139,7 +139,7 @@ const CALLING_THE_DEAD: [&str; 3] = [
 
 /// These modules log errors whenever raft stops during a message or a call, even in an orderly shutdown. The
 /// caller receives the reason, and `server.rs` logs it if it is a fault.
-const ENDED_RAFT: [&str; 3] =
+const NOISY_AT_SHUTDOWN: [&str; 3] =
     ["openraft::core::heartbeat", "openraft::raft::raft_inner", "openraft::raft::stream_append"];
 
 fn targets(level: LogLevel) -> Targets {
@@ -149,9 +149,9 @@ fn targets(level: LogLevel) -> Targets {
         // sled warns if the program `sync` is missing. `storage/sled.rs` does that job itself.
         .with_target("sled", level.filter().min(LevelFilter::ERROR))
         .with_targets(
-            CALLING_THE_DEAD.map(|target| (target, level.filter().min(LevelFilter::ERROR))),
+            NOISY_WHEN_PEER_IS_DOWN.map(|target| (target, level.filter().min(LevelFilter::ERROR))),
         )
-        .with_targets(ENDED_RAFT.map(|target| (target, LevelFilter::OFF)))
+        .with_targets(NOISY_AT_SHUTDOWN.map(|target| (target, LevelFilter::OFF)))
 }
 
 struct LineFormat {

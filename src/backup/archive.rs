@@ -108,7 +108,7 @@ impl Archive {
     }
 
     /// Whether etcd has written the file, or has changed it.
-    pub fn is_of_etcd(&self) -> bool {
+    pub fn is_from_etcd(&self) -> bool {
         matches!(&self.format, Format::Etcd(file) if !file.is_own())
     }
 

@@ -13,7 +13,7 @@ use crate::machine::{Fault, PasswordHash, Permission, Record, StateNumbers, Stat
 use crate::types::{LeaseId, Revision};
 
 /// The maximum number of examples for each kind of difference.
-const MOST_NAMED: usize = 10;
+const MAX_EXAMPLES: usize = 10;
 /// How many consecutive revisions are hashed together.
 const REVISIONS_PER_SPAN: i64 = 1 << 12;
 
@@ -255,8 +255,8 @@ fn name_keys(
             if different.contains(&hasher.hash_one(record.key())) {
                 let states = found.entry(record.key().to_vec()).or_default();
                 states[at] = (!record.is_tombstone()).then(|| record.clone());
-                // A dropped key sorts after `MOST_NAMED` others, so it is never needed again.
-                if found.len() > MOST_NAMED {
+                // A dropped key sorts after `MAX_EXAMPLES` others, so it is never needed again.
+                if found.len() > MAX_EXAMPLES {
                     found.pop_last();
                 }
             }
@@ -324,5 +324,5 @@ fn differing<K: Ord, V: PartialEq>(
         };
         format!("{}: {how}", name(key))
     };
-    (different.len(), different.iter().take(MOST_NAMED).map(describe).collect())
+    (different.len(), different.iter().take(MAX_EXAMPLES).map(describe).collect())
 }

@@ -15,15 +15,15 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::new_cluster::{BUMP_REVISION, Founded, NewMember};
+use super::new_cluster::{BUMP_REVISION, NewMember, RestoredMember};
 use super::offline::{self, SaveError};
 use super::restore::{RestoreError, Restored, restore};
 use crate::machine::RestoreRebase;
 use crate::vfs::{OsVfs, Vfs, create_dir_durably};
 
-const KEPT: &str = "before-new-cluster";
+const OLD_DATA_DIR: &str = "before-new-cluster";
 /// The new data, complete once `member.json` exists.
-const MADE: &str = "new-cluster";
+const NEW_DATA_DIR: &str = "new-cluster";
 /// The new data, after the old ones were moved away.
 const MOVING: &str = "new-cluster.moving";
 const SNAPSHOT: &str = "new-cluster.snapshot";
@@ -48,14 +48,14 @@ pub enum ForceError {
 /// # Errors
 ///
 /// When the data are damaged or the disk is full. The data are unchanged then.
-pub async fn force(member: &NewMember) -> Result<Option<Founded>, ForceError> {
+pub async fn force(member: &NewMember) -> Result<Option<RestoredMember>, ForceError> {
     let data_dir = &member.data_dir;
     let failed = |source| ForceError::Io { path: data_dir.clone(), source };
-    if data_dir.join(KEPT).exists() {
+    if data_dir.join(OLD_DATA_DIR).exists() {
         return Ok(None);
     }
     let snapshot = data_dir.join(SNAPSHOT);
-    let made = data_dir.join(MADE);
+    let made = data_dir.join(NEW_DATA_DIR);
     offline::save(data_dir, &snapshot).await?;
     let _lock = lock(data_dir)?;
     // Left by an interrupted attempt.
@@ -77,7 +77,7 @@ pub async fn force(member: &NewMember) -> Result<Option<Founded>, ForceError> {
 ///
 /// If a disk operation fails.
 pub fn complete(data_dir: &Path) -> Result<(), ForceError> {
-    if !data_dir.join(MADE).exists() && !data_dir.join(MOVING).exists() {
+    if !data_dir.join(NEW_DATA_DIR).exists() && !data_dir.join(MOVING).exists() {
         return Ok(());
     }
     let _lock = lock(data_dir)?;
@@ -96,7 +96,7 @@ fn swap(data_dir: &Path) -> Result<(), ForceError> {
 }
 
 fn move_old(data_dir: &Path) -> io::Result<()> {
-    let (made, kept) = (data_dir.join(MADE), data_dir.join(KEPT));
+    let (made, kept) = (data_dir.join(NEW_DATA_DIR), data_dir.join(OLD_DATA_DIR));
     if !made.join(MEMBER_FILE).exists() {
         return Ok(());
     }
@@ -136,7 +136,7 @@ mod tests {
         for moved in 0..=6 {
             let folder = tempfile::tempdir().unwrap();
             let data = folder.path();
-            let (made, kept) = (data.join(MADE), data.join(KEPT));
+            let (made, kept) = (data.join(NEW_DATA_DIR), data.join(OLD_DATA_DIR));
             fs::create_dir(&made).unwrap();
             for part in PARTS {
                 fs::write(data.join(part), "old").unwrap();

@@ -36,9 +36,9 @@ pub const HEAD_BYTES: usize = 20;
 /// The size of the head of each block, and of the end marker.
 pub const BLOCK_HEAD_BYTES: usize = 8;
 /// A header lists a few members.
-pub const LARGEST_HEADER_BYTES: usize = 1 << 20;
+pub const MAX_HEADER_BYTES: usize = 1 << 20;
 /// A block holds one chunk of an image: pairs of a small total size, plus one of any size.
-pub const LARGEST_BLOCK_BYTES: usize = LARGEST_VALUE_BYTES + (1 << 20);
+pub const MAX_BLOCK_BYTES: usize = LARGEST_VALUE_BYTES + (1 << 20);
 
 pub const HASH_BYTES: usize = 32;
 const ALIGNMENT: u64 = 512;
@@ -93,15 +93,15 @@ impl Encoder {
         bytes.extend((header.len() as u32).to_le_bytes());
         bytes.extend(head_checksum(&bytes, &header).to_le_bytes());
         bytes.extend(header);
-        encoder.note(&bytes);
+        encoder.track(&bytes);
         (encoder, bytes)
     }
 
     /// The next block, with a chunk of an image: neither empty nor larger than
-    /// [`LARGEST_BLOCK_BYTES`].
+    /// [`MAX_BLOCK_BYTES`].
     pub fn block(&mut self, chunk: &[Pair]) -> Vec<u8> {
         let length = payload_bytes(chunk);
-        assert!((1..=LARGEST_BLOCK_BYTES).contains(&length), "a block of {length} bytes");
+        assert!((1..=MAX_BLOCK_BYTES).contains(&length), "a block of {length} bytes");
         let mut bytes = Vec::with_capacity(BLOCK_HEAD_BYTES + length);
         bytes.extend([0; BLOCK_HEAD_BYTES]);
         encode_pairs(chunk, &mut bytes);
@@ -118,7 +118,7 @@ impl Encoder {
         let zeros = end.next_multiple_of(ALIGNMENT) - end;
         self.seal(&mut bytes, 0);
         let padding = vec![0; zeros as usize];
-        self.note(&padding);
+        self.track(&padding);
         bytes.extend(padding);
         bytes.extend(self.hash.finalize());
         bytes
@@ -130,10 +130,10 @@ impl Encoder {
         head[..4].copy_from_slice(&length.to_le_bytes());
         head[4..].copy_from_slice(&block_checksum(self.blocks, length, payload).to_le_bytes());
         self.blocks += 1;
-        self.note(bytes);
+        self.track(bytes);
     }
 
-    fn note(&mut self, bytes: &[u8]) {
+    fn track(&mut self, bytes: &[u8]) {
         self.hash.update(bytes);
         self.written_bytes += bytes.len() as u64;
     }

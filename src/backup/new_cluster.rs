@@ -36,7 +36,7 @@ pub struct NewMember {
 
 /// The identity and state of a restored member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Founded {
+pub struct RestoredMember {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,
     pub summary: StateSummary,
@@ -44,32 +44,32 @@ pub struct Founded {
 
 /// Completes the directory, whose state was copied from `archive` and is described by `summary`.
 pub fn finish(
-    founding: DataDirBuilder,
+    builder: DataDirBuilder,
     member: &NewMember,
     summary: StateSummary,
     archive: &Archive,
     rebase: RestoreRebase,
-) -> Result<Founded, BuildError> {
-    let described = member.identity.cluster_id;
-    let cluster_id = cluster_id(described, archive.content(), archive.is_of_etcd(), rebase);
+) -> Result<RestoredMember, BuildError> {
+    let configured_id = member.identity.cluster_id;
+    let cluster_id = cluster_id(configured_id, archive.content(), archive.is_from_etcd(), rebase);
     let identity = Identity { cluster_id, ..member.identity.clone() };
     // The log continues after this index. Zero would mean an empty log.
     let index = archive.header().applied_index.max(1);
-    founding.finish(&identity, described, &member.members, index, Arc::new(OsVfs))?;
-    Ok(Founded { cluster_id, member_id: identity.member_id, summary })
+    builder.finish(&identity, configured_id, &member.members, index, Arc::new(OsVfs))?;
+    Ok(RestoredMember { cluster_id, member_id: identity.member_id, summary })
 }
 
 /// The id of a cluster restored from a file; never zero. Members that were restored from another
 /// file or with other options, or that started empty, get a different id and are refused.
 fn cluster_id(
-    described: ClusterId,
+    configured_id: ClusterId,
     content: &[u8; HASH_BYTES],
-    is_of_etcd: bool,
+    is_from_etcd: bool,
     rebase: RestoreRebase,
 ) -> ClusterId {
     let mut hash = Sha256::new();
     hash.update(b"holdfast: a cluster that begins with a state\n");
-    hash.update(described.0.to_be_bytes());
+    hash.update(configured_id.0.to_be_bytes());
     hash.update(content);
     hash.update(rebase.bump_revision.to_be_bytes());
     hash.update([u8::from(rebase.mark_compacted)]);
@@ -77,7 +77,7 @@ fn cluster_id(
         hash.update(b"without leases");
     }
     // Release 0.1 restores a different state from such a file, without history, users and roles.
-    if is_of_etcd {
+    if is_from_etcd {
         hash.update(b"with history and users");
     }
     let hash = hash.finalize();

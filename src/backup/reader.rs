@@ -10,8 +10,8 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 
 use super::format::{
-    BLOCK_HEAD_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, LARGEST_BLOCK_BYTES,
-    LARGEST_HEADER_BYTES, MAGIC, block_checksum, head_checksum, may_have_hash, split_pairs,
+    BLOCK_HEAD_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC, MAX_BLOCK_BYTES,
+    MAX_HEADER_BYTES, block_checksum, head_checksum, may_have_hash, split_pairs,
 };
 use crate::machine::Pair;
 
@@ -20,12 +20,12 @@ pub enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("this is not a snapshot of Holdfast 0.1")]
-    NotOurs,
+    NotHoldfast,
     #[error(
         "the snapshot is in format {found}, this is a program for format {FORMAT}: use the program \
          that wrote it, or a newer one"
     )]
-    OtherFormat { found: u32 },
+    UnsupportedFormat { found: u32 },
     #[error("the file has no hash at its end: {bytes} bytes are not a complete snapshot")]
     NoHash { bytes: u64 },
     #[error("damaged at byte {at}: {what}")]
@@ -117,7 +117,7 @@ impl<R: Read + Seek> Reader<R> {
         self.done = length == 0;
         // The end carries the number of pairs.
         let payload_bytes = if self.done { 8 } else { length as usize };
-        if payload_bytes > LARGEST_BLOCK_BYTES {
+        if payload_bytes > MAX_BLOCK_BYTES {
             return Err(damaged(at, format!("a block of {payload_bytes} bytes")));
         }
         let payload = self.read_bytes(payload_bytes)?;
@@ -147,17 +147,17 @@ impl<R: Read + Seek> Reader<R> {
 
     fn read_header(&mut self) -> Result<Header, ReadError> {
         if self.end < HEAD_BYTES as u64 {
-            return Err(ReadError::NotOurs);
+            return Err(ReadError::NotHoldfast);
         }
         let head: [u8; HEAD_BYTES] = self.read_array()?;
         if head[..8] != MAGIC {
-            return Err(ReadError::NotOurs);
+            return Err(ReadError::NotHoldfast);
         }
         let (format, length, checksum) = (u32_at(&head, 8), u32_at(&head, 12), u32_at(&head, 16));
         if format != FORMAT {
-            return Err(ReadError::OtherFormat { found: format });
+            return Err(ReadError::UnsupportedFormat { found: format });
         }
-        if length as usize > LARGEST_HEADER_BYTES {
+        if length as usize > MAX_HEADER_BYTES {
             return Err(damaged(12, format!("a header of {length} bytes")));
         }
         let header = self.read_bytes(length as usize)?;
@@ -288,12 +288,12 @@ mod tests {
 
     #[test]
     fn other_files_and_other_formats_are_told_apart() {
-        assert!(matches!(read(b"", true), Err(ReadError::NotOurs)));
-        assert!(matches!(read(&[0; 1024], true), Err(ReadError::NotOurs)));
+        assert!(matches!(read(b"", true), Err(ReadError::NotHoldfast)));
+        assert!(matches!(read(&[0; 1024], true), Err(ReadError::NotHoldfast)));
         let (header, blocks) = example();
         let mut file = encode(&header, &blocks);
         file[8] = 2;
-        assert!(matches!(read(&file, true), Err(ReadError::OtherFormat { found: 2 })));
+        assert!(matches!(read(&file, true), Err(ReadError::UnsupportedFormat { found: 2 })));
     }
 
     #[test]

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use super::archive::{Archive, ArchiveError};
 use super::format::Header;
-use super::new_cluster::{Founded, NewMember, finish};
+use super::new_cluster::{NewMember, RestoredMember, finish};
 use super::summary::{Pairs, StateSummary, Summarizer};
 use crate::machine::{Fault, HashKv, KeysOnLeases, Machine, Pair, RestoreRebase};
 use crate::node::restore::{BuildError, DataDirBuilder};
 
 /// A batch is written once it has this many pairs, or this many bytes of keys and values.
-const PAIRS_AT_ONCE: usize = 1_000;
-const BYTES_AT_ONCE: usize = 1 << 20;
+const BATCH_PAIRS: usize = 1_000;
+const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -19,18 +19,18 @@ pub enum RestoreError {
     File { path: PathBuf, source: ArchiveError },
     #[error("{}: {source}", path.display())]
     State { path: PathBuf, source: Fault },
-    #[error("{}: its header says revision {said}, its state is at {found}", path.display())]
-    OtherRevision { path: PathBuf, said: i64, found: i64 },
+    #[error("{}: its header says revision {declared}, its state is at {found}", path.display())]
+    RevisionMismatch { path: PathBuf, declared: i64, found: i64 },
     #[error(transparent)]
-    Founding(#[from] BuildError),
+    Build(#[from] BuildError),
 }
 
 /// An error without the file in which it was found.
 enum Failure {
     File(ArchiveError),
     State(Fault),
-    Founding(BuildError),
-    OtherRevision { said: i64, found: i64 },
+    Build(BuildError),
+    RevisionMismatch { declared: i64, found: i64 },
 }
 
 impl From<ArchiveError> for Failure {
@@ -47,7 +47,7 @@ impl From<Fault> for Failure {
 
 impl From<BuildError> for Failure {
     fn from(error: BuildError) -> Failure {
-        Failure::Founding(error)
+        Failure::Build(error)
     }
 }
 
@@ -57,9 +57,9 @@ impl Failure {
         match self {
             Failure::File(source) => RestoreError::File { path, source },
             Failure::State(source) => RestoreError::State { path, source },
-            Failure::Founding(error) => RestoreError::Founding(error),
-            Failure::OtherRevision { said, found } => {
-                RestoreError::OtherRevision { path, said, found }
+            Failure::Build(error) => RestoreError::Build(error),
+            Failure::RevisionMismatch { declared, found } => {
+                RestoreError::RevisionMismatch { path, declared, found }
             }
         }
     }
@@ -68,10 +68,10 @@ impl Failure {
 /// The result of a restore.
 #[derive(Debug)]
 pub struct Restored {
-    pub founded: Founded,
+    pub founded: RestoredMember,
     /// The header of the file.
     pub header: Header,
-    pub is_of_etcd: bool,
+    pub is_from_etcd: bool,
     pub hash_checked: bool,
     /// Keys that named a lease which does not exist; they have none now.
     pub orphans: usize,
@@ -110,7 +110,7 @@ fn restore_from(
         left = Some(keys);
     }
     let mut copy = Copy {
-        founding: DataDirBuilder::begin(&member.data_dir)?,
+        builder: DataDirBuilder::begin(&member.data_dir)?,
         summarizer: Summarizer::default(),
         batch: Vec::new(),
         batch_bytes: 0,
@@ -129,18 +129,18 @@ fn restore_from(
         }
     })?;
     copy.write()?;
-    let Copy { founding, summarizer, .. } = copy;
+    let Copy { builder, summarizer, .. } = copy;
     let summary = summarizer.finish()?;
     let header = archive.header().clone();
     check_revision(&header, summary.revision - rebase.bump_revision)?;
-    let founded = finish(founding, member, summary, &archive, rebase)?;
-    let (is_of_etcd, hash_checked) = (archive.is_of_etcd(), archive.is_hash_checked());
-    Ok(Restored { founded, header, is_of_etcd, hash_checked, orphans: archive.orphans() })
+    let founded = finish(builder, member, summary, &archive, rebase)?;
+    let (is_from_etcd, hash_checked) = (archive.is_from_etcd(), archive.is_hash_checked());
+    Ok(Restored { founded, header, is_from_etcd, hash_checked, orphans: archive.orphans() })
 }
 
 /// Copies a state into a data directory in batches.
 struct Copy<'a> {
-    founding: DataDirBuilder,
+    builder: DataDirBuilder,
     summarizer: Summarizer,
     batch: Vec<Pair>,
     batch_bytes: usize,
@@ -153,7 +153,7 @@ impl Copy<'_> {
         self.summarizer.note(&pair)?;
         self.batch_bytes += pair.0.len() + pair.1.len();
         self.batch.push(pair);
-        if self.batch.len() >= PAIRS_AT_ONCE || self.batch_bytes >= BYTES_AT_ONCE {
+        if self.batch.len() >= BATCH_PAIRS || self.batch_bytes >= BATCH_BYTES {
             self.write()?;
         }
         Ok(())
@@ -162,7 +162,7 @@ impl Copy<'_> {
     fn write(&mut self) -> Result<(), BuildError> {
         self.copied_bytes += std::mem::take(&mut self.batch_bytes) as u64;
         (self.progress)(self.copied_bytes);
-        self.founding.write(self.batch.drain(..))
+        self.builder.write(self.batch.drain(..))
     }
 }
 
@@ -222,7 +222,7 @@ fn inspect_file(file: &Path) -> Result<Contents, Failure> {
 
 fn check_revision(header: &Header, found: i64) -> Result<(), Failure> {
     match header.revision {
-        said if said == found => Ok(()),
-        said => Err(Failure::OtherRevision { said, found }),
+        declared if declared == found => Ok(()),
+        declared => Err(Failure::RevisionMismatch { declared, found }),
     }
 }

@@ -23,9 +23,9 @@ use crate::node::{Failure, Node, until_true};
 pub const ETCD_FORMAT_SINCE: u32 = 1;
 
 /// The maximum number of concurrent snapshots on a member; further ones are refused.
-pub const MOST_AT_ONCE: usize = 4;
+pub const MAX_CONCURRENT_SAVES: usize = 4;
 /// A snapshot is aborted if its client accepts no piece for this long.
-const TAKE_WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum average rate since the start, enforced after the grace period. At this rate a GiB
 /// takes 70 minutes.
 const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
@@ -45,27 +45,27 @@ pub struct Piece {
 
 /// Hands out snapshots of a member's state.
 pub struct Saves {
-    places: Arc<Semaphore>,
-    take_within: Duration,
+    permits: Arc<Semaphore>,
+    send_timeout: Duration,
 }
 
 impl Default for Saves {
     fn default() -> Saves {
-        Saves::with_patience(TAKE_WITHIN)
+        Saves::with_timeout(SEND_TIMEOUT)
     }
 }
 
 impl Saves {
     /// Gives clients this long to take a piece.
-    pub fn with_patience(take_within: Duration) -> Saves {
-        Saves { places: Arc::new(Semaphore::new(MOST_AT_ONCE)), take_within }
+    pub fn with_timeout(send_timeout: Duration) -> Saves {
+        Saves { permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SAVES)), send_timeout }
     }
 
     /// The state applied on `node` now, as the pieces of a file.
     ///
     /// # Errors
     ///
-    /// [`Failure::TooManyRequests`] while [`MOST_AT_ONCE`] are in progress. The stream ends with
+    /// [`Failure::TooManyRequests`] while [`MAX_CONCURRENT_SAVES`] are in progress. The stream ends with
     /// [`Failure::Stopping`] when the member stops, and with [`Failure::TimedOut`] when the client
     /// stops reading or reads too slowly.
     pub fn begin(
@@ -76,15 +76,15 @@ impl Saves {
         if *stopping.borrow() {
             return Err(Failure::Stopping);
         }
-        let place = self.places.clone().try_acquire_owned();
-        let place = place.map_err(|_| Failure::TooManyRequests)?;
+        let permit = self.permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| Failure::TooManyRequests)?;
         let (image, applied_index) = node.image();
         let header = header_of(node, image.revision(), applied_index);
-        let (take_within, in_etcd_format) = (self.take_within, node.supports(ETCD_FORMAT_SINCE));
+        let (send_timeout, in_etcd_format) = (self.send_timeout, node.supports(ETCD_FORMAT_SINCE));
         let (pieces, taken) = mpsc::channel(PIECES_AHEAD);
         let (end, ended) = oneshot::channel();
         node.background().spawn(async move {
-            let pieces = Pieces::new(pieces, take_within);
+            let pieces = Pieces::new(pieces, send_timeout);
             let sent = async {
                 match in_etcd_format {
                     true => send_in_etcd_format(image, header, pieces).await,
@@ -95,7 +95,7 @@ impl Saves {
                 result = sent => result,
                 () = until_true(&mut stopping) => Err(Failure::Stopping),
             };
-            drop(place);
+            drop(permit);
             // The send fails if the client has disconnected.
             let _ = end.send(end_of);
         });
@@ -123,11 +123,11 @@ fn header_of(node: &Node, revision: i64, applied_index: u64) -> Header {
 /// The sending end of a snapshot stream.
 struct Pieces {
     pieces: mpsc::Sender<Piece>,
-    take_within: Duration,
+    send_timeout: Duration,
     remaining_bytes: u64,
     /// When the first piece was ready.
-    began: Instant,
-    taken_bytes: u64,
+    started_at: Instant,
+    sent_bytes: u64,
 }
 
 /// Whether a client that has taken `bytes` in `time` would hold the history for too long.
@@ -136,13 +136,19 @@ fn is_too_slow(bytes: u64, time: Duration) -> bool {
 }
 
 impl Pieces {
-    fn new(pieces: mpsc::Sender<Piece>, take_within: Duration) -> Pieces {
-        Pieces { pieces, take_within, remaining_bytes: 0, began: Instant::now(), taken_bytes: 0 }
+    fn new(pieces: mpsc::Sender<Piece>, send_timeout: Duration) -> Pieces {
+        Pieces {
+            pieces,
+            send_timeout,
+            remaining_bytes: 0,
+            started_at: Instant::now(),
+            sent_bytes: 0,
+        }
     }
 
     /// Sets the size of the file and starts measuring the rate.
     fn begin(&mut self, bytes: u64) {
-        (self.remaining_bytes, self.began) = (bytes, Instant::now());
+        (self.remaining_bytes, self.started_at) = (bytes, Instant::now());
     }
 
     /// Yields to other tasks. Fails if the client has disconnected.
@@ -161,13 +167,13 @@ impl Pieces {
             self.remaining_bytes -= piece.len() as u64;
             let length = piece.len() as u64;
             let piece = Piece { bytes: piece, remaining_bytes: self.remaining_bytes };
-            match tokio::time::timeout(self.take_within, self.pieces.send(piece)).await {
-                Ok(Ok(())) => self.taken_bytes += length,
+            match tokio::time::timeout(self.send_timeout, self.pieces.send(piece)).await {
+                Ok(Ok(())) => self.sent_bytes += length,
                 // The client has disconnected, so it never receives this error.
                 Ok(Err(_)) => return Err(Failure::Stopping),
                 Err(_) => return Err(Failure::TimedOut),
             }
-            if is_too_slow(self.taken_bytes, self.began.elapsed()) {
+            if is_too_slow(self.sent_bytes, self.started_at.elapsed()) {
                 return Err(Failure::TimedOut);
             }
         }
@@ -224,7 +230,7 @@ mod tests {
     /// How many bytes of a file of `size` a client receives if it reads one piece per `pause`.
     async fn take(size: usize, pause: Duration) -> (usize, Result<(), Failure>) {
         let (pieces, mut taken) = mpsc::channel(PIECES_AHEAD);
-        let mut pieces = Pieces::new(pieces, TAKE_WITHIN);
+        let mut pieces = Pieces::new(pieces, SEND_TIMEOUT);
         pieces.remaining_bytes = size as u64;
         let sending = tokio::spawn(async move { pieces.put(vec![0; size]).await });
         let mut bytes = 0;
@@ -242,11 +248,11 @@ mod tests {
         let (bytes, ended) = take(size, Duration::from_millis(200)).await;
         assert_eq!((bytes, ended), (size, Ok(())));
 
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (bytes, ended) = take(size, Duration::from_secs(9)).await;
         assert_eq!(ended, Err(Failure::TimedOut));
         assert!(bytes < 1 << 20, "{bytes}");
-        assert!(began.elapsed() < 2 * GRACE, "{:?}", began.elapsed());
+        assert!(started_at.elapsed() < 2 * GRACE, "{:?}", started_at.elapsed());
         // The grace period lets a short file finish below the minimum rate.
         let (bytes, ended) = take(512 << 10, Duration::from_secs(9)).await;
         assert_eq!((bytes, ended), (512 << 10, Ok(())));

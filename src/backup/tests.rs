@@ -10,7 +10,7 @@ use super::bolt::{Bolt, BoltError};
 use super::compare::{Comparison, compare};
 use super::etcd::{self, EtcdError, EtcdFile};
 use super::format::{Encoder, HASH_BYTES, Header};
-use super::new_cluster::{Founded, NewMember};
+use super::new_cluster::{NewMember, RestoredMember};
 use super::restore::{RestoreError, Restored, check, inspect, restore};
 use super::summary::StateSummary;
 use crate::machine::tests::{Member, Random, everything, grant, key, put, put_on, random_command};
@@ -34,14 +34,14 @@ const UNCHANGED: RestoreRebase =
 const DEFAULT: RestoreRebase =
     RestoreRebase { bump_revision: 1_000_000_000, mark_compacted: true, forget_leases: false };
 
-struct Scene {
+struct Fixture {
     folder: tempfile::TempDir,
     made: usize,
 }
 
-impl Scene {
-    fn new() -> Scene {
-        Scene { folder: tempfile::tempdir().expect("a temporary folder"), made: 0 }
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture { folder: tempfile::tempdir().expect("a temporary folder"), made: 0 }
     }
 
     fn path(&mut self, what: &str) -> PathBuf {
@@ -72,7 +72,7 @@ impl Scene {
         }
     }
 
-    fn restored(&mut self, file: &Path, rebase: RestoreRebase) -> (Founded, Machine) {
+    fn restored(&mut self, file: &Path, rebase: RestoreRebase) -> (RestoredMember, Machine) {
         let member = self.member();
         let restored = restore(file, true, rebase, &member, &mut |_| {}).expect("a whole snapshot");
         (restored.founded, load(&member.data_dir))
@@ -140,7 +140,7 @@ fn without_members(machine: &Machine) -> Machine {
 
 #[test]
 fn a_restored_state_is_the_saved_one() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let mut labels = 0;
     for seed in 0..6 {
         let mut random = Random::new(seed);
@@ -185,7 +185,7 @@ fn a_restored_state_is_the_saved_one() {
 
 #[test]
 fn leases_keep_what_they_had_left_and_locks_their_holders() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let mut member = Member::new();
     member.apply_at(1_000, grant(7, 60));
     member.apply_at(31_000, Command::Put(put_on("with", "lease", 7)));
@@ -221,7 +221,7 @@ fn with_lock() -> Member {
 
 #[test]
 fn leases_and_locks_stay_behind_on_request() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let file = scene.file(&snapshot_of(&with_lock().machine));
     let (founded, _) = scene.restored(&file, DEFAULT);
     assert_eq!((founded.summary.leases, founded.summary.locks), (1, 1));
@@ -235,7 +235,7 @@ fn leases_and_locks_stay_behind_on_request() {
 
 #[test]
 fn a_second_cluster_from_a_file_gives_out_no_token_of_the_first() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let file = scene.file(&snapshot_of(&with_lock().machine));
     let mut last = 0;
     for unix_ms in [1_700_000_000_000, 1_700_000_001_000] {
@@ -262,7 +262,7 @@ fn a_second_cluster_from_a_file_gives_out_no_token_of_the_first() {
 
 #[test]
 fn members_restored_from_one_file_agree_and_from_two_do_not() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let mut member = Member::new();
     member.apply(Command::Put(put("a", "1")));
     let file = scene.file(&snapshot_of(&member.machine));
@@ -285,7 +285,7 @@ fn attempt(
 
 #[test]
 fn a_refused_file_leaves_nothing_and_a_full_directory_is_left_alone() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let mut machine = Member::new();
     machine.apply(Command::Put(put("a", "1")));
     let mut bytes = snapshot_of(&machine.machine);
@@ -307,7 +307,7 @@ fn a_refused_file_leaves_nothing_and_a_full_directory_is_left_alone() {
     fs::remove_file(member.data_dir.join("precious")).expect("removed");
     attempt(&whole, DEFAULT, &member).expect("a whole file, an empty folder");
     let again = attempt(&whole, DEFAULT, &member).expect_err("a member's by now");
-    assert!(matches!(again, RestoreError::Founding(BuildError::DataDir(_))), "{again}");
+    assert!(matches!(again, RestoreError::Build(BuildError::DataDir(_))), "{again}");
 
     let beyond =
         RestoreRebase { bump_revision: i64::MAX - 1, mark_compacted: true, forget_leases: false };
@@ -470,12 +470,12 @@ fn a_file_in_the_form_of_etcd_3_6_is_read_as_that_of_3_5() {
 
 #[test]
 fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let file = scene.file(ETCD);
     let member = scene.member();
     let restored = attempt(&file, RestoreRebase { bump_revision: 100, ..DEFAULT }, &member);
     let restored = restored.expect("whole");
-    assert!(restored.hash_checked && restored.is_of_etcd);
+    assert!(restored.hash_checked && restored.is_from_etcd);
     let summary = restored.founded.summary;
     assert_eq!((summary.revision, summary.compacted, summary.keys), (108, 108, 53));
     let machine = load(&member.data_dir);
@@ -511,7 +511,7 @@ fn compared(one: &Path, other: &Path, with_revisions: bool) -> Comparison {
 
 #[test]
 fn a_comparison_names_what_differs_and_nothing_else() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let mut member = with_lock();
     for n in 0..5_000 {
         member.apply(Command::Put(put(&format!("many/{n}"), "1")));
@@ -545,10 +545,10 @@ fn a_comparison_names_what_differs_and_nothing_else() {
 
 #[test]
 fn a_file_that_etcd_has_changed_is_read_as_one_of_etcd() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let mut bytes = in_etcd_format(&with_lock().machine);
     let own = scene.file(&bytes);
-    assert!(!Archive::open(&own, true).expect("whole").is_of_etcd());
+    assert!(!Archive::open(&own, true).expect("whole").is_from_etcd());
     assert_eq!(check(&own).expect("whole").locks, 1);
     // The newer meta as bbolt leaves it after its first transaction.
     let meta = 4_096 + 16;
@@ -558,7 +558,7 @@ fn a_file_that_etcd_has_changed_is_read_as_one_of_etcd() {
     });
     bytes[meta + 56..meta + 64].copy_from_slice(&checksum.to_le_bytes());
     let changed = scene.file(&bytes[..bytes.len() - HASH_BYTES]);
-    assert!(Archive::open(&changed, true).expect("whole").is_of_etcd());
+    assert!(Archive::open(&changed, true).expect("whole").is_from_etcd());
     assert_eq!(compared(&own, &changed, true).differences, [], "etcd has all of it, too");
 }
 
@@ -619,7 +619,7 @@ fn a_damaged_etcd_file_is_an_error_at_worst() {
 
 #[test]
 fn a_snapshot_that_lost_its_hash_is_refused() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let bytes = in_etcd_format(&with_lock().machine);
     let truncated = scene.file(&bytes[..bytes.len() - HASH_BYTES]);
     let refused = check(&truncated).expect_err("no hash").to_string();
@@ -629,7 +629,7 @@ fn a_snapshot_that_lost_its_hash_is_refused() {
 
 #[test]
 fn the_db_of_a_running_etcd_is_refused() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     let db = scene.file(&etcd_3_6());
     let opened_by_etcd = fs::File::open(&db).expect("a file");
     opened_by_etcd.lock().expect("not locked yet");

@@ -15,7 +15,7 @@ use crate::pb::etcdserverpb::SnapshotRequest;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
 /// How long a member may take to begin, for which it reads all of its state, and between two pieces.
-const PIECE_LIMIT: Duration = Duration::from_secs(120);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
@@ -24,7 +24,7 @@ pub enum DownloadError {
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("{address}: the snapshot was cut off {missing} bytes before its end")]
-    CutOff { address: String, missing: u64 },
+    Truncated { address: String, missing: u64 },
 }
 
 /// Writes a snapshot to the file `path`, which is replaced if it exists. The file is durable on return.
@@ -40,10 +40,10 @@ pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<(), Down
             Err(Failure::Download(error)) => return Err(error),
             Ok(()) => return Ok(()),
         };
-        endpoints.note(&failure);
+        endpoints.record_failure(&failure);
         endpoints.turn();
     }
-    Err(endpoints.out_of_reach().await.into())
+    Err(endpoints.unreachable_error().await.into())
 }
 
 enum Failure {
@@ -58,23 +58,24 @@ impl From<Status> for Failure {
 }
 
 async fn download_from(endpoints: &Endpoints, path: &Path) -> Result<(), Failure> {
-    let of_file = |source| Failure::Download(DownloadError::File { path: path.to_owned(), source });
+    let file_error =
+        |source| Failure::Download(DownloadError::File { path: path.to_owned(), source });
     let mut client = MaintenanceClient::new(endpoints.channel());
     let call = client.snapshot(SnapshotRequest {});
-    let mut pieces = within(PIECE_LIMIT, call).await?.into_inner();
-    let mut file = create_private(path).map_err(of_file)?;
+    let mut pieces = within(CHUNK_TIMEOUT, call).await?.into_inner();
+    let mut file = create_private(path).map_err(file_error)?;
     let (mut progress, mut bytes, mut missing) = (None, 0, 0);
-    while let Some(piece) = within(PIECE_LIMIT, pieces.message()).await? {
-        file.write_all(&piece.blob).map_err(of_file)?;
+    while let Some(piece) = within(CHUNK_TIMEOUT, pieces.message()).await? {
+        file.write_all(&piece.blob).map_err(file_error)?;
         (bytes, missing) = (bytes + piece.blob.len() as u64, piece.remaining_bytes);
         let total = bytes + missing;
         progress.get_or_insert_with(|| Progress::new("saving", total)).show(bytes);
     }
     if missing > 0 || bytes == 0 {
         let address = endpoints.address().to_owned();
-        return Err(Failure::Download(DownloadError::CutOff { address, missing }));
+        return Err(Failure::Download(DownloadError::Truncated { address, missing }));
     }
-    file.sync_all().map_err(of_file)
+    file.sync_all().map_err(file_error)
 }
 
 /// Creates a file that only this user can read, because it has the hashes of passwords. Replaces what is at `path`

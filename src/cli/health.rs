@@ -26,7 +26,7 @@ use crate::pb::etcdserverpb::kv_client::KvClient;
 const KEY: &str = "health";
 
 /// A member that takes longer is not healthy.
-const LIMIT: Duration = Duration::from_secs(3);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The command line of `health`.
 #[derive(Debug, Clone, Args)]
@@ -45,12 +45,12 @@ pub struct Options {
 }
 
 /// An endpoint with the duration of its answer, or the reason why it is not healthy.
-type Finding = (String, Result<Duration, String>);
+type EndpointHealth = (String, Result<Duration, String>);
 
 /// Checks each endpoint once and prints a line for each. Succeeds if all are healthy.
 pub async fn run(options: Options) -> ExitCode {
     let cluster = &options.cluster;
-    let limit = options.timeout.or(cluster.command_timeout).unwrap_or(LIMIT);
+    let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
     let open = |endpoint: String| {
         let member = cluster.open_without_login(std::slice::from_ref(&endpoint))?;
         Ok((endpoint, member))
@@ -65,7 +65,7 @@ pub async fn run(options: Options) -> ExitCode {
         };
     let asked =
         members.into_iter().map(async |(endpoint, member)| (endpoint, ask(&member, limit).await));
-    let findings: Vec<Finding> = join_all(asked).await;
+    let findings: Vec<EndpointHealth> = join_all(asked).await;
     let text = match (options.output.is_json(), options.output.is_table()) {
         (true, _) => json(&findings),
         (_, true) => table(&findings),
@@ -77,7 +77,7 @@ pub async fn run(options: Options) -> ExitCode {
     if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn line((endpoint, answer): &Finding) -> String {
+fn line((endpoint, answer): &EndpointHealth) -> String {
     match answer {
         Ok(took) => format!("{endpoint} is healthy: a read took {took:.1?}\n"),
         Err(why) => format!("{endpoint} is unhealthy: {why}\n"),
@@ -85,16 +85,16 @@ fn line((endpoint, answer): &Finding) -> String {
 }
 
 /// Uses the fields of `etcdctl endpoint health`.
-fn json(findings: &[Finding]) -> String {
-    let object = |(endpoint, answer): &Finding| match answer {
+fn json(findings: &[EndpointHealth]) -> String {
+    let object = |(endpoint, answer): &EndpointHealth| match answer {
         Ok(took) => json!({ "endpoint": endpoint, "health": true, "took": format!("{took:?}") }),
         Err(why) => json!({ "endpoint": endpoint, "health": false, "error": why }),
     };
     json_line(&findings.iter().map(object).collect::<Vec<_>>())
 }
 
-fn table(findings: &[Finding]) -> String {
-    let row = |(endpoint, answer): &Finding| {
+fn table(findings: &[EndpointHealth]) -> String {
+    let row = |(endpoint, answer): &EndpointHealth| {
         let took = answer.as_ref().map_or_else(|_| String::new(), |took| format!("{took:.1?}"));
         let error = answer.as_ref().err().cloned().unwrap_or_default();
         vec![endpoint.clone(), answer.is_ok().to_string(), took, error]
@@ -115,8 +115,9 @@ async fn ask(member: &Endpoints, limit: Duration) -> Result<Duration, String> {
 /// Whether a member that rejected a read with `status` is healthy. A member checks the user and its permissions
 /// only after a quorum has confirmed the read, so such a rejection proves as much as an answer.
 fn is_answered(status: &Status) -> bool {
-    let is_nobody = status.code() == Code::InvalidArgument && status.message().ends_with(NO_USER);
-    status.code() == Code::PermissionDenied || is_nobody
+    let is_anonymous =
+        status.code() == Code::InvalidArgument && status.message().ends_with(NO_USER);
+    status.code() == Code::PermissionDenied || is_anonymous
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use super::supervise::{self, End, OnLost, Rule, Signals};
 const LOST: u8 = 74;
 /// Another client holds the lock.
 const NOT_ACQUIRED: u8 = 75;
-const OUT_OF_REACH: u8 = 76;
+const UNREACHABLE: u8 = 76;
 /// The same codes as in shells.
 const NOT_RUNNABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
@@ -126,7 +126,7 @@ async fn run(name: String, value: Option<String>, guard: Guard) -> ExitCode {
         ttl_seconds: guard.ttl,
         owner: guard.owner.clone().unwrap_or_else(default_owner),
         wait: if guard.only_try { Some(Duration::ZERO) } else { guard.wait },
-        patience: guard.cluster.patience(),
+        time_limit: guard.cluster.time_limit(),
     };
     let failed = |error: &dyn std::fmt::Display, code| {
         eprintln!("holdfast: {error}");
@@ -154,7 +154,7 @@ async fn run(name: String, value: Option<String>, guard: Guard) -> ExitCode {
     match taken {
         Ok(Taken::Granted(place)) => hold(&name, place, &guard, &mut signals).await,
         Ok(Taken::Busy(holder)) => failed(&format!("{name} not acquired: {holder}"), NOT_ACQUIRED),
-        Err(error @ SessionError::OutOfReach(_)) => failed(&error, OUT_OF_REACH),
+        Err(error @ SessionError::Unreachable(_)) => failed(&error, UNREACHABLE),
         Err(error) => failed(&error, 1),
     }
 }
@@ -172,14 +172,16 @@ async fn hold(name: &str, mut place: HeldPlace, guard: &Guard, signals: &mut Sig
         return ExitCode::from(128 + u8::try_from(signal.as_raw()).unwrap_or(0));
     }
     // If the lock is already lost, do not start the command.
-    let begun = place.state.borrow().clone();
-    let end = match &begun {
+    let initial_state = place.state.borrow().clone();
+    let end = match &initial_state {
         HoldState::Lost(reason) => {
             eprintln!("holdfast: the lock is lost: {reason}");
             Ok(End::Lost)
         }
         HoldState::Held { .. } | HoldState::Unconfirmed => match begin(name, &place, guard) {
-            Ok(child) => supervise::supervise(child, &begun, &mut place.state, signals, rule).await,
+            Ok(child) => {
+                supervise::supervise(child, &initial_state, &mut place.state, signals, rule).await
+            }
             Err(error) => Err(error),
         },
     };

@@ -74,21 +74,21 @@ pub unsafe fn forget_empty_variables() {
 pub fn run(command: Command) -> ExitCode {
     match command {
         Command::Bench(options) => bench::run(&options),
-        Command::Health(options) => alone(health::run(options)),
-        Command::Lock(options) => alone(lock::lock(options)),
-        Command::Elect(options) => alone(lock::elect(options)),
-        Command::Locks(options) => alone(locks::run(options)),
-        Command::Elections(options) => alone(locks::elections(options)),
-        Command::Version(options) => alone(version::run(options)),
-        Command::Snapshot(options) => alone(snapshot::run(options)),
+        Command::Health(options) => run_single_threaded(health::run(options)),
+        Command::Lock(options) => run_single_threaded(lock::lock(options)),
+        Command::Elect(options) => run_single_threaded(lock::elect(options)),
+        Command::Locks(options) => run_single_threaded(locks::run(options)),
+        Command::Elections(options) => run_single_threaded(locks::elections(options)),
+        Command::Version(options) => run_single_threaded(version::run(options)),
+        Command::Snapshot(options) => run_single_threaded(snapshot::run(options)),
         Command::Restore(options) => restore::restore(options),
         Command::Import(options) => restore::restore(options),
-        Command::Compare(options) => alone(compare::run(options)),
+        Command::Compare(options) => run_single_threaded(compare::run(options)),
     }
 }
 
 /// One thread is enough for a client that waits most of the time.
-fn alone(command: impl Future<Output = ExitCode>) -> ExitCode {
+fn run_single_threaded(command: impl Future<Output = ExitCode>) -> ExitCode {
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(command),
         Err(error) => {

@@ -22,9 +22,9 @@ use crate::pb::etcdserverpb::{PutRequest, RangeRequest};
 use crate::pb::mvccpb::KeyValue;
 
 /// The interval between reads of the list.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// More members than any cluster has.
-const MOST_MEMBERS: usize = 100;
+const MAX_MEMBERS: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
@@ -59,7 +59,7 @@ pub async fn members(
     let own = format!("{}{}", list.members, config.member_id());
     let urls = config.initial_advertise_peer_urls.iter();
     let value = urls.map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
-    let mut waits_for = 0;
+    let mut last_missing = 0;
     loop {
         let mut found = list.read(&list.members.clone(), true).await?;
         found.truncate(size);
@@ -81,10 +81,10 @@ pub async fn members(
             };
         } else {
             let missing = size - found.len();
-            if std::mem::replace(&mut waits_for, missing) != missing {
+            if std::mem::replace(&mut last_missing, missing) != missing {
                 tracing::info!(size, missing, "waiting for the other members to be listed");
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -121,14 +121,14 @@ impl List {
         let size = found
             .first()
             .and_then(|pair| std::str::from_utf8(&pair.value).ok()?.trim().parse().ok());
-        let size = size.filter(|size| (1..=MOST_MEMBERS).contains(size));
+        let size = size.filter(|size| (1..=MAX_MEMBERS).contains(size));
         size.ok_or_else(|| RegistryError::NoSize(self.size.clone()))
     }
 
     /// Reads the pair of `key`, or all pairs whose keys begin with `key`, the oldest first.
-    async fn read(&mut self, key: &str, all: bool) -> Result<Vec<KeyValue>, SessionError> {
+    async fn read(&mut self, key: &str, is_prefix: bool) -> Result<Vec<KeyValue>, SessionError> {
         // `key` ends with a slash, and `0` is the character after it.
-        let end = key.strip_suffix('/').filter(|_| all).map(|folder| format!("{folder}0"));
+        let end = key.strip_suffix('/').filter(|_| is_prefix).map(|folder| format!("{folder}0"));
         let request = RangeRequest {
             key: key.to_owned().into(),
             range_end: end.unwrap_or_default().into(),
@@ -142,7 +142,7 @@ impl List {
                 async move { KvClient::new(channel).range(request).await }
             };
             match self.endpoints.ask(self.request_timeout, call).await {
-                Err(error @ SessionError::OutOfReach(_)) => wait_after(&error).await,
+                Err(error @ SessionError::Unreachable(_)) => wait_after(&error).await,
                 answer => return Ok(answer?.kvs),
             }
         }
@@ -157,7 +157,7 @@ impl List {
                 async move { KvClient::new(channel).put(request).await }
             };
             match self.endpoints.ask(self.request_timeout, call).await {
-                Err(error @ SessionError::OutOfReach(_)) => wait_after(&error).await,
+                Err(error @ SessionError::Unreachable(_)) => wait_after(&error).await,
                 answer => return answer.map(|_| ()),
             }
         }
@@ -166,5 +166,5 @@ impl List {
 
 async fn wait_after(error: &SessionError) {
     tracing::warn!(%error, "the cluster in --discovery-endpoints does not answer; retrying");
-    tokio::time::sleep(PAUSE).await;
+    tokio::time::sleep(POLL_INTERVAL).await;
 }

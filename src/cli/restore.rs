@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::progress::Progress;
-use crate::backup::new_cluster::{BUMP_REVISION, Founded, NewMember};
+use crate::backup::new_cluster::{BUMP_REVISION, NewMember, RestoredMember};
 use crate::backup::restore::{self as from_file, Restored};
 use crate::config::{ConfigError, MemberArgs, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
@@ -99,7 +99,7 @@ pub fn restore(options: Options) -> ExitCode {
     match restored {
         Ok(restored) => {
             report(&restored, &member);
-            remark(&restored, rebase);
+            print_warnings(&restored, rebase);
             ExitCode::SUCCESS
         }
         Err(error) => refuse(error, ExitCode::FAILURE),
@@ -107,8 +107,8 @@ pub fn restore(options: Options) -> ExitCode {
 }
 
 fn report(restored: &Restored, member: &NewMember) {
-    let Founded { cluster_id, member_id, summary } = restored.founded;
-    if restored.is_of_etcd {
+    let RestoredMember { cluster_id, member_id, summary } = restored.founded;
+    if restored.is_from_etcd {
         println!("etcd was at revision {}", restored.header.revision);
     }
     println!(
@@ -135,11 +135,11 @@ fn report(restored: &Restored, member: &NewMember) {
 }
 
 /// Prints warnings for the operator, one per line.
-fn remark(restored: &Restored, rebase: RestoreRebase) {
-    let Restored { founded, is_of_etcd, hash_checked, orphans, .. } = restored;
+fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
+    let Restored { founded, is_from_etcd, hash_checked, orphans, .. } = restored;
     let bump_revision = rebase.bump_revision;
     // Such a cluster cannot skip the revisions used by an earlier restore of the same file.
-    if founded.summary.version == ClusterVersion::FIRST && (!is_of_etcd || bump_revision > 0) {
+    if founded.summary.version == ClusterVersion::FIRST && (!is_from_etcd || bump_revision > 0) {
         eprintln!(
             "holdfast: the file is from etcd or of cluster version 0. To restore it a second time, give \
              --bump-revision {}, and more each further time: otherwise fencing tokens repeat",
@@ -151,7 +151,7 @@ fn remark(restored: &Restored, rebase: RestoreRebase) {
             "holdfast: no hash was checked: the file has none, or --skip-hash-check was given"
         );
     }
-    if *is_of_etcd && !hash_checked && bump_revision == 0 {
+    if *is_from_etcd && !hash_checked && bump_revision == 0 {
         eprintln!(
             "holdfast: the db of an etcd member that crashed or lagged lacks the last writes, whose revisions would \
              be used again; prefer a file of `etcdctl snapshot save`"

@@ -64,8 +64,8 @@ impl Rule {
     /// When to kill a command that got SIGTERM at `asked`: after the grace period, and at `latest` at the
     /// latest.
     fn kill_at(self, asked: Instant, latest: Option<Instant>) -> Instant {
-        let patient = asked + self.grace;
-        latest.map_or(patient, |latest| patient.min(latest))
+        let grace_end = asked + self.grace;
+        latest.map_or(grace_end, |latest| grace_end.min(latest))
     }
 }
 
@@ -121,10 +121,10 @@ pub fn start(command: &[OsString], environment: &[(&str, String)]) -> io::Result
 }
 
 /// Waits until `child` exits, or without a child until a signal arrives. Stops the child when `state` requires
-/// it. `begun` is the state when the child was started.
+/// it. `initial_state` is the state when the child was started.
 pub async fn supervise(
     mut child: Option<Child>,
-    begun: &HoldState,
+    initial_state: &HoldState,
     state: &mut watch::Receiver<HoldState>,
     signals: &mut Signals,
     rule: Rule,
@@ -138,10 +138,10 @@ pub async fn supervise(
     let mut killed = false;
     let mut kept = true;
     // A loss does not change this, because it is unknown how soon another client gets the lock.
-    let mut latest = Rule::latest(begun);
+    let mut latest = Rule::latest(initial_state);
     loop {
         if let Some(terminal) = &mut terminal {
-            terminal.attend();
+            terminal.resume_if_stopped();
         }
         let now = state.borrow_and_update().clone();
         latest = Rule::latest(&now).or(latest);

@@ -1,7 +1,7 @@
 //! Gives a command that runs under a lock access to the terminal.
 //!
 //! The command has its own process group, and only one group, the foreground, can use a terminal. So the system
-//! stops a command that reads from the terminal, while it holds the lock. [`Terminal::attend`] then moves it to
+//! stops a command that reads from the terminal, while it holds the lock. [`Terminal::resume_if_stopped`] then moves it to
 //! the foreground and continues it. A command that does not read stays in the background: Ctrl-C then reaches
 //! this process, which forwards it, and a calling script.
 //!
@@ -17,7 +17,7 @@ use rustix::process::{
 };
 
 /// The signals with which the system stops a process that uses a terminal.
-const STOPS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
+const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
 
 pub struct Terminal {
     /// `None` if this process has no terminal.
@@ -27,7 +27,7 @@ pub struct Terminal {
     /// Whether the command is stopped.
     is_stopped: bool,
     /// Whether the command is in the foreground.
-    is_lent: bool,
+    is_in_foreground: bool,
 }
 
 impl Terminal {
@@ -39,20 +39,20 @@ impl Terminal {
             unsafe { libc::signal(signal, libc::SIG_IGN) };
         }
         let tty = File::options().read(true).write(true).open("/dev/tty").ok();
-        Terminal { tty, command, is_stopped: false, is_lent: false }
+        Terminal { tty, command, is_stopped: false, is_in_foreground: false }
     }
 
     /// Call this whenever a child process has changed its state, or this process was continued.
-    pub fn attend(&mut self) {
+    pub fn resume_if_stopped(&mut self) {
         let stopped =
             waitid(WaitId::Pid(self.command), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
         let signal = stopped.ok().flatten().and_then(|status| status.stopping_signal());
         // Any other stop signal was sent on purpose.
-        self.is_stopped |= signal.is_some_and(|signal| STOPS.contains(&signal));
+        self.is_stopped |= signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal));
         let Some(tty) = self.tty.as_ref().filter(|_| self.is_stopped) else { return };
         let foreground = foreground(tty);
         if foreground == Some(getpgrp()) {
-            self.is_lent = put_into_foreground(tty, self.command);
+            self.is_in_foreground = put_into_foreground(tty, self.command);
         } else if foreground != Some(self.command) {
             // The shell continues this process when it moves it to the foreground.
             return;
@@ -64,9 +64,9 @@ impl Terminal {
 
     /// Takes the terminal back after the command has exited. `signal` is the signal that ended it.
     pub fn take_back(&mut self, signal: Option<i32>) {
-        let Some(tty) = self.tty.as_ref().filter(|_| self.is_lent) else { return };
+        let Some(tty) = self.tty.as_ref().filter(|_| self.is_in_foreground) else { return };
         put_into_foreground(tty, getpgrp());
-        self.is_lent = false;
+        self.is_in_foreground = false;
         if signal == Some(libc::SIGINT) {
             // Only the command has received the Ctrl-C, but it is also meant for a calling script.
             _ = kill_current_process_group(Signal::INT);

@@ -30,7 +30,7 @@ use crate::pb::holdfastpb::{SupportRequest, SupportResponse};
 use crate::types::Release;
 
 /// A member that needs longer to answer and to catch up is not ready.
-const LIMIT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between status requests to a member that is catching up.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -99,7 +99,7 @@ pub async fn run(options: Options) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let limit = options.timeout.or(cluster.command_timeout).unwrap_or(LIMIT);
+    let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
     let report = examine(&members, limit).await;
     let text = if options.output.is_json() { json_line(&report) } else { table(&report) };
     // A closed output is no error, because the exit code contains the result.

@@ -251,7 +251,7 @@ impl Task {
         request: Request,
         answer: &mut AnswerSender,
     ) -> Option<Result<Granted, EnterFailure>> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let Request { caller, name, lease, value, rewrite, client, options, until, .. } = request;
         let counts = options.is_none();
         let ttl_seconds =
@@ -280,9 +280,9 @@ impl Task {
             Ok(queued) => queued,
             Err(failure) => return Some(Err(failure)),
         };
-        let at_once = is_first.then_some(joined_revision);
+        let granted_on_join = is_first.then_some(joined_revision);
         let mut renewed = self.session;
-        if let Some(options) = options.filter(|_| at_once.is_none()) {
+        if let Some(options) = options.filter(|_| granted_on_join.is_none()) {
             if options.only_if_free {
                 return Some(Err(EnterFailure::Busy));
             }
@@ -296,12 +296,13 @@ impl Task {
         }
         let renewed = renewed.map(|lease| (lease, lease_ttl_seconds));
         let granting = async {
-            let revision = match at_once {
+            let revision = match granted_on_join {
                 Some(revision) => revision,
                 None => self.wait(&place, renewed).await?,
             };
             let ttl = Duration::from_secs(lease_ttl_seconds.unsigned_abs());
-            let certain = self.confirm(&place, lease, ttl, begun, at_once.is_none()).await?;
+            let certain =
+                self.confirm(&place, lease, ttl, started_at, granted_on_join.is_none()).await?;
             Ok((revision, certain))
         };
         let granted = tokio::select! {
@@ -340,18 +341,18 @@ impl Task {
         place: &Place,
         lease: LeaseId,
         ttl: Duration,
-        begun: Instant,
+        started_at: Instant,
         waited: bool,
     ) -> Result<Instant, EnterFailure> {
         let has_new_lease = self.session.is_some();
         let is_fresh = |since: Instant| since.elapsed() < ttl / FRESH_DIVISOR;
         if mutant::is("grant-unconfirmed") {
-            return Ok(begun);
+            return Ok(started_at);
         }
-        if is_fresh(begun) && !(has_new_lease && waited) {
+        if is_fresh(started_at) && !(has_new_lease && waited) {
             // A call that did not wait was first after the entry that this member has just applied.
             let exists = !waited || self.is_attached_here(place, lease);
-            return if exists { Ok(begun) } else { Err(EnterFailure::Expired) };
+            return if exists { Ok(started_at) } else { Err(EnterFailure::Expired) };
         }
         loop {
             let since = Instant::now();

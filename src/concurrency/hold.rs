@@ -130,14 +130,14 @@ struct Session<A> {
 /// Why a client stops waiting.
 #[derive(Clone, Copy)]
 enum Ending {
-    TimeOver,
+    TimedOut,
     Release,
 }
 
 /// A renewal in progress.
 struct Renewing {
     ping: u64,
-    begun: Instant,
+    started_at: Instant,
     answer: Pin<Box<dyn Future<Output = Result<Option<i64>, Failure>> + Send>>,
 }
 
@@ -177,13 +177,13 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         }
         let (joined, mut joining) = oneshot::channel();
         let mut deadline = match open.wait {
-            Wait::For(patience) => opened.checked_add(patience),
+            Wait::For(timeout) => opened.checked_add(timeout),
             Wait::Not | Wait::Unbounded => None,
         };
         let mut entering = pin!(client::enter(queues, request(open, joined)));
         let mut stopping = self.node.stopping();
-        let mut look = tokio::time::interval(POSITION_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut position_timer = tokio::time::interval(POSITION_INTERVAL);
+        position_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut awaits_place = true;
         let mut place: Option<Joined> = None;
         let mut sent_ahead = None;
@@ -213,10 +213,10 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                     if ending.is_some() {
                         return Err(EnterFailure::Failed(Failure::Unknown));
                     }
-                    ending = Some(Ending::TimeOver);
+                    ending = Some(Ending::TimedOut);
                     deadline = Instant::now().checked_add(self.node.limits().call_timeout);
                 }
-                _ = look.tick() => {}
+                _ = position_timer.tick() => {}
                 () = until_true(&mut stopping) => return Err(EnterFailure::Failed(Failure::Stopping)),
                 // Last, so that many pings do not delay the other branches.
                 message = self.next_message() => match message {
@@ -237,7 +237,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                 }
                 // If no other place is before it, the call is about to be granted or to fail. Returning
                 // drops `entering`, which undoes it.
-                Some(Ending::TimeOver) if now.ahead > 0 => {
+                Some(Ending::TimedOut) if now.ahead > 0 => {
                     self.send(ToClient::NotGranted(now)).await;
                     return Ok(None);
                 }
@@ -267,13 +267,13 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
     /// stays then, because the client may have held it before this stream.
     async fn confirm(&mut self, granted: &Granted) -> Result<Option<Instant>, EnterFailure> {
         loop {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let renewed = tokio::select! {
                 renewed = self.node.lease_renew(granted.lease) => renewed,
                 () = self.to_client.closed() => return Ok(None),
             };
             match renewed {
-                Ok(Some(_)) => return Ok(Some(begun)),
+                Ok(Some(_)) => return Ok(Some(started_at)),
                 Ok(None) => return Err(EnterFailure::Expired),
                 Err(Failure::Stopping) => return Err(EnterFailure::Failed(Failure::Stopping)),
                 Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
@@ -288,7 +288,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         // Subscribe before reading the state, so that no change is missed in between.
         let mut waiter = node.waiters().listen(granted.key.clone());
         let mut stopping = node.stopping();
-        if self.is_over(&granted, &waiter).await {
+        if self.report_if_lost(&granted, &waiter).await {
             return Ok(());
         }
         let left = ttl.saturating_sub(confirmed.elapsed());
@@ -299,7 +299,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         let mut last_request: Option<ReleaseRequest> = None;
         loop {
             waiter.news.borrow_and_update();
-            if self.is_over(&granted, &waiter).await {
+            if self.report_if_lost(&granted, &waiter).await {
                 return Ok(());
             }
             if let Some(request) = node.release_request(&granted.key) {
@@ -331,20 +331,20 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             tokio::select! {
                 biased;
                 answer = answered => {
-                    let Some(Renewing { ping, begun, .. }) = renewing.take() else { continue };
+                    let Some(Renewing { ping, started_at, .. }) = renewing.take() else { continue };
                     match answer {
                         Ok(Some(ttl_seconds)) => {
                             // The lease exists, but the key may be deleted.
-                            if self.is_over(&granted, &waiter).await {
+                            if self.report_if_lost(&granted, &waiter).await {
                                 return Ok(());
                             }
-                            confirmed = begun;
+                            confirmed = started_at;
                             uncertain = false;
                             self.send(ToClient::Renewed { ping, ttl_seconds }).await;
                         }
                         Ok(None) => {
-                            // If the key is deleted, `is_over` finds out why and reports that.
-                            if !self.is_over(&granted, &waiter).await {
+                            // If the key is deleted, `report_if_lost` finds out why and reports that.
+                            if !self.report_if_lost(&granted, &waiter).await {
                                 let ended = Cause::LeaseEnded.with_reason("the lease ended");
                                 self.send(ToClient::Lost(ended)).await;
                             }
@@ -379,7 +379,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
     }
 
     /// Whether the holder has lost the lock. Sends it the reason then.
-    async fn is_over(&mut self, granted: &Granted, waiter: &Waiter<'_>) -> bool {
+    async fn report_if_lost(&mut self, granted: &Granted, waiter: &Waiter<'_>) -> bool {
         let was_released = waiter.news.borrow().released == Some(granted.create_revision);
         let loss = lost(&self.node, &self.name, granted, was_released);
         let Some(loss) = loss else { return false };
@@ -434,7 +434,7 @@ fn renew(node: &Arc<Node>, lease: LeaseId, ping: u64, pause: Duration) -> Renewi
         tokio::time::sleep(pause).await;
         node.lease_renew(lease).await
     };
-    Renewing { ping, begun: Instant::now(), answer: answer.boxed() }
+    Renewing { ping, started_at: Instant::now(), answer: answer.boxed() }
 }
 
 /// Records that the holder has received the request to release its lock.

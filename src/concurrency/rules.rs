@@ -83,7 +83,7 @@ impl ServerLeases {
     }
 
     pub(super) fn count(&self, clock: &dyn Clock) {
-        if let Some(since_warning) = self.note(clock.monotonic()) {
+        if let Some(since_warning) = self.record(clock.monotonic()) {
             tracing::warn!(
                 calls = since_warning,
                 "Lock or Campaign without a lease: the server created one, which is not renewed after \
@@ -93,7 +93,7 @@ impl ServerLeases {
     }
 
     /// Counts one lease. If it is time for a warning, returns how many there were since the last one.
-    fn note(&self, now: Duration) -> Option<u64> {
+    fn record(&self, now: Duration) -> Option<u64> {
         let mut counts = self.lock();
         counts.made += 1;
         let before = match counts.warned {
@@ -118,12 +118,12 @@ mod tests {
     fn every_lease_is_counted_and_a_warning_is_logged_once_a_minute() {
         let leases = ServerLeases::default();
         let at = Duration::from_secs;
-        assert_eq!(leases.note(at(5)), Some(1));
+        assert_eq!(leases.record(at(5)), Some(1));
         for second in 5..65 {
-            assert_eq!(leases.note(at(second)), None);
+            assert_eq!(leases.record(at(second)), None);
         }
-        assert_eq!(leases.note(at(65)), Some(61));
-        assert_eq!(leases.note(at(66)), None);
+        assert_eq!(leases.record(at(65)), Some(61));
+        assert_eq!(leases.record(at(66)), None);
         assert_eq!(leases.made(), 63);
     }
 }

@@ -148,7 +148,7 @@ impl DiscoveryArgs {
                 .collect();
         let lists = [has_list, self.discovery_srv.is_some(), !endpoints.is_empty()];
         if lists.into_iter().filter(|is_there| *is_there).count() > 1 {
-            return Err(ConfigError::TwoLists);
+            return Err(ConfigError::ConflictingMemberSources);
         }
         if let Some(domain) = self.discovery_srv {
             return Ok(Some(Discovery::Srv(SrvRecords {
@@ -160,9 +160,9 @@ impl DiscoveryArgs {
         let token = match (self.discovery_token, endpoints.is_empty()) {
             (Some(token), false) => token,
             (None, true) => return Ok(None),
-            (Some(_), true) => return Err(ConfigError::HalfAnIdentity { given, missing }),
+            (Some(_), true) => return Err(ConfigError::IncompleteKeyPair { given, missing }),
             (None, false) => {
-                return Err(ConfigError::HalfAnIdentity { given: missing, missing: given });
+                return Err(ConfigError::IncompleteKeyPair { given: missing, missing: given });
             }
         };
         let user =

@@ -41,7 +41,7 @@ pub enum ConfigError {
     Rotation { json: String, problem: String },
 
     #[error("--{given} needs --{missing}; give both")]
-    HalfAnIdentity { given: &'static str, missing: &'static str },
+    IncompleteKeyPair { given: &'static str, missing: &'static str },
     #[error("{url} asks for TLS; give --{cert} and --{key}, or write http")]
     NoCertificate { url: String, cert: &'static str, key: &'static str },
     #[error(
@@ -51,9 +51,9 @@ pub enum ConfigError {
     #[error("{wants} needs --{flag}; give it, too")]
     NoAuthority { wants: String, flag: &'static str },
     #[error("--{one} and --{other} exclude each other; remove one")]
-    BothAllowed { one: &'static str, other: &'static str },
+    ConflictingAllowLists { one: &'static str, other: &'static str },
     #[error("--tls-max-version is older than --tls-min-version; choose TLS1.3 as the newest")]
-    NoVersion,
+    EmptyTlsVersionRange,
     #[error("--cipher-suites: {name:?} is not one of {known}; choose some of them")]
     CipherSuite { name: String, known: String },
 
@@ -76,11 +76,11 @@ pub enum ConfigError {
     AdvertiseClientUrlsMissing,
 
     #[error("--force-new-cluster and --wal-dir exclude each other; start once without --wal-dir")]
-    ForcedElsewhere,
+    ForceWithWalDir,
     #[error(
         "--initial-cluster, --discovery-srv and --discovery-endpoints each list the members; give one of them"
     )]
-    TwoLists,
+    ConflictingMemberSources,
     #[error("--initial-cluster: {0:?} is not NAME=URL; write it like a=http://10.0.0.1:2380")]
     NotAMember(String),
     #[error("--initial-cluster gives {url} to both {first} and {second}; correct one of them")]

@@ -12,7 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::ConfigError;
 use super::args::variable;
-use super::value::spelled_out;
+use super::value::normalize_bool;
 
 /// Flags that share a reason.
 struct Group {
@@ -53,7 +53,7 @@ impl EtcdFlag {
     }
 
     /// For a flag that has lost the prefix `experimental-` since. Both names are accepted.
-    const fn now_plain(self) -> EtcdFlag {
+    const fn formerly_experimental(self) -> EtcdFlag {
         let (_, name) = self.name.split_at("experimental-".len());
         EtcdFlag { name, old_name: Some(self.name), ..self }
     }
@@ -79,7 +79,7 @@ const GROUPS: &[Group] = &[
         verdict: Verdict::Ignore,
         reason: "where a member calls from is not compared with its certificate",
         flags: &[switch("experimental-peer-skip-client-san-verification")
-            .now_plain()
+            .formerly_experimental()
             .unless(&["true"])],
     },
     Group {
@@ -114,23 +114,25 @@ const GROUPS: &[Group] = &[
             switch("enable-v2"),
             value("v2-deprecation"),
             switch("enable-pprof"),
-            switch("experimental-enable-distributed-tracing").now_plain(),
-            value("experimental-distributed-tracing-address").now_plain(),
-            value("experimental-distributed-tracing-service-name").now_plain(),
-            value("experimental-distributed-tracing-instance-id").now_plain(),
-            value("experimental-distributed-tracing-sampling-rate").now_plain(),
+            switch("experimental-enable-distributed-tracing").formerly_experimental(),
+            value("experimental-distributed-tracing-address").formerly_experimental(),
+            value("experimental-distributed-tracing-service-name").formerly_experimental(),
+            value("experimental-distributed-tracing-instance-id").formerly_experimental(),
+            value("experimental-distributed-tracing-sampling-rate").formerly_experimental(),
         ],
     },
     Group {
         verdict: Verdict::Ignore,
         reason: "members always compare what they have applied, at the start and while they run",
         flags: &[
-            switch("experimental-initial-corrupt-check").now_plain().unless(&["true", "false"]),
-            value("experimental-corrupt-check-time").now_plain(),
-            switch("experimental-compact-hash-check-enabled")
-                .now_plain()
+            switch("experimental-initial-corrupt-check")
+                .formerly_experimental()
                 .unless(&["true", "false"]),
-            value("experimental-compact-hash-check-time").now_plain(),
+            value("experimental-corrupt-check-time").formerly_experimental(),
+            switch("experimental-compact-hash-check-enabled")
+                .formerly_experimental()
+                .unless(&["true", "false"]),
+            value("experimental-compact-hash-check-time").formerly_experimental(),
         ],
     },
     Group {
@@ -150,18 +152,18 @@ const GROUPS: &[Group] = &[
             value("raft-read-timeout"),
             value("raft-write-timeout"),
             switch("initial-election-tick-advance").unless(&["true"]),
-            value("experimental-snapshot-catchup-entries").now_plain(),
-            value("experimental-compaction-batch-limit").now_plain(),
-            value("experimental-compaction-sleep-interval").now_plain(),
-            value("experimental-warning-unary-request-duration").now_plain(),
-            value("experimental-downgrade-check-time").now_plain(),
-            value("experimental-bootstrap-defrag-threshold-megabytes").now_plain(),
-            switch("experimental-memory-mlock").now_plain(),
-            switch("experimental-enable-lease-checkpoint").now_plain(),
-            switch("experimental-enable-lease-checkpoint-persist").now_plain(),
-            switch("experimental-txn-mode-write-with-shared-buffer").now_plain(),
-            switch("experimental-stop-grpc-service-on-defrag").now_plain(),
-            switch("experimental-set-member-localaddr").now_plain(),
+            value("experimental-snapshot-catchup-entries").formerly_experimental(),
+            value("experimental-compaction-batch-limit").formerly_experimental(),
+            value("experimental-compaction-sleep-interval").formerly_experimental(),
+            value("experimental-warning-unary-request-duration").formerly_experimental(),
+            value("experimental-downgrade-check-time").formerly_experimental(),
+            value("experimental-bootstrap-defrag-threshold-megabytes").formerly_experimental(),
+            switch("experimental-memory-mlock").formerly_experimental(),
+            switch("experimental-enable-lease-checkpoint").formerly_experimental(),
+            switch("experimental-enable-lease-checkpoint-persist").formerly_experimental(),
+            switch("experimental-txn-mode-write-with-shared-buffer").formerly_experimental(),
+            switch("experimental-stop-grpc-service-on-defrag").formerly_experimental(),
+            switch("experimental-set-member-localaddr").formerly_experimental(),
             value("feature-gates"),
         ],
     },
@@ -195,7 +197,7 @@ impl EtcdFlags {
         for Group { verdict, reason, flags } in GROUPS {
             for flag in *flags {
                 let Some(value) = self.given.get(flag.name) else { continue };
-                let value = if flag.is_switch { spelled_out(value) } else { value };
+                let value = if flag.is_switch { normalize_bool(value) } else { value };
                 if flag.harmless.contains(&value) {
                     continue;
                 }

@@ -15,7 +15,7 @@ use super::args::{flag, flag_names, variable};
 use super::value::whole_number;
 
 /// The settings of one member take a few kilobytes.
-const LARGEST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 /// Sections of etcd's file, and the prefix of the corresponding flags.
 const SECTIONS: [(&str, &str); 7] = [
@@ -66,10 +66,10 @@ pub(super) fn read(path: &str) -> Result<Found, ConfigError> {
     let failed = |problem: String| ConfigError::File { path: path.to_owned(), problem };
     let mut bytes = Vec::new();
     std::fs::File::open(path)
-        .and_then(|file| file.take(LARGEST_BYTES as u64 + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| failed(error.to_string()))?;
-    if bytes.len() > LARGEST_BYTES {
-        return Err(failed(format!("it is larger than {LARGEST_BYTES} bytes")));
+    if bytes.len() > MAX_BYTES {
+        return Err(failed(format!("it is larger than {MAX_BYTES} bytes")));
     }
     decode(&bytes).and_then(|text| found(&text)).map_err(failed)
 }
@@ -117,11 +117,11 @@ fn found(text: &str) -> Result<Found, String> {
         [Yaml::Hash(settings)] => settings,
         _ => return Err("it is not a list of settings; write each as `name: value`".to_owned()),
     };
-    let mut reading = Reading { known: flag_names(), found: Found::default() };
+    let mut parser = Parser { known: flag_names(), found: Found::default() };
     for (key, value) in settings {
-        reading.take(None, key, value)?;
+        parser.take(None, key, value)?;
     }
-    Ok(reading.found)
+    Ok(parser.found)
 }
 
 /// Replaces a tab or a no-break space between a name and its value by a space, which the parser requires. YAML
@@ -139,12 +139,12 @@ fn with_spaces(text: &str) -> String {
     lines.collect()
 }
 
-struct Reading {
+struct Parser {
     known: BTreeSet<String>,
     found: Found,
 }
 
-impl Reading {
+impl Parser {
     fn take(&mut self, section: Option<&str>, key: &Yaml, value: &Yaml) -> Result<(), String> {
         let given = key
             .as_str()

@@ -114,7 +114,7 @@ fn parse(json: Option<String>, warnings: &mut Vec<String>) -> Result<Rotation, C
     // As in etcd, zero means the default.
     let megabytes = if config.maxsize == 0 { 100 } else { config.maxsize };
     Ok(Rotation {
-        largest_bytes: megabytes.saturating_mul(1 << 20),
+        max_bytes: megabytes.saturating_mul(1 << 20),
         kept_days: config.maxage,
         kept_files: config.maxbackups,
     })

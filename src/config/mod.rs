@@ -56,7 +56,7 @@ const LARGEST_MAX_REQUEST_BYTES: u64 = 32 << 20;
 const RECOMMENDED_MAX_REQUEST_BYTES: u64 = 10 << 20;
 
 /// A hundred years.
-const MOST_TOKEN_TTL_SECONDS: u64 = 100 * 366 * 86_400;
+const MAX_TOKEN_TTL_SECONDS: u64 = 100 * 366 * 86_400;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const RECOMMENDED_QUOTA_BYTES: u64 = 8 << 30;
@@ -336,21 +336,21 @@ impl ServerArgs {
         let max_learners = number(flag::MAX_LEARNERS, self.max_learners, 1, 1..=1_000)?;
         let has_list = self.initial_cluster.as_ref().is_some_and(|list| !list.is_empty());
         let discovery = self.discovery.check(has_list)?;
-        let alone = || vec![(name.clone(), initial_advertise_peer_urls.clone())];
+        let single_member = || vec![(name.clone(), initial_advertise_peer_urls.clone())];
         let mut initial_cluster = match self.initial_cluster {
             Some(text) => cluster::initial_cluster(&text, initial_cluster_state)?,
-            None => alone(),
+            None => single_member(),
         };
         let contradiction =
             check_membership(&name, &initial_advertise_peer_urls, &initial_cluster).err();
         if contradiction.is_some() {
-            initial_cluster = alone();
+            initial_cluster = single_member();
         }
         warnings.extend(odd_size_warning(initial_cluster.len()));
         let wal_dir = self.wal_dir.filter(|path| !path.is_empty()).map(PathBuf::from);
         let force_new_cluster = switch(flag::FORCE_NEW_CLUSTER, self.force_new_cluster, false)?;
         if force_new_cluster && wal_dir.is_some() {
-            return Err(ConfigError::ForcedElsewhere);
+            return Err(ConfigError::ForceWithWalDir);
         }
         let syncs = !switch(flag::NO_FSYNC, self.unsafe_no_fsync, false)?;
         if !syncs {
@@ -599,11 +599,11 @@ fn odd_size_warning(members: usize) -> Option<String> {
 fn auth(token_ttl: Option<String>, cost: Option<String>) -> Result<AuthSettings, ConfigError> {
     let AuthSettings { token_ttl: default, bcrypt_cost, jwt } = AuthSettings::default();
     let default = default.as_secs();
-    let seconds =
-        match number(flag::AUTH_TOKEN_TTL, token_ttl, default, 0..=MOST_TOKEN_TTL_SECONDS)? {
-            0 => default,
-            seconds => seconds,
-        };
+    let seconds = match number(flag::AUTH_TOKEN_TTL, token_ttl, default, 0..=MAX_TOKEN_TTL_SECONDS)?
+    {
+        0 => default,
+        seconds => seconds,
+    };
     let cost = number(flag::BCRYPT_COST, cost, u64::from(bcrypt_cost), 4..=31)?;
     Ok(AuthSettings {
         token_ttl: Duration::from_secs(seconds),

@@ -12,7 +12,7 @@ use crate::fuzz::{mutants, pick};
 use crate::telemetry::{LogFormat, LogLevel, LogOutput, Rotation};
 use crate::tls::AllowedNames;
 
-mod doors;
+mod access;
 mod files;
 mod flags;
 
@@ -189,10 +189,11 @@ fn every_flag_reaches_its_setting() {
 
 #[test]
 fn every_flag_has_a_twin_in_the_environment_and_beats_it() {
-    let twins = [("ETCD_NAME", "env"), ("HOLDFAST_WORKER_THREADS", "5"), ("ETCD_MAX_TXN_OPS", "9")];
-    let config = check_in(&[], &twins).unwrap();
+    let environment_values =
+        [("ETCD_NAME", "env"), ("HOLDFAST_WORKER_THREADS", "5"), ("ETCD_MAX_TXN_OPS", "9")];
+    let config = check_in(&[], &environment_values).unwrap();
     assert_eq!((config.name.as_str(), config.worker_threads, config.max_txn_ops), ("env", 5, 9));
-    let config = check_in(&["--name", "flag", "--max-txn-ops=10"], &twins).unwrap();
+    let config = check_in(&["--name", "flag", "--max-txn-ops=10"], &environment_values).unwrap();
     assert_eq!((config.name.as_str(), config.worker_threads, config.max_txn_ops), ("flag", 5, 10));
     assert!(config.warnings.is_empty());
 }
@@ -206,11 +207,11 @@ fn the_settings_with_twins_are_exactly_the_flags_in_the_help() {
         .filter(|long| long != "help")
         .collect();
     let mut args = ServerArgs::default();
-    let with_twins: BTreeSet<String> =
+    let with_variables: BTreeSet<String> =
         args.settings().iter().map(|(flag, _)| (*flag).to_owned()).collect();
-    assert_eq!(shown, with_twins);
+    assert_eq!(shown, with_variables);
     // Each flag must set the setting with its own name.
-    for flag in with_twins {
+    for flag in with_variables {
         let mut args = parse(&[&format!("--{flag}=x")]);
         let set: Vec<&str> = args
             .settings()
@@ -490,8 +491,8 @@ fn raft_timeouts_are_a_true_range_above_the_heartbeat() {
         for slack_ms in 0..20 {
             config.heartbeat_interval = Duration::from_millis(heartbeat_ms);
             config.election_timeout = Duration::from_millis(5 * heartbeat_ms + slack_ms);
-            let (least_ms, most_ms) = config.raft_election_range_ms();
-            assert!(heartbeat_ms < least_ms && least_ms < most_ms, "{heartbeat_ms} {slack_ms}");
+            let (min_ms, max_ms) = config.raft_election_range_ms();
+            assert!(heartbeat_ms < min_ms && min_ms < max_ms, "{heartbeat_ms} {slack_ms}");
         }
     }
 }

@@ -190,10 +190,10 @@ struct Incoming {
     key: (&'static str, Option<String>),
     auto: AutoTls,
     trusted_ca: (&'static str, Option<String>),
-    demands: (&'static str, bool),
+    requires_cert: (&'static str, bool),
     revocations: Option<String>,
     allowed: AllowedNames,
-    names_users: bool,
+    cn_is_user: bool,
 }
 
 impl TlsArgs {
@@ -233,7 +233,7 @@ impl TlsArgs {
             *setting = setting.take().filter(|text| !text.is_empty());
         }
         let protocol = protocol(self.cipher_suites, self.tls_min_version, self.tls_max_version)?;
-        let names_users = switch(flag::CLIENT_CERT_AUTH, self.client_cert_auth, false)?;
+        let cn_is_user = switch(flag::CLIENT_CERT_AUTH, self.client_cert_auth, false)?;
         let years = number(flag::SELF_SIGNED_VALIDITY, self.self_signed_cert_validity, 1, 0..=100)?;
         // As in etcd, zero means the default.
         let template = Template { places, years: bounded_usize(years).max(1) };
@@ -248,15 +248,15 @@ impl TlsArgs {
                 asked: switch(flag::AUTO_TLS, self.auto_tls, false)?,
             },
             trusted_ca: (flag::TRUSTED_CA_FILE, self.trusted_ca_file),
-            demands: (flag::CLIENT_CERT_AUTH, names_users),
+            requires_cert: (flag::CLIENT_CERT_AUTH, cn_is_user),
             revocations: self.client_crl_file,
             allowed: allowed(
                 (flag::CLIENT_CERT_ALLOWED_CN, self.client_cert_allowed_cn),
                 (flag::CLIENT_CERT_ALLOWED_HOSTNAME, self.client_cert_allowed_hostname),
             )?,
-            names_users,
+            cn_is_user,
         };
-        if names_users && !places.clients.iter().any(|url| url.is_secure) {
+        if cn_is_user && !places.clients.iter().any(|url| url.is_secure) {
             let (flag, listen) = (flag::CLIENT_CERT_AUTH, flag::LISTEN_CLIENT_URLS);
             return Err(ConfigError::NotSecure { flag, listen });
         }
@@ -267,26 +267,26 @@ impl TlsArgs {
             &mut self_signed,
         )?;
 
-        let demands = switch(flag::PEER_CLIENT_CERT_AUTH, self.peer_client_cert_auth, false)?;
+        let requires_cert = switch(flag::PEER_CLIENT_CERT_AUTH, self.peer_client_cert_auth, false)?;
         let allowed = allowed(
             (flag::PEER_CERT_ALLOWED_CN, self.peer_cert_allowed_cn),
             (flag::PEER_CERT_ALLOWED_HOSTNAME, self.peer_cert_allowed_hostname),
         )?;
-        let makes_own = switch(flag::PEER_AUTO_TLS, self.peer_auto_tls, false)?;
+        let uses_auto_tls = switch(flag::PEER_AUTO_TLS, self.peer_auto_tls, false)?;
         // No authority has signed the generated certificates.
         let unverified =
-            makes_own && self.peer_cert_file.is_none() && self.peer_trusted_ca_file.is_none();
+            uses_auto_tls && self.peer_cert_file.is_none() && self.peer_trusted_ca_file.is_none();
         let trusted_ca = self.peer_trusted_ca_file.clone().map(PathBuf::from);
         let peers = Incoming {
             listen: flag::LISTEN_PEER_URLS,
             cert: (flag::PEER_CERT_FILE, self.peer_cert_file),
             key: (flag::PEER_KEY_FILE, self.peer_key_file),
-            auto: AutoTls { flag: flag::PEER_AUTO_TLS, folder: "peer", asked: makes_own },
+            auto: AutoTls { flag: flag::PEER_AUTO_TLS, folder: "peer", asked: uses_auto_tls },
             trusted_ca: (flag::PEER_TRUSTED_CA_FILE, self.peer_trusted_ca_file),
-            demands: (flag::PEER_CLIENT_CERT_AUTH, demands),
+            requires_cert: (flag::PEER_CLIENT_CERT_AUTH, requires_cert),
             revocations: self.peer_crl_file,
             allowed: allowed.clone(),
-            names_users: false,
+            cn_is_user: false,
         };
         let peers = peers.check(places.peers, &protocol, &template, &mut self_signed)?;
         let own = identity(
@@ -317,7 +317,7 @@ impl Incoming {
     ) -> Result<Option<ServerTls>, ConfigError> {
         let (cert_flag, key_flag) = (self.cert.0, self.key.0);
         let (ca_flag, trusted_ca) = self.trusted_ca;
-        let (demand_flag, demands) = self.demands;
+        let (auth_flag, requires_cert) = self.requires_cert;
         let identity = identity(self.cert, self.key)?;
         let secure = urls.iter().find(|url| url.is_secure);
         let Some(url) = secure else {
@@ -326,7 +326,7 @@ impl Incoming {
                 (cert_flag, identity.is_some()),
                 (self.auto.flag, self.auto.asked),
                 (ca_flag, trusted_ca.is_some()),
-                (demand_flag, demands),
+                (auth_flag, requires_cert),
             ];
             return match wants.into_iter().find(|(_, wants)| *wants) {
                 Some((flag, _)) => Err(ConfigError::NotSecure { flag, listen: self.listen }),
@@ -351,7 +351,7 @@ impl Incoming {
         };
         if trusted_ca.is_none() {
             let wants = [
-                demands.then(|| format!("--{demand_flag}")),
+                requires_cert.then(|| format!("--{auth_flag}")),
                 self.revocations.is_some().then(|| "a list of revoked certificates".to_owned()),
                 (self.allowed != AllowedNames::All).then(|| "a list of allowed names".to_owned()),
             ];
@@ -364,7 +364,7 @@ impl Incoming {
             trusted_ca: trusted_ca.map(PathBuf::from),
             revocations: self.revocations.map(PathBuf::from),
             allowed: self.allowed,
-            names_users: self.names_users,
+            cn_is_user: self.cn_is_user,
             protocol: protocol.clone(),
         }))
     }
@@ -377,8 +377,12 @@ fn identity(
     match (cert, key) {
         (Some(cert), Some(key)) => Ok(Some(IdentityFiles { cert: cert.into(), key: key.into() })),
         (None, None) => Ok(None),
-        (Some(_), None) => Err(ConfigError::HalfAnIdentity { given: cert_flag, missing: key_flag }),
-        (None, Some(_)) => Err(ConfigError::HalfAnIdentity { given: key_flag, missing: cert_flag }),
+        (Some(_), None) => {
+            Err(ConfigError::IncompleteKeyPair { given: cert_flag, missing: key_flag })
+        }
+        (None, Some(_)) => {
+            Err(ConfigError::IncompleteKeyPair { given: key_flag, missing: cert_flag })
+        }
     }
 }
 
@@ -387,7 +391,9 @@ fn allowed(
     (host_flag, hosts): (&'static str, Option<String>),
 ) -> Result<AllowedNames, ConfigError> {
     match (names(common), names(hosts)) {
-        (Some(_), Some(_)) => Err(ConfigError::BothAllowed { one: cn_flag, other: host_flag }),
+        (Some(_), Some(_)) => {
+            Err(ConfigError::ConflictingAllowLists { one: cn_flag, other: host_flag })
+        }
         (Some(names), None) => Ok(AllowedNames::Common(names)),
         (None, Some(hosts)) => Ok(AllowedNames::Hosts(hosts)),
         (None, None) => Ok(AllowedNames::All),
@@ -408,16 +414,16 @@ fn protocol(
     let oldest = choice(flag::TLS_MIN_VERSION, oldest, versions)?;
     let newest: Version = choice(flag::TLS_MAX_VERSION, newest, versions)?;
     if newest < oldest {
-        return Err(ConfigError::NoVersion);
+        return Err(ConfigError::EmptyTlsVersionRange);
     }
     let known: Vec<_> = tls::cipher_suites().collect();
     let mut cipher_suites = Vec::new();
     for name in urls::split(suites.as_deref().unwrap_or_default()) {
         // Go also accepts the suites with ChaCha20 without their hash.
-        let fits = |known: &str| {
+        let matches_name = |known: &str| {
             known.strip_prefix(name).is_some_and(|rest| matches!(rest, "" | "_SHA256"))
         };
-        let Some((_, suite)) = known.iter().find(|(known, _)| fits(known)) else {
+        let Some((_, suite)) = known.iter().find(|(known, _)| matches_name(known)) else {
             let names: Vec<&str> = known.iter().map(|(name, _)| name.as_str()).collect();
             return Err(ConfigError::CipherSuite {
                 name: name.to_owned(),

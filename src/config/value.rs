@@ -8,7 +8,7 @@ use super::{ConfigError, go_duration};
 
 /// Returns `true` or `false` for a switch in any spelling of Go or YAML 1.1, in any case. Returns other text
 /// unchanged.
-pub(super) fn spelled_out(value: &str) -> &str {
+pub(super) fn normalize_bool(value: &str) -> &str {
     match value.trim().to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => "true",
         "0" | "f" | "false" | "n" | "no" | "off" => "false",
@@ -74,7 +74,7 @@ pub(super) fn switch(
     default: bool,
 ) -> Result<bool, ConfigError> {
     let Some(text) = given else { return Ok(default) };
-    match spelled_out(&text) {
+    match normalize_bool(&text) {
         "true" => Ok(true),
         "false" => Ok(false),
         _ => Err(ConfigError::NotAChoice { flag, value: text, choices: "true, false" }),
@@ -105,9 +105,9 @@ mod tests {
         for (text, meant) in
             [("yes", "true"), ("On", "true"), ("T", "true"), ("OFF", "false"), ("n", "false")]
         {
-            assert_eq!(spelled_out(text), meant, "{text}");
+            assert_eq!(normalize_bool(text), meant, "{text}");
         }
-        assert_eq!(spelled_out("maybe"), "maybe");
+        assert_eq!(normalize_bool("maybe"), "maybe");
     }
 
     #[test]

@@ -48,7 +48,7 @@ fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
         Some(kib.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
     });
     let own = read("/proc/self/cgroup").unwrap_or_default();
-    let of_groups = own.lines().flat_map(|line| {
+    let cgroup_limits = own.lines().flat_map(|line| {
         // ID:CONTROLLERS:PATH; version 2 names no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
@@ -63,7 +63,7 @@ fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
         // The content is not a number if the group has no limit.
         limits.filter_map(|text| text.trim().parse().ok()).collect::<Vec<u64>>()
     });
-    of_groups.chain(machine).min()
+    cgroup_limits.chain(machine).min()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fs;
 
 /// The unit of times in `/proc`, in ticks per second. Linux always uses this value there, whatever the kernel's
 /// own tick rate is.
-const TICKS_A_SECOND: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Values from `/proc`. `None` if a value cannot be read.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Process {
             .map(|(_, fields)| fields.split_whitespace().collect())
             .unwrap_or_default();
         let ticks = |field: usize| fields.get(field - 3)?.parse::<f64>().ok();
-        let seconds = |ticks: f64| ticks / TICKS_A_SECOND;
+        let seconds = |ticks: f64| ticks / TICKS_PER_SECOND;
         let boot = word(system, "btime ").and_then(|seconds| seconds.parse::<f64>().ok());
         let bytes = |name| Some(word(status, name)?.parse::<u64>().ok()? * 1024);
         Process {

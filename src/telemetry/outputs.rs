@@ -25,7 +25,7 @@ pub enum LogOutput {
 /// A full file is renamed to contain the time, as in `etcd-2026-01-31T12-00-00.250.log`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotation {
-    pub largest_bytes: u64,
+    pub max_bytes: u64,
     /// Zero means no limit.
     pub kept_days: u64,
     /// Zero means no limit.
@@ -118,7 +118,7 @@ impl LogFile {
         let length = line.len() as u64;
         if let Some(rotation) = self.rotation
             && self.bytes > 0
-            && self.bytes + length > rotation.largest_bytes
+            && self.bytes + length > rotation.max_bytes
         {
             // If the file cannot be rotated, the line is still appended to it.
             let rotated = self.rotate(rotation);
@@ -211,7 +211,7 @@ mod tests {
         let path = folder.path().join("etcd.log");
         std::fs::write(folder.path().join("etcd-old.log"), "not ours").unwrap();
         let clock = Arc::new(ManualClock::at_wall_ms(1_709_251_199_007));
-        let rotation = Rotation { largest_bytes: 10, kept_days: 0, kept_files: 2 };
+        let rotation = Rotation { max_bytes: 10, kept_days: 0, kept_files: 2 };
         let shared: Arc<dyn Clock> = clock.clone();
         let outputs = [LogOutput::File(path.clone())];
         let (outputs, failures) = Outputs::open(&outputs, Some(rotation), &shared);

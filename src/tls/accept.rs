@@ -14,7 +14,7 @@ use super::reload::Reloading;
 use super::{IdentityFiles, Protocol, TlsError, files, trust};
 
 /// The maximum duration of a handshake.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// TLS settings for incoming connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,21 +26,21 @@ pub struct ServerTls {
     pub revocations: Option<PathBuf>,
     pub allowed: AllowedNames,
     /// Whether the common name of a client certificate authenticates a user.
-    pub names_users: bool,
+    pub cn_is_user: bool,
     pub protocol: Protocol,
 }
 
 /// A connection after its handshake.
 pub struct Accepted<S> {
     pub stream: TlsStream<S>,
-    /// The user that the client's certificate names, if `names_users` is set. Empty if the certificate has no
+    /// The user that the client's certificate names, if `cn_is_user` is set. Empty if the certificate has no
     /// common name.
     pub user: Option<String>,
 }
 
 pub struct Acceptor {
     allowed: AllowedNames,
-    names_users: bool,
+    cn_is_user: bool,
     config: Reloading<ServerConfig>,
 }
 
@@ -49,8 +49,8 @@ impl Acceptor {
     ///
     /// If a file cannot be loaded.
     pub fn new(server_tls: ServerTls) -> Result<Acceptor, TlsError> {
-        let (allowed, names_users) = (server_tls.allowed.clone(), server_tls.names_users);
-        Ok(Acceptor { allowed, names_users, config: Reloading::new(move || config(&server_tls))? })
+        let (allowed, cn_is_user) = (server_tls.allowed.clone(), server_tls.cn_is_user);
+        Ok(Acceptor { allowed, cn_is_user, config: Reloading::new(move || config(&server_tls))? })
     }
 
     /// # Errors
@@ -62,12 +62,12 @@ impl Acceptor {
         stream: S,
     ) -> io::Result<Accepted<S>> {
         let acceptor = TlsAcceptor::from(self.config.get().await);
-        let agreed = tokio::time::timeout(HANDSHAKE_LIMIT, acceptor.accept(stream)).await;
+        let agreed = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
         let stream = agreed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let stream = stream.map_err(trust::with_cure)?;
+        let stream = stream.map_err(trust::with_remedy)?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         self.allowed.check(shown)?;
-        let shown = shown.filter(|_| self.names_users);
+        let shown = shown.filter(|_| self.cn_is_user);
         let user = shown.map(|certificate| common_name(certificate).unwrap_or_default());
         Ok(Accepted { stream, user })
     }
@@ -89,7 +89,7 @@ fn config(server_tls: &ServerTls) -> Result<ServerConfig, TlsError> {
     };
     let mut config = builder
         .with_single_cert(chain, key)
-        .map_err(|source| TlsError::of_identity(identity, source))?;
+        .map_err(|source| TlsError::invalid_identity(identity, source))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }

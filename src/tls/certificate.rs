@@ -23,7 +23,7 @@ impl CertificateInfo {
     }
 
     /// Why current TLS libraries refuse this certificate for a server or a client, and how to replace it.
-    pub fn fault(&self) -> Option<&'static str> {
+    pub fn defect(&self) -> Option<&'static str> {
         let tbs = self.0.tbs_certificate();
         let key = tbs.subject_public_key_info();
         if tbs.version() != Version::V3 {

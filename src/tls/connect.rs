@@ -57,7 +57,7 @@ impl Connector {
         let name = ServerName::try_from(host(url)?.to_owned()).map_err(io::Error::other)?;
         let stream = Tcp::connect(url).await?;
         let connected = TlsConnector::from(self.config.get().await).connect(name, stream).await;
-        let stream = connected.map_err(trust::with_cure)?;
+        let stream = connected.map_err(trust::with_remedy)?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         self.allowed.check(shown)?;
         Ok(stream)
@@ -78,7 +78,7 @@ fn config(client_tls: &ClientTls) -> Result<ClientConfig, TlsError> {
             let verifier = trust::server_verifier(path, &provider)?;
             builder.dangerous().with_custom_certificate_verifier(verifier)
         }
-        None => builder.with_root_certificates(files::known_authorities()?),
+        None => builder.with_root_certificates(files::system_roots()?),
     };
     let mut config = match identity {
         None => builder.with_no_client_auth(),
@@ -86,7 +86,7 @@ fn config(client_tls: &ClientTls) -> Result<ClientConfig, TlsError> {
             let (chain, key) = files::identity(identity)?;
             builder
                 .with_client_auth_cert(chain, key)
-                .map_err(|source| TlsError::of_identity(identity, source))?
+                .map_err(|source| TlsError::invalid_identity(identity, source))?
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];

@@ -44,9 +44,9 @@ type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 pub fn identity(files: &IdentityFiles) -> Result<Identity, TlsError> {
     let key = PrivateKeyDer::from_pem_slice(&bytes(&files.key)?);
     let chain: Vec<CertificateDer> = items(&files.cert)?;
-    let fault = chain.first().and_then(CertificateInfo::of).and_then(|info| info.fault());
-    if let Some(fault) = fault {
-        return Err(TlsError::Pem { path: files.cert.clone(), problem: fault.to_owned() });
+    let defect = chain.first().and_then(CertificateInfo::of).and_then(|info| info.defect());
+    if let Some(defect) = defect {
+        return Err(TlsError::Pem { path: files.cert.clone(), problem: defect.to_owned() });
     }
     Ok((chain, key.map_err(|error| malformed(&files.key, &error))?))
 }
@@ -57,7 +57,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 }
 
 /// The authorities that this system trusts.
-pub fn known_authorities() -> Result<Arc<RootCertStore>, TlsError> {
+pub fn system_roots() -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     // Many systems include some certificates that no library can parse.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

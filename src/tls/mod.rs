@@ -113,7 +113,7 @@ pub enum TlsError {
 
 impl TlsError {
     /// Why a certificate and its key cannot be used.
-    fn of_identity(files: &IdentityFiles, source: rustls::Error) -> TlsError {
+    fn invalid_identity(files: &IdentityFiles, source: rustls::Error) -> TlsError {
         match source {
             rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch(files.clone()),
             source => TlsError::Certificate { path: files.cert.clone(), source },

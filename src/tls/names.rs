@@ -46,13 +46,13 @@ impl AllowedNames {
                 shown.and_then(common_name).is_some_and(|name| names.contains(&name))
             }
             AllowedNames::Hosts(hosts) => {
-                shown.is_some_and(|shown| hosts.iter().any(|host| is_good_for(shown, host)))
+                shown.is_some_and(|shown| hosts.iter().any(|host| is_valid_for(shown, host)))
             }
         }
     }
 }
 
-fn is_good_for(certificate: &CertificateDer, host: &str) -> bool {
+fn is_valid_for(certificate: &CertificateDer, host: &str) -> bool {
     let (Ok(parsed), Ok(name)) =
         (ParsedCertificate::try_from(certificate), ServerName::try_from(host))
     else {

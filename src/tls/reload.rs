@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::TlsError;
 
 /// New files apply to new connections after at most this time.
-const LONGEST_OUTDATED: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 type Make<C> = dyn Fn() -> Result<C, TlsError> + Send + Sync;
 
@@ -34,7 +34,7 @@ impl<C: Send + Sync + 'static> Reloading<C> {
     pub async fn get(&self) -> Arc<C> {
         let former = {
             let mut newest = lock(&self.newest);
-            if newest.0.elapsed() < LONGEST_OUTDATED {
+            if newest.0.elapsed() < RELOAD_INTERVAL {
                 return newest.1.clone();
             }
             // Other callers use the current configuration meanwhile.

@@ -32,7 +32,7 @@ impl SelfSigned {
     ///
     /// When the files cannot be written.
     pub fn ensure(&self) -> Result<(), TlsError> {
-        if self.is_good() {
+        if self.is_usable() {
             return Ok(());
         }
         let failed =
@@ -49,7 +49,7 @@ impl SelfSigned {
         Ok(())
     }
 
-    fn is_good(&self) -> bool {
+    fn is_usable(&self) -> bool {
         let Ok((chain, _)) = files::identity(&self.files) else { return false };
         chain.first().and_then(CertificateInfo::of).is_some_and(|info| info.is_valid_now())
     }

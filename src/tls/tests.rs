@@ -56,7 +56,7 @@ impl Authority {
             trusted_ca: Some(self.file("ca")),
             revocations: None,
             allowed: AllowedNames::All,
-            names_users: true,
+            cn_is_user: true,
             protocol: Protocol::default(),
         }
     }
@@ -68,7 +68,7 @@ impl Authority {
 }
 
 /// Connects once. Returns the user that the server has authenticated, or the error.
-async fn meet(acceptor: &Acceptor, client_tls: ClientTls) -> Result<Option<String>, String> {
+async fn handshake(acceptor: &Acceptor, client_tls: ClientTls) -> Result<Option<String>, String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url: Uri = format!("https://{}", listener.local_addr().unwrap()).parse().unwrap();
     let connector = Connector::new(client_tls).unwrap();
@@ -79,15 +79,15 @@ async fn meet(acceptor: &Acceptor, client_tls: ClientTls) -> Result<Option<Strin
         Ok(accepted.user)
     };
     let call = async {
-        let mut heard = String::new();
-        connector.connect(&url).await?.read_to_string(&mut heard).await?;
-        Ok(heard)
+        let mut received = String::new();
+        connector.connect(&url).await?.read_to_string(&mut received).await?;
+        Ok(received)
     };
     let met = async { tokio::join!(serve, call) };
     let met: (io::Result<_>, io::Result<_>) =
         tokio::time::timeout(Duration::from_secs(30), met).await.expect("too late");
     match met {
-        (Ok(user), Ok(heard)) if heard == "come in" => Ok(user),
+        (Ok(user), Ok(received)) if received == "come in" => Ok(user),
         (serve, call) => Err(format!("{:?}; {:?}", serve.err(), call.err())),
     }
 }
@@ -98,26 +98,28 @@ async fn both_ends_make_sure_of_each_other() {
     let acceptor = Acceptor::new(ours.server_tls()).unwrap();
     let alice = ours.sign("alice", 2, "client");
     assert_eq!(
-        meet(&acceptor, ours.client_tls(Some(alice.clone()))).await,
+        handshake(&acceptor, ours.client_tls(Some(alice.clone()))).await,
         Ok(Some("alice".into()))
     );
     let stranger = ours.client_tls(Some(others.sign("alice", 2, "client")));
-    assert!(meet(&acceptor, stranger).await.is_err(), "signed by somebody else");
-    assert!(meet(&acceptor, ours.client_tls(None)).await.is_err(), "without a certificate");
+    assert!(handshake(&acceptor, stranger).await.is_err(), "signed by somebody else");
+    assert!(handshake(&acceptor, ours.client_tls(None)).await.is_err(), "without a certificate");
     let mistrustful =
         ClientTls { trusted_ca: Some(others.file("ca")), ..ours.client_tls(Some(alice)) };
     let careless = ClientTls { unverified: true, ..mistrustful.clone() };
-    let refused = meet(&acceptor, mistrustful).await.unwrap_err();
+    let refused = handshake(&acceptor, mistrustful).await.unwrap_err();
     assert!(refused.contains("InvalidCertificate"), "{refused}");
-    assert_eq!(meet(&acceptor, careless).await, Ok(Some("alice".into())));
+    assert_eq!(handshake(&acceptor, careless).await, Ok(Some("alice".into())));
 
     let open = ServerTls { trusted_ca: None, ..ours.server_tls() };
     let acceptor = Acceptor::new(open).unwrap();
-    assert_eq!(meet(&acceptor, ours.client_tls(None)).await, Ok(None));
+    assert_eq!(handshake(&acceptor, ours.client_tls(None)).await, Ok(None));
     let elsewhere =
         ServerTls { identity: ours.sign("impostor", 3, "elsewhere"), ..ours.server_tls() };
     let acceptor = Acceptor::new(ServerTls { trusted_ca: None, ..elsewhere }).unwrap();
-    assert!(meet(&acceptor, ours.client_tls(None)).await.unwrap_err().contains("NotValidForName"));
+    assert!(
+        handshake(&acceptor, ours.client_tls(None)).await.unwrap_err().contains("NotValidForName")
+    );
 }
 
 #[test]
@@ -145,15 +147,15 @@ async fn some_certificates_are_not_enough() {
         AllowedNames::Hosts(vec!["c.example".into(), "a.example".into()]),
     ] {
         let acceptor = Acceptor::new(ServerTls { allowed, ..ours.server_tls() }).unwrap();
-        meet(&acceptor, ours.client_tls(Some(alice.clone()))).await.unwrap();
-        let refused = meet(&acceptor, ours.client_tls(Some(bob.clone()))).await.unwrap_err();
+        handshake(&acceptor, ours.client_tls(Some(alice.clone()))).await.unwrap();
+        let refused = handshake(&acceptor, ours.client_tls(Some(bob.clone()))).await.unwrap_err();
         assert!(refused.contains("is not one of the allowed certificates"), "{refused}");
     }
     let acceptor = Acceptor::new(ours.server_tls()).unwrap();
     for (name, meets) in [("server", true), ("another", false)] {
         let allowed = AllowedNames::Common(vec![name.into()]);
         let client_tls = ClientTls { allowed, ..ours.client_tls(Some(alice.clone())) };
-        assert_eq!(meet(&acceptor, client_tls).await.is_ok(), meets, "{name}");
+        assert_eq!(handshake(&acceptor, client_tls).await.is_ok(), meets, "{name}");
     }
 
     let now = time::OffsetDateTime::now_utc();
@@ -176,8 +178,8 @@ async fn some_certificates_are_not_enough() {
         std::fs::write(&revocations, list).unwrap();
         let server_tls = ServerTls { revocations: Some(revocations), ..ours.server_tls() };
         let acceptor = Acceptor::new(server_tls).unwrap();
-        meet(&acceptor, ours.client_tls(Some(alice.clone()))).await.unwrap();
-        let refused = meet(&acceptor, ours.client_tls(Some(bob.clone()))).await.unwrap_err();
+        handshake(&acceptor, ours.client_tls(Some(alice.clone()))).await.unwrap();
+        let refused = handshake(&acceptor, ours.client_tls(Some(bob.clone()))).await.unwrap_err();
         assert!(refused.contains("Revoked"), "{refused}");
     }
 }
@@ -194,15 +196,15 @@ async fn new_certificates_count_without_a_restart_and_broken_ones_do_not() {
     };
     std::fs::write(ours.file("server"), "no certificate").unwrap();
     outdated().await;
-    meet(&acceptor, ours.client_tls(None)).await.unwrap();
+    handshake(&acceptor, ours.client_tls(None)).await.unwrap();
     // The same files with certificates of another authority.
     let others = Authority::new();
     let theirs = others.sign("server", 1, "127.0.0.1");
     std::fs::copy(theirs.cert, ours.file("server")).unwrap();
     std::fs::copy(theirs.key, ours.file("server.key")).unwrap();
     outdated().await;
-    meet(&acceptor, others.client_tls(None)).await.unwrap();
-    assert!(meet(&acceptor, ours.client_tls(None)).await.is_err());
+    handshake(&acceptor, others.client_tls(None)).await.unwrap();
+    assert!(handshake(&acceptor, ours.client_tls(None)).await.is_err());
 }
 
 #[test]
@@ -252,16 +254,16 @@ async fn one_self_signed_certificate_is_good_for_all_who_trust_it() {
         trusted_ca: Some(alone.cert.clone()),
         ..ClientTls::default()
     };
-    assert_eq!(meet(&acceptor, client_tls.clone()).await, Ok(Some("alone".into())));
+    assert_eq!(handshake(&acceptor, client_tls.clone()).await, Ok(Some("alone".into())));
 
     // A certificate of another authority is as good as any if certificates are not verified, and is rejected
     // otherwise.
     let other = TempDir::new().unwrap();
     let stranger = ClientTls { identity: Some(self_signed(&other)), ..client_tls.clone() };
-    assert!(meet(&acceptor, stranger).await.is_err());
+    assert!(handshake(&acceptor, stranger).await.is_err());
     let strict = Acceptor::new(ours.server_tls()).unwrap();
     let careless = ClientTls { unverified: true, ..client_tls };
-    let refused = meet(&strict, careless).await.unwrap_err();
+    let refused = handshake(&strict, careless).await.unwrap_err();
     assert!(refused.contains("is an authority's"), "{refused}");
 }
 
@@ -279,14 +281,14 @@ fn a_list_that_no_trusted_authority_has_signed_is_refused() {
     };
     let revocations = ours.file("revoked");
     let server_tls = ServerTls { revocations: Some(revocations.clone()), ..ours.server_tls() };
-    for (authority, is_good) in [(&ours, true), (&others, false)] {
+    for (authority, is_usable) in [(&ours, true), (&others, false)] {
         let signed = list.signed_by(&authority.issuer).unwrap();
         std::fs::write(&revocations, signed.pem().unwrap()).unwrap();
         match Acceptor::new(server_tls.clone()).err() {
-            None => assert!(is_good),
+            None => assert!(is_usable),
             Some(refused) => {
                 let refused = refused.to_string();
-                assert!(!is_good && refused.contains("revoked: no authority in"), "{refused}");
+                assert!(!is_usable && refused.contains("revoked: no authority in"), "{refused}");
             }
         }
     }
@@ -308,7 +310,7 @@ async fn a_member_makes_a_certificate_once() {
         ServerTls { identity: files.clone(), trusted_ca: None, ..Authority::new().server_tls() };
     let trusted_ca = Some(files.cert.clone());
     let client_tls = ClientTls { trusted_ca, ..ClientTls::default() };
-    meet(&Acceptor::new(server_tls).unwrap(), client_tls).await.unwrap();
+    handshake(&Acceptor::new(server_tls).unwrap(), client_tls).await.unwrap();
     std::fs::write(&files.key, "damaged").unwrap();
     wanted.ensure().unwrap();
     assert_ne!(std::fs::read(&files.cert).unwrap(), made);

@@ -69,8 +69,8 @@ impl Authorities {
     fn has_revoked(&self, info: &CertificateInfo) -> bool {
         let shown = info.certificate().tbs_certificate();
         let lists = self.revoked.iter().map(|list| &list.tbs_cert_list);
-        let of_issuer = lists.filter(|list| list.issuer == *shown.issuer());
-        let mut revoked = of_issuer.flat_map(|list| list.revoked_certificates.iter().flatten());
+        let issuer_lists = lists.filter(|list| list.issuer == *shown.issuer());
+        let mut revoked = issuer_lists.flat_map(|list| list.revoked_certificates.iter().flatten());
         revoked.any(|revoked| revoked.serial_number == *shown.serial_number())
     }
 }
@@ -257,9 +257,9 @@ impl ServerCertVerifier for ServerVerifier {
 }
 
 /// Replaces errors of the TLS library that name only a violated rule by ones that say how to fix the certificate.
-pub fn with_cure(error: std::io::Error) -> std::io::Error {
+pub fn with_remedy(error: std::io::Error) -> std::io::Error {
     let text = error.to_string();
-    let cures = [
+    let remedies = [
         (
             "CaUsedAsEndEntity",
             "the certificate shown is an authority's (CA:TRUE) and not itself in the file of trusted authorities; \
@@ -271,8 +271,8 @@ pub fn with_cure(error: std::io::Error) -> std::io::Error {
              -req -extfile FILE`",
         ),
     ];
-    match cures.iter().find(|(rule, _)| text.contains(rule)) {
-        Some((_, cure)) => std::io::Error::new(error.kind(), *cure),
+    match remedies.iter().find(|(rule, _)| text.contains(rule)) {
+        Some((_, remedy)) => std::io::Error::new(error.kind(), *remedy),
         None => error,
     }
 }

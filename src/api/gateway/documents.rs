@@ -143,10 +143,10 @@ mod tests {
         let mut documents = Documents::new(Body::from_stream(stream::iter(pieces)), most_bytes);
         let mut found = Vec::new();
         while let Some(next) = documents.next().await {
-            let is_over = next.is_err();
+            let has_failed = next.is_err();
             let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
             found.push(next.map(text).map_err(|status| status.code()));
-            if is_over {
+            if has_failed {
                 break;
             }
         }

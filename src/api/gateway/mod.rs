@@ -46,21 +46,21 @@ use self::messages::Messages;
 const JSON_FACTOR: usize = 4;
 
 /// Larger messages are converted on another thread, so that they do not delay heartbeats.
-const CONVERTED_AT_ONCE_BYTES: usize = 1 << 20;
+const MAX_INLINE_BYTES: usize = 1 << 20;
 
 /// Serves the gRPC services of a member as JSON.
 pub struct Gateway {
     node: Arc<Node>,
     services: Arc<dyn Services>,
-    most_json_bytes: usize,
+    max_json_bytes: usize,
     pool: BlockingPool,
 }
 
 impl Gateway {
     /// Uses `services`, which accept messages of up to `receive_bytes`.
     pub fn new(node: Arc<Node>, services: Arc<dyn Services>, receive_bytes: usize) -> Gateway {
-        let most_json_bytes = receive_bytes.saturating_mul(JSON_FACTOR);
-        Gateway { node, services, most_json_bytes, pool: BlockingPool::default() }
+        let max_json_bytes = receive_bytes.saturating_mul(JSON_FACTOR);
+        Gateway { node, services, max_json_bytes, pool: BlockingPool::default() }
     }
 
     pub fn routes(self) -> Router {
@@ -106,7 +106,7 @@ impl Gateway {
         if request.method() != Method::POST {
             return Err(status::only_post());
         }
-        let (most_bytes, pool) = (self.most_json_bytes, self.pool.clone());
+        let (most_bytes, pool) = (self.max_json_bytes, self.pool.clone());
         let call = request::read_call(method, request, most_bytes, pool).await?;
         let answer = match self.services.call(method.service, call) {
             Ok(answer) => answer.await.unwrap_or_else(|never| match never {}),

@@ -15,7 +15,7 @@ use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visito
 use super::schema::{Field, Kind, Message};
 
 /// Above this limit, floating-point numbers cannot represent every integer.
-const LARGEST_EXACT: f64 = 9_007_199_254_740_992.0;
+const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 /// The beginning of the error text for an unexpected token.
 const UNEXPECTED: &str = "unexpected token";
@@ -118,7 +118,7 @@ struct Value<'a> {
 
 enum Scalar<'a> {
     Bool(bool),
-    Whole(i128),
+    Integer(i128),
     Float(f64),
     Text(&'a str),
 }
@@ -147,11 +147,11 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
-        self.put(Scalar::Whole(value.into()), value)
+        self.put(Scalar::Integer(value.into()), value)
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        self.put(Scalar::Whole(value.into()), value)
+        self.put(Scalar::Integer(value.into()), value)
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
@@ -246,10 +246,10 @@ impl Value<'_> {
 fn whole(value: Scalar<'_>) -> Option<i128> {
     match value {
         Scalar::Bool(_) => None,
-        Scalar::Whole(number) => Some(number),
+        Scalar::Integer(number) => Some(number),
         // The range check guarantees that the conversion is exact.
         Scalar::Float(number) => {
-            (number.fract() == 0.0 && number.abs() <= LARGEST_EXACT).then_some(number as i128)
+            (number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER).then_some(number as i128)
         }
         Scalar::Text(text) => {
             if text.trim() != text {
@@ -257,7 +257,7 @@ fn whole(value: Scalar<'_>) -> Option<i128> {
             }
             let number: serde_json::Number = serde_json::from_str(text).ok()?;
             whole(match (number.as_i128(), number.as_f64()) {
-                (Some(number), _) => Scalar::Whole(number),
+                (Some(number), _) => Scalar::Integer(number),
                 (None, number) => Scalar::Float(number?),
             })
         }

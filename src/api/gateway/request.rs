@@ -14,7 +14,7 @@ use crate::api::calls::patience;
 use crate::api::large::BlockingPool;
 use crate::api::status;
 
-use super::CONVERTED_AT_ONCE_BYTES;
+use super::MAX_INLINE_BYTES;
 use super::documents::Documents;
 use super::read::read;
 use super::schema::Method;
@@ -25,7 +25,7 @@ const METADATA: &str = "grpc-metadata-";
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// tonic's own timer for the client's deadline would send a gRPC response, so the timer here ends earlier.
-const AHEAD: Duration = Duration::from_millis(5);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
 
 /// The size of a message's prefix: the compression flag, which is not set, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -38,7 +38,7 @@ const PREFIX_BYTES: usize = 5;
 pub fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
     let Some(text) = headers.get(&TIMEOUT) else { return Ok(None) };
     let patience = patience(text.as_bytes()).ok_or_else(|| status::malformed_timeout(text))?;
-    Ok(Instant::now().checked_add(patience.saturating_sub(AHEAD)))
+    Ok(Instant::now().checked_add(patience.saturating_sub(DEADLINE_MARGIN)))
 }
 
 /// Converts `request` into a call of `method`. For a streaming method, further messages follow while the body
@@ -50,11 +50,11 @@ pub fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
 pub async fn read_call(
     method: &'static Method,
     request: Request<Body>,
-    most_json_bytes: usize,
+    max_json_bytes: usize,
     pool: BlockingPool,
 ) -> Result<Request<tonic::body::Body>, Status> {
     let (mut head, body) = request.into_parts();
-    let mut documents = Documents::new(body, most_json_bytes);
+    let mut documents = Documents::new(body, max_json_bytes);
     let first = match documents.next().await {
         Some(document) => Some(frame(method, document?, &pool).await?),
         // An empty body means an empty message, or a stream without messages.
@@ -120,7 +120,7 @@ async fn frame(
     document: Bytes,
     pool: &BlockingPool,
 ) -> Result<Bytes, Status> {
-    let is_small = document.len() <= CONVERTED_AT_ONCE_BYTES;
+    let is_small = document.len() <= MAX_INLINE_BYTES;
     let frame = move || {
         let mut frame = vec![0; PREFIX_BYTES];
         read(method.input, &document, &mut frame).map_err(status::malformed_json)?;

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::api::large::BlockingPool;
 use crate::api::status;
 
-use super::CONVERTED_AT_ONCE_BYTES;
+use super::MAX_INLINE_BYTES;
 use super::messages::Messages;
 use super::schema::Message;
 use super::write::{escaped, write};
@@ -28,7 +28,7 @@ pub struct Writer {
 impl Writer {
     async fn write(&self, message: Bytes) -> Result<String, Status> {
         let kind = self.message;
-        let is_small = message.len() <= CONVERTED_AT_ONCE_BYTES;
+        let is_small = message.len() <= MAX_INLINE_BYTES;
         let write = move || {
             // Base64 makes bytes a third longer, and field names are longer than field numbers.
             let mut json = String::with_capacity(message.len() * 3 / 2 + 64);

@@ -19,7 +19,7 @@ use super::{
 const PAGE_BYTES: usize = 4096;
 const FREELIST_PAGE: u64 = 2;
 /// bbolt counts the elements of a page in 16 bits.
-const MOST_ELEMENTS: usize = u16::MAX as usize;
+const MAX_ELEMENTS: usize = u16::MAX as usize;
 /// bbolt panics when it rebalances below a branch that has fewer children.
 const MIN_CHILDREN: usize = 2;
 
@@ -71,7 +71,7 @@ impl Page {
         let filled = PAGE_HEAD_BYTES + elements * ELEMENT_BYTES + self.content_bytes;
         // A full branch passes one child on to the next.
         let always = if self.is_branch() { MIN_CHILDREN + 1 } else { 1 };
-        elements <= always || elements <= MOST_ELEMENTS && filled + bytes <= PAGE_BYTES
+        elements <= always || elements <= MAX_ELEMENTS && filled + bytes <= PAGE_BYTES
     }
 
     fn add(&mut self, element: Element, key: &[u8], value_bytes: usize) {

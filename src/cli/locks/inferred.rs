@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
-use super::{ASKED_AT_ONCE, LocksError};
+use super::{LocksError, MAX_CONCURRENT_REQUESTS};
 use crate::cli::session::SessionError;
 use crate::cli::session::endpoints::{Endpoints, reason};
 use crate::machine::names_lease;
@@ -24,7 +24,7 @@ use crate::types::LeaseId;
 /// The maximum of keys in one answer.
 const PAGE: i64 = 1_000;
 
-pub fn say() {
+pub fn print_notice() {
     eprintln!(
         "holdfast: the members lack the service holdfast.v1.Locks: locks are inferred from keys, without owners and ages"
     );
@@ -38,7 +38,8 @@ pub async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionE
 pub async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
     let mut locks = locks(read(endpoints, prefix).await?);
     locks.retain(|lock| lock.name.starts_with(prefix.as_bytes()));
-    ask_left(endpoints, locks.iter_mut().filter_map(|lock| lock.holder.as_mut())).await?;
+    fetch_remaining_ttls(endpoints, locks.iter_mut().filter_map(|lock| lock.holder.as_mut()))
+        .await?;
     Ok(locks)
 }
 
@@ -58,7 +59,7 @@ pub async fn watch(
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let opened = endpoints.ask(endpoints.patience(), |channel| {
+    let opened = endpoints.ask(endpoints.time_limit(), |channel| {
         // The watch would end with the stream of requests.
         let requests = stream::iter([request.clone()]).chain(stream::pending());
         async move { WatchClient::new(channel).watch(requests).await }
@@ -92,21 +93,21 @@ async fn queue(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionErr
 
 /// Adds the remaining time of each place to `lock`.
 async fn timed(endpoints: &Endpoints, mut lock: Lock) -> Result<Lock, SessionError> {
-    ask_left(endpoints, lock.holder.iter_mut().chain(&mut lock.waiters)).await?;
+    fetch_remaining_ttls(endpoints, lock.holder.iter_mut().chain(&mut lock.waiters)).await?;
     Ok(lock)
 }
 
 /// Queries the remaining time of the leases of `places`.
-async fn ask_left<'a>(
+async fn fetch_remaining_ttls<'a>(
     endpoints: &Endpoints,
     places: impl Iterator<Item = &'a mut Place>,
 ) -> Result<(), SessionError> {
     let each = stream::iter(places.map(Ok));
-    let asked = each.try_for_each_concurrent(ASKED_AT_ONCE, |place| {
+    let asked = each.try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, |place| {
         let mut endpoints = endpoints.clone();
         async move {
             let request = LeaseTimeToLiveRequest { id: place.lease, keys: false };
-            let left = endpoints.ask(endpoints.patience(), |channel| async move {
+            let left = endpoints.ask(endpoints.time_limit(), |channel| async move {
                 LeaseClient::new(channel).lease_time_to_live(request).await
             });
             match left.await {
@@ -132,7 +133,7 @@ async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, 
     let range_end = end_of(prefix.as_bytes());
     let mut found = Vec::new();
     loop {
-        let page = endpoints.ask(endpoints.patience(), |channel| {
+        let page = endpoints.ask(endpoints.time_limit(), |channel| {
             let (key, range_end) = (key.clone(), range_end.clone());
             let request =
                 RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() };

@@ -29,10 +29,10 @@ use crate::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
 
-const OUT_OF_REACH: u8 = 76;
+const UNREACHABLE: u8 = 76;
 
 /// Concurrent requests for single keys.
-const ASKED_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// The command line of `locks`.
 #[derive(Debug, Clone, Args)]
@@ -158,7 +158,7 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
         Err(error) => {
             eprintln!("holdfast: {error}");
             match error {
-                LocksError::Session(SessionError::OutOfReach(_)) => ExitCode::from(OUT_OF_REACH),
+                LocksError::Session(SessionError::Unreachable(_)) => ExitCode::from(UNREACHABLE),
                 _ => ExitCode::FAILURE,
             }
         }
@@ -170,17 +170,17 @@ async fn act(action: Action) -> Result<(), LocksError> {
         Action::Ls { prefix, shared } => {
             let mut endpoints = shared.cluster.open()?;
             let locks = list(&mut endpoints, &prefix).await?;
-            print(&locks, shared.output.is_json(), table::of_locks)
+            print(&locks, shared.output.is_json(), table::format_locks)
         }
         Action::Show { name, shared } => {
             let mut endpoints = shared.cluster.open()?;
             let (lock, is_inferred) = find(&mut endpoints, &name).await?;
             if is_inferred {
-                inferred::say();
+                inferred::print_notice();
             }
-            let locks = valued(&endpoints, vec![lock]).await?;
-            print_valued(&locks, shared.output.is_json(), |locks| {
-                locks.iter().map(|(lock, value)| table::of_places(lock, value)).collect()
+            let locks = with_values(&endpoints, vec![lock]).await?;
+            print_with_value(&locks, shared.output.is_json(), |locks| {
+                locks.iter().map(|(lock, value)| table::format_places(lock, value)).collect()
             })
         }
         Action::Watch { name, shared } => {
@@ -204,7 +204,7 @@ async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), Ses
 }
 
 async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
-    let found = endpoints.ask(endpoints.patience(), |channel| {
+    let found = endpoints.ask(endpoints.time_limit(), |channel| {
         let request = GetRequest { name: name.to_owned().into() };
         async move { LocksClient::new(channel).get(request).await }
     });
@@ -225,7 +225,7 @@ async fn release(
         false => error.into(),
     };
     let before = get(endpoints, name).await.map_err(not_available)?;
-    let released = endpoints.ask(endpoints.patience(), |channel| {
+    let released = endpoints.ask(endpoints.time_limit(), |channel| {
         let request = ForceReleaseRequest {
             name: name.to_owned().into(),
             token,
@@ -258,21 +258,24 @@ async fn release(
 async fn list_elections(prefix: &str, shared: &Shared) -> Result<(), LocksError> {
     let mut endpoints = shared.cluster.open()?;
     let locks = list(&mut endpoints, prefix).await?;
-    let mut elections = valued(&endpoints, locks).await?;
+    let mut elections = with_values(&endpoints, locks).await?;
     // Holders of locks do not proclaim a value.
     elections.retain(|(_, value)| !value.is_empty());
-    print_valued(&elections, shared.output.is_json(), table::of_elections)
+    print_with_value(&elections, shared.output.is_json(), table::format_elections)
 }
 
 /// A lock and the value that its holder proclaims. Empty if there is none or the caller may not read it.
-type Valued = (Lock, Bytes);
+type LockWithValue = (Lock, Bytes);
 
-async fn valued(endpoints: &Endpoints, locks: Vec<Lock>) -> Result<Vec<Valued>, SessionError> {
+async fn with_values(
+    endpoints: &Endpoints,
+    locks: Vec<Lock>,
+) -> Result<Vec<LockWithValue>, SessionError> {
     let each = stream::iter(locks).map(|lock| {
         let mut endpoints = endpoints.clone();
         async move {
             let Some(holder) = &lock.holder else { return Ok((lock, Bytes::new())) };
-            let read = endpoints.ask(endpoints.patience(), |channel| {
+            let read = endpoints.ask(endpoints.time_limit(), |channel| {
                 let request = RangeRequest { key: holder.key.clone(), ..RangeRequest::default() };
                 async move { KvClient::new(channel).range(request).await }
             });
@@ -286,14 +289,14 @@ async fn valued(endpoints: &Endpoints, locks: Vec<Lock>) -> Result<Vec<Valued>, 
             Ok((lock, value))
         }
     });
-    each.buffered(ASKED_AT_ONCE).try_collect().await
+    each.buffered(MAX_CONCURRENT_REQUESTS).try_collect().await
 }
 
 /// Lists the locks whose names begin with `prefix`. Prints a note if they were inferred from their keys.
 async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
     match list_pages(endpoints, prefix).await {
         Err(error) if error.is_unimplemented() => {
-            inferred::say();
+            inferred::print_notice();
             inferred::list(endpoints, prefix).await
         }
         listed => listed,
@@ -303,7 +306,7 @@ async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, Sess
 async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
     let (mut locks, mut after) = (Vec::new(), Bytes::new());
     loop {
-        let page = endpoints.ask(endpoints.patience(), |channel| {
+        let page = endpoints.ask(endpoints.time_limit(), |channel| {
             let prefix = prefix.to_owned().into();
             let request = ListRequest { prefix, limit: 0, after: after.clone() };
             async move { LocksClient::new(channel).list(request).await }
@@ -323,20 +326,20 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     let mut header = !json;
     let mut on_change = |lock: Lock| {
         print(&[lock], json, |locks| {
-            let text = table::of_locks(locks);
+            let text = table::format_locks(locks);
             let rows = if header { 0 } else { text.find('\n').map_or(0, |at| at + 1) };
             header = false;
             text[rows..].to_owned()
         })
     };
     loop {
-        let opened = endpoints.ask(endpoints.patience(), |channel| {
+        let opened = endpoints.ask(endpoints.time_limit(), |channel| {
             let request = WatchRequest { name: name.to_owned().into(), prefix: false };
             async move { LocksClient::new(channel).watch(request).await }
         });
         let why = match opened.await {
             Err(error) if error.is_unimplemented() => {
-                inferred::say();
+                inferred::print_notice();
                 inferred::watch(&mut endpoints, name, &mut on_change).await?
             }
             opened => follow(opened?, &mut on_change).await?,
@@ -372,12 +375,12 @@ fn print(
     })
 }
 
-fn print_valued(
-    locks: &[Valued],
+fn print_with_value(
+    locks: &[LockWithValue],
     is_json: bool,
-    table: impl FnOnce(&[Valued]) -> String,
+    table: impl FnOnce(&[LockWithValue]) -> String,
 ) -> Result<(), LocksError> {
-    let json = |(lock, value): &Valued| {
+    let json = |(lock, value): &LockWithValue| {
         let mut json = table::json(lock);
         if lock.holder.is_some() {
             json["holder"]["value"] = String::from_utf8_lossy(value).into();

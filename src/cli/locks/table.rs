@@ -13,14 +13,14 @@ use crate::pb::holdfastpb::{Forced, Lock, Place};
 const NOTHING: &str = "-";
 
 /// One line per lock, with its holder.
-pub fn of_locks(locks: &[Lock]) -> String {
+pub fn format_locks(locks: &[Lock]) -> String {
     let header = ["NAME", "HOLDER", "ADDRESS", "LEASE", "LEFT", "HELD", "TOKEN", "WAITERS"];
     let rows = locks.iter().map(|lock| row(lock, lock.holder.as_ref(), lock.waiting.to_string()));
     aligned(&header, rows.collect())
 }
 
 /// One line per election, with its leader and the proclaimed value.
-pub fn of_elections(elections: &[(Lock, Bytes)]) -> String {
+pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
     let header =
         ["NAME", "LEADER", "ADDRESS", "LEASE", "LEFT", "LEADS", "TERM", "WAITING", "VALUE"];
     let rows = elections.iter().map(|(lock, value)| {
@@ -33,7 +33,7 @@ pub fn of_elections(elections: &[(Lock, Bytes)]) -> String {
 
 /// One line per place in the queue of a lock. Below them are requests to release the lock, forced releases, and
 /// the proclaimed value.
-pub fn of_places(lock: &Lock, value: &Bytes) -> String {
+pub fn format_places(lock: &Lock, value: &Bytes) -> String {
     let header = ["NAME", "HOLDER", "ADDRESS", "LEASE", "LEFT", "HELD", "TOKEN", "POSITION"];
     let holder = lock.holder.as_ref();
     let mut rows = vec![row(lock, holder, holder.map_or(NOTHING, |_| "holder").to_owned())];
@@ -194,7 +194,7 @@ mod tests {
     fn a_lock_is_one_line_under_aligned_titles() {
         let free = Lock { name: "x".into(), ..Lock::default() };
         assert_eq!(
-            of_locks(&[held(), free]),
+            format_locks(&[held(), free]),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  WAITERS\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     1\n\
              x     -       -           -      -     -      -      0\n"
@@ -204,14 +204,14 @@ mod tests {
     #[test]
     fn the_places_of_a_lock_follow_its_holder() {
         assert_eq!(
-            of_places(&held(), &"host:1".into()),
+            format_places(&held(), &"host:1".into()),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  POSITION\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     holder\n\
              jobs  a?b     10.0.0.1:5  1f     8.2s  -      50     1 (waits 1.5s)\n\
              value: host:1\n"
         );
         assert_eq!(
-            of_elections(&[(held(), "host:1".into())]),
+            format_elections(&[(held(), "host:1".into())]),
             "NAME  LEADER  ADDRESS     LEASE  LEFT  LEADS  TERM  WAITING  VALUE\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42    1        host:1\n"
         );
@@ -221,7 +221,7 @@ mod tests {
     fn users_are_shown_beside_names_and_instead_of_them() {
         let mut lock = held();
         let holder = |lock: &Lock| {
-            let table = of_locks(std::slice::from_ref(lock));
+            let table = format_locks(std::slice::from_ref(lock));
             table.lines().nth(1).unwrap().split("  ").nth(1).unwrap().trim().to_owned()
         };
         let place = lock.holder.as_mut().unwrap();
@@ -239,7 +239,7 @@ mod tests {
     fn what_is_inferred_is_marked_and_has_no_times() {
         let holder = Place { token: 7, lease: 0x1f, inferred: true, ..Place::default() };
         let lock = Lock { name: "a".into(), holder: Some(holder), ..Lock::default() };
-        let table = of_locks(&[lock]);
+        let table = format_locks(&[lock]);
         let row: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["a", "(inferred)", "-", "1f", "-", "-", "7", "0"]);
     }

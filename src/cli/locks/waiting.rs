@@ -9,14 +9,14 @@ use crate::cli::session::owner_text;
 use crate::pb::holdfastpb::Lock;
 
 /// Shorter waits show nothing.
-const FIRST_LOOK: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints the holder of lock `name` on standard error while `owner` waits for it: after a second, and whenever
 /// the holder or the position has changed. Never returns.
 pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infallible {
     let mut last_shown = None;
-    tokio::time::sleep(FIRST_LOOK).await;
+    tokio::time::sleep(INITIAL_DELAY).await;
     loop {
         // Errors are reported at the end of the wait.
         if let Ok((lock, _)) = find(&mut endpoints, &name).await

@@ -63,10 +63,10 @@ impl ClusterOptions {
     /// As [`ClusterOptions::open_only`], without a login.
     pub fn open_without_login(&self, endpoints: &[String]) -> Result<Endpoints, SessionError> {
         let opened = Endpoints::new(endpoints, &self.login.tls, self.dial_timeout)?;
-        Ok(opened.patient(self.patience()))
+        Ok(opened.with_timeout(self.time_limit()))
     }
 
-    pub fn patience(&self) -> Duration {
+    pub fn time_limit(&self) -> Duration {
         self.command_timeout.unwrap_or(DEFAULT_COMMAND_TIMEOUT)
     }
 }

@@ -25,7 +25,7 @@ pub const CALL_LIMIT: Duration = Duration::from_secs(3);
 /// The interval of pings that detect a dead member during a waiting call. etcd allows one every 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The time limit for diagnosing a member.
-const DIAGNOSIS_LIMIT: Duration = Duration::from_secs(1);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum of bytes to read from `/health`.
 const HEALTH_BYTES: usize = 1 << 10;
 
@@ -40,7 +40,7 @@ pub struct Endpoints {
     members: Vec<Member>,
     at: usize,
     login: Option<Arc<Login>>,
-    patience: Duration,
+    time_limit: Duration,
     /// The last error of each member that has failed, by its index.
     failures: BTreeMap<usize, String>,
 }
@@ -78,8 +78,8 @@ impl Endpoints {
             Ok::<_, SessionError>(Member { url: uri, channel })
         });
         let members = members.collect::<Result<_, _>>()?;
-        let (patience, failures) = (CALL_LIMIT, BTreeMap::new());
-        Ok(Endpoints { members, at: 0, login: None, patience, failures })
+        let (time_limit, failures) = (CALL_LIMIT, BTreeMap::new());
+        Ok(Endpoints { members, at: 0, login: None, time_limit, failures })
     }
 
     /// Sets the login, which the first call uses to get a token.
@@ -87,14 +87,14 @@ impl Endpoints {
         Endpoints { login: login.map(Arc::new), ..self }
     }
 
-    /// Sets [`Endpoints::patience`].
-    pub fn patient(self, patience: Duration) -> Endpoints {
-        Endpoints { patience, ..self }
+    /// Sets [`Endpoints::time_limit`].
+    pub fn with_timeout(self, time_limit: Duration) -> Endpoints {
+        Endpoints { time_limit, ..self }
     }
 
     /// How long all members may be unreachable before a caller gives up.
-    pub fn patience(&self) -> Duration {
-        self.patience
+    pub fn time_limit(&self) -> Duration {
+        self.time_limit
     }
 
     pub fn channel(&self) -> Channel {
@@ -120,28 +120,28 @@ impl Endpoints {
         turns
     }
 
-    /// Records why the current member has failed, for [`Endpoints::out_of_reach`].
-    pub fn note(&mut self, failure: &Status) {
+    /// Records why the current member has failed, for [`Endpoints::unreachable_error`].
+    pub fn record_failure(&mut self, failure: &Status) {
         self.failures.insert(self.at, reason(failure));
     }
 
     /// The error that no member can be reached, with the reason for each member that was tried.
-    pub async fn out_of_reach(&self) -> SessionError {
+    pub async fn unreachable_error(&self) -> SessionError {
         let reasons = self.failures.iter().map(async |(at, failure)| {
             let member = &self.members[*at];
             let diagnosis = member.diagnose().await;
             format!("{}: {}", member.address(), diagnosis.as_ref().unwrap_or(failure))
         });
-        SessionError::OutOfReach(join_all(reasons).await.join("; "))
+        SessionError::Unreachable(join_all(reasons).await.join("; "))
     }
 
-    /// As [`Endpoints::out_of_reach`], but without a failed call. `None` if no problem was found.
+    /// As [`Endpoints::unreachable_error`], but without a failed call. `None` if no problem was found.
     pub async fn diagnose(&self) -> Option<SessionError> {
         let diagnoses = self.members.iter().map(async |member| {
             Some(format!("{}: {}", member.address(), member.diagnose().await?))
         });
         let found: Vec<String> = join_all(diagnoses).await.into_iter().flatten().collect();
-        (!found.is_empty()).then(|| SessionError::OutOfReach(found.join("; ")))
+        (!found.is_empty()).then(|| SessionError::Unreachable(found.join("; ")))
     }
 
     /// Explains why a call to the current member has failed with `status`.
@@ -155,7 +155,7 @@ impl Endpoints {
     pub async fn leaderless(&self) -> Status {
         let mut was_leaderless = false;
         loop {
-            tokio::time::sleep(DIAGNOSIS_LIMIT).await;
+            tokio::time::sleep(DIAGNOSIS_TIMEOUT).await;
             let is_leaderless = self.members[self.at].is_leaderless().await;
             if is_leaderless && was_leaderless {
                 return Status::unavailable(NO_LEADER);
@@ -170,7 +170,7 @@ impl Endpoints {
     /// # Errors
     ///
     /// [`SessionError::Refused`] with the first error that other endpoints would return, too; otherwise
-    /// [`SessionError::OutOfReach`].
+    /// [`SessionError::Unreachable`].
     pub async fn ask<T, C, F>(&mut self, limit: Duration, call: C) -> Result<T, SessionError>
     where
         C: Fn(Channel) -> F,
@@ -182,14 +182,14 @@ impl Endpoints {
             match within(CALL_LIMIT, call(self.channel())).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) if !is_retryable(&status) => return Err(SessionError::Refused(status)),
-                Err(status) => self.note(&status),
+                Err(status) => self.record_failure(&status),
             }
             // Only the login had expired, so repeat the call once, even after the limit.
             if !self.turn() && !std::mem::replace(&mut logged_in_again, true) {
                 continue;
             }
-            if outage.is_over_after_failure(self.len()) {
-                return Err(self.out_of_reach().await);
+            if outage.expired_after_failure(self.len()) {
+                return Err(self.unreachable_error().await);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -223,7 +223,7 @@ impl Member {
             let body = axum::body::to_bytes(body, HEALTH_BYTES).await.ok()?;
             serde_json::from_slice::<serde_json::Value>(&body).ok()
         };
-        let health = tokio::time::timeout(DIAGNOSIS_LIMIT, asked).await.ok().flatten();
+        let health = tokio::time::timeout(DIAGNOSIS_TIMEOUT, asked).await.ok().flatten();
         health.is_some_and(|health| health["reason"] == "RAFT NO LEADER")
     }
 
@@ -241,7 +241,7 @@ impl Member {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Some(false),
             Err(_) => None,
         });
-        tokio::time::timeout(DIAGNOSIS_LIMIT, connected).await.ok().flatten()
+        tokio::time::timeout(DIAGNOSIS_TIMEOUT, connected).await.ok().flatten()
     }
 }
 
@@ -267,19 +267,19 @@ pub fn is_retryable(status: &Status) -> bool {
         Code::Unknown => !status.message().starts_with("auth: "),
         // The member is overloaded and has done nothing.
         Code::ResourceExhausted => status.message().ends_with("too many requests"),
-        _ => is_of_learner(status),
+        _ => is_learner_error(status),
     }
 }
 
 /// Whether this is the error of a learner for a call that only voters serve.
-fn is_of_learner(status: &Status) -> bool {
+fn is_learner_error(status: &Status) -> bool {
     status.message().ends_with("rpc not supported for learner")
 }
 
 /// Whether the session of a place in the queue has ended, which every member would report.
 pub fn has_ended(status: &Status) -> bool {
     match status.code() {
-        Code::NotFound | Code::FailedPrecondition => !is_of_learner(status),
+        Code::NotFound | Code::FailedPrecondition => !is_learner_error(status),
         // The errors of etcd, see above.
         Code::Unknown => {
             let ends = ["requested lease not found", "session is expired"];

@@ -16,9 +16,9 @@ use tonic::{Code, Status, Streaming};
 use super::endpoints::{Endpoints, has_ended, is_retryable, reason, within};
 use super::login::Channel;
 use super::{
-    HeldPlace, HoldState, OutageTimer, PlaceRequest, RELEASE_LIMIT, RETRY_PAUSE, ReleaseResult,
-    Session, SessionError, Taken, answer_limit, holder_text, lease, printable, publish,
-    renew_every, seconds,
+    HeldPlace, HoldState, OutageTimer, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE, ReleaseResult,
+    Session, SessionError, Taken, holder_text, lease, printable, publish, renew_every,
+    response_timeout, seconds,
 };
 use crate::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request};
 use crate::pb::holdfastpb::hold_response::{Granted, Lost, Released, Renewed, Response};
@@ -26,21 +26,21 @@ use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::{HoldRequest, HoldResponse};
 
 /// Queued messages to the member. It reads them at once, so a full queue means that it does not respond.
-const ASKS_WAITING: usize = 4;
+const MAX_QUEUED_REQUESTS: usize = 4;
 /// The maximum silence of a member while this process waits for the lock.
-const WAITING_ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const QUEUED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes the lock or waits for it. Stores the lease in the session as soon as it exists.
 pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
     let Session { endpoints, wanted, lease } = session;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut outage = wanted.outage();
     loop {
         let id = match lease {
             Some(id) => *id,
             None => *lease.insert(lease::grant(endpoints, wanted).await?.id),
         };
-        let wait = wanted.wait.map(|wait| wait.saturating_sub(begun.elapsed()));
+        let wait = wanted.wait.map(|wait| wait.saturating_sub(started_at.elapsed()));
         match enter(endpoints, wanted, id, wait, &mut outage).await {
             Ok(taken) => return Ok(taken),
             // The lease of a waiter may expire while no member is reachable. Queue again with a new lease.
@@ -48,20 +48,20 @@ pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
                 *lease = None;
                 // Only the key may have been deleted, so revoke the lease as well.
                 lease::revoke(endpoints, id).await;
-                endpoints.note(&status);
+                endpoints.record_failure(&status);
             }
             Err(status) if is_retryable(&status) => {
                 // An overloaded member is not out of reach.
                 if status.code() == Code::ResourceExhausted && wanted.wait.is_none() {
                     outage.answered();
                 }
-                endpoints.note(&status);
+                endpoints.record_failure(&status);
             }
             Err(status) => return Err(SessionError::Refused(status)),
         }
         endpoints.turn();
-        if outage.is_over_after_failure(endpoints.len()) {
-            return Err(endpoints.out_of_reach().await);
+        if outage.expired_after_failure(endpoints.len()) {
+            return Err(endpoints.unreachable_error().await);
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -84,13 +84,13 @@ async fn enter(
     };
     let mut leaderless = pin!(endpoints.leaderless());
     let mut stream = tokio::select! {
-        opened = Stream::open(endpoints.channel(), open, WAITING_ANSWER_LIMIT) => opened?,
+        opened = Stream::open(endpoints.channel(), open, QUEUED_RESPONSE_TIMEOUT) => opened?,
         status = &mut leaderless => return Err(status),
     };
     let mut asked = Some(stream.ping());
     let mut next = Instant::now() + renew_every(wanted.ttl());
     loop {
-        let silent = asked.map(|asked| asked + WAITING_ANSWER_LIMIT);
+        let silent = asked.map(|asked| asked + QUEUED_RESPONSE_TIMEOUT);
         let answer = tokio::select! {
             answer = stream.answers.message() => {
                 answer?.ok_or_else(|| Status::unavailable("the stream ended"))?
@@ -139,7 +139,7 @@ fn held_place(
     let (publisher, state) = watch::channel(HoldState::Unconfirmed);
     let (release, released) = oneshot::channel();
     let (key, token) = (granted.key.clone(), granted.token);
-    let keeper = Keeper {
+    let keeper = HoldKeeper {
         endpoints,
         lease: granted.lease,
         token,
@@ -156,33 +156,33 @@ fn held_place(
 
 /// One Hold stream.
 struct Stream {
-    asks: mpsc::Sender<HoldRequest>,
+    request_sender: mpsc::Sender<HoldRequest>,
     answers: Streaming<HoldResponse>,
     pings: u64,
 }
 
 impl Stream {
     async fn open(channel: Channel, open: Open, limit: Duration) -> Result<Stream, Status> {
-        let (asks, waiting) = mpsc::channel(ASKS_WAITING);
-        send(&asks, Request::Open(open));
+        let (request_sender, waiting) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        send(&request_sender, Request::Open(open));
         let mut client = LocksClient::new(channel);
         let answers = within(limit, client.hold(ReceiverStream::new(waiting))).await?.into_inner();
-        Ok(Stream { asks, answers, pings: 0 })
+        Ok(Stream { request_sender, answers, pings: 0 })
     }
 
     /// Requests a renewal. Returns a time that is not later than the sending.
     fn ping(&mut self) -> Instant {
         self.pings += 1;
         let sent = Instant::now();
-        send(&self.asks, Request::Ping(Ping { id: self.pings }));
+        send(&self.request_sender, Request::Ping(Ping { id: self.pings }));
         sent
     }
 }
 
 /// Sends a message if the member reads. A member that has ended the stream does not read, but its last messages
 /// are still to be received. In all other cases the missing answer reveals the problem.
-fn send(asks: &mpsc::Sender<HoldRequest>, request: Request) {
-    let _ = asks.try_send(HoldRequest { request: Some(request) });
+fn send(request_sender: &mpsc::Sender<HoldRequest>, request: Request) {
+    let _ = request_sender.try_send(HoldRequest { request: Some(request) });
 }
 
 /// Why a stream needs a replacement, or is no longer used.
@@ -197,7 +197,7 @@ enum End {
     ReleasedElsewhere,
 }
 
-struct Keeper {
+struct HoldKeeper {
     endpoints: Endpoints,
     wanted: PlaceRequest,
     lease: i64,
@@ -212,7 +212,7 @@ struct Keeper {
     next: Instant,
 }
 
-impl Keeper {
+impl HoldKeeper {
     async fn run(
         mut self,
         mut stream: Stream,
@@ -244,7 +244,7 @@ impl Keeper {
         mut is_open: bool,
         release: &mut oneshot::Receiver<()>,
     ) -> Result<(), End> {
-        let mut limit = answer_limit(self.ttl);
+        let mut limit = response_timeout(self.ttl);
         loop {
             self.endpoints.turn();
             let mut reopened = pin!(self.reopen(limit));
@@ -294,7 +294,7 @@ impl Keeper {
         ReleaseResult::Gone(reason)
     }
 
-    /// As [`Keeper::lost`], for a lease that may outlive its key.
+    /// As [`HoldKeeper::lost`], for a lease that may outlive its key.
     async fn lose_and_revoke(mut self, reason: String) -> ReleaseResult {
         let left = self.lost(&reason);
         // If no member answers, the lease expires.
@@ -304,7 +304,7 @@ impl Keeper {
 
     async fn serve(&mut self, stream: &mut Stream, release: &mut oneshot::Receiver<()>) -> End {
         loop {
-            let silent = self.asked.map(|asked| asked + answer_limit(self.ttl));
+            let silent = self.asked.map(|asked| asked + response_timeout(self.ttl));
             tokio::select! {
                 biased;
                 _ = &mut *release => return End::Released,
@@ -381,7 +381,7 @@ impl Keeper {
                 Ok((stream, Some(Response::Granted(_)))) => {
                     // This call has created a new place in the queue, which is useless. If this message is lost,
                     // the place ends with its lease.
-                    send(&stream.asks, Request::Release(GiveUp {}));
+                    send(&stream.request_sender, Request::Release(GiveUp {}));
                     Ok(Err("the key was deleted".to_owned()))
                 }
                 Ok((_, Some(Response::Lost(Lost { reason, .. })))) => Ok(Err(reason)),
@@ -396,8 +396,8 @@ impl Keeper {
     }
 
     async fn release(mut self, mut stream: Stream) -> ReleaseResult {
-        send(&stream.asks, Request::Release(GiveUp {}));
-        let answered = timeout(RELEASE_LIMIT / 2, async {
+        send(&stream.request_sender, Request::Release(GiveUp {}));
+        let answered = timeout(RELEASE_TIMEOUT / 2, async {
             while let Ok(Some(answer)) = stream.answers.message().await {
                 match answer.response {
                     Some(Response::Released(Released { released: true })) => {

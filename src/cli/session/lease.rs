@@ -18,8 +18,8 @@ use tonic::{Code, Status};
 use super::endpoints::{CALL_LIMIT, Endpoints, has_ended, is_retryable, reason, within};
 use super::login::Channel;
 use super::{
-    HeldPlace, HoldState, PlaceRequest, RELEASE_LIMIT, RETRY_PAUSE, ReleaseResult, Session,
-    SessionError, Taken, answer_limit, holder_text, publish, renew_every, seconds,
+    HeldPlace, HoldState, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE, ReleaseResult, Session,
+    SessionError, Taken, holder_text, publish, renew_every, response_timeout, seconds,
 };
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
@@ -39,7 +39,7 @@ use crate::pb::v3lockpb::{self, lock_client::LockClient};
 
 /// etcd's calls always wait. So an attempt without waiting first checks that the lock has no holder, and then
 /// gets this long.
-const TRY_LIMIT: Duration = Duration::from_secs(1);
+const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a waiting call.
 enum WaitResult {
@@ -51,9 +51,9 @@ enum WaitResult {
 ///
 /// If the lease ends, this queues again with a new lease. It gives up if no member can be reached.
 pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        match queue(session, begun).await {
+        match queue(session, started_at).await {
             Err(SessionError::Ended(_)) => {}
             taken => return taken,
         }
@@ -63,11 +63,11 @@ pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
 }
 
 /// Queues with a new lease, until that lease ends.
-async fn queue(session: &mut Session, begun: Instant) -> Result<Taken, SessionError> {
+async fn queue(session: &mut Session, started_at: Instant) -> Result<Taken, SessionError> {
     let Session { endpoints, wanted, lease } = session;
     // The time before the successful attempt to grant the lease.
     let limit = wanted.outage().limit;
-    let since = std::cell::Cell::new(begun);
+    let since = std::cell::Cell::new(started_at);
     let granted = endpoints.ask(limit, |channel| {
         since.set(Instant::now());
         let request = LeaseGrantRequest { ttl: wanted.ttl_seconds, id: 0 };
@@ -90,7 +90,7 @@ async fn queue(session: &mut Session, begun: Instant) -> Result<Taken, SessionEr
         revoke(endpoints, earlier).await;
     }
     let entered = tokio::select! {
-        entered = enter(endpoints, wanted, granted.id, begun) => entered?,
+        entered = enter(endpoints, wanted, granted.id, started_at) => entered?,
         // Only the task that renews the lease uses this channel so far.
         lost = lost(&mut state) => return Err(SessionError::Ended(lost)),
     };
@@ -98,7 +98,7 @@ async fn queue(session: &mut Session, begun: Instant) -> Result<Taken, SessionEr
         WaitResult::Granted { key, revision } => (key, revision),
         WaitResult::Busy(holder) => return Ok(Taken::Busy(holder)),
     };
-    let found = endpoints.ask(limit, |channel| look(channel, key.clone())).await?;
+    let found = endpoints.ask(limit, |channel| read_key(channel, key.clone())).await?;
     let Some(token) = found.kvs.first().map(|found| found.create_revision) else {
         return Err(SessionError::Ended("its key was deleted at once".to_owned()));
     };
@@ -123,10 +123,10 @@ pub async fn grant(
 
 /// Revokes a lease, which deletes its key.
 pub async fn revoke(endpoints: &mut Endpoints, id: i64) -> ReleaseResult {
-    let revoked = endpoints.ask(RELEASE_LIMIT / 2, |channel| async move {
+    let revoked = endpoints.ask(RELEASE_TIMEOUT / 2, |channel| async move {
         LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await
     });
-    match timeout(RELEASE_LIMIT, revoked).await {
+    match timeout(RELEASE_TIMEOUT, revoked).await {
         Ok(Ok(_)) => ReleaseResult::Released,
         Ok(Err(SessionError::Refused(status))) if status.code() == Code::NotFound => {
             ReleaseResult::Gone("the lease ended".to_owned())
@@ -141,17 +141,20 @@ async fn enter(
     endpoints: &mut Endpoints,
     wanted: &PlaceRequest,
     lease: i64,
-    begun: Instant,
+    started_at: Instant,
 ) -> Result<WaitResult, SessionError> {
     let mut outage = wanted.outage();
-    let mut way = if wanted.value.is_some() { WaitCall::Campaign } else { WaitCall::EtcdLock };
+    let mut wait_call =
+        if wanted.value.is_some() { WaitCall::Campaign } else { WaitCall::EtcdLock };
     loop {
-        let left = wanted.wait.map(|wait| wait.saturating_sub(begun.elapsed()));
+        let left = wanted.wait.map(|wait| wait.saturating_sub(started_at.elapsed()));
         let asked = Instant::now();
-        let status = match ask(endpoints.channel(), way, wanted, lease, left).await {
+        let status = match ask(endpoints.channel(), wait_call, wanted, lease, left).await {
             Ok(entered) => return Ok(entered),
-            Err(status) if status.code() == Code::Unimplemented && way == WaitCall::Campaign => {
-                way = WaitCall::EtcdCampaign;
+            Err(status)
+                if status.code() == Code::Unimplemented && wait_call == WaitCall::Campaign =>
+            {
+                wait_call = WaitCall::EtcdCampaign;
                 continue;
             }
             Err(status) if has_ended(&status) => return Err(SessionError::Ended(reason(&status))),
@@ -162,10 +165,10 @@ async fn enter(
         if status.code() != Code::DeadlineExceeded && asked.elapsed() > CALL_LIMIT {
             outage.answered();
         }
-        endpoints.note(&status);
+        endpoints.record_failure(&status);
         endpoints.turn();
-        if outage.is_over_after_failure(endpoints.len()) {
-            return Err(endpoints.out_of_reach().await);
+        if outage.expired_after_failure(endpoints.len()) {
+            return Err(endpoints.unreachable_error().await);
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -181,14 +184,14 @@ enum WaitCall {
 
 async fn ask(
     channel: Channel,
-    way: WaitCall,
+    wait_call: WaitCall,
     wanted: &PlaceRequest,
     lease: i64,
     wait: Option<Duration>,
 ) -> Result<WaitResult, Status> {
     let name = Bytes::from(wanted.name.clone());
     let value = Bytes::from(wanted.value.clone().unwrap_or_default());
-    if way == WaitCall::Campaign {
+    if wait_call == WaitCall::Campaign {
         let request = holdfastpb::CampaignRequest {
             name,
             lease,
@@ -213,7 +216,7 @@ async fn ask(
     }
     // If a call of etcd is cancelled, its key remains until the lease ends.
     let waits = async {
-        if way == WaitCall::EtcdLock {
+        if wait_call == WaitCall::EtcdLock {
             let request = v3lockpb::LockRequest { name: name.clone(), lease };
             let answer = LockClient::new(channel.clone()).lock(request).await?.into_inner();
             Ok::<_, Status>((answer.key, answer.header))
@@ -230,7 +233,7 @@ async fn ask(
             if let Some(holder) = first(channel.clone(), &wanted.name).await? {
                 return Ok(WaitResult::Busy(holder));
             }
-            Some(TRY_LIMIT)
+            Some(TRY_TIMEOUT)
         }
         wait => wait,
     };
@@ -274,7 +277,7 @@ async fn first(channel: Channel, name: &str) -> Result<Option<String>, Status> {
     }))
 }
 
-async fn look(
+async fn read_key(
     channel: Channel,
     key: Bytes,
 ) -> Result<tonic::Response<crate::pb::etcdserverpb::RangeResponse>, Status> {
@@ -373,7 +376,7 @@ impl LeaseKeeper {
         let mut requests = FuturesUnordered::new();
         loop {
             requests.push(renew_once(self.endpoints.channel(), self.lease));
-            let mut late = pin!(sleep(answer_limit(self.ttl)));
+            let mut late = pin!(sleep(response_timeout(self.ttl)));
             while !requests.is_empty() {
                 tokio::select! {
                     Some(answer) = requests.next() => if let Ok(renewed) = answer {
@@ -410,7 +413,8 @@ async fn gone(mut endpoints: Endpoints, place: &Place) -> String {
 }
 
 async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
-    let found = within(CALL_LIMIT, look(channel.clone(), place.key.clone())).await?.into_inner();
+    let found =
+        within(CALL_LIMIT, read_key(channel.clone(), place.key.clone())).await?.into_inner();
     if let Some(reason) = verdict(found.kvs.first(), place) {
         return Ok(reason);
     }
@@ -420,9 +424,9 @@ async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
         start_revision: revision + 1,
         ..WatchCreateRequest::default()
     };
-    let (asks, waiting) = mpsc::channel(1);
+    let (request_sender, waiting) = mpsc::channel(1);
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    asks.try_send(request).map_err(|_| Status::internal("the queue is new"))?;
+    request_sender.try_send(request).map_err(|_| Status::internal("the queue is new"))?;
     let mut client = WatchClient::new(channel);
     let opened = client.watch(ReceiverStream::new(waiting));
     let mut answers = within(CALL_LIMIT, opened).await?.into_inner();
@@ -438,7 +442,7 @@ async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
         }
     }
     // Closing the requests would end the watch.
-    drop(asks);
+    drop(request_sender);
     Err(Status::unavailable("the watch ended"))
 }
 

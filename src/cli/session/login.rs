@@ -165,7 +165,7 @@ impl Login {
 
     /// If `answer` rejects the token `used`, forgets that token and changes the error to one that callers
     /// retry.
-    fn judge(&self, used: &Token, answer: &mut HeaderMap) {
+    fn handle_token_rejection(&self, used: &Token, answer: &mut HeaderMap) {
         let Some(status) = Status::from_header_map(answer) else { return };
         if REFUSALS.iter().any(|refusal| status.message().ends_with(refusal)) {
             let mut known = self.known();
@@ -217,7 +217,7 @@ impl Service<Request<Body>> for Channel {
                 request.headers_mut().insert(TOKEN, token.clone());
             }
             let mut answer = channel.call(request).await?;
-            login.judge(&token, answer.headers_mut());
+            login.handle_token_rejection(&token, answer.headers_mut());
             Ok(answer.map(|body| Body::new(Answer { body, login, token })))
         }
         .boxed()
@@ -244,7 +244,7 @@ impl http_body::Body for Answer {
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()
         {
-            this.login.judge(&this.token, trailers);
+            this.login.handle_token_rejection(&this.token, trailers);
         }
         Poll::Ready(frame)
     }
@@ -298,10 +298,10 @@ mod tests {
         };
         *login.known() = new.clone();
         let mut answer = refused();
-        login.judge(&old, &mut answer);
+        login.handle_token_rejection(&old, &mut answer);
         assert_eq!(*login.known(), new);
         assert_eq!(Status::from_header_map(&answer).unwrap().code(), Code::Unavailable);
-        login.judge(&new, &mut refused());
+        login.handle_token_rejection(&new, &mut refused());
         assert!(login.was_refused() && !login.was_refused());
         assert_eq!(*login.known(), Token::Unknown);
     }

@@ -27,7 +27,7 @@ use crate::tls::TlsError;
 use endpoints::Endpoints;
 
 /// The time limit for the release at the end. After that the lease expires by itself.
-const RELEASE_LIMIT: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -43,7 +43,7 @@ pub struct PlaceRequest {
     /// `None`: wait without a limit. Zero: do not wait.
     pub wait: Option<Duration>,
     /// How long all endpoints may be unreachable before the call fails.
-    pub patience: Duration,
+    pub time_limit: Duration,
 }
 
 impl PlaceRequest {
@@ -52,7 +52,7 @@ impl PlaceRequest {
     }
 
     fn outage(&self) -> OutageTimer {
-        OutageTimer::new(self.wait.map_or(self.patience, |wait| wait.min(self.patience)))
+        OutageTimer::new(self.wait.map_or(self.time_limit, |wait| wait.min(self.time_limit)))
     }
 }
 
@@ -81,7 +81,7 @@ pub enum SessionError {
     #[error("the place in the queue was lost: {0}")]
     Ended(String),
     #[error("the cluster is out of reach: {0}")]
-    OutOfReach(String),
+    Unreachable(String),
     #[error("{}", endpoints::refusal(.0))]
     Refused(Status),
 }
@@ -129,7 +129,7 @@ impl HeldPlace {
         let _ = self.state.wait_for(|state| *state != HoldState::Unconfirmed).await;
     }
 
-    /// Releases the place. Takes at most about [`RELEASE_LIMIT`].
+    /// Releases the place. Takes at most about [`RELEASE_TIMEOUT`].
     pub async fn release(self) -> ReleaseResult {
         // If the task has ended, the place was lost, and its result contains the reason.
         let _ = self.release.send(());
@@ -197,7 +197,7 @@ impl OutageTimer {
     }
 
     /// Counts a failure. Returns true if each of `endpoints` was tried and the time limit has passed.
-    fn is_over_after_failure(&mut self, endpoints: usize) -> bool {
+    fn expired_after_failure(&mut self, endpoints: usize) -> bool {
         self.failures += 1;
         self.failures >= endpoints && self.since.elapsed() >= self.limit
     }
@@ -210,7 +210,7 @@ fn renew_every(ttl: Duration) -> Duration {
 }
 
 /// How long to wait for the answer to a renewal before trying another endpoint.
-fn answer_limit(ttl: Duration) -> Duration {
+fn response_timeout(ttl: Duration) -> Duration {
     (ttl / 8).max(Duration::from_millis(200))
 }
 
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn two_more_endpoints_are_asked_before_two_thirds_of_the_ttl() {
         for ttl in [3, 10, 60].map(seconds) {
-            let third = renew_every(ttl) + 2 * (answer_limit(ttl) + RETRY_PAUSE);
+            let third = renew_every(ttl) + 2 * (response_timeout(ttl) + RETRY_PAUSE);
             assert!(third < ttl * 2 / 3, "{ttl:?}");
         }
     }
@@ -280,10 +280,10 @@ mod tests {
     #[test]
     fn all_endpoints_have_their_chance_before_the_cluster_is_out_of_reach() {
         let mut outage = OutageTimer::new(Duration::ZERO);
-        assert!(!outage.is_over_after_failure(2));
-        assert!(outage.is_over_after_failure(2));
+        assert!(!outage.expired_after_failure(2));
+        assert!(outage.expired_after_failure(2));
         outage.answered();
-        assert!(!outage.is_over_after_failure(2));
+        assert!(!outage.expired_after_failure(2));
     }
 
     #[test]

@@ -117,10 +117,10 @@ fn the_log_goes_where_it_is_wanted() {
     let both = [LogOutput::Stdout, LogOutput::File("/var/log/etcd.log".into())];
     assert_eq!(log(&["--log-outputs=stdout,/var/log/etcd.log"]).outputs, both);
     let rotated = ["--log-outputs=a.log", "--enable-log-rotation"];
-    let standard = Rotation { largest_bytes: 100 << 20, kept_days: 0, kept_files: 0 };
+    let standard = Rotation { max_bytes: 100 << 20, kept_days: 0, kept_files: 0 };
     assert_eq!(log(&rotated).rotation, Some(standard));
     let json = r#"--log-rotation-config-json={"maxsize": 1, "maxage": 2, "maxbackups": 3}"#;
-    let own = Rotation { largest_bytes: 1 << 20, kept_days: 2, kept_files: 3 };
+    let own = Rotation { max_bytes: 1 << 20, kept_days: 2, kept_files: 3 };
     assert_eq!(log(&[rotated.as_slice(), &[json]].concat()).rotation, Some(own));
     let warned = config(&["--enable-log-rotation"]);
     assert_eq!((warned.log.rotation, warned.warnings.len()), (None, 1));

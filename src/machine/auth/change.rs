@@ -6,9 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::rights::Rights;
 use super::{
-    Auth, AuthRefusal, LARGEST_ROLE_BYTES, LONGEST_NAME_BYTES, MAX_ROLES, MAX_ROLES_OF_USER,
-    MAX_USERS, PasswordHash, Permission, ROOT, Role, User, compare_ranges, encode_role,
-    encode_user,
+    Auth, AuthRefusal, MAX_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLES, MAX_ROLES_PER_USER, MAX_USERS,
+    PasswordHash, Permission, ROOT, Role, User, compare_ranges, encode_role, encode_user,
 };
 use crate::machine::apply::Edit;
 use crate::machine::{Rejection, Reply, schema};
@@ -192,7 +191,7 @@ impl Tables<'_> {
         if user.roles.contains(role) {
             return Ok(());
         }
-        if user.roles.len() >= MAX_ROLES_OF_USER {
+        if user.roles.len() >= MAX_ROLES_PER_USER {
             return Err(AuthRefusal::TooManyRolesOfUser);
         }
         self.change_user(name, |user| {
@@ -244,7 +243,7 @@ impl Tables<'_> {
                 Err(at) => permissions.insert(at, permission.clone()),
             }
             let bytes: usize = permissions.iter().map(Permission::bytes).sum();
-            if bytes > LARGEST_ROLE_BYTES { Err(AuthRefusal::RoleTooLarge) } else { Ok(()) }
+            if bytes > MAX_ROLE_BYTES { Err(AuthRefusal::RoleTooLarge) } else { Ok(()) }
         })
     }
 
@@ -283,7 +282,7 @@ impl Tables<'_> {
 fn check_name(name: &str, empty: AuthRefusal) -> Done {
     match name.len() {
         0 => Err(empty),
-        length if length > LONGEST_NAME_BYTES => Err(AuthRefusal::NameTooLong),
+        length if length > MAX_NAME_BYTES => Err(AuthRefusal::NameTooLong),
         _ => Ok(()),
     }
 }

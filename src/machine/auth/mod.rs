@@ -34,11 +34,11 @@ pub const ROOT: &str = "root";
 pub const MAX_USERS: usize = 10_000;
 pub const MAX_ROLES: usize = 10_000;
 /// The maximum number of roles of a user.
-pub const MAX_ROLES_OF_USER: usize = 1_000;
+pub const MAX_ROLES_PER_USER: usize = 1_000;
 /// The longest name of a user or a role.
-pub const LONGEST_NAME_BYTES: usize = 1_024;
+pub const MAX_NAME_BYTES: usize = 1_024;
 /// The maximum size of the permissions of a role, as counted by [`Permission::bytes`].
-pub const LARGEST_ROLE_BYTES: usize = 1 << 20;
+pub const MAX_ROLE_BYTES: usize = 1 << 20;
 
 /// The revision of a store without users.
 const FIRST_REVISION: u64 = 1;
@@ -93,11 +93,11 @@ pub enum AuthRefusal {
     TooManyUsers,
     #[error("there are {MAX_ROLES} roles")]
     TooManyRoles,
-    #[error("the user has {MAX_ROLES_OF_USER} roles")]
+    #[error("the user has {MAX_ROLES_PER_USER} roles")]
     TooManyRolesOfUser,
-    #[error("the name is longer than {LONGEST_NAME_BYTES} bytes")]
+    #[error("the name is longer than {MAX_NAME_BYTES} bytes")]
     NameTooLong,
-    #[error("the permissions of the role take more than {LARGEST_ROLE_BYTES} bytes")]
+    #[error("the permissions of the role take more than {MAX_ROLE_BYTES} bytes")]
     RoleTooLarge,
 }
 

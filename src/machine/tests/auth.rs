@@ -19,7 +19,7 @@ fn add_role(name: &str) -> Command {
     change(AuthChange::RoleAdd { name: name.to_owned() })
 }
 
-fn give(user: &str, role: &str) -> Command {
+fn grant_role(user: &str, role: &str) -> Command {
     change(AuthChange::UserGrantRole { user: user.to_owned(), role: role.to_owned() })
 }
 
@@ -39,10 +39,10 @@ fn guarded() -> Member {
     let mut member = Member::new();
     for command in [
         add_user("root"),
-        give("root", "root"),
+        grant_role("root", "root"),
         add_user("u"),
         add_role("r"),
-        give("u", "r"),
+        grant_role("u", "r"),
         permit("r", "rd", "re", PermissionKind::Read),
         permit("r", "wr", "ws", PermissionKind::Write),
         permit("r", "rw", "rx", PermissionKind::ReadWrite),
@@ -58,24 +58,24 @@ fn user(member: &Member, name: &str) -> Option<Principal> {
     Some(Principal::User { name: name.to_owned(), auth_revision })
 }
 
-fn apply_by(member: &mut Member, principal: Option<Principal>, command: Command) -> Outcome {
+fn apply_as(member: &mut Member, principal: Option<Principal>, command: Command) -> Outcome {
     let at = Timestamp(member.at);
     member.apply_entry(&Entry { at, origin: Origin::default(), command, principal })
 }
 
 /// Why `command` by `name` is refused, tested on a copy of the member.
-fn refused_to(member: &mut Member, name: &str, command: Command) -> Option<Rejection> {
+fn rejection_for(member: &mut Member, name: &str, command: Command) -> Option<Rejection> {
     let by = user(member, name);
     let mut other = Member::new();
     other.index = member.index;
     other.at = member.at;
     other.install(member.machine.image());
-    apply_by(&mut other, by, command).reply.err()
+    apply_as(&mut other, by, command).reply.err()
 }
 
-fn ok_by_root(member: &mut Member, command: Command) {
+fn ok_as_root(member: &mut Member, command: Command) {
     let root = user(member, "root");
-    apply_by(member, root, command).reply.unwrap();
+    apply_as(member, root, command).reply.unwrap();
 }
 
 #[test]
@@ -96,11 +96,11 @@ fn changes_are_refused_in_etcds_order_and_count_only_when_they_change_something(
     refused(&mut member, add_user(""), UserEmpty);
     refused(&mut member, add_user(&"x".repeat(1025)), NameTooLong);
     refused(&mut member, change(AuthChange::Enable), RootRoleNotGranted);
-    refused(&mut member, give("nobody", "root"), UserNotFound);
-    refused(&mut member, give("root", "r"), RoleNotFound);
+    refused(&mut member, grant_role("nobody", "root"), UserNotFound);
+    refused(&mut member, grant_role("root", "r"), RoleNotFound);
     assert_eq!(revision(&member), 2);
-    member.ok(give("root", "root"));
-    member.ok(give("root", "root"));
+    member.ok(grant_role("root", "root"));
+    member.ok(grant_role("root", "root"));
     assert_eq!(revision(&member), 3, "granted twice is changed once");
     member.ok(add_role("r"));
     refused(&mut member, add_role("r"), RoleExists);
@@ -133,11 +133,11 @@ fn changes_are_refused_in_etcds_order_and_count_only_when_they_change_something(
         (change(AuthChange::UserDelete { name: by_name("nobody") }), UserNotFound),
         (change(AuthChange::RoleDelete { name: by_name("nobody") }), RoleNotFound),
     ] {
-        assert_eq!(refused_to(&mut member, "root", command), Some(refusal.into()));
+        assert_eq!(rejection_for(&mut member, "root", command), Some(refusal.into()));
     }
-    ok_by_root(&mut member, change(AuthChange::Enable));
+    ok_as_root(&mut member, change(AuthChange::Enable));
     assert_eq!(revision(&member), before, "it was on");
-    ok_by_root(&mut member, change(AuthChange::Disable));
+    ok_as_root(&mut member, change(AuthChange::Disable));
     assert_eq!(revision(&member), before + 1);
 }
 
@@ -153,7 +153,7 @@ fn a_token_is_issued_only_if_the_tables_have_not_changed_since_the_password_chec
     assert_eq!(old, AuthRefusal::OldRevision.into());
     assert_eq!(member.rejected(proof("nobody", revision)), AuthRefusal::OldRevision.into());
     member.ok(proof("u", revision));
-    ok_by_root(&mut member, change(AuthChange::Disable));
+    ok_as_root(&mut member, change(AuthChange::Disable));
     let off = member.rejected(proof("u", revision + 1));
     assert_eq!(off, AuthRefusal::Disabled.into());
 }
@@ -161,10 +161,10 @@ fn a_token_is_issued_only_if_the_tables_have_not_changed_since_the_password_chec
 #[test]
 fn a_deleted_role_is_removed_from_its_users() {
     let mut member = guarded();
-    assert_eq!(refused_to(&mut member, "u", Command::Put(put("wr1", "v"))), None);
-    ok_by_root(&mut member, change(AuthChange::RoleDelete { name: "r".to_owned() }));
+    assert_eq!(rejection_for(&mut member, "u", Command::Put(put("wr1", "v"))), None);
+    ok_as_root(&mut member, change(AuthChange::RoleDelete { name: "r".to_owned() }));
     assert!(member.machine.auth().user("u").expect("it exists").roles.is_empty());
-    let denied = refused_to(&mut member, "u", Command::Put(put("wr1", "v")));
+    let denied = rejection_for(&mut member, "u", Command::Put(put("wr1", "v")));
     assert_eq!(denied, Some(AuthRefusal::PermissionDenied.into()));
 }
 
@@ -174,9 +174,9 @@ fn a_user_may_do_what_its_roles_allow() {
     let mut member = guarded();
     // A lease without keys, one with a key that the user may write, and one with a key that it may not write.
     for (id, name) in [(1, None), (2, Some("wr9")), (3, Some("xx9")), (4, Some("rd9"))] {
-        ok_by_root(&mut member, grant(id, 60));
+        ok_as_root(&mut member, grant(id, 60));
         if let Some(name) = name {
-            ok_by_root(&mut member, Command::Put(put_on(name, "v", id)));
+            ok_as_root(&mut member, Command::Put(put_on(name, "v", id)));
         }
     }
     let span = |start: &str, end: &str| KeyRange::from_wire(key(start), key(end));
@@ -260,21 +260,21 @@ fn a_user_may_do_what_its_roles_allow() {
     ];
     let denied = Some(Rejection::from(AuthRefusal::PermissionDenied));
     for (what, may, command) in cases {
-        let refused = refused_to(&mut member, "u", command.clone());
+        let refused = rejection_for(&mut member, "u", command.clone());
         assert_eq!(refused, denied.clone().filter(|_| !may), "{what}");
-        assert_ne!(refused_to(&mut member, "root", command.clone()), denied, "root: {what}");
-        let unauthenticated = apply_by(&mut member, None, command.clone()).reply;
+        assert_ne!(rejection_for(&mut member, "root", command.clone()), denied, "root: {what}");
+        let unauthenticated = apply_as(&mut member, None, command.clone()).reply;
         assert_eq!(
             unauthenticated.unwrap_err(),
             AuthRefusal::UserEmpty.into(),
             "unauthenticated: {what}"
         );
         let by = Some(Principal::User { name: "gone".to_owned(), auth_revision: u64::MAX });
-        let gone = apply_by(&mut member, by, command).reply;
+        let gone = apply_as(&mut member, by, command).reply;
         assert_eq!(gone.err(), denied.clone(), "deleted user: {what}");
     }
     // A fence that does not hold is not a missing permission.
-    let stale = refused_to(&mut member, "u", fenced("rw", FencedWrite::Put(put("wr1", "v"))));
+    let stale = rejection_for(&mut member, "u", fenced("rw", FencedWrite::Put(put("wr1", "v"))));
     assert_eq!(stale, Some(Rejection::StaleFence { token: 5 }));
 }
 
@@ -282,12 +282,12 @@ fn a_user_may_do_what_its_roles_allow() {
 fn adjacent_permissions_are_merged() {
     let mut member = guarded();
     for (start, end) in [("t1", "t3"), ("t3", "t5"), ("t4", "t7"), ("one", ""), ("z", "\0")] {
-        ok_by_root(&mut member, permit("r", start, end, PermissionKind::ReadWrite));
+        ok_as_root(&mut member, permit("r", start, end, PermissionKind::ReadWrite));
     }
-    ok_by_root(&mut member, add_role("s"));
-    ok_by_root(&mut member, give("u", "s"));
-    ok_by_root(&mut member, permit("s", "t7", "t8", PermissionKind::Write));
-    ok_by_root(&mut member, permit("s", "u", "v", PermissionKind::Unknown(7)));
+    ok_as_root(&mut member, add_role("s"));
+    ok_as_root(&mut member, grant_role("u", "s"));
+    ok_as_root(&mut member, permit("s", "t7", "t8", PermissionKind::Write));
+    ok_as_root(&mut member, permit("s", "u", "v", PermissionKind::Unknown(7)));
     let auth = member.machine.auth().clone();
     let by = user(&member, "u");
     let access = auth.access(by.as_ref()).unwrap();
@@ -310,19 +310,19 @@ fn adjacent_permissions_are_merged() {
 fn a_caller_with_a_token_of_older_tables_is_refused() {
     let mut member = guarded();
     let by = user(&member, "u");
-    ok_by_root(&mut member, permit("r", "q", "", PermissionKind::Read));
-    let outcome = apply_by(&mut member, by, Command::Put(put("wr1", "v")));
+    ok_as_root(&mut member, permit("r", "q", "", PermissionKind::Read));
+    let outcome = apply_as(&mut member, by, Command::Put(put("wr1", "v")));
     assert_eq!(outcome.reply.unwrap_err(), AuthRefusal::OldRevision.into());
 }
 
 #[test]
 fn commands_of_the_cluster_itself_need_no_user() {
     let mut member = guarded();
-    ok_by_root(&mut member, grant(1, 1));
-    ok_by_root(&mut member, Command::Put(put_on("xx", "v", 1)));
+    ok_as_root(&mut member, grant(1, 1));
+    ok_as_root(&mut member, Command::Put(put_on("xx", "v", 1)));
     let leave = Command::Leave { key: key("xx"), create_revision: 2 };
     let server = Some(Principal::Server);
-    assert_eq!(apply_by(&mut member, server.clone(), leave).reply, Ok(Reply::Left(true)));
+    assert_eq!(apply_as(&mut member, server.clone(), leave).reply, Ok(Reply::Left(true)));
     for command in [Command::Tick, Command::LeaseRenew { ids: vec![LeaseId(1)] }] {
         member.ok(command);
     }
@@ -330,15 +330,15 @@ fn commands_of_the_cluster_itself_need_no_user() {
     let leases = vec![ExpiredLease { id: LeaseId(1), renewed_at_index }];
     let ended = member.apply_at(60_000, Command::LeaseExpire { term: 1, leases });
     assert_eq!(ended.reply, Ok(Reply::LeaseExpired(1)));
-    apply_by(&mut member, server, Command::Compact { revision: 2 }).reply.unwrap();
+    apply_as(&mut member, server, Command::Compact { revision: 2 }).reply.unwrap();
 }
 
 #[test]
 fn a_release_by_a_user_deletes_no_other_key_of_the_lease() {
     let mut member = guarded();
-    ok_by_root(&mut member, grant(1, 60));
+    ok_as_root(&mut member, grant(1, 60));
     let (name, lease, value) = (key("rwjobs"), LeaseId(1), key(""));
-    ok_by_root(
+    ok_as_root(
         &mut member,
         Command::Join(Join {
             enqueue: Enqueue { name: name.clone(), lease, value, rewrite: false },
@@ -348,26 +348,26 @@ fn a_release_by_a_user_deletes_no_other_key_of_the_lease() {
             only_if_free: false,
         }),
     );
-    ok_by_root(&mut member, Command::Put(put_on("secret", "v", 1)));
+    ok_as_root(&mut member, Command::Put(put_on("secret", "v", 1)));
     let token = member.view().get(b"rwjobs/1").expect("it is held").create_revision();
     let by = user(&member, "u");
     let release = Command::Release(Release { name, token, forced: None });
-    assert_eq!(apply_by(&mut member, by, release).reply, Ok(Reply::Left(true)));
+    assert_eq!(apply_as(&mut member, by, release).reply, Ok(Reply::Left(true)));
     assert_eq!(member.pairs(), "secret=v");
 }
 
 #[test]
 fn users_and_roles_survive_a_restart_and_an_image() {
     let mut member = guarded();
-    ok_by_root(&mut member, permit("r", "z", "\0", PermissionKind::ReadWrite));
-    ok_by_root(&mut member, permit("r", "z", "", PermissionKind::Unknown(9)));
+    ok_as_root(&mut member, permit("r", "z", "\0", PermissionKind::ReadWrite));
+    ok_as_root(&mut member, permit("r", "z", "", PermissionKind::Unknown(9)));
     let auth = member.machine.auth().clone();
     member.restart();
     assert_eq!(*member.machine.auth(), auth);
     let image = member.machine.image();
     member.install(image);
     assert_eq!(*member.machine.auth(), auth);
-    assert_eq!(refused_to(&mut member, "u", Command::Put(put("zz", "v"))), None);
+    assert_eq!(rejection_for(&mut member, "u", Command::Put(put("zz", "v"))), None);
     // A cluster that is restored from a backup has them, too.
     let rebase = RestoreRebase { bump_revision: 10, mark_compacted: true, forget_leases: false };
     let pairs: Vec<_> = member.machine.image().flatten().collect();
@@ -381,8 +381,8 @@ fn users_and_roles_survive_a_restart_and_an_image() {
     restored.engine.apply(batch).unwrap();
     restored.restart();
     assert_eq!(*restored.machine.auth(), auth);
-    ok_by_root(&mut member, change(AuthChange::UserDelete { name: "u".to_owned() }));
-    ok_by_root(&mut member, change(AuthChange::RoleDelete { name: "r".to_owned() }));
+    ok_as_root(&mut member, change(AuthChange::UserDelete { name: "u".to_owned() }));
+    ok_as_root(&mut member, change(AuthChange::RoleDelete { name: "r".to_owned() }));
     let auth = member.machine.auth().clone();
     member.restart();
     assert_eq!(*member.machine.auth(), auth);
@@ -397,7 +397,7 @@ fn the_size_of_the_tables_is_limited() {
     for n in 0..6 {
         let by = user(&member, "root");
         let permit = permit("r", &format!("{long}{n}"), "", PermissionKind::Read);
-        refused = refused.or(apply_by(&mut member, by, permit).reply.err());
+        refused = refused.or(apply_as(&mut member, by, permit).reply.err());
     }
     assert_eq!(refused, Some(AuthRefusal::RoleTooLarge.into()));
     let kept = member.machine.auth().role("r").unwrap().permissions().len();
@@ -453,7 +453,7 @@ fn a_range_is_covered_if_each_of_its_keys_is() {
             granted.push(range.clone());
             let permission = Permission { range, kind: PermissionKind::Read };
             let permit = AuthChange::RoleGrantPermission { role, permission };
-            ok_by_root(&mut member, change(permit));
+            ok_as_root(&mut member, change(permit));
         }
         let auth = member.machine.auth().clone();
         let by = user(&member, "u");

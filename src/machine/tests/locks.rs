@@ -108,12 +108,12 @@ fn a_call_that_does_not_wait_leaves_a_held_lock_unchanged() {
     let mut member = Member::new();
     member.ok(grant(1, 60));
     member.ok(grant(2, 60));
-    let try_it = |lease| Command::Join(Join { only_if_free: true, ..join("n", lease, "") });
-    assert!(matches!(member.ok(try_it(1)), Reply::Enqueued(Enqueued { first: true, .. })));
-    assert!(matches!(member.ok(try_it(1)), Reply::Enqueued(Enqueued { created: false, .. })));
-    let tried = member.apply(try_it(2));
+    let try_lock = |lease| Command::Join(Join { only_if_free: true, ..join("n", lease, "") });
+    assert!(matches!(member.ok(try_lock(1)), Reply::Enqueued(Enqueued { first: true, .. })));
+    assert!(matches!(member.ok(try_lock(1)), Reply::Enqueued(Enqueued { created: false, .. })));
+    let tried = member.apply(try_lock(2));
     assert_eq!((tried.reply, tried.revision, tried.effects), (Ok(Reply::Busy), 2, vec![]));
-    assert_eq!(member.rejected(try_it(3)), Rejection::LeaseNotFound(LeaseId(3)));
+    assert_eq!(member.rejected(try_lock(3)), Rejection::LeaseNotFound(LeaseId(3)));
 }
 
 #[test]

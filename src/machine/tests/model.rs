@@ -539,7 +539,7 @@ fn check_reads(seed: u64, random: &mut Random, member: &Member, model: &Model) {
 }
 
 /// Adjusts some commands to conditions that random numbers rarely meet.
-pub fn sharpen(random: &mut Random, command: &mut Command, machine: &Machine) {
+pub fn bias_to_edge_cases(random: &mut Random, command: &mut Command, machine: &Machine) {
     let present = |key: &Bytes| machine.store().view().get(key);
     match command {
         Command::Leave { key, create_revision }
@@ -592,7 +592,7 @@ fn random_entries_are_answered_like_by_the_model() {
         for step in 0..150 {
             at += random.below(800);
             let mut command = random_command(&mut random);
-            sharpen(&mut random, &mut command, &member.machine);
+            bias_to_edge_cases(&mut random, &mut command, &member.machine);
             let entry =
                 Entry { at: Timestamp(at), origin: Origin::default(), command, principal: None };
             let expected = model.apply(&entry);

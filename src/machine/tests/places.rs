@@ -282,7 +282,7 @@ fn random_entries_never_leave_a_place_before_others_when_its_lease_has_ended() {
         for step in 0..200 {
             let mut entry = random_entry(&mut random);
             entry.principal = None;
-            model::sharpen(&mut random, &mut entry.command, &member.machine);
+            model::bias_to_edge_cases(&mut random, &mut entry.command, &member.machine);
             if let Command::Auth(_) | Command::Alarm(_) = entry.command {
                 continue;
             }

@@ -295,11 +295,11 @@ fn a_range_with_too_few_steps_returns_nothing_and_deleted_keys_take_steps() {
     let all = Range::all(everything());
     let backwards = Range { order: SortOrder::Descend, ..all.clone() };
     let first = Range { limit: 99, ..all.clone() };
-    let past_the_gone = Range { limit: 100, ..all.clone() };
+    let past_deleted = Range { limit: 100, ..all.clone() };
     // There are so many later changes that the count scans the range, after 76 corrections.
     let before = Range { revision: 301, limit: 150, ..all.clone() };
     for (query, steps) in
-        [(all, 300), (backwards, 300), (first, 100), (past_the_gone, 201), (before, 527)]
+        [(all, 300), (backwards, 300), (first, 100), (past_deleted, 201), (before, 527)]
     {
         assert_eq!(view.range_within(steps + 1, &query), Some(view.range(&query)), "{query:?}");
         assert_eq!(view.range_within(steps, &query), None, "{query:?}");

@@ -1,11 +1,11 @@
 //! Members that apply the same entries agree, independent of restarts, snapshots and removal of garbage.
 
-use super::model::sharpen;
+use super::model::bias_to_edge_cases;
 use super::*;
 use crate::storage::Change;
 
 /// Restarts a member, removes garbage or installs an image, at random.
-fn disturb(random: &mut Random, member: &mut Member) {
+fn inject_disruption(random: &mut Random, member: &mut Member) {
     match random.below(30) {
         0 => member.restart(),
         1 => {
@@ -36,7 +36,7 @@ fn replicas_agree_after_restarts_images_and_scrubs() {
             at += random.below(800);
             let mut entry = random_entry(&mut random);
             entry.at = Timestamp(at);
-            sharpen(&mut random, &mut entry.command, &members[0].machine);
+            bias_to_edge_cases(&mut random, &mut entry.command, &members[0].machine);
             let entry = Entry::decode(step, &entry.encode()).unwrap();
             let outcomes: Vec<_> =
                 members.iter_mut().map(|it| format!("{:?}", it.apply_entry(&entry))).collect();
@@ -46,7 +46,7 @@ fn replicas_agree_after_restarts_images_and_scrubs() {
             );
             // The first member is not disturbed.
             for member in &mut members[1..] {
-                disturb(&mut random, member);
+                inject_disruption(&mut random, member);
             }
             let hashes: Vec<_> = members.iter().map(|it| it.machine.hash()).collect();
             assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "seed {seed}, step {step}");
@@ -124,7 +124,7 @@ fn garbage_left_by_a_crash_stays_invisible_and_is_removed_later() {
         let mut batch = Batch::default();
         for _ in 0..120 {
             let mut command = random_command(&mut random);
-            sharpen(&mut random, &mut command, &member.machine);
+            bias_to_edge_cases(&mut random, &mut command, &member.machine);
             member.apply(command);
         }
         member.clear_alarms();

@@ -32,14 +32,14 @@ fn txn_reply(reply: Reply) -> TxnReply {
 
 /// `key@revision` for a put, `key!revision` for a delete, each with the previous revision in brackets.
 fn event_text(events: &[Event]) -> String {
-    let tell = |event: &Event| {
+    let describe = |event: &Event| {
         let record = &event.record;
         let sign = if record.is_tombstone() { '!' } else { '@' };
         let prev = event.prev.as_ref().map(|prev| format!("[{}]", prev.mod_revision().main));
         let name = String::from_utf8_lossy(record.key());
         format!("{name}{sign}{}{}", record.mod_revision().main, prev.unwrap_or_default())
     };
-    events.iter().map(tell).collect::<Vec<_>>().join(" ")
+    events.iter().map(describe).collect::<Vec<_>>().join(" ")
 }
 
 fn changes(member: &Member, from: i64) -> String {

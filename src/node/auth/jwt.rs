@@ -23,7 +23,7 @@ use x509_cert::certificate::Certificate;
 use x509_cert::der::{Decode as _, Encode as _};
 
 /// Longer tokens are refused unread.
-const LONGEST_TOKEN_BYTES: usize = 16 << 10;
+const MAX_TOKEN_BYTES: usize = 16 << 10;
 
 /// How tokens are signed, by the names of RFC 7518.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,7 +176,7 @@ impl Jwt {
                     let (path, method) = (path.to_owned(), options.method);
                     return Err(JwtError::Key { path, method, hint: "it is empty" });
                 }
-                Key::Shared(hmac::Key::new(of_hmac(hash), &bytes))
+                Key::Shared(hmac::Key::new(hmac_algorithm(hash), &bytes))
             }
             method => pair(method, options)?,
         };
@@ -204,7 +204,7 @@ impl Jwt {
 
     /// The user of `token`; `None` if the signature, the method or the time is wrong.
     pub fn bearer(&self, token: &str, now_ms: u64) -> Option<Bearer> {
-        if token.len() > LONGEST_TOKEN_BYTES {
+        if token.len() > MAX_TOKEN_BYTES {
             return None;
         }
         let (signed, signature) = token.rsplit_once('.')?;
@@ -219,11 +219,11 @@ impl Jwt {
         }
         let claims: Claims = serde_json::from_slice(&decode(claims)?).ok()?;
         let now_s = now_ms as f64 / 1_000.0;
-        let is_good = claims.exp.is_none_or(|end| now_s < end)
+        let is_valid = claims.exp.is_none_or(|end| now_s < end)
             && claims.nbf.is_none_or(|begin| now_s >= begin);
         // Negative ones become 0, which no user has.
         let bearer = Bearer { user: claims.username, auth_revision: claims.revision as u64 };
-        is_good.then_some(bearer)
+        is_valid.then_some(bearer)
     }
 
     fn signature(&self, message: &[u8]) -> Option<Vec<u8>> {
@@ -265,7 +265,7 @@ impl fmt::Debug for Jwt {
     }
 }
 
-fn of_hmac(hash: Hash) -> hmac::Algorithm {
+fn hmac_algorithm(hash: Hash) -> hmac::Algorithm {
     match hash {
         Hash::Sha256 => hmac::HMAC_SHA256,
         Hash::Sha384 => hmac::HMAC_SHA384,

@@ -32,16 +32,16 @@ use crate::types::LeaseId;
 
 /// The maximum number of tokens per member. Beyond that, a new token replaces the one that would expire
 /// first.
-const MOST_TOKENS: usize = 100_000;
+const MAX_TOKENS: usize = 100_000;
 /// The expiry of a token is not updated more often than this.
-const USED_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of passwords that wait to be hashed or verified. Each takes a core for a tenth of a
 /// second. Beyond that, callers get the error "too many requests".
 const MOST_WAITING: usize = 1_000;
 /// How often a login or a command is tried if users or roles change in the meantime.
 const ATTEMPTS: usize = 5;
 /// bcrypt ignores all further bytes.
-const LONGEST_PASSWORD_BYTES: usize = 72;
+const MAX_PASSWORD_BYTES: usize = 72;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthSettings {
@@ -88,50 +88,50 @@ fn hash_token(random: &str) -> TokenHash {
 struct Token {
     user: String,
     /// Monotonic time.
-    ends_at: Duration,
+    expires_at: Duration,
 }
 
 /// Tokens by their hashes. So neither the memory nor the time of a lookup reveals a token.
 #[derive(Debug, Default)]
 struct Tokens {
     by_hash: BTreeMap<TokenHash, Token>,
-    by_end: BTreeSet<(Duration, TokenHash)>,
+    by_expiry: BTreeSet<(Duration, TokenHash)>,
 }
 
 impl Tokens {
-    fn insert(&mut self, hash: TokenHash, user: String, now: Duration, ends_at: Duration) {
+    fn insert(&mut self, hash: TokenHash, user: String, now: Duration, expires_at: Duration) {
         self.remove(&hash);
-        while let Some((end, oldest)) = self.by_end.first().copied()
-            && (end <= now || self.by_hash.len() >= MOST_TOKENS)
+        while let Some((end, oldest)) = self.by_expiry.first().copied()
+            && (end <= now || self.by_hash.len() >= MAX_TOKENS)
         {
             self.remove(&oldest);
         }
-        self.by_end.insert((ends_at, hash));
-        self.by_hash.insert(hash, Token { user, ends_at });
+        self.by_expiry.insert((expires_at, hash));
+        self.by_hash.insert(hash, Token { user, expires_at });
     }
 
     fn remove(&mut self, hash: &TokenHash) {
         if let Some(token) = self.by_hash.remove(hash) {
-            self.by_end.remove(&(token.ends_at, *hash));
+            self.by_expiry.remove(&(token.expires_at, *hash));
         }
     }
 
     /// The user of a token. Extends the token's expiry to `now` plus `ttl`.
     fn use_token(&mut self, hash: &TokenHash, now: Duration, ttl: Duration) -> Option<String> {
-        let token = self.by_hash.get_mut(hash).filter(|token| token.ends_at > now)?;
+        let token = self.by_hash.get_mut(hash).filter(|token| token.expires_at > now)?;
         let user = token.user.clone();
-        let ends_at = now + ttl;
-        if ends_at.saturating_sub(token.ends_at) >= USED_AGAIN_AFTER.min(ttl / 4) {
-            self.by_end.remove(&(token.ends_at, *hash));
-            token.ends_at = ends_at;
-            self.by_end.insert((ends_at, *hash));
+        let expires_at = now + ttl;
+        if expires_at.saturating_sub(token.expires_at) >= MIN_REFRESH_INTERVAL.min(ttl / 4) {
+            self.by_expiry.remove(&(token.expires_at, *hash));
+            token.expires_at = expires_at;
+            self.by_expiry.insert((expires_at, *hash));
         }
         Some(user)
     }
 
     fn forget_user(&mut self, user: &str) {
-        let of_user = self.by_hash.iter().filter(|(_, token)| token.user == user);
-        let hashes: Vec<TokenHash> = of_user.map(|(hash, _)| *hash).collect();
+        let user_tokens = self.by_hash.iter().filter(|(_, token)| token.user == user);
+        let hashes: Vec<TokenHash> = user_tokens.map(|(hash, _)| *hash).collect();
         hashes.iter().for_each(|hash| self.remove(hash));
     }
 }
@@ -176,8 +176,8 @@ impl AuthState {
         match change {
             AuthChange::Authenticate { user, token_sha256, auth_revision: _ } => {
                 let now = self.clock.monotonic();
-                let ends_at = now + self.settings.token_ttl;
-                tokens.insert(*token_sha256, user.clone(), now, ends_at);
+                let expires_at = now + self.settings.token_ttl;
+                tokens.insert(*token_sha256, user.clone(), now, expires_at);
             }
             AuthChange::UserDelete { name } | AuthChange::UserChangePassword { name, .. } => {
                 tokens.forget_user(name);
@@ -426,7 +426,7 @@ impl Node {
                 Some(Some(hash)) => Some(hash),
                 None => None,
             };
-            if !self.fits(password.clone(), hash).await.map_err(failed)? {
+            if !self.verify_password(password.clone(), hash).await.map_err(failed)? {
                 return Err(LoginFailure::Wrong);
             }
             if let Some(jwt) = &self.shared.auth.settings.jwt {
@@ -450,9 +450,13 @@ impl Node {
     }
 
     /// Whether `password` matches `hash`. Takes equally long if there is no such user (`None`).
-    async fn fits(&self, password: Arc<str>, hash: Option<PasswordHash>) -> Result<bool, Failure> {
+    async fn verify_password(
+        &self,
+        password: Arc<str>,
+        hash: Option<PasswordHash>,
+    ) -> Result<bool, Failure> {
         let cost = self.shared.auth.settings.bcrypt_cost;
-        self.away_from_runtime(move || match hash {
+        self.run_blocking(move || match hash {
             // An invalid hash matches no password.
             Some(hash) => bcrypt::verify(password.as_bytes(), &hash.0).unwrap_or(false),
             None => {
@@ -465,12 +469,12 @@ impl Node {
 
     /// Hashes a new password.
     pub async fn hash_password(&self, password: String) -> Result<PasswordHash, PasswordFailure> {
-        if password.len() > LONGEST_PASSWORD_BYTES {
-            return Err(PasswordFailure::TooLong { most_bytes: LONGEST_PASSWORD_BYTES });
+        if password.len() > MAX_PASSWORD_BYTES {
+            return Err(PasswordFailure::TooLong { most_bytes: MAX_PASSWORD_BYTES });
         }
         let cost = self.shared.auth.settings.bcrypt_cost;
         let salt = salt(self.entropy.as_ref());
-        let hashed = self.away_from_runtime(move || {
+        let hashed = self.run_blocking(move || {
             let hash = bcrypt::hash_with_salt(password.as_bytes(), cost, salt);
             // The same version as etcd.
             hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA))
@@ -479,7 +483,7 @@ impl Node {
         Ok(PasswordHash(hash.expect("the cost is one that bcrypt has")))
     }
 
-    async fn away_from_runtime<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
@@ -529,7 +533,7 @@ mod tests {
         assert_eq!(tokens.use_token(&hash(1), seconds(898), TTL), None);
         // An expired token is removed when the next one is inserted.
         tokens.insert(hash(2), "bob".into(), seconds(900), seconds(1_200));
-        assert_eq!((tokens.by_hash.len(), tokens.by_end.len()), (1, 1));
+        assert_eq!((tokens.by_hash.len(), tokens.by_expiry.len()), (1, 1));
     }
 
     #[test]
@@ -543,18 +547,18 @@ mod tests {
         assert_eq!(user(&mut tokens, 1), None);
         assert_eq!(user(&mut tokens, 2).as_deref(), Some("bob"));
         assert_eq!(user(&mut tokens, 3), None);
-        assert_eq!(tokens.by_end.len(), 1);
+        assert_eq!(tokens.by_expiry.len(), 1);
     }
 
     #[test]
     fn tokens_are_bounded_and_the_oldest_make_room() {
         let mut tokens = Tokens::default();
-        for number in 0..MOST_TOKENS + 2 {
+        for number in 0..MAX_TOKENS + 2 {
             let now = Duration::from_millis(number as u64);
             tokens.insert(hash(number), "alice".into(), now, now + TTL);
         }
-        assert_eq!((tokens.by_hash.len(), tokens.by_end.len()), (MOST_TOKENS, MOST_TOKENS));
-        let now = Duration::from_millis(MOST_TOKENS as u64);
+        assert_eq!((tokens.by_hash.len(), tokens.by_expiry.len()), (MAX_TOKENS, MAX_TOKENS));
+        let now = Duration::from_millis(MAX_TOKENS as u64);
         assert_eq!(tokens.use_token(&hash(1), now, TTL), None);
         assert!(tokens.use_token(&hash(2), now, TTL).is_some());
     }

@@ -12,9 +12,9 @@ use crate::machine::{Command, Principal, Rejection};
 use crate::node::{Failure, Node, until_true};
 
 /// For long retention periods, the time between two compactions.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(3_600);
+const MAX_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How often the revision is checked in one interval.
-const CHECKS_AN_INTERVAL: u32 = 10;
+const CHECKS_PER_INTERVAL: u32 = 10;
 /// The minimum time between two checks.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 /// The time between two checks if the number of revisions counts.
@@ -38,7 +38,7 @@ enum Schedule {
         checks: VecDeque<i64>,
         compacted_at: Duration,
         /// Whether the first retention period has passed. After that, compactions follow at each interval.
-        begun: bool,
+        first_period_passed: bool,
     },
     Revision {
         keep: i64,
@@ -53,7 +53,7 @@ impl Schedule {
                 retention,
                 checks: VecDeque::new(),
                 compacted_at: now,
-                begun: false,
+                first_period_passed: false,
             },
             AutoCompaction::Revision(keep) => Schedule::Revision { keep, compacted: 0 },
         }
@@ -63,14 +63,14 @@ impl Schedule {
     fn pause(&self) -> Duration {
         match self {
             Schedule::Periodic { retention, .. } => {
-                (interval(*retention) / CHECKS_AN_INTERVAL).max(SHORTEST_PAUSE)
+                (interval(*retention) / CHECKS_PER_INTERVAL).max(SHORTEST_PAUSE)
             }
             Schedule::Revision { .. } => REVISION_CHECK,
         }
     }
 
     /// Records the store's `revision`, at the start and after each check.
-    fn note(&mut self, revision: i64) {
+    fn record(&mut self, revision: i64) {
         let pause = self.pause();
         let Schedule::Periodic { retention, checks, .. } = self else { return };
         checks.push_back(revision);
@@ -85,12 +85,12 @@ impl Schedule {
     /// The revision at which to compact now, if a compaction is due. `revision`: that of the store.
     fn due(&mut self, now: Duration, revision: i64) -> Option<i64> {
         match self {
-            Schedule::Periodic { retention, checks, compacted_at, begun } => {
-                let wait = if *begun { interval(*retention) } else { *retention };
+            Schedule::Periodic { retention, checks, compacted_at, first_period_passed } => {
+                let wait = if *first_period_passed { interval(*retention) } else { *retention };
                 if now.saturating_sub(*compacted_at) < wait {
                     return None;
                 }
-                *begun = true;
+                *first_period_passed = true;
                 checks.front().copied()
             }
             Schedule::Revision { keep, compacted } => {
@@ -111,7 +111,7 @@ impl Schedule {
 
 /// The time between two compactions.
 fn interval(retention: Duration) -> Duration {
-    retention.min(LONGEST_INTERVAL)
+    retention.min(MAX_INTERVAL)
 }
 
 impl Node {
@@ -120,7 +120,7 @@ impl Node {
         let mut schedule = Schedule::new(asked, self.clock.monotonic());
         let mut stopping = self.stopping.subscribe();
         loop {
-            schedule.note(self.store.revision());
+            schedule.record(self.store.revision());
             tokio::select! {
                 () = tokio::time::sleep(schedule.pause()) => {}
                 () = until_true(&mut stopping) => return,
@@ -166,7 +166,7 @@ mod tests {
         let mut schedule = Schedule::new(asked, start);
         let mut compactions = Vec::new();
         loop {
-            schedule.note(revision(clock.monotonic() - start));
+            schedule.record(revision(clock.monotonic() - start));
             clock.advance(schedule.pause());
             let now = clock.monotonic();
             let since = now - start;
@@ -221,15 +221,15 @@ mod tests {
         let clock = ManualClock::default();
         let mut schedule = Schedule::new(AutoCompaction::Periodic(10 * MINUTE), clock.monotonic());
         for revision in 1..=10 {
-            schedule.note(revision);
+            schedule.record(revision);
             clock.advance(MINUTE);
         }
         assert_eq!(schedule.due(clock.monotonic(), 11), Some(1));
-        schedule.note(11);
+        schedule.record(11);
         clock.advance(MINUTE);
         assert_eq!(schedule.due(clock.monotonic(), 12), Some(1), "not done yet");
         schedule.done(clock.monotonic(), 1);
-        schedule.note(12);
+        schedule.record(12);
         clock.advance(MINUTE);
         assert_eq!(schedule.due(clock.monotonic(), 13), None);
     }

@@ -15,15 +15,15 @@ use crate::raft::applier::{Applier, Scrubbed};
 const SCRUB_BATCH: usize = 200;
 /// The pause after each batch, as a multiple of the batch's duration. Clients' writes use the state writer in
 /// the meantime.
-const SCRUB_REST: u32 = 4;
+const SCRUB_PAUSE_FACTOR: u32 = 4;
 /// The shortest and the longest pause. If a batch had to wait for other writes, its duration is not its cost.
 const SCRUB_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(10));
-/// After each such period the batches get larger and the pauses shorter, up to a factor of [`SCRUB_HASTE`].
-const SCRUB_PATIENCE: Duration = Duration::from_secs(10);
-const SCRUB_HASTE: u32 = 10;
+/// After each such period the batches get larger and the pauses shorter, up to a factor of [`SCRUB_MAX_SPEED_UP`].
+const SCRUB_SPEED_UP_INTERVAL: Duration = Duration::from_secs(10);
+const SCRUB_MAX_SPEED_UP: u32 = 10;
 /// Nothing can be removed while a snapshot, a backup or a long read needs the history. This is the time
 /// between two attempts.
-const SCRUB_HELD_PAUSE: Duration = Duration::from_millis(250);
+const SCRUB_BLOCKED_PAUSE: Duration = Duration::from_millis(250);
 
 /// Determines the size of the next batch, and the pause before it.
 struct ScrubPace {
@@ -36,8 +36,8 @@ impl ScrubPace {
     /// After a blocked batch the pace starts from the beginning, because the removal itself was not too slow.
     fn after(&mut self, step: Scrubbed, now: Duration, written_in: Duration) -> (usize, Duration) {
         if step == Scrubbed::Held {
-            self.since = now + SCRUB_HELD_PAUSE;
-            return (SCRUB_BATCH, SCRUB_HELD_PAUSE);
+            self.since = now + SCRUB_BLOCKED_PAUSE;
+            return (SCRUB_BATCH, SCRUB_BLOCKED_PAUSE);
         }
         scrub_pace(now.saturating_sub(self.since), written_in)
     }
@@ -46,10 +46,13 @@ impl ScrubPace {
 /// The batch size and the pause after a batch that was written in `written_in`, if the removal has taken
 /// `behind` so far.
 fn scrub_pace(behind: Duration, written_in: Duration) -> (usize, Duration) {
-    let periods = behind.as_secs() / SCRUB_PATIENCE.as_secs();
-    let haste = u32::try_from(periods + 1).unwrap_or(SCRUB_HASTE).min(SCRUB_HASTE);
+    let periods = behind.as_secs() / SCRUB_SPEED_UP_INTERVAL.as_secs();
+    let speed_up = u32::try_from(periods + 1).unwrap_or(SCRUB_MAX_SPEED_UP).min(SCRUB_MAX_SPEED_UP);
     let (least, most) = SCRUB_PAUSES;
-    (SCRUB_BATCH * haste as usize, (written_in * SCRUB_REST).clamp(least, most) / haste)
+    (
+        SCRUB_BATCH * speed_up as usize,
+        (written_in * SCRUB_PAUSE_FACTOR).clamp(least, most) / speed_up,
+    )
 }
 
 impl Node {
@@ -107,7 +110,7 @@ mod tests {
         assert_eq!(pace.after(Scrubbed::Some, seconds(115), ms(1)), (400, ms(2)));
         for held in 115..4_000 {
             let next = pace.after(Scrubbed::Held, seconds(held), Duration::ZERO);
-            assert_eq!(next, (200, SCRUB_HELD_PAUSE));
+            assert_eq!(next, (200, SCRUB_BLOCKED_PAUSE));
         }
         assert_eq!(pace.after(Scrubbed::Some, seconds(4_000), ms(1)), (200, ms(4)));
         assert_eq!(pace.after(Scrubbed::Some, seconds(4_015), ms(1)), (400, ms(2)));

@@ -45,7 +45,7 @@ impl Log {
     }
 
     /// The last entry that this member itself does not need any more.
-    fn dispensable(&self, sizes: &Sizes) -> Option<u64> {
+    fn locally_purgeable(&self, sizes: &Sizes) -> Option<u64> {
         let by_count = self.covered.checked_sub(sizes.entries_kept);
         let by_count = by_count.filter(|last| last + 1 >= self.first() + sizes.purge_batch);
         let by_bytes = self.surplus.map(|surplus| surplus.min(self.covered));
@@ -54,7 +54,7 @@ impl Log {
 
     /// The last entry that no member needs any more.
     fn unneeded(&self, sizes: &Sizes) -> Option<u64> {
-        let last = self.dispensable(sizes)?.min(self.shared.unwrap_or(u64::MAX));
+        let last = self.locally_purgeable(sizes)?.min(self.shared.unwrap_or(u64::MAX));
         (last >= self.first().max(1)).then_some(last)
     }
 }
@@ -81,7 +81,7 @@ impl Node {
             }
             let is_too_long = bytes > sizes.log_held_bytes;
             let last = match is_too_long {
-                true => log.dispensable(&sizes),
+                true => log.locally_purgeable(&sizes),
                 false => log.unneeded(&sizes),
             };
             let Some(last) = last else { continue };
@@ -109,10 +109,10 @@ impl Node {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let purged = metrics.purged.map(|purged| purged.index);
-        let patience = CONTACT_TIMEOUTS * self.limits.election_timeout;
+        let timeout = CONTACT_TIMEOUTS * self.limits.election_timeout;
         let is_in_contact = |id: &u64| {
             let answered = metrics.heartbeat.as_ref().and_then(|answered| *answered.get(id)?);
-            answered.is_some_and(|at| at.elapsed() <= patience)
+            answered.is_some_and(|at| at.elapsed() <= timeout)
         };
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
         let others = others.filter(|(id, _)| is_in_contact(id));
@@ -173,6 +173,6 @@ mod tests {
         assert_eq!(behind.unneeded(&sizes()), Some(700));
         assert_eq!(Log { shared: Some(500), ..LOG }.unneeded(&sizes()), None);
         assert_eq!(Log { shared: Some(950), ..LOG }.unneeded(&sizes()), Some(900));
-        assert_eq!(behind.dispensable(&sizes()), Some(900));
+        assert_eq!(behind.locally_purgeable(&sizes()), Some(900));
     }
 }

@@ -38,12 +38,12 @@ const MARGIN_BYTES: u64 = 32 << 20;
 
 /// How often the free space is checked. In this time a member writes far less than the difference between the
 /// limits.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The same while there is [`AMPLE_BYTES`] of room: few disks take that in this time.
-const AMPLE_LOOK: Duration = Duration::from_secs(2);
+const AMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AMPLE_BYTES: u64 = 4 << 30;
 /// How often a leader without room looks for another member with room.
-const HAND_OVER_LOOK: Duration = Duration::from_secs(1);
+const HAND_OVER_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit for other members to report whether they have room.
 const ROOM_DEADLINE: Duration = Duration::from_millis(500);
 
@@ -103,9 +103,9 @@ impl Disk {
         }
         let mut pause = pause_after(first);
         // Returns when to look again.
-        let look = move || {
+        let check = move || {
             // If this fails, writes fail too, and report the cause.
-            let Ok(free_bytes) = vfs.free_bytes(&dir) else { return LOOK };
+            let Ok(free_bytes) = vfs.free_bytes(&dir) else { return CHECK_INTERVAL };
             let before = sender.borrow().room;
             let now = DiskState::after(before, free_bytes);
             if now.room != before {
@@ -122,13 +122,13 @@ impl Disk {
             tokio::spawn(async move {
                 while stopped.try_recv() == Err(TryRecvError::Empty) {
                     tokio::time::sleep(pause).await;
-                    pause = look();
+                    pause = check();
                 }
             });
         } else {
             thread::Builder::new().name("disk-room".to_owned()).spawn(move || {
                 while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-                    pause = look();
+                    pause = check();
                 }
             })?;
         }
@@ -145,7 +145,7 @@ impl Disk {
 }
 
 fn pause_after(found: DiskState) -> Duration {
-    if found.free_bytes >= AMPLE_BYTES { AMPLE_LOOK } else { LOOK }
+    if found.free_bytes >= AMPLE_BYTES { AMPLE_CHECK_INTERVAL } else { CHECK_INTERVAL }
 }
 
 fn report(state: DiskState) {
@@ -178,13 +178,13 @@ impl Node {
         let attempts = async {
             while disk.wait_for(|state| state.room < Room::Enough).await.is_ok() {
                 if self.role().leader == Some(me) {
-                    let willing = self.voters_with_room().await;
-                    if !willing.is_empty() {
+                    let eligible = self.voters_with_room().await;
+                    if !eligible.is_empty() {
                         tracing::warn!("moving leadership to a member whose disk has room");
-                        self.hand_over_to_one(|id| willing.contains(&id)).await;
+                        self.hand_over_among(|id| eligible.contains(&id)).await;
                     }
                 }
-                tokio::time::sleep(HAND_OVER_LOOK).await;
+                tokio::time::sleep(HAND_OVER_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -197,8 +197,8 @@ impl Node {
     async fn voters_with_room(&self) -> BTreeSet<u64> {
         let questions = self.other_voters().into_iter().map(|(id, node)| async move {
             let mut client = self.links.peer(id, &node).ok()?.forward();
-            let question = crate::raft::frame::encode(&()).ok()?;
-            let answer = tokio::time::timeout(ROOM_DEADLINE, client.room(question)).await;
+            let encoded = crate::raft::frame::encode(&()).ok()?;
+            let answer = tokio::time::timeout(ROOM_DEADLINE, client.room(encoded)).await;
             let room = crate::raft::frame::decode::<bool>(answer.ok()?.ok()?.get_ref()).ok()?;
             room.then_some(id)
         });

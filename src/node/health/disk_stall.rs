@@ -28,9 +28,9 @@ use crate::node::{Node, until_true};
 use crate::vfs::DiskWork;
 
 /// The number of checks per limit. The limit is the election timeout.
-const LOOKS_IN_LIMIT: u32 = 8;
+const CHECKS_PER_LIMIT: u32 = 8;
 /// The same while nothing is written: what begins after such a look cannot have taken longer than the limit at the next.
-const IDLE_LOOKS_IN_LIMIT: u32 = 1;
+const IDLE_CHECKS_PER_LIMIT: u32 = 1;
 
 /// The stalled part of the disk's work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,9 +109,9 @@ impl Node {
         let mut stopping = self.stopping.subscribe();
         let mut waits = SeenWait::default();
         let mut silent = false;
-        let mut looks = LOOKS_IN_LIMIT;
+        let mut checks = CHECKS_PER_LIMIT;
         loop {
-            let pause = until_shared_tick(self.clock.as_ref(), limit / looks);
+            let pause = until_shared_tick(self.clock.as_ref(), limit / checks);
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = until_true(&mut stopping) => return,
@@ -121,7 +121,7 @@ impl Node {
                 && [&*self.health.stall.log, self.writer.work()]
                     .iter()
                     .all(|it| it.time().is_none());
-            looks = if is_idle && !silent { IDLE_LOOKS_IN_LIMIT } else { LOOKS_IN_LIMIT };
+            checks = if is_idle && !silent { IDLE_CHECKS_PER_LIMIT } else { CHECKS_PER_LIMIT };
             let waited = waits.time(wait, self.clock.monotonic());
             let stalled = find_stall(&self.health.stall.log, self.writer.work(), waited, limit);
             self.report_stall(stalled);

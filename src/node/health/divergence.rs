@@ -29,9 +29,9 @@ use crate::raft::frame;
 use crate::types::MemberId;
 
 /// Every so many entries a checkpoint is stored: often for members that are close to each other, and rarely
-/// for those that are far behind. [`KEPT`] of each kind are kept.
+/// for those that are far behind. [`CHECKPOINTS_KEPT`] of each kind are kept.
 const STEPS: [u64; 2] = [16, 4_096];
-const KEPT: usize = 64;
+const CHECKPOINTS_KEPT: usize = 64;
 
 /// The time between two comparisons. There is none while all voters have agreed on the newest entry, none has been
 /// applied since, and no member has been away.
@@ -40,7 +40,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// most this long.
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 const FIRST_ROUNDS: u32 = 60;
-const FIRST_PATIENCE: Duration = Duration::from_secs(3);
+const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for another member to return its checkpoints.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
 /// The number of consecutive comparisons without a majority before CORRUPT is raised. A third member may
@@ -67,7 +67,7 @@ impl RecentCheckpoints {
     fn note(&mut self, checkpoint: Checkpoint) {
         for (kept, step) in self.by_step.iter_mut().zip(STEPS) {
             if checkpoint.index.is_multiple_of(step) {
-                if kept.len() == KEPT {
+                if kept.len() == CHECKPOINTS_KEPT {
                     kept.pop_front();
                 }
                 kept.push_back(checkpoint);
@@ -140,7 +140,7 @@ enum Verdict {
 }
 
 /// Compares the checkpoints of `me` with those of the others, at the newest entry that allows a decision.
-fn judge(
+fn compare_checkpoints(
     me: MemberId,
     voters: &BTreeSet<MemberId>,
     mine: &[Checkpoint],
@@ -193,7 +193,7 @@ impl Node {
         self.shared.divergence.compared.send_replace(false);
         self.shared.divergence.awaited.notify_one();
         let mut compared = self.shared.divergence.compared.subscribe();
-        let _ = tokio::time::timeout(FIRST_PATIENCE, until_true(&mut compared)).await;
+        let _ = tokio::time::timeout(FIRST_COMPARISON_TIMEOUT, until_true(&mut compared)).await;
         if self.shared.divergence.differs.load(Ordering::Relaxed) {
             std::future::pending().await
         }
@@ -263,8 +263,8 @@ impl Node {
         };
         let asked = others.into_iter().map(async |id| {
             let mut client = self.links_to(id)?.forward();
-            let question = frame::encode(&()).ok()?;
-            let answer = tokio::time::timeout(ANSWER_DEADLINE, client.checkpoints(question)).await;
+            let encoded = frame::encode(&()).ok()?;
+            let answer = tokio::time::timeout(ANSWER_DEADLINE, client.checkpoints(encoded)).await;
             let received: Checkpoints = frame::decode(answer.ok()?.ok()?.get_ref()).ok()?;
             (received.version == DIGEST_VERSION).then_some((id, received.checkpoints))
         });
@@ -277,7 +277,7 @@ impl Node {
             _ => false,
         };
         let all_agree = voters.iter().all(|id| *id == me || has_newest(id));
-        (judge(me, &voters, &mine, &others), all_agree)
+        (compare_checkpoints(me, &voters, &mine, &others), all_agree)
     }
 
     /// Starts a digest on all members together. Needed if a release without digests has written this state.
@@ -383,7 +383,7 @@ mod tests {
         others: [(u64, &[Checkpoint]); N],
     ) -> Verdict {
         let others = others.map(|(id, theirs)| (MemberId(id), theirs.to_vec()));
-        judge(MemberId(me), voters, mine, &others.into())
+        compare_checkpoints(MemberId(me), voters, mine, &others.into())
     }
 
     #[test]
@@ -440,7 +440,7 @@ mod tests {
         let mut kept = RecentCheckpoints::default();
         (1..=1_000_003).for_each(|index| kept.note(at(index, index)));
         let all: Vec<u64> = kept.all().iter().map(|checkpoint| checkpoint.index).collect();
-        assert!(all.is_sorted() && all.len() <= STEPS.len() * KEPT + 1);
+        assert!(all.is_sorted() && all.len() <= STEPS.len() * CHECKPOINTS_KEPT + 1);
         assert_eq!(*all.last().unwrap(), 1_000_003);
         assert!(all.contains(&1_000_000) && all.contains(&(200 * 4_096)));
     }

@@ -18,11 +18,11 @@ use crate::node::Node;
 
 /// Memory reserved for everything except keys, history and leases: a tenth of the limit, but at least this,
 /// and at most half of the limit.
-const LEAST_RESERVE_BYTES: u64 = 128 << 20;
+const MIN_RESERVE_BYTES: u64 = 128 << 20;
 
 /// Memory that the process should not use: a tenth of the limit, but at least this, and at most half of the
 /// limit. It is for data that arrives before writes are refused.
-const LEAST_SPARE_BYTES: u64 = 96 << 20;
+const MIN_SPARE_BYTES: u64 = 96 << 20;
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -30,37 +30,37 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process that uses less than this does without huge pages.
-const LITTLE_BYTES: u64 = 64 << 20;
+const HUGE_PAGES_MIN_BYTES: u64 = 64 << 20;
 /// So does a member that has applied no more entries between two checks than this, in so many checks in a row.
 const FEW_ENTRIES: u64 = 10;
 const CHECKS_UNTIL_IDLE: u32 = 5;
 
 /// A received state takes at most this many bytes of memory for two bytes of data.
-const PARTS_FOR_TWO: u64 = 3;
+const MEMORY_PER_TWO_DATA_BYTES: u64 = 3;
 
 /// The maximum size of keys, history and leases if the process has `limit_bytes` of memory.
 pub fn room_for_data(limit_bytes: u64) -> u64 {
-    limit_bytes - (limit_bytes / 10).max(LEAST_RESERVE_BYTES.min(limit_bytes / 2))
+    limit_bytes - (limit_bytes / 10).max(MIN_RESERVE_BYTES.min(limit_bytes / 2))
 }
 
 /// The maximum memory usage of the process before the cluster refuses more data, if its limit is
 /// `limit_bytes`.
 pub fn room_for_process(limit_bytes: u64) -> u64 {
-    limit_bytes - (limit_bytes / 10).max(LEAST_SPARE_BYTES.min(limit_bytes / 2))
+    limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
 }
 
 /// Whether a state with `data_bytes` can be loaded while the process still has the present one. `room_bytes`:
 /// the maximum memory usage of the process. `None`: unlimited.
 pub fn has_room_beside(data_bytes: u64, room_bytes: Option<u64>) -> bool {
     let Some(room_bytes) = room_bytes else { return true };
-    let needed_bytes = data_bytes.saturating_mul(PARTS_FOR_TWO) / 2;
+    let needed_bytes = data_bytes.saturating_mul(MEMORY_PER_TWO_DATA_BYTES) / 2;
     let fits = |used_bytes: u64| used_bytes.saturating_add(needed_bytes) <= room_bytes;
     anonymous_memory_bytes().is_none_or(fits)
 }
 
 /// Prepares for loading a state that takes `bytes` on the disk.
 pub fn make_room_for(bytes: u64) {
-    if bytes >= LITTLE_BYTES / 2 {
+    if bytes >= HUGE_PAGES_MIN_BYTES / 2 {
         use_huge_pages(true);
     }
 }
@@ -68,12 +68,13 @@ pub fn make_room_for(bytes: u64) {
 /// Whether this process, which uses `used_bytes`, still uses more than `room_bytes` after it has returned what it does
 /// not need.
 fn is_full(used_bytes: Option<u64>, room_bytes: u64) -> bool {
-    let is_more = |used_bytes: Option<u64>| used_bytes.is_some_and(|bytes| bytes > room_bytes);
-    if !is_more(used_bytes) {
+    let exceeds_limit =
+        |used_bytes: Option<u64>| used_bytes.is_some_and(|bytes| bytes > room_bytes);
+    if !exceeds_limit(used_bytes) {
         return false;
     }
     return_unused_memory();
-    is_more(anonymous_memory_bytes())
+    exceeds_limit(anonymous_memory_bytes())
 }
 
 impl Node {
@@ -82,15 +83,15 @@ impl Node {
     pub(in crate::node) async fn run_memory_check(self: Arc<Self>) {
         let Some(memory_bytes) = self.limits.memory_bytes else { return };
         let process_bytes = self.limits.process_bytes.unwrap_or(u64::MAX);
-        let (mut checked_index, mut calm_checks, mut has_huge_pages) = (0, 0, None);
+        let (mut checked_index, mut stable_checks, mut has_huge_pages) = (0, 0, None);
         loop {
             let index = self.next_applied(checked_index).await;
             let entries = index.abs_diff(checked_index);
             checked_index = index;
-            calm_checks = if entries <= FEW_ENTRIES { calm_checks + 1 } else { 0 };
+            stable_checks = if entries <= FEW_ENTRIES { stable_checks + 1 } else { 0 };
             let used_bytes = anonymous_memory_bytes();
-            let is_busy = calm_checks < CHECKS_UNTIL_IDLE;
-            let wanted = is_busy && used_bytes.is_some_and(|bytes| bytes > LITTLE_BYTES);
+            let is_busy = stable_checks < CHECKS_UNTIL_IDLE;
+            let wanted = is_busy && used_bytes.is_some_and(|bytes| bytes > HUGE_PAGES_MIN_BYTES);
             if has_huge_pages.replace(wanted) != Some(wanted) {
                 use_huge_pages(wanted);
             }
@@ -110,8 +111,8 @@ impl Node {
     async fn next_applied(&self, known: u64) -> u64 {
         // While there is a receiver, each entry wakes it.
         let mut applied = self.shared.applied.subscribe();
-        let patience = until_shared_tick(self.clock.as_ref(), IDLE_INTERVAL);
-        _ = tokio::time::timeout(patience, applied.wait_for(|index| *index != known)).await;
+        let timeout = until_shared_tick(self.clock.as_ref(), IDLE_INTERVAL);
+        _ = tokio::time::timeout(timeout, applied.wait_for(|index| *index != known)).await;
         self.applied_index()
     }
 }

@@ -89,7 +89,7 @@ impl Default for Meters {
 }
 
 impl Meters {
-    pub(in crate::node) fn note_refused_promotion(&self, reason: ChangeRefusal) {
+    pub(in crate::node) fn record_refused_promotion(&self, reason: ChangeRefusal) {
         let mut refused = locked(&self.refused_promotions);
         match refused.iter_mut().find(|(known, _)| *known == reason) {
             Some((_, count)) => *count += 1,

@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::raft::failover::PreVotes;
 
 /// The length of a turn, as a fraction of the election timeout. It allows for a few messages, but no sync.
-const TURNS_IN_ELECTION_TIMEOUT: u32 = 50;
+const TURNS_PER_ELECTION_TIMEOUT: u32 = 50;
 
 impl Node {
     /// Starts an election whenever the leader is found dead. Runs as long as the member.
@@ -23,8 +23,8 @@ impl Node {
                 continue;
             }
             if let Some(rank) = self.leadership.failover.rank_if_leader_dead().await {
-                let patience = self.limits.election_timeout;
-                if tokio::time::timeout(patience, self.try_election(rank)).await.is_err() {
+                let timeout = self.limits.election_timeout;
+                if tokio::time::timeout(timeout, self.try_election(rank)).await.is_err() {
                     // openraft's own timeouts take over.
                     tracing::info!(
                         "no majority for an early election; waiting for the election timeout"
@@ -37,7 +37,7 @@ impl Node {
     /// Asks for pre-votes after `rank` turns, and repeats that until an election starts or is not needed any
     /// more.
     async fn try_election(&self, rank: usize) {
-        let turn = self.limits.election_timeout / TURNS_IN_ELECTION_TIMEOUT;
+        let turn = self.limits.election_timeout / TURNS_PER_ELECTION_TIMEOUT;
         let rank = u32::try_from(rank).unwrap_or(u32::MAX);
         let mut pause = turn.saturating_mul(rank);
         loop {
@@ -53,14 +53,14 @@ impl Node {
                 PreVotes::ElectionStarted | PreVotes::NotNeeded => return,
                 // The random part avoids repeated collisions with another candidate.
                 PreVotes::Refused => {
-                    pause = turn.saturating_mul(rank.saturating_add(1)) + self.part_of(turn);
+                    pause = turn.saturating_mul(rank.saturating_add(1)) + self.jitter(turn);
                 }
             }
         }
     }
 
     /// A random time up to `turn`.
-    fn part_of(&self, turn: Duration) -> Duration {
+    fn jitter(&self, turn: Duration) -> Duration {
         turn.mul_f64(self.entropy.random_u64() as f64 / u64::MAX as f64)
     }
 }

@@ -15,7 +15,7 @@ use crate::types::MemberId;
 
 /// openraft's timer is off for this part of the election timeout. Elections begin after nine tenths of it at the
 /// earliest (`Config::raft_election_range_ms`).
-const CALM_PART_OF_ELECTION_TIMEOUT: f64 = 0.75;
+const TIMER_OFF_FRACTION: f64 = 0.75;
 /// The resolution of the times by which silence is measured.
 const RESOLUTION: Duration = Duration::from_millis(1);
 
@@ -40,8 +40,8 @@ impl Node {
         let mut server = self.raft.server_metrics();
         let mut metrics = self.raft.metrics();
         let mut known = None;
-        let patience = self.limits.election_timeout;
-        let calm = patience.mul_f64(CALM_PART_OF_ELECTION_TIMEOUT);
+        let timeout = self.limits.election_timeout;
+        let calm = timeout.mul_f64(TIMER_OFF_FRACTION);
         // A quorum can be lost without a change of the metrics.
         let mut next_check = tokio::time::Instant::now();
         let (mut absence, mut is_due) = (LeaderAbsence::default(), true);
@@ -57,7 +57,7 @@ impl Node {
                 // The metrics show the last durable vote, but possibly the leader of a later one.
                 let voted = now.vote.leader_id.voted_for;
                 let leader = now.current_leader.filter(|leader| *leader == voted).map(MemberId);
-                let alone = now.membership_config.voter_ids().count() == 1;
+                let is_only_voter = now.membership_config.voter_ids().count() == 1;
                 let term = now.vote.leader_id.term;
                 let silence = match leader {
                     None => None,
@@ -65,7 +65,7 @@ impl Node {
                         let acked = metrics.borrow_watched().last_quorum_acked;
                         // While the disk is stalled, openraft does not report another leader.
                         let acked = acked.filter(|_| !self.disk_stalled());
-                        if alone {
+                        if is_only_voter {
                             Some(Duration::ZERO)
                         } else {
                             acked.map(|acked| acked.elapsed())
@@ -75,10 +75,10 @@ impl Node {
                 };
                 (term, leader, silence)
             };
-            let connected = silence.is_some_and(|silence| silence <= patience);
-            let is_calm =
+            let connected = silence.is_some_and(|silence| silence <= timeout);
+            let is_stable =
                 silence.is_some_and(|silence| silence < calm) && !contact.is_transferring();
-            self.raft.runtime_config().tick(!is_calm);
+            self.raft.runtime_config().tick(!is_stable);
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
                 self.meters().leader_changes.add(u64::from(leader.is_some()));
@@ -93,12 +93,12 @@ impl Node {
                 self.shared.role.set_leaderless(absence.on_check(connected));
             }
             if connected || was_connected || is_due {
-                let interval = patience / CHECKS_PER_ELECTION_TIMEOUT;
-                let shared_tick = until_shared_tick(self.clock.as_ref(), patience / 2);
+                let interval = timeout / CHECKS_PER_ELECTION_TIMEOUT;
+                let shared_tick = until_shared_tick(self.clock.as_ref(), timeout / 2);
                 let pause = match silence {
                     Some(silence) if silence + shared_tick <= calm => shared_tick,
-                    Some(silence) if is_calm => calm - silence,
-                    Some(silence) if connected => (patience - silence + RESOLUTION).min(interval),
+                    Some(silence) if is_stable => calm - silence,
+                    Some(silence) if connected => (timeout - silence + RESOLUTION).min(interval),
                     _ => interval,
                 };
                 next_check = tokio::time::Instant::now() + pause;

@@ -9,13 +9,13 @@ use crate::node::{Failure, Node};
 use crate::types::MemberId;
 
 /// The limit for the target to take over before it is asked again.
-const TAKE_OVER: Duration = Duration::from_millis(500);
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many entries the target may lack when it is asked. The leader accepts no writes until the target has
 /// them.
-const ENTRIES_LACKING: u64 = 1_000;
+const MAX_LAG_ENTRIES: u64 = 1_000;
 
 /// The time for another member to take over when this member hands over leadership.
-const HAND_OVER: Duration = Duration::from_millis(1_500);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause before another attempt to hand over.
 const HAND_OVER_RETRY: Duration = Duration::from_millis(500);
 
@@ -58,11 +58,11 @@ impl Node {
     /// Transfers leadership to the voter with the longest log. Returns when that member leads, or when no
     /// member has taken over in time.
     pub async fn hand_over(&self) {
-        self.hand_over_to_one(|_| true).await;
+        self.hand_over_among(|_| true).await;
     }
 
-    /// Like [`Node::hand_over`], but only to members for which `willing` returns true.
-    pub(in crate::node) async fn hand_over_to_one(&self, willing: impl Fn(u64) -> bool) {
+    /// Like [`Node::hand_over`], but only to members for which `is_eligible` returns true.
+    pub(in crate::node) async fn hand_over_among(&self, is_eligible: impl Fn(u64) -> bool) {
         let me = self.identity.member_id;
         let mut role = self.watch_role();
         let attempts = async {
@@ -78,7 +78,7 @@ impl Node {
                     // A member that answers is preferred to one with a longer log that does not.
                     let answers = |id| self.shared.contacts.since(MemberId(id)).is_some();
                     progress
-                        .filter(|(id, _)| **id != me.0 && voters.contains(id) && willing(**id))
+                        .filter(|(id, _)| **id != me.0 && voters.contains(id) && is_eligible(**id))
                         .max_by_key(|(id, matched)| {
                             (answers(**id), matched.as_ref().map(|log_id| log_id.index))
                         })
@@ -95,7 +95,7 @@ impl Node {
                 }
             }
         };
-        if tokio::time::timeout(HAND_OVER, attempts).await.is_err() {
+        if tokio::time::timeout(HAND_OVER_TIMEOUT, attempts).await.is_err() {
             tracing::warn!("no other member took over leadership in time");
         }
     }
@@ -105,7 +105,7 @@ impl Node {
         let mut role = self.watch_role();
         let stopped = |_| Failure::Stopping;
         loop {
-            self.wait_until_nearly_current(target).await?;
+            self.wait_until_nearly_caught_up(target).await?;
             let leads = role.borrow().leader;
             if leads == Some(me) {
                 let asked = self.raft.trigger().transfer_leader(target.0).await;
@@ -113,7 +113,7 @@ impl Node {
             }
             let taken = role.wait_for(|role| role.leader.is_some_and(|leader| leader != me));
             // If it has not taken over in time, ask again.
-            if let Ok(taken) = tokio::time::timeout(TAKE_OVER, taken).await {
+            if let Ok(taken) = tokio::time::timeout(TAKE_OVER_TIMEOUT, taken).await {
                 let leader = taken.map_err(stopped)?.leader;
                 return if leader == Some(target) { Ok(()) } else { Err(MoveFailure::TooSlow) };
             }
@@ -121,14 +121,14 @@ impl Node {
     }
 
     /// Returns when `target` lacks few entries, or this member no longer leads.
-    async fn wait_until_nearly_current(&self, target: MemberId) -> Result<(), Failure> {
+    async fn wait_until_nearly_caught_up(&self, target: MemberId) -> Result<(), Failure> {
         let mut metrics = self.raft.metrics();
         loop {
             {
                 let now = metrics.borrow_and_update();
                 let Some(progress) = &now.replication else { return Ok(()) };
                 let matched = progress.get(&target.0).cloned().flatten();
-                let wanted = now.last_log_index.unwrap_or(0).saturating_sub(ENTRIES_LACKING);
+                let wanted = now.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
                 let is_voter = now.membership_config.voter_ids().any(|id| id == target.0);
                 let answers = self.shared.contacts.since(target).is_some();
                 if answers && is_voter && matched.is_some_and(|matched| matched.index >= wanted) {

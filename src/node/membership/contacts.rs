@@ -95,8 +95,8 @@ impl Node {
         let mut known_changes = None;
         loop {
             let changes = Some(self.shared.contacts.changes());
-            let is_calm = changes == known_changes;
-            self.ping_others(|member| !is_calm || !self.answers_without_ping(member)).await;
+            let is_stable = changes == known_changes;
+            self.ping_others(|member| !is_stable || !self.answers_without_ping(member)).await;
             known_changes = changes;
             let called_at = tokio::time::Instant::now();
             let lost = async {
@@ -120,7 +120,7 @@ impl Node {
 
     /// Pings the members that answered the last time, and `also`. When this returns, [`Contacts`] shows which of them
     /// answer now. Other members are not pinged, so that the caller does not wait for their timeouts.
-    pub(in crate::node) async fn call_present(&self, also: Option<MemberId>) {
+    pub(in crate::node) async fn ping_reachable(&self, also: Option<MemberId>) {
         let answered = |member| self.shared.contacts.since(member).is_some();
         self.ping_others(|member| also == Some(member) || answered(member)).await;
     }

@@ -258,8 +258,8 @@ impl DataLossCheck {
             tokio::time::sleep(if reported.is_some() { LONG_PAUSE } else { PAUSE }).await;
         }
         if !self.is_founded {
-            let begun = self.raft.initialize(self.founders.clone()).await;
-            begun.map_err(|error| StartError::Raft(error.to_string()))?;
+            let initialized = self.raft.initialize(self.founders.clone()).await;
+            initialized.map_err(|error| StartError::Raft(error.to_string()))?;
         }
         Ok(())
     }
@@ -395,11 +395,11 @@ impl Node {
         if is_known() {
             return Ok(PeerVerdict::Known);
         }
-        let begun = self.raft.with_raft_state(|state| {
+        let initialized = self.raft.with_raft_state(|state| {
             // Entries from before the first election have term 0.
             state.log_ids.last().is_some_and(|last| last.leader_id.term > 0)
         });
-        if !begun.await.map_err(|_| Status::unavailable("stopping"))? {
+        if !initialized.await.map_err(|_| Status::unavailable("stopping"))? {
             return Ok(PeerVerdict::New);
         }
         Ok(match self.propose(None, Command::Tick).await {

@@ -44,13 +44,13 @@ pub(in crate::node) async fn identity(
     stored: Option<Identity>,
     world: &World,
 ) -> Result<Identity, StartError> {
-    let described = &settings.identity;
+    let configured = &settings.identity;
     match stored {
         // `DataDir::open` refuses another name.
-        Some(stored) if settings.joins => Ok(Identity { name: described.name.clone(), ..stored }),
-        Some(stored) => Ok(Identity { member_id: stored.member_id, ..described.clone() }),
+        Some(stored) if settings.joins => Ok(Identity { name: configured.name.clone(), ..stored }),
+        Some(stored) => Ok(Identity { member_id: stored.member_id, ..configured.clone() }),
         None if settings.joins => introduced(settings, &world.dial).await,
-        None => Ok(described.clone()),
+        None => Ok(configured.clone()),
     }
 }
 

@@ -54,7 +54,7 @@ use crate::types::{ClusterId, MemberId};
 /// A member counts as connected once it has answered for this long.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 /// How many entries an added voter may lack when it becomes one.
-const ENTRIES_LACKING: u64 = 5_000;
+const MAX_LAG_ENTRIES: u64 = 5_000;
 /// The pause before a request that openraft refused without doing anything is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -144,13 +144,14 @@ impl Node {
                 return Err(refusal.into());
             }
         }
-        match tokio::time::timeout(self.limits.call_timeout, self.change_somewhere(&change)).await {
+        match tokio::time::timeout(self.limits.call_timeout, self.change_via_leader(&change)).await
+        {
             Ok(result) => result,
             Err(_) => Err(Failure::TimedOut.into()),
         }
     }
 
-    async fn change_somewhere(&self, change: &Change) -> Result<Changed, ChangeFailure> {
+    async fn change_via_leader(&self, change: &Change) -> Result<Changed, ChangeFailure> {
         loop {
             let verdict = if self.leader().is_none() && matches!(change, Change::Update { .. }) {
                 self.ask_all(change).await
@@ -160,7 +161,7 @@ impl Node {
                 match self.role().leader {
                     None => continue,
                     Some(leader) if leader == self.identity.member_id => {
-                        self.change_here(change).await
+                        self.change_as_leader(change).await
                     }
                     Some(leader) => self.ask_leader(leader, change).await,
                 }
@@ -201,17 +202,17 @@ impl Node {
 
     async fn ask_leader(&self, leader: MemberId, change: &Change) -> Verdict {
         let Some(peer) = self.links_to(leader) else { return Verdict::NotLeading };
-        let Ok(question) = frame::encode(change) else { return Verdict::Stopping };
+        let Ok(encoded) = frame::encode(change) else { return Verdict::Stopping };
         let mut client = peer.membership();
         // No separate timeout: the caller has a deadline.
-        let answer = client.change(question).await;
+        let answer = client.change(encoded).await;
         // After any error, the leader may have received the request.
         let answer = answer.and_then(|answer| frame::decode(answer.get_ref()));
         answer.unwrap_or(Verdict::Unknown)
     }
 
     /// Makes `change` if this member leads.
-    pub(super) async fn change_here(&self, change: &Change) -> Verdict {
+    pub(super) async fn change_as_leader(&self, change: &Change) -> Verdict {
         let made = async {
             let _turn = self.membership.changing.lock().await;
             // The rules depend on which members answer now. A member to be removed may have returned since
@@ -220,7 +221,7 @@ impl Node {
                 Change::Remove { id } if !mutant::is("leaver-uncalled") => Some(*id),
                 _ => None,
             };
-            self.call_present(leaves).await;
+            self.ping_reachable(leaves).await;
             loop {
                 if let Attempt::Ends(verdict) = self.attempt(change).await {
                     return verdict;
@@ -233,7 +234,7 @@ impl Node {
         if matches!(change, Change::Promote { .. }) {
             match &verdict {
                 Verdict::Done(_) => self.meters().promotions.increment(),
-                Verdict::Refused(refusal) => self.meters().note_refused_promotion(*refusal),
+                Verdict::Refused(refusal) => self.meters().record_refused_promotion(*refusal),
                 // Another member decides, or the outcome is unknown.
                 Verdict::NotLeading | Verdict::Unknown | Verdict::TimedOut | Verdict::Stopping => {}
             }
@@ -348,7 +349,7 @@ impl Node {
             let reached = reached.as_ref()?.get(&id.0).cloned().flatten();
             Some(reached.map_or(0, |log_id| log_id.index))
         };
-        rules::Situation {
+        rules::ClusterView {
             rules: self.membership.rules,
             members: &self.members(),
             counted: &membership.voter_ids().collect(),
@@ -379,7 +380,7 @@ impl Node {
     }
 
     /// The voters according to this member's log, committed or not.
-    pub(super) fn voters_of_the_log(&self) -> Vec<MemberId> {
+    pub(super) fn voters_in_log(&self) -> Vec<MemberId> {
         let metrics = self.raft.server_metrics();
         let membership = metrics.borrow_watched().membership_config.clone();
         membership.voter_ids().map(MemberId).collect()
@@ -416,7 +417,7 @@ impl Node {
             }
             let caught_up = {
                 let metrics = metrics.borrow_and_update();
-                let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(ENTRIES_LACKING);
+                let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
                 let reached = |id: &u64| metrics.replication.as_ref()?.get(id).cloned().flatten();
                 waiting.into_iter().find(|id| {
                     self.shared.contacts.since(MemberId(*id)).is_some()

@@ -40,7 +40,7 @@ pub struct ChangeRules {
 }
 
 /// The state of the cluster that the rules depend on.
-pub struct Situation<'s> {
+pub struct ClusterView<'s> {
     pub rules: ChangeRules,
     pub members: &'s [Member],
     /// The members that count in a quorum. An added voter counts once its log is nearly complete.
@@ -55,7 +55,7 @@ pub struct Situation<'s> {
     pub in_sync: &'s dyn Fn(MemberId) -> bool,
 }
 
-impl Situation<'_> {
+impl ClusterView<'_> {
     /// # Errors
     ///
     /// The first rule that `change` breaks. `new_id` is the id that an added member would get.
@@ -201,7 +201,7 @@ mod tests {
         let counted = members.iter().filter(|member| is(member.id, 's') || is(member.id, 'd'));
         let counted = counted.map(|member| member.id.0).collect();
         let there = |id| is(id, 's') || is(id, 'l');
-        Situation {
+        ClusterView {
             rules,
             members: &members,
             counted: &counted,

@@ -30,7 +30,7 @@ impl membership_server::Membership for MembersService {
         let change: Change = frame::decode(request.get_ref())?;
         let node = self.node.clone();
         // Runs in its own task, because a change must not be interrupted if the calling member stops waiting.
-        let made = tokio::spawn(async move { node.change_here(&change).await });
+        let made = tokio::spawn(async move { node.change_as_leader(&change).await });
         let verdict = made.await.map_err(|_| Status::unavailable("stopping"))?;
         frame::encode(&verdict).map(Response::new)
     }
@@ -61,7 +61,7 @@ impl introduction_server::Introduction for IntroductionService {
             return Err(Status::unavailable("this member has not received the membership yet"));
         };
         let (cluster, members) = (self.node.identity.cluster_id, self.node.members());
-        let voters = self.node.voters_of_the_log();
+        let voters = self.node.voters_in_log();
         frame::encode(&Introduction { cluster, at, members, voters }).map(Response::new)
     }
 }

@@ -95,8 +95,8 @@ impl Node {
     /// Refuses a command that some member may not support.
     pub(super) fn check_version(&self, command: &Command) -> Result<(), Failure> {
         let since = command.since();
-        let opens_the_gate = matches!(command, Command::RaiseVersion(_));
-        if since == 0 || opens_the_gate || since <= self.cluster_version().number {
+        let raises_version = matches!(command, Command::RaiseVersion(_));
+        if since == 0 || raises_version || since <= self.cluster_version().number {
             return Ok(());
         }
         Err(Failure::NotYetSupported)

@@ -139,7 +139,7 @@ async fn every_service_authenticates_its_callers() {
         leases.lease_grant(by(&root, LeaseGrantRequest { id, ttl: 600 })).await.unwrap();
         kv.put(by(&root, PutRequest { lease: id, ..put(key) })).await.unwrap();
     }
-    let etcd = |of_u: &'static str| [EMPTY, BAD, of_u];
+    let etcd = |user_result: &'static str| [EMPTY, BAD, user_result];
 
     assert_eq!(answers!(kv.range, tokens, get("rd")), etcd("ok"));
     assert_eq!(answers!(kv.range, tokens, get("xx")), etcd(DENIED));
@@ -176,8 +176,8 @@ async fn every_service_authenticates_its_callers() {
     let all = LeaseLeasesRequest {};
     assert_eq!(answers!(leases.lease_leases, tokens, all), etcd(DENIED));
     let renewals = [(1, DENIED), (2, "ok"), (3, DENIED), (99, "ok")];
-    for (id, of_u) in renewals {
-        for (token, expected) in tokens.into_iter().zip(etcd(of_u)) {
+    for (id, user_result) in renewals {
+        for (token, expected) in tokens.into_iter().zip(etcd(user_result)) {
             let asked = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
             let answer = leases.lease_keep_alive(by(token, asked)).await.unwrap();
             let answer = answer.into_inner().message().await;
@@ -239,27 +239,27 @@ async fn locks_and_elections_authenticate_their_callers() {
     let tokens = ["", "x.1", u.as_str()];
     let mut locks = LockClient::new(channel.clone());
     let mut elections = ElectionClient::new(channel.clone());
-    let unknown = |of_u: &'static str| {
+    let unknown = |user_result: &'static str| {
         let (empty, bad) = ("etcdserver: user name is empty", "etcdserver: invalid auth token");
-        [format!("Unknown {empty}"), format!("Unknown {bad}"), of_u.to_owned()]
+        [format!("Unknown {empty}"), format!("Unknown {bad}"), user_result.to_owned()]
     };
     const DENIED: &str = "Unknown etcdserver: permission denied";
-    for (name, of_u) in [("rw", "ok"), ("wr", DENIED), ("rd", DENIED), ("xx", DENIED)] {
+    for (name, user_result) in [("rw", "ok"), ("wr", DENIED), ("rd", DENIED), ("xx", DENIED)] {
         let lock = LockRequest { name: name.into(), lease: 0 };
-        assert_eq!(answers!(locks.lock, tokens, lock.clone()), unknown(of_u), "{name}");
+        assert_eq!(answers!(locks.lock, tokens, lock.clone()), unknown(user_result), "{name}");
         let campaign = CampaignRequest { name: format!("{name}e").into(), ..Default::default() };
-        assert_eq!(answers!(elections.campaign, tokens, campaign.clone()), unknown(of_u));
+        assert_eq!(answers!(elections.campaign, tokens, campaign.clone()), unknown(user_result));
         let key = format!("{name}e/1").into_bytes();
         let leader = Some(LeaderKey { key: key.clone().into(), rev: 1, ..Default::default() });
         let resign = ResignRequest { leader };
-        assert_eq!(answers!(elections.resign, tokens, resign.clone()), unknown(of_u));
+        assert_eq!(answers!(elections.resign, tokens, resign.clone()), unknown(user_result));
         let unlock = UnlockRequest { key: format!("{name}/1").into() };
-        let of_u = if name == "wr" { "ok" } else { of_u };
-        assert_eq!(answers!(locks.unlock, tokens, unlock.clone()), unknown(of_u), "{name}");
+        let user_result = if name == "wr" { "ok" } else { user_result };
+        assert_eq!(answers!(locks.unlock, tokens, unlock.clone()), unknown(user_result), "{name}");
         let who = LeaderRequest { name: format!("{name}/none").into() };
         let readable = name.starts_with('r');
-        let of_u = if readable { "Unknown election: no leader" } else { DENIED };
-        assert_eq!(answers!(elections.leader, tokens, who.clone()), unknown(of_u), "{name}");
+        let user_result = if readable { "Unknown election: no leader" } else { DENIED };
+        assert_eq!(answers!(elections.leader, tokens, who.clone()), unknown(user_result), "{name}");
     }
     // For a caller that may not read the election, the stream ends at once.
     for token in ["", "x.1", u.as_str()] {
@@ -268,11 +268,11 @@ async fn locks_and_elections_authenticate_their_callers() {
         assert_eq!(within("the end", seen.message()).await.unwrap(), None);
     }
 
-    let own = |of_u: &'static str| {
+    let own = |user_result: &'static str| {
         [
             "InvalidArgument holdfast: user name is empty".to_owned(),
             "Unauthenticated holdfast: invalid auth token".to_owned(),
-            of_u.to_owned(),
+            user_result.to_owned(),
         ]
     };
     const OWN_DENIED: &str = "PermissionDenied holdfast: permission denied";
@@ -285,9 +285,9 @@ async fn locks_and_elections_authenticate_their_callers() {
     assert_eq!(answers!(locks.acquire, tokens, acquire("rw/own", 1)), own("ok"));
     assert_eq!(answers!(locks.acquire, tokens, acquire("xx", 0)), own(OWN_DENIED));
     assert_eq!(answers!(locks.acquire, tokens, acquire("rd", 0)), own(OWN_DENIED));
-    let look = |name: &str| holdfastpb::GetRequest { name: name.as_bytes().to_vec().into() };
-    assert_eq!(answers!(locks.get, tokens, look("rd")), own("ok"));
-    assert_eq!(answers!(locks.get, tokens, look("xx")), own(OWN_DENIED));
+    let get_request = |name: &str| holdfastpb::GetRequest { name: name.as_bytes().to_vec().into() };
+    assert_eq!(answers!(locks.get, tokens, get_request("rd")), own("ok"));
+    assert_eq!(answers!(locks.get, tokens, get_request("xx")), own(OWN_DENIED));
     let list = holdfastpb::ListRequest::default();
     assert_eq!(
         answers!(locks.list, tokens, list.clone()),

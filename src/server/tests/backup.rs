@@ -6,7 +6,7 @@ use tonic::Code;
 use super::*;
 use crate::backup::new_cluster::NewMember;
 use crate::backup::restore;
-use crate::backup::save::{MOST_AT_ONCE, Piece, Saves};
+use crate::backup::save::{MAX_CONCURRENT_SAVES, Piece, Saves};
 use crate::machine::{Command, Put, RestoreRebase};
 use crate::node::Failure;
 use crate::pb::etcdserverpb::SnapshotRequest;
@@ -74,7 +74,7 @@ async fn the_number_of_simultaneous_snapshots_is_limited() {
     let member = filled().await;
     let saves = Saves::default();
     let mut running: Vec<_> =
-        (0..MOST_AT_ONCE).map(|_| Box::pin(saves.begin(member.node()).unwrap())).collect();
+        (0..MAX_CONCURRENT_SAVES).map(|_| Box::pin(saves.begin(member.node()).unwrap())).collect();
     assert!(matches!(saves.begin(member.node()), Err(Failure::TooManyRequests)));
     let refused = tonic::Status::from(Failure::TooManyRequests);
     assert_eq!(refused.code(), Code::ResourceExhausted);
@@ -104,7 +104,7 @@ async fn the_number_of_simultaneous_snapshots_is_limited() {
 async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     let member = filled().await;
     let node = member.node();
-    let impatient = Saves::with_patience(Duration::from_millis(50));
+    let impatient = Saves::with_timeout(Duration::from_millis(50));
     let ignored = impatient.begin(node).unwrap();
     within("the end of the unread snapshot", async {
         while !node.background().is_empty() {

@@ -24,7 +24,7 @@ use crate::server::settings::api_options;
 const MUTANTS: u64 = 25;
 
 /// A call that is still waiting is cancelled after this time.
-const PATIENCE: Duration = Duration::from_millis(10);
+const CALL_TIMEOUT: Duration = Duration::from_millis(10);
 
 const LEASE: i64 = 7;
 
@@ -244,7 +244,7 @@ fn a_damaged_request_to_any_method_is_refused_or_answered() {
     for (path, valid) in requests() {
         let call = |message: &[u8]| {
             runtime.block_on(async {
-                tokio::time::timeout(PATIENCE, send(services.clone(), path, message)).await
+                tokio::time::timeout(CALL_TIMEOUT, send(services.clone(), path, message)).await
             })
         };
         let unknown = tonic::Code::Unimplemented as i32;

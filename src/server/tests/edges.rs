@@ -126,8 +126,8 @@ impl SlowLink {
                 }
                 let (client_reader, client_writer) = from.into_split();
                 let (server_reader, server_writer) = to.into_split();
-                connections.spawn(carry(client_reader, server_writer, delay));
-                connections.spawn(carry(server_reader, client_writer, delay));
+                connections.spawn(forward(client_reader, server_writer, delay));
+                connections.spawn(forward(server_reader, client_writer, delay));
             }
         });
         SlowLink { endpoint, _tasks: tasks }
@@ -140,7 +140,7 @@ impl SlowLink {
 }
 
 /// Forwards all bytes, each after `delay`.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
     let (sender, mut under_way) = tokio::sync::mpsc::unbounded_channel();
     let reads = async move {
         let mut buffer = vec![0; 16 << 10];
@@ -170,7 +170,7 @@ async fn lock(channel: &Channel, name: String, lease: i64, limit: Duration) -> R
 /// The locks are released at different moments around the deadline of the calls that wait for them.
 #[tokio::test]
 async fn a_caller_with_an_expired_deadline_has_no_lock() {
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const CALL_TIMEOUT: Duration = Duration::from_secs(1);
     const HAND_OVERS: u32 = 30;
     let cluster = cluster(1, &[]).await;
     let (node, near) = (cluster[0].node(), cluster[0].connect().await);
@@ -181,11 +181,11 @@ async fn a_caller_with_an_expired_deadline_has_no_lock() {
         let name = format!("m/{nth}");
         lock(&near, name.clone(), holder, SOON).await.unwrap();
         let began = Instant::now();
-        let waits = lock(&far, name.clone(), waiter, PATIENCE);
+        let waits = lock(&far, name.clone(), waiter, CALL_TIMEOUT);
         let hands_over = async {
             // In most cases the grant would arrive too late.
             let early = Duration::from_micros(500) * nth * nth;
-            tokio::time::sleep_until(began + PATIENCE - early).await;
+            tokio::time::sleep_until(began + CALL_TIMEOUT - early).await;
             let key = format!("{name}/{holder:x}").into();
             LockClient::new(near.clone()).unlock(UnlockRequest { key }).await.unwrap();
         };
@@ -227,8 +227,8 @@ impl LateGrants {
     }
 
     async fn call(&self, nth: u32) {
-        let patience = Duration::from_millis(20) * (nth + 1);
-        self.lock(nth, patience).await.expect_err("the answer is still on its way");
+        let timeout = Duration::from_millis(20) * (nth + 1);
+        self.lock(nth, timeout).await.expect_err("the answer is still on its way");
     }
 
     async fn lock(&self, nth: u32, limit: Duration) -> Result<(), Status> {

@@ -21,16 +21,17 @@ fn campaign(owner: &str, wait_ms: Option<i64>) -> CampaignRequest {
 }
 
 async fn next(stream: &mut Streaming<ObserveResponse>) -> (i64, String) {
-    let told = within("a message", stream.message()).await.unwrap().expect("the stream goes on");
+    let received =
+        within("a message", stream.message()).await.unwrap().expect("the stream goes on");
     let text = |leader: &observe_response::Leader| {
         format!("{}@{} of {}", leader.value.escape_ascii(), leader.term, leader.owner)
     };
-    let said = match told.response.unwrap() {
+    let description = match received.response.unwrap() {
         Seen::Leader(leader) => format!("leader {}", text(&leader)),
         Seen::Updated(leader) => format!("updated {}", text(&leader)),
         Seen::Vacant(_) => "vacant".to_owned(),
     };
-    (told.header.unwrap().revision, said)
+    (received.header.unwrap().revision, description)
 }
 
 #[tokio::test]
@@ -69,8 +70,8 @@ async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
         (refused.code(), refused.message()),
         (Code::FailedPrecondition, "holdfast: stale token")
     );
-    let said = elections.proclaim(proclaim(term, "still")).await.unwrap().into_inner();
-    let at = said.header.unwrap().revision;
+    let description = elections.proclaim(proclaim(term, "still")).await.unwrap().into_inner();
+    let at = description.header.unwrap().revision;
     assert_eq!(next(&mut seen).await, (at, format!("updated still@{term} of alice")));
 
     let resign = |term| ResignRequest { name: "job".into(), term, lease: 0 };
@@ -78,8 +79,8 @@ async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
     assert!(!elections.resign(resign(term)).await.unwrap().into_inner().resigned);
     let bob = within("bob is elected", waits).await.unwrap().unwrap().into_inner();
     assert!(bob.elected && bob.term == bobs, "{bob:?}");
-    let (changed, said) = next(&mut seen).await;
-    assert_eq!((changed > at, said), (true, format!("leader bob@{bobs} of bob")));
+    let (changed, description) = next(&mut seen).await;
+    assert_eq!((changed > at, description), (true, format!("leader bob@{bobs} of bob")));
 
     // Another observer resumes after the proclamation, and receives nothing from before it.
     let mut resumed = elections.observe(observe(at)).await.unwrap().into_inner();

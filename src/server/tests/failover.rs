@@ -106,11 +106,14 @@ async fn broken_connections_do_not_depose_a_running_leader() {
     let channel = members[followers[0]].connect().await;
     // First one follower's connections, then those of both at the same time.
     for (round, cut) in [&followers[..1], &followers[..]].iter().cycle().take(20).enumerate() {
-        let looks = |member: &usize| members[*member].node().failover().leader_checks.get();
-        let before: Vec<u64> = cut.iter().map(looks).collect();
+        let check_count = |member: &usize| members[*member].node().failover().leader_checks.get();
+        let before: Vec<u64> = cut.iter().map(check_count).collect();
         cut.iter().for_each(|member| proxies[*member].cut());
         seen("the followers check the leader", || {
-            cut.iter().zip(&before).all(|(member, before)| looks(member) > *before).then_some(())
+            cut.iter()
+                .zip(&before)
+                .all(|(member, before)| check_count(member) > *before)
+                .then_some(())
         })
         .await;
         put(&channel, &format!("k{round}")).await;
@@ -156,14 +159,14 @@ async fn an_isolated_member_does_not_raise_the_term() {
     let leader = leader_of(&members).await;
     let dead = members.remove(leader);
     let other = members.remove(0);
-    let alone = members.remove(0);
-    let term = alone.node().role().term;
+    let isolated = members.remove(0);
+    let term = isolated.node().role().term;
     // Kill the leader last, so that no other one can be elected.
     other.kill().await;
     dead.kill().await;
-    let asked = || alone.node().failover().pre_vote_rounds.get();
+    let asked = || isolated.node().failover().pre_vote_rounds.get();
     seen("it asks for pre-votes", || (asked() >= 5).then_some(())).await;
-    assert_eq!(alone.node().status().raft_term, term + 1, "clients see terms higher by one");
+    assert_eq!(isolated.node().status().raft_term, term + 1, "clients see terms higher by one");
 }
 
 /// The real file system, with writes that a test can block.

@@ -23,7 +23,7 @@ fn put() -> PutRequest {
     PutRequest { key: "k".into(), value: "v".into(), ..Default::default() }
 }
 
-fn said(status: &Status) -> (Code, &str) {
+fn code_and_message(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
@@ -56,16 +56,19 @@ async fn fenced_writes_succeed_only_while_the_lock_is_held() {
     assert_eq!(kv.delete_range(with(&fences, delete())).await.unwrap().into_inner().deleted, 1);
     // A single stale fence is enough for a refusal.
     let both = [fence.as_str(), "other=1"];
-    assert_eq!(said(&kv.put(with(&both, put())).await.unwrap_err()), STALE);
+    assert_eq!(code_and_message(&kv.put(with(&both, put())).await.unwrap_err()), STALE);
     let malformed = kv.put(with(&["a"], put())).await.unwrap_err();
     assert_eq!(malformed.code(), Code::InvalidArgument);
     assert!(malformed.message().starts_with("holdfast: malformed fence"), "{malformed}");
 
     locks.unlock(UnlockRequest { key: held.into_inner().key }).await.unwrap();
     let revision = cluster[0].node().store().revision();
-    assert_eq!(said(&kv.put(with(&fences, put())).await.unwrap_err()), STALE);
-    assert_eq!(said(&kv.delete_range(with(&fences, delete())).await.unwrap_err()), STALE);
-    assert_eq!(said(&kv.txn(with(&fences, read())).await.unwrap_err()), STALE);
+    assert_eq!(code_and_message(&kv.put(with(&fences, put())).await.unwrap_err()), STALE);
+    assert_eq!(
+        code_and_message(&kv.delete_range(with(&fences, delete())).await.unwrap_err()),
+        STALE
+    );
+    assert_eq!(code_and_message(&kv.txn(with(&fences, read())).await.unwrap_err()), STALE);
     assert_eq!(cluster[0].node().store().revision(), revision, "nothing was written");
     kv.put(put()).await.expect("an ordinary write needs no fence");
 }

@@ -16,21 +16,21 @@ const LOCK_KEY: &str = "lock/4e";
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 
 /// An answer that is being received.
-struct Asked {
+struct HttpCall {
     head: String,
     body: BufReader<TcpStream>,
 }
 
 /// Sends a request in HTTP/1.0, so that the answer is not chunked. Returns when the head of the answer has
 /// arrived.
-async fn begin(member: &Running, path: &str, headers: &str, body: &Value) -> Asked {
+async fn begin(member: &Running, path: &str, headers: &str, body: &Value) -> HttpCall {
     let address = member.endpoint.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.unwrap();
     let body = body.to_string();
     let length = body.len();
     let head = format!("POST {path} HTTP/1.0\r\n{headers}Content-Length: {length}\r\n\r\n");
     stream.write_all((head + &body).as_bytes()).await.unwrap();
-    let mut asked = Asked { head: String::new(), body: BufReader::new(stream) };
+    let mut asked = HttpCall { head: String::new(), body: BufReader::new(stream) };
     while !asked.head.ends_with("\r\n\r\n") {
         let read = within("a head", asked.body.read_line(&mut asked.head)).await.unwrap();
         assert!(read > 0, "{}", asked.head);
@@ -38,7 +38,7 @@ async fn begin(member: &Running, path: &str, headers: &str, body: &Value) -> Ask
     asked
 }
 
-impl Asked {
+impl HttpCall {
     async fn line(&mut self) -> Value {
         let mut line = String::new();
         within("a line", self.body.read_line(&mut line)).await.unwrap();
@@ -66,8 +66,8 @@ async fn a_watch_reports_each_change_when_it_happens() {
     for value in ["1", "2"] {
         let put = PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
         kv.put(put).await.unwrap();
-        let told = watch.line().await;
-        let version = &told["result"]["events"][0]["kv"]["version"];
+        let received = watch.line().await;
+        let version = &received["result"]["events"][0]["kv"]["version"];
         assert_eq!(version.as_str(), Some(value));
     }
 }

@@ -94,7 +94,7 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
         (&proxies[leader], &members[(leader + 1) % 3], &members[leader]);
     let channel = leader.connect().await;
     // Waits until the leader has `count` waiting calls.
-    let waits_there = async |count| {
+    let await_waiters = async |count| {
         within("the leader's waiters", async {
             while leader.node().waiters().keys() != count {
                 tokio::task::yield_now().await;
@@ -109,10 +109,10 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
         lock(channel.clone(), first).await.unwrap();
         let call = waits(follower, late, 2).await;
         let joined = tokio::time::Instant::now();
-        waits_there(1).await;
+        await_waiters(1).await;
         proxy.held.send_replace(true);
         unlock(&channel, first).await;
-        waits_there(0).await;
+        await_waiters(0).await;
         let mut leases = LeaseClient::new(channel.clone());
         leases.lease_revoke(LeaseRevokeRequest { id: late }).await.unwrap();
         lock(channel.clone(), next).await.unwrap();

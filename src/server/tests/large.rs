@@ -101,10 +101,10 @@ fn small_answers_do_not_wait_for_large_ones() {
             client.put(put(format!("large/{n}"), LARGE_BYTES)).await.unwrap();
         }
 
-        let (begun, is_busy) = oneshot::channel();
+        let (started, is_busy) = oneshot::channel();
         let (release, released) = mpsc::channel::<()>();
         let busy = tokio::spawn(blocking(false, move || {
-            begun.send(()).expect("the test waits for it");
+            started.send(()).expect("the test waits for it");
             released.recv().map_err(std::io::Error::other)
         }));
         within("a busy thread", is_busy).await.unwrap();

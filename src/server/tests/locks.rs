@@ -27,7 +27,7 @@ async fn client(of: &Running) -> Client {
     LocksClient::new(of.connect().await)
 }
 
-fn said(status: &Status) -> (Code, &str) {
+fn code_and_message(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
@@ -47,24 +47,24 @@ async fn standing(client: &mut Client, name: &'static str, token: i64) -> Standi
 
 /// A Hold stream.
 pub(super) struct Hold {
-    asks: mpsc::UnboundedSender<HoldRequest>,
-    tells: Streaming<HoldResponse>,
+    request_sender: mpsc::UnboundedSender<HoldRequest>,
+    responses: Streaming<HoldResponse>,
 }
 
 impl Hold {
     pub async fn open(client: &mut Client, open: Open) -> Hold {
-        let (asks, requests) = mpsc::unbounded_channel();
-        asks.send(HoldRequest { request: Some(Ask::Open(open)) }).unwrap();
-        let tells = client.hold(UnboundedReceiverStream::new(requests)).await.unwrap();
-        Hold { asks, tells: tells.into_inner() }
+        let (request_sender, requests) = mpsc::unbounded_channel();
+        request_sender.send(HoldRequest { request: Some(Ask::Open(open)) }).unwrap();
+        let responses = client.hold(UnboundedReceiverStream::new(requests)).await.unwrap();
+        Hold { request_sender, responses: responses.into_inner() }
     }
 
-    pub fn say(&self, ask: Ask) {
-        self.asks.send(HoldRequest { request: Some(ask) }).unwrap();
+    pub fn send(&self, ask: Ask) {
+        self.request_sender.send(HoldRequest { request: Some(ask) }).unwrap();
     }
 
     pub async fn next(&mut self) -> Told {
-        let told = within("a message", self.tells.message()).await.unwrap();
+        let told = within("a message", self.responses.message()).await.unwrap();
         told.expect("the stream goes on").response.unwrap()
     }
 
@@ -79,7 +79,7 @@ impl Hold {
     }
 
     async fn ended(&mut self) {
-        assert_eq!(within("the end", self.tells.message()).await.unwrap(), None);
+        assert_eq!(within("the end", self.responses.message()).await.unwrap(), None);
     }
 }
 
@@ -161,48 +161,48 @@ async fn a_lock_is_held_until_each_of_its_counted_holds_is_released() {
 
 #[tokio::test]
 async fn too_large_requests_are_refused_and_the_longest_allowed_name_works() {
-    const MOST: usize = 6 << 20;
-    let cluster = cluster(2, &[&format!("--max-request-bytes={MOST}")]).await;
+    const MAX_BYTES: usize = 6 << 20;
+    let cluster = cluster(2, &[&format!("--max-request-bytes={MAX_BYTES}")]).await;
     let name = |bytes: usize| bytes::Bytes::from(vec![b'n'; bytes]);
     let too_large = |status: &Status| {
         (status.code(), status.message()) == (Code::Unknown, "etcdserver: request is too large")
     };
     let channel = cluster[0].connect().await;
     let mut lock = LockClient::new(channel.clone());
-    let refused = lock.lock(LockRequest { name: name(MOST), lease: 0 }).await.unwrap_err();
+    let refused = lock.lock(LockRequest { name: name(MAX_BYTES), lease: 0 }).await.unwrap_err();
     assert!(too_large(&refused), "{refused}");
-    let refused = lock.unlock(UnlockRequest { key: name(MOST) }).await.unwrap_err();
+    let refused = lock.unlock(UnlockRequest { key: name(MAX_BYTES) }).await.unwrap_err();
     assert!(too_large(&refused), "{refused}");
     let mut election = ElectionClient::new(channel.clone());
     let campaign = |value| v3electionpb::CampaignRequest { name: "e".into(), lease: 0, value };
-    let refused = election.campaign(campaign(name(MOST))).await.unwrap_err();
+    let refused = election.campaign(campaign(name(MAX_BYTES))).await.unwrap_err();
     assert!(too_large(&refused), "{refused}");
     let leader = election.campaign(campaign(name(1))).await.unwrap().into_inner().leader;
-    let proclaim = v3electionpb::ProclaimRequest { leader: leader.clone(), value: name(MOST) };
+    let proclaim = v3electionpb::ProclaimRequest { leader: leader.clone(), value: name(MAX_BYTES) };
     let refused = election.proclaim(proclaim).await.unwrap_err();
     assert!(too_large(&refused), "{refused}");
-    let leader = leader.map(|leader| v3electionpb::LeaderKey { key: name(MOST), ..leader });
+    let leader = leader.map(|leader| v3electionpb::LeaderKey { key: name(MAX_BYTES), ..leader });
     let refused = election.resign(v3electionpb::ResignRequest { leader }).await.unwrap_err();
     assert!(too_large(&refused), "{refused}");
     let mut own = LocksClient::new(channel);
-    let large = AcquireRequest { name: name(MOST), ..acquire("", "", None) };
+    let large = AcquireRequest { name: name(MAX_BYTES), ..acquire("", "", None) };
     let refused = own.acquire(large).await.unwrap_err();
     let text = "holdfast: the request is larger than 6291456 bytes";
-    assert_eq!(said(&refused), (Code::InvalidArgument, text));
+    assert_eq!(code_and_message(&refused), (Code::InvalidArgument, text));
 
     // The follower sends the key to the leader, which waits.
     let leader = leader_of(&cluster).await;
     let client = async |member: &Running| {
-        LockClient::new(member.connect().await).max_decoding_message_size(2 * MOST)
+        LockClient::new(member.connect().await).max_decoding_message_size(2 * MAX_BYTES)
     };
     let (mut first, mut second) =
         (client(&cluster[leader]).await, client(&cluster[1 - leader]).await);
-    let call = LockRequest { name: name(MOST - 100), lease: 0 };
+    let call = LockRequest { name: name(MAX_BYTES - 100), lease: 0 };
     let key = first.lock(call.clone()).await.unwrap().into_inner().key;
     let waits = tokio::spawn(async move { second.lock(call).await });
     let node = cluster[leader].node();
     eventually(node, "the call is queued", || {
-        (node.inspect().queue(&name(MOST - 100), 1).1 == 2).then_some(())
+        (node.inspect().queue(&name(MAX_BYTES - 100), 1).1 == 2).then_some(())
     })
     .await;
     first.unlock(UnlockRequest { key }).await.unwrap();
@@ -215,29 +215,35 @@ async fn refusals_have_suitable_codes() {
     let mut locks = client(&cluster[0]).await;
     let missing = AcquireRequest { lease: 7, ..acquire("m", "", None) };
     let refused = locks.acquire(missing).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::NotFound, "holdfast: lease not found"));
+    assert_eq!(code_and_message(&refused), (Code::NotFound, "holdfast: lease not found"));
     let refused = locks.acquire(acquire("", "", None)).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::InvalidArgument, "holdfast: the name is empty"));
+    assert_eq!(code_and_message(&refused), (Code::InvalidArgument, "holdfast: the name is empty"));
     let refused = locks.acquire(acquire("m", &"x".repeat(257), None)).await.unwrap_err();
     let text = "holdfast: owner is longer than 256 bytes";
-    assert_eq!(said(&refused), (Code::InvalidArgument, text));
+    assert_eq!(code_and_message(&refused), (Code::InvalidArgument, text));
     let negative = AcquireRequest { ttl_seconds: -1, ..acquire("m", "", None) };
     assert_eq!(locks.acquire(negative).await.unwrap_err().code(), Code::InvalidArgument);
     let release = ReleaseRequest { name: "m".into(), ..Default::default() };
     let refused = locks.release(release).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::InvalidArgument, "holdfast: a token is a positive number"));
+    assert_eq!(
+        code_and_message(&refused),
+        (Code::InvalidArgument, "holdfast: a token is a positive number")
+    );
     let ask = RequestReleaseRequest { name: "m".into(), ..Default::default() };
     let refused = locks.request_release(ask).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::NotFound, "holdfast: nobody holds the lock"));
+    assert_eq!(code_and_message(&refused), (Code::NotFound, "holdfast: nobody holds the lock"));
     let force = ForceReleaseRequest { name: "m".into(), token: 5, ..Default::default() };
     let refused = locks.force_release(force.clone()).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::InvalidArgument, "holdfast: a reason is required"));
+    assert_eq!(
+        code_and_message(&refused),
+        (Code::InvalidArgument, "holdfast: a reason is required")
+    );
     let force = ForceReleaseRequest { reason: "stuck".into(), ..force };
     let refused = locks.force_release(force).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::FailedPrecondition, "holdfast: stale token"));
+    assert_eq!(code_and_message(&refused), (Code::FailedPrecondition, "holdfast: stale token"));
     let mut hold = Hold::open(&mut locks, open("", "")).await;
-    let refused = within("a refusal", hold.tells.message()).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::InvalidArgument, "holdfast: the name is empty"));
+    let refused = within("a refusal", hold.responses.message()).await.unwrap_err();
+    assert_eq!(code_and_message(&refused), (Code::InvalidArgument, "holdfast: the name is empty"));
 }
 
 #[tokio::test]
@@ -326,14 +332,14 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
     let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
     let held = alice.granted().await;
     assert!(held.left_ms > 50_000 && held.ttl_seconds == 60, "{held:?}");
-    alice.say(Ask::Ping(Ping { id: 7 }));
+    alice.send(Ask::Ping(Ping { id: 7 }));
     let renewed = hold_response::Renewed { ping_id: 7, ttl_seconds: 60 };
     assert_eq!(alice.next().await, Told::Renewed(renewed));
 
     let mut bob = Hold::open(&mut locks, open("jobs", "bob")).await;
     let Told::Queued(queued) = bob.next().await else { panic!("bob waits") };
     assert_eq!((queued.position, queued.holder.unwrap().owner.as_str()), (1, "alice"));
-    bob.say(Ask::Ping(Ping { id: 1 }));
+    bob.send(Ask::Ping(Ping { id: 1 }));
     assert!(
         matches!(bob.next().await, Told::Queued(_)),
         "a waiting client gets an answer to its ping"
@@ -349,7 +355,7 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
         (lock.waiting, lock.waiters[0].owner.as_str(), lock.waiters[0].position),
         (1, "bob", 1)
     );
-    alice.say(Ask::Release(GiveUp {}));
+    alice.send(Ask::Release(GiveUp {}));
     assert_eq!(alice.next().await, Told::Released(hold_response::Released { released: true }));
     alice.ended().await;
     let next = bob.granted().await;
@@ -369,7 +375,7 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
     let mut bob = Hold::open(&mut locks, back).await;
     assert_eq!(bob.granted().await.token, next.token);
     assert_eq!(get(&mut locks, "jobs").await.holder.unwrap().owner, "bob again");
-    bob.say(Ask::Release(GiveUp {}));
+    bob.send(Ask::Release(GiveUp {}));
     assert_eq!(bob.next().await, Told::Released(hold_response::Released { released: true }));
     assert!(node.inspect().leases().is_empty());
 }
@@ -469,7 +475,7 @@ async fn a_holder_that_does_not_ping_is_warned_before_its_lease_ends() {
     let Told::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
     assert!(uncertain.left_ms > 0 && uncertain.left_ms <= 1_700, "{uncertain:?}");
     // This ping is still in time.
-    alice.say(Ask::Ping(Ping { id: 1 }));
+    alice.send(Ask::Ping(Ping { id: 1 }));
     assert!(matches!(alice.next().await, Told::Renewed(_)));
     assert!(matches!(alice.next().await, Told::Uncertain(_)));
     assert!(matches!(alice.next().await, Told::Lost(_)));
@@ -494,9 +500,9 @@ async fn a_paused_holder_is_warned_before_the_next_client_gets_the_lock() {
         let next = bob.granted().await;
         (tokio::time::Instant::now(), next.token)
     };
-    let ((warned, its_end), (granted, next)) = tokio::join!(told, granted);
+    let ((warned, lease_end), (granted, next)) = tokio::join!(told, granted);
     assert!(next > token);
-    assert!(warned < its_end && its_end <= granted, "{:?}", granted.duration_since(warned));
+    assert!(warned < lease_end && lease_end <= granted, "{:?}", granted.duration_since(warned));
     assert!(matches!(alice.next().await, Told::Lost(_)));
     alice.ended().await;
     for member in cluster {
@@ -528,9 +534,9 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
         reason: "maintenance".into(),
     };
     let asking = second.request_release(ask.clone());
-    let (asked, heard) = tokio::join!(asking, alice.next());
+    let (asked, notification) = tokio::join!(asking, alice.next());
     let wanted = hold_response::RevokeRequested { by: "bob".into(), reason: "maintenance".into() };
-    assert_eq!(heard, Told::RevokeRequested(wanted));
+    assert_eq!(notification, Told::RevokeRequested(wanted));
     let asked = asked.unwrap().into_inner();
     assert_eq!(
         (asked.told, asked.token, asked.holder.unwrap().owner.as_str()),
@@ -538,13 +544,13 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
     );
     let stale = RequestReleaseRequest { token: held.token + 1, ..ask };
     let refused = second.request_release(stale).await.unwrap_err();
-    assert_eq!(said(&refused), (Code::FailedPrecondition, "holdfast: stale token"));
+    assert_eq!(code_and_message(&refused), (Code::FailedPrecondition, "holdfast: stale token"));
 
     // The next client waits on another member, and gets the lock there.
     let mut bob = Hold::open(second, open("jobs", "bob")).await;
     assert!(matches!(bob.next().await, Told::Queued(_)));
     assert_eq!(next().await.lock.unwrap().waiting, 1);
-    alice.say(Ask::Release(GiveUp {}));
+    alice.send(Ask::Release(GiveUp {}));
     assert_eq!(alice.next().await, Told::Released(hold_response::Released { released: true }));
     let token = bob.granted().await.token;
     let told = next().await.lock.unwrap();
@@ -562,7 +568,7 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
     let held = carol.granted().await;
     let mut cluster = cluster.into_iter();
     cluster.next().unwrap().kill().await;
-    assert!(carol.tells.message().await.is_err(), "the stream breaks");
+    assert!(carol.responses.message().await.is_err(), "the stream breaks");
     let mut carol = Hold::open(second, Open { lease, ..open("other", "carol") }).await;
     assert_eq!(carol.granted().await.token, held.token);
     for member in cluster {
@@ -580,7 +586,7 @@ async fn a_holder_is_warned_in_time_when_no_leader_can_confirm_its_lease() {
         member.kill().await;
     }
     // The client is alive, but its ping cannot be confirmed.
-    alice.say(Ask::Ping(Ping { id: 1 }));
+    alice.send(Ask::Ping(Ping { id: 1 }));
     let Told::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
     assert!(uncertain.left_ms > 0 && uncertain.left_ms <= 1_700, "{uncertain:?}");
     let reason = "the lease was not confirmed before its time ran out".to_owned();

@@ -106,12 +106,12 @@ async fn clients_that_compete_for_a_key_read_it_in_turn() {
     for client in &mut clients {
         assert!(!client.txn(create.clone()).await.unwrap().get_ref().succeeded);
     }
-    let begun = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     for client in &mut clients {
         let read = RangeRequest { key: "hot".into(), ..RangeRequest::default() };
         within("a read", client.range(read)).await.unwrap();
     }
-    assert!(begun.elapsed() >= Duration::from_millis(5), "{:?}", begun.elapsed());
+    assert!(started_at.elapsed() >= Duration::from_millis(5), "{:?}", started_at.elapsed());
     for member in members {
         member.kill().await;
     }

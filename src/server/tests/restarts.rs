@@ -335,8 +335,8 @@ async fn founders_that_lost_their_data_wait_for_the_one_that_has_it() {
     founders.wipe(0);
     founders.flags = &[];
     let (mut zero, one) = tokio::join!(founders.start(0), founders.start(1));
-    let begun = tokio::time::timeout(Duration::from_secs(3), one.node().recovered()).await;
-    assert!(begun.is_err(), "a new cluster was begun without the data");
+    let recovery = tokio::time::timeout(Duration::from_secs(3), one.node().recovered()).await;
+    assert!(recovery.is_err(), "a new cluster was begun without the data");
     let two = founders.start(2).await;
     let stopped = within("its end", zero.server.faults.wait()).await;
     assert!(stopped.contains("lost its data"), "{stopped}");
@@ -480,8 +480,8 @@ async fn a_new_cluster_can_be_made_from_all_data_of_the_last_member() {
     damaged[at] ^= 1;
     std::fs::write(segment, damaged).unwrap();
     let refused = offline::save(&last, &file).await.unwrap_err().to_string();
-    let said = format!("{}: damaged at offset", segment.display());
-    assert!(refused.contains(&said), "{refused}");
+    let message = format!("{}: damaged at offset", segment.display());
+    assert!(refused.contains(&message), "{refused}");
     std::fs::write(segment, bytes).unwrap();
     assert!(!file.exists());
 

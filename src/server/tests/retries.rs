@@ -24,9 +24,9 @@ use crate::pb::v3lockpb::{LockRequest, UnlockRequest};
 use crate::types::LeaseId;
 
 /// A member that answered too early would answer within this time.
-const HASTE: Duration = Duration::from_millis(200);
+const EARLY_RESPONSE_WINDOW: Duration = Duration::from_millis(200);
 
-struct Scene {
+struct Fixture {
     cluster: Vec<Running>,
     disk: UnblockOnDrop,
     channel: Channel,
@@ -35,17 +35,17 @@ struct Scene {
 
 type LockCall = JoinHandle<Result<bytes::Bytes, Status>>;
 
-impl Scene {
+impl Fixture {
     /// Starts a member whose disk can be stalled, for less than the call timeout. In the meantime it commits
     /// nothing.
-    async fn without_commits() -> Scene {
+    async fn without_commits() -> Fixture {
         let disk = Arc::new(Stalling::default());
         let cluster = cluster_of(1, &["--election-timeout=10000"], async |setup| {
             setup.vfs = Arc::new(StallingVfs(disk.clone()));
         })
         .await;
         let channel = cluster[0].connect().await;
-        let mut scene = Scene { cluster, disk: UnblockOnDrop(vec![disk]), channel, lease: 0 };
+        let mut scene = Fixture { cluster, disk: UnblockOnDrop(vec![disk]), channel, lease: 0 };
         scene.lease = scene.new_lease().await;
         scene
     }
@@ -93,7 +93,7 @@ async fn give_up(call: LockCall) {
 
 #[tokio::test]
 async fn a_cancelled_call_does_not_undo_the_repeated_one() {
-    let scene = Scene::without_commits().await;
+    let scene = Fixture::without_commits().await;
     let other = scene.new_lease().await;
     scene.stall(true);
     give_up(scene.lock(scene.lease, 1).await).await;
@@ -118,7 +118,7 @@ async fn a_cancelled_call_does_not_undo_the_repeated_one() {
 
 #[tokio::test]
 async fn calls_that_were_all_cancelled_leave_no_key() {
-    let scene = Scene::without_commits().await;
+    let scene = Fixture::without_commits().await;
     scene.stall(true);
     // More than the cluster can distinguish.
     for nth in 1..=20 {
@@ -137,12 +137,12 @@ async fn acquire(channel: &Channel, lease: i64) -> Result<AcquireResponse, Statu
 
 #[tokio::test]
 async fn a_holder_that_repeats_its_call_is_not_refused() {
-    let scene = Scene::without_commits().await;
+    let scene = Fixture::without_commits().await;
     let held = acquire(&scene.channel, scene.lease).await.unwrap();
     assert!(held.granted, "{held:?}");
     scene.stall(true);
     let mut again = pin!(acquire(&scene.channel, scene.lease));
-    let early = tokio::time::timeout(HASTE, &mut again).await;
+    let early = tokio::time::timeout(EARLY_RESPONSE_WINDOW, &mut again).await;
     assert!(early.is_err(), "{early:?}");
     scene.stall(false);
     let again = within("the outcome", again).await.unwrap();
@@ -165,7 +165,7 @@ async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outco
 /// After its stream broke, a holder opens another one with the same lease, only to release the lock.
 #[tokio::test]
 async fn a_release_before_the_grant_is_known_frees_the_lock() {
-    let scene = Scene::without_commits().await;
+    let scene = Fixture::without_commits().await;
     let mut locks = LocksClient::new(scene.channel.clone());
     let open = || Open { lease: scene.lease, ..open("m", "alice") };
     let mut broken = Hold::open(&mut locks, open()).await;
@@ -174,8 +174,8 @@ async fn a_release_before_the_grant_is_known_frees_the_lock() {
     scene.calls(0).await;
     scene.stall(true);
     let mut back = Hold::open(&mut locks, open()).await;
-    back.say(Ask::Release(GiveUp {}));
-    let early = tokio::time::timeout(HASTE, back.next()).await;
+    back.send(Ask::Release(GiveUp {}));
+    let early = tokio::time::timeout(EARLY_RESPONSE_WINDOW, back.next()).await;
     assert!(early.is_err(), "{early:?}");
     scene.stall(false);
     assert_eq!(back.next().await, Told::Released(Released { released: true }));
@@ -185,7 +185,7 @@ async fn a_release_before_the_grant_is_known_frees_the_lock() {
 
 #[tokio::test]
 async fn a_grant_that_its_caller_does_not_receive_is_undone() {
-    let scene = Scene::without_commits().await;
+    let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();
     let queues = Queues::new(node.clone(), Rules::default());
     let request = client::Request {

@@ -22,7 +22,7 @@ fn put(key: impl Into<bytes::Bytes>, value_bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![7; value_bytes].into(), ..Default::default() }
 }
 
-fn said(status: Status) -> (Code, String) {
+fn code_and_message(status: Status) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
@@ -52,7 +52,7 @@ async fn a_full_store_refuses_writes_until_it_is_compacted_and_the_alarm_disarme
     let refused = loop {
         match kv.put(put("k", 50_000)).await {
             Ok(_) => written += 1,
-            Err(status) => break said(status),
+            Err(status) => break code_and_message(status),
         }
     };
     assert_eq!(refused, no_space);
@@ -70,12 +70,12 @@ async fn a_full_store_refuses_writes_until_it_is_compacted_and_the_alarm_disarme
         assert_eq!((shown.errors, shown.db_size_quota), (vec![error.clone()], QUOTA_BYTES));
         assert!(shown.db_size_in_use <= shown.db_size && shown.db_size_in_use <= QUOTA_BYTES);
         assert_eq!(
-            said(KvClient::new(channel.clone()).put(put("s", 0)).await.unwrap_err()),
+            code_and_message(KvClient::new(channel.clone()).put(put("s", 0)).await.unwrap_err()),
             no_space
         );
         let lock = LockRequest { name: "m".into(), lease: 0 };
         let refused = LockClient::new(channel.clone()).lock(lock).await.unwrap_err();
-        assert_eq!(said(refused), (Code::Unknown, no_space.1.clone()));
+        assert_eq!(code_and_message(refused), (Code::Unknown, no_space.1.clone()));
         let acquire = AcquireRequest { name: "m".into(), ttl_seconds: 10, ..Default::default() };
         let refused = LocksClient::new(channel.clone()).acquire(acquire).await.unwrap_err();
         assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
@@ -89,7 +89,7 @@ async fn a_full_store_refuses_writes_until_it_is_compacted_and_the_alarm_disarme
     let revision = deleted.header.unwrap().revision;
     kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
     assert!(status(&channels[asked]).await.db_size_in_use < 10_000);
-    assert_eq!(said(kv.put(put("k", 0)).await.unwrap_err()), no_space);
+    assert_eq!(code_and_message(kv.put(put("k", 0)).await.unwrap_err()), no_space);
     let mut alarms = MaintenanceClient::new(channels[asked].clone());
     alarms.defragment(DefragmentRequest {}).await.unwrap();
     let disarm = request(AlarmAction::Deactivate, raised.member_id, AlarmType::Nospace);
@@ -150,16 +150,16 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
     let after = kv.put(put("rest", 1)).await.unwrap().into_inner().header.unwrap().revision;
     kv.compact(CompactionRequest { revision: after, physical: false }).await.unwrap();
     assert!(status(&channel).await.db_size_in_use < 10_000, "at once");
-    let begun = tokio::time::Instant::now();
-    let given_back = async {
+    let started_at = tokio::time::Instant::now();
+    let reclaimed = async {
         while disk_bytes() > full / 4 {
             kv.put(put("rest", 1)).await.unwrap();
             maintenance.defragment(DefragmentRequest {}).await.unwrap();
         }
     };
     // sled may run `sync` here, which waits for all writes of the machine, such as those of a parallel build.
-    tokio::time::timeout(10 * SOON, given_back).await.expect("the disk is given back");
-    let (left, took) = (disk_bytes(), begun.elapsed());
+    tokio::time::timeout(10 * SOON, reclaimed).await.expect("the disk is given back");
+    let (left, took) = (disk_bytes(), started_at.elapsed());
     println!("of {full} bytes on disk {left} are left after {took:?}");
     assert!(status(&channel).await.db_size <= left as i64);
 }

@@ -1,7 +1,7 @@
 //! The histories that a release records: random entries, each command by each caller and under each
 //! alarm, and each limit at its edge.
 
-use super::super::model::sharpen;
+use super::super::model::bias_to_edge_cases;
 use super::*;
 
 /// A machine that records the entries that it applies.
@@ -94,7 +94,7 @@ fn random_history(seed: u64) -> History {
         entry.origin = Origin { member: MemberId(random.below(3)), call };
         // Some entries have an earlier time than the previous one.
         entry.at = Timestamp(recorder.at.saturating_sub(random.pick(&[0, 0, 0, 500])));
-        sharpen(&mut random, &mut entry.command, recorder.machine());
+        bias_to_edge_cases(&mut random, &mut entry.command, recorder.machine());
         // Rejections are recorded like all answers.
         let _ = recorder.entry(&entry);
         if random.one_in(40) {
@@ -122,7 +122,7 @@ pub fn add_role(name: &str) -> Command {
     auth(AuthChange::RoleAdd { name: name.to_owned() })
 }
 
-pub fn give(user: &str, role: &str) -> Command {
+pub fn grant_role(user: &str, role: &str) -> Command {
     auth(AuthChange::UserGrantRole { user: user.to_owned(), role: role.to_owned() })
 }
 
@@ -171,18 +171,18 @@ fn everything_named() -> KeyRange {
 
 fn create_users(recorder: &mut Recorder) {
     recorder.ok(add_user("root"));
-    recorder.ok(give("root", "root"));
+    recorder.ok(grant_role("root", "root"));
     for (name, role) in [("alice", "r"), ("bob", "s")] {
         recorder.ok(add_user(name));
         recorder.ok(add_role(role));
-        recorder.ok(give(name, role));
+        recorder.ok(grant_role(name, role));
     }
     recorder.ok(permit("r", KeyRange::prefix(b"n/"), PermissionKind::ReadWrite));
     recorder.ok(permit("s", everything_named(), PermissionKind::Read));
     for (name, permissions) in USERS {
         recorder.ok(add_user(name));
         recorder.ok(add_role(name));
-        recorder.ok(give(name, name));
+        recorder.ok(grant_role(name, name));
         for (range, kind) in permissions() {
             recorder.ok(permit(name, range, kind));
         }
@@ -249,7 +249,7 @@ fn prepare(recorder: &mut Recorder) {
     }
     recorder.ok(add_user("temporary"));
     recorder.ok(add_role("temporary"));
-    recorder.ok(give("temporary", "temporary"));
+    recorder.ok(grant_role("temporary", "temporary"));
     recorder.ok(permit("temporary", one("k"), PermissionKind::Read));
 
     recorder.ok(Command::DeleteRange(delete(everything())));

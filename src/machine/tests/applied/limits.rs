@@ -1,6 +1,6 @@
 //! Each limit: the last value that is accepted, and the first that is refused.
 
-use super::histories::{Recorder, add_role, add_user, claimed, enqueue, give, join, permit};
+use super::histories::{Recorder, add_role, add_user, claimed, enqueue, grant_role, join, permit};
 use super::*;
 
 pub fn all() -> Vec<History> {
@@ -89,10 +89,10 @@ fn users_and_roles(recorder: &mut Recorder) {
     }
     recorder.rejected(add_user("one more"));
     for number in 0..1_000 {
-        recorder.ok(give("0", &number.to_string()));
+        recorder.ok(grant_role("0", &number.to_string()));
     }
-    recorder.rejected(give("0", "1000"));
-    recorder.ok(give("0", "0"));
+    recorder.rejected(grant_role("0", "1000"));
+    recorder.ok(grant_role("0", "0"));
 }
 
 fn sizes(recorder: &mut Recorder) {
@@ -121,7 +121,7 @@ fn authentication(recorder: &mut Recorder) {
     recorder.rejected(auth(AuthChange::Enable));
     recorder.ok(add_user("root"));
     recorder.rejected(auth(AuthChange::Enable));
-    recorder.ok(give("root", "root"));
+    recorder.ok(grant_role("root", "root"));
     recorder.ok(auth(AuthChange::Enable));
     let revision = recorder.machine().auth().revision();
     recorder.rejected(auth(authenticate(revision - 1)));

@@ -121,7 +121,7 @@ impl Applied {
     }
 
     /// Whether the step had the effect that `history` has recorded.
-    fn is_as_in(&self, history: &History, at: usize) -> bool {
+    fn matches_recorded(&self, history: &History, at: usize) -> bool {
         self.checksum() as u16 == history.checksums[at]
     }
 }
@@ -139,7 +139,7 @@ fn replay(history: &History, seen: &mut BTreeSet<&'static str>) -> Result<(), St
         let applied = replica
             .run(step)
             .map_err(|fault| format!("{place}: {fault}\n\nEvery release must read this entry."))?;
-        if !applied.is_as_in(history, at) {
+        if !applied.matches_recorded(history, at) {
             return Err(format!(
                 "{place} has another effect than in the release that recorded it.\n\n\
                  entry:  {}\nbefore: {}\nnow:    {}\nstored now:\n{}\n{ADVICE}",
@@ -171,9 +171,9 @@ fn described(changed: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> String {
 }
 
 fn shortened(mut text: String) -> String {
-    const MOST: usize = 3_000;
-    if text.len() > MOST {
-        text.truncate(text.floor_char_boundary(MOST));
+    const MAX_LENGTH: usize = 3_000;
+    if text.len() > MAX_LENGTH {
+        text.truncate(text.floor_char_boundary(MAX_LENGTH));
         text.push_str(" ...");
     }
     text

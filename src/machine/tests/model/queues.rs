@@ -88,7 +88,7 @@ impl Model {
                 let attached = |it: &Record| parse_key(it.key()).unwrap().1 == it.lease().0;
                 let place = work.pairs.values().find(|it| {
                     it.create_revision() == *token
-                        && parse_key(it.key()).is_some_and(|(its_name, _)| its_name == name)
+                        && parse_key(it.key()).is_some_and(|(lock_name, _)| lock_name == name)
                 });
                 let place = place.filter(|it| forced.is_some() || attached(it)).cloned();
                 let Some(record) = place else { return Ok(Reply::Left(false)) };
@@ -154,8 +154,8 @@ impl Model {
                 }
                 self.lease_exists(Some(proclaim.lease).filter(|id| !id.is_none()))?;
                 let (present, named) = (present.unwrap(), parse_key(&proclaim.key).unwrap().1);
-                let given = proclaim.lease.is_none() || proclaim.lease == present.lease();
-                let proclaimed = given && present.lease().0 == named;
+                let lease_matches = proclaim.lease.is_none() || proclaim.lease == present.lease();
+                let proclaimed = lease_matches && present.lease().0 == named;
                 if proclaimed {
                     work.put(&Put {
                         key: proclaim.key.clone(),
@@ -215,8 +215,9 @@ impl Model {
             Command::ReleaseHold(ReleaseHold { name, token, hold }) => {
                 let place = work.pairs.values().find(|it| {
                     it.create_revision() == *token
-                        && parse_key(it.key())
-                            .is_some_and(|(its, lease)| its == name && lease == it.lease().0)
+                        && parse_key(it.key()).is_some_and(|(queue_name, lease)| {
+                            queue_name == name && lease == it.lease().0
+                        })
                 });
                 let Some(key) = place.map(|it| Bytes::copy_from_slice(it.key())) else {
                     return Ok(Reply::Left(false));
@@ -259,8 +260,8 @@ impl Model {
         let lease = work.pairs[key].lease();
         let owns_lease = work.places.get(key).is_some_and(|info| info.session)
             && parse_key(key).is_some_and(|(_, named)| named == lease.0);
-        let on_it = work.pairs.values().filter(|it| it.lease() == lease).count();
-        if owns_lease && on_it == 1 {
+        let attached_keys = work.pairs.values().filter(|it| it.lease() == lease).count();
+        if owns_lease && attached_keys == 1 {
             self.end(work, &[lease.0]);
         } else {
             work.delete(key);

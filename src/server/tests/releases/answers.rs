@@ -26,7 +26,7 @@ use crate::pb::mvccpb::{KeyValue, event::EventType};
 pub const PASSWORD: &str = "secret";
 
 /// Longer values are represented by their length and checksum.
-const LONGEST_VALUE_BYTES: usize = 40;
+const MAX_VALUE_BYTES: usize = 40;
 
 /// Adds the token of a login to each call, if there is one.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ pub async fn read(channel: &Channel) -> String {
 
 fn shown(bytes: &[u8]) -> String {
     match bytes.len() {
-        length if length > LONGEST_VALUE_BYTES => {
+        length if length > MAX_VALUE_BYTES => {
             format!("{length} bytes {:08x}", crc32fast::hash(bytes))
         }
         _ => format!("\"{}\"", bytes.escape_ascii()),

@@ -48,8 +48,8 @@ async fn an_entry_of_a_later_release_is_reported_as_the_reason() {
     log.blocking_append([LogEntry { log_id, payload }]).await.unwrap();
     log.close().unwrap();
     let reason = reason(&data).await;
-    let told = format!("entry {} was written by a later release of Holdfast", log_id.index);
-    assert!(reason.contains(&told), "{reason}");
+    let expected = format!("entry {} was written by a later release of Holdfast", log_id.index);
+    assert!(reason.contains(&expected), "{reason}");
 }
 
 #[tokio::test]

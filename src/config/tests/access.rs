@@ -21,7 +21,7 @@ fn there_is_tls_where_urls_ask_for_it() {
     let found = config(&[urls.as_slice(), &keys, &peers].concat());
     assert!(found.listen_client[0].is_secure && found.warnings.is_empty());
     let clients = found.tls.clients.unwrap();
-    assert_eq!((clients.trusted_ca, clients.names_users), (None, false));
+    assert_eq!((clients.trusted_ca, clients.cn_is_user), (None, false));
     let members = found.tls.peers.unwrap();
     assert_eq!(members.allowed, AllowedNames::Common(vec!["a".into(), "b".into()]));
     let calling = found.tls.outgoing.unwrap();
