@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_heard_from_warnings_on() {
+    fn libraries_log_only_warnings_and_errors() {
         let lines = logged(LogLevel::Debug, LogFormat::Json, || {
             tracing::info!("ours");
             tracing::info!(target: "openraft::core", "chatter");
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_does_not_tell_where_the_binary_was_built() {
+    fn the_caller_field_omits_the_build_path() {
         let caller = |file: &str| {
             Parts { file: Some(file.to_owned()), line: Some(9), ..Parts::default() }.caller()
         };

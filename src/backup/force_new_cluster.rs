@@ -132,7 +132,7 @@ mod tests {
 
     /// Wherever the process was killed, the next start has the new data whole, and the old ones are kept.
     #[test]
-    fn a_move_that_was_cut_off_is_completed() {
+    fn an_interrupted_move_is_completed() {
         for moved in 0..=6 {
             let folder = tempfile::tempdir().unwrap();
             let data = folder.path();

@@ -250,7 +250,7 @@ pub mod tests {
     }
 
     #[test]
-    fn the_format_is_what_it_was() {
+    fn the_format_is_stable() {
         let (header, blocks) = example();
         let golden = include_bytes!("../../tests/formats/data/snapshot-v1.holdsnap");
         assert!(encode(&header, &blocks) == golden, "a changed format needs a new version");

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_file_restored_alike_gives_the_same_cluster() {
+    fn the_cluster_id_depends_on_the_file_and_the_restore_options() {
         let rebase = RestoreRebase { bump_revision: 1, mark_compacted: true, forget_leases: false };
         let id = cluster_id(ClusterId(1), &[0; 32], false, rebase);
         assert_eq!(id, ClusterId(0x00f2_e616_f403_f036), "members of two releases agree, too");

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn a_snapshot_round_trips() {
         let (header, blocks) = example();
         let file = encode(&header, &blocks);
         assert_eq!(read(&file, true).expect("whole"), (header.clone(), blocks.clone()));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_noticed_and_every_missing_one() {
+    fn every_changed_or_missing_byte_is_detected() {
         let (header, blocks) = example();
         let file = encode(&header, &blocks);
         for at in 0..file.len() {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_hash_checksums_still_tell_where_a_block_is_damaged() {
+    fn checksums_locate_a_damaged_block_without_the_hash() {
         let (header, blocks) = example();
         let mut file = encode(&header, &blocks);
         let hash_at = file.len() - HASH_BYTES;
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_and_other_formats_are_told_apart() {
+    fn foreign_files_and_unsupported_formats_have_distinct_errors() {
         assert!(matches!(read(b"", true), Err(ReadError::NotHoldfast)));
         assert!(matches!(read(&[0; 1024], true), Err(ReadError::NotHoldfast)));
         let (header, blocks) = example();

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_may_be_slow_but_not_for_ever() {
+    async fn a_client_that_stays_too_slow_is_cut_off() {
         let size = 64 << 20;
         // 320 KiB a second.
         let (bytes, ended) = take(size, Duration::from_millis(200)).await;

@@ -184,7 +184,7 @@ fn a_restored_state_is_the_saved_one() {
 }
 
 #[test]
-fn leases_keep_what_they_had_left_and_locks_their_holders() {
+fn leases_keep_their_remaining_ttl_and_locks_their_holders() {
     let mut scene = Fixture::new();
     let mut member = Member::new();
     member.apply_at(1_000, grant(7, 60));
@@ -220,7 +220,7 @@ fn with_lock() -> Member {
 }
 
 #[test]
-fn leases_and_locks_stay_behind_on_request() {
+fn leases_and_locks_are_dropped_on_request() {
     let mut scene = Fixture::new();
     let file = scene.file(&snapshot_of(&with_lock().machine));
     let (founded, _) = scene.restored(&file, DEFAULT);
@@ -544,7 +544,7 @@ fn a_comparison_names_what_differs_and_nothing_else() {
 }
 
 #[test]
-fn a_file_that_etcd_has_changed_is_read_as_one_of_etcd() {
+fn a_file_that_etcd_has_changed_is_read_as_an_etcd_file() {
     let mut scene = Fixture::new();
     let mut bytes = in_etcd_format(&with_lock().machine);
     let own = scene.file(&bytes);
@@ -579,7 +579,7 @@ fn the_newer_valid_meta_page_is_used() {
 }
 
 #[test]
-fn a_damaged_etcd_file_is_an_error_at_worst() {
+fn a_damaged_etcd_file_never_causes_a_panic() {
     let content = &ETCD[..ETCD.len() - HASH_BYTES];
     let (mut errors, mut reads) = (BTreeMap::<String, usize>::new(), 0);
     for seed in 0..4_000 {

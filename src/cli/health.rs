@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_are_told_in_the_form_that_is_asked_for() {
+    fn results_are_printed_in_the_requested_format() {
         let findings = [
             ("a:1".to_owned(), Ok(Duration::from_micros(1_500))),
             ("b:1".to_owned(), Err("no answer".to_owned())),

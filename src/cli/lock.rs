@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_dashes_is_the_command_whatever_it_looks_like() {
+    fn everything_after_the_dashes_is_the_command() {
         let options = lock(&["jobs", "--ttl", "30s", "--", "sh", "--try", "-c"]).unwrap();
         assert_eq!(options.name, "jobs");
         assert_eq!(options.guard.ttl, 30);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn to_try_and_to_wait_exclude_each_other() {
+    fn try_and_wait_are_mutually_exclusive() {
         assert!(lock(&["jobs", "--try"]).unwrap().guard.only_try);
         let waits = lock(&["jobs", "--wait", "1.5s"]).unwrap().guard.wait;
         assert_eq!(waits, Some(Duration::from_millis(1500)));

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_as_in_etcds_tools() {
+    fn sizes_are_formatted_like_in_etcds_tools() {
         let sizes = [0, 999, 1_000, 20_512, 1_234_567, 123_456_789].map(size);
         assert_eq!(sizes, ["0 B", "999 B", "1.0 kB", "21 kB", "1.2 MB", "123 MB"]);
     }

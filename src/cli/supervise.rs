@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_has_its_grace_before_the_lease_can_end() {
+    fn the_grace_period_ends_before_the_lease_can_expire() {
         let stop = |grace| rule(OnLost::Term, grace).stop_after(30 * SECOND);
         assert_eq!(stop(5 * SECOND), 25 * SECOND);
         // Two attempts to renew may always fail.
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_runs_when_the_lease_may_end_however_long_the_grace() {
+    fn a_command_never_outlives_its_lease_whatever_the_grace_period() {
         let rule = rule(OnLost::Term, 60 * SECOND);
         let since = Instant::now();
         let latest = |since| Rule::latest(&HoldState::Held { since, ttl: 10 * SECOND });

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signed_tokens_need_a_method_and_a_key_that_fits() {
+    fn signed_tokens_need_a_method_and_a_matching_key() {
         for simple in ["", "simple"] {
             assert_eq!(parse(simple), Ok((None, Vec::new())));
         }

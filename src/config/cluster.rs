@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_stay_what_they_were_in_every_release() {
+    fn ids_are_stable_across_releases() {
         let a = member_id(&urls(&["http://localhost:2380"]), "etcd-cluster");
         let b = member_id(&urls(&["http://b:1", "http://b:2"]), "etcd-cluster");
         assert_eq!(a, MemberId(0x0db8_05e5_fd74_debc));

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dash_is_as_good_as_two_for_a_server() {
+    fn server_flags_accept_one_or_two_dashes() {
         for (given, understood) in [
             ("holdfast -name x -data-dir=/d", "holdfast --name=x --data-dir=/d"),
             ("holdfast server -name x", "holdfast server --name=x"),

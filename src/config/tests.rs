@@ -188,7 +188,7 @@ fn every_flag_reaches_its_setting() {
 }
 
 #[test]
-fn every_flag_has_a_twin_in_the_environment_and_beats_it() {
+fn every_flag_overrides_its_environment_variable() {
     let environment_values =
         [("ETCD_NAME", "env"), ("HOLDFAST_WORKER_THREADS", "5"), ("ETCD_MAX_TXN_OPS", "9")];
     let config = check_in(&[], &environment_values).unwrap();
@@ -199,7 +199,7 @@ fn every_flag_has_a_twin_in_the_environment_and_beats_it() {
 }
 
 #[test]
-fn the_settings_with_twins_are_exactly_the_flags_in_the_help() {
+fn environment_variables_match_the_flags_in_the_help() {
     let shown: BTreeSet<String> = Program::command()
         .get_arguments()
         .filter(|arg| !arg.is_hide_set())
@@ -231,7 +231,7 @@ fn an_empty_variable_counts_as_not_set() {
 }
 
 #[test]
-fn an_unknown_variable_warns_and_a_stranger_is_left_alone() {
+fn an_unknown_variable_warns_and_an_unrelated_one_is_ignored() {
     let config =
         check_in(&[], &[("ETCD_NO_SUCH_FLAG", "1"), ("ETCDCTL_API", "3"), ("PATH", "/")]).unwrap();
     assert_eq!(config.warnings, ["unrecognized environment variable ETCD_NO_SUCH_FLAG"]);
@@ -239,7 +239,7 @@ fn an_unknown_variable_warns_and_a_stranger_is_left_alone() {
 
 #[cfg(unix)]
 #[test]
-fn a_variable_that_is_no_text_is_refused() {
+fn a_non_utf8_variable_is_refused() {
     use std::os::unix::ffi::OsStringExt as _;
     let variable = (OsString::from("ETCD_NAME"), OsString::from_vec(vec![0xff]));
     let error = parse(&[]).check_with([variable], 2).unwrap_err();
@@ -272,7 +272,7 @@ fn flags_and_subcommands_do_not_mix() {
 }
 
 #[test]
-fn changes_of_the_members_have_rules() {
+fn membership_change_rules_are_configurable() {
     let rules = |flags: &[&str]| config(flags).change_rules;
     assert_eq!(rules(&[]), ChangeRules { strict: true, max_learners: 1 });
     assert_eq!(
@@ -286,7 +286,7 @@ fn changes_of_the_members_have_rules() {
 }
 
 #[test]
-fn members_without_names_are_listed_only_where_a_cluster_waits_for_them() {
+fn unnamed_members_are_allowed_only_when_joining_an_existing_cluster() {
     let listed = "default=http://localhost:2380,=http://b:2380";
     let flags = ["--initial-cluster", listed, "--initial-cluster-state"];
     let with = |state| check_in(&[flags.as_slice(), &[state]].concat(), &[]);
@@ -389,7 +389,7 @@ fn an_even_cluster_warns_and_an_odd_one_does_not() {
 }
 
 #[test]
-fn a_name_that_cannot_stand_in_a_list_is_refused() {
+fn a_name_that_is_invalid_in_a_member_list_is_refused() {
     assert_eq!(
         refusal(&["--name=a,b"]),
         "--name=\"a,b\" cannot name a member; choose a name without comma, equals sign, slash or \
@@ -462,7 +462,7 @@ fn auto_compaction_keeps_hours_durations_or_revisions() {
 }
 
 #[test]
-fn the_old_names_of_flags_and_their_twins_do_as_well() {
+fn old_names_of_flags_and_variables_still_work() {
     let interval = |config: Config| config.progress_interval.as_secs();
     assert_eq!(interval(config(&["--experimental-watch-progress-notify-interval=5s"])), 5);
     let old = ("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "6s");
@@ -484,7 +484,7 @@ fn the_election_timeout_is_at_least_five_heartbeats() {
 }
 
 #[test]
-fn raft_timeouts_are_a_true_range_above_the_heartbeat() {
+fn raft_timeouts_are_a_non_empty_range_above_the_heartbeat() {
     assert_eq!(config(&[]).raft_election_range_ms(), (300, 600));
     let mut config = config(&[]);
     for heartbeat_ms in (1..50).chain([100, 777, 10_000]) {
@@ -517,7 +517,7 @@ fn few_cores_get_one_thread_and_many_get_half() {
 
 /// Mistyped flags and URLs are either understood or rejected with one line that names the error.
 #[test]
-fn damaged_flags_are_refused_in_one_line_or_understood() {
+fn mutated_flags_are_accepted_or_refused_in_one_line() {
     let valid = [
         "http://127.0.0.1:2379,http://[::1]:2379",
         "https://user:secret@host.example:1/path?query#part",

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_url_is_refused_for_what_is_wrong_with_it() {
+    fn a_malformed_url_is_refused_with_the_reason() {
         for (url, problem) in [
             ("", UrlError::NoScheme),
             ("localhost:2379", UrlError::NoScheme),
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_in_a_url_is_not_repeated() {
+    fn a_password_in_a_url_is_not_printed() {
         let error = advertised_url("advertise-client-urls", "http://me:hunter2@a:1").unwrap_err();
         let line = error.to_string();
         assert!(!line.contains("hunter2") && line.contains("http://...@a:1"), "{line}");

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gauge_tells_what_is_under_way() {
+    fn a_gauge_counts_operations_in_flight() {
         let gauge = Gauge::default();
         let (first, second) = (gauge.enter(), gauge.enter());
         assert_eq!(gauge.get(), 2);

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_what_prometheus_reads() {
+    fn a_page_has_the_prometheus_text_format() {
         let histogram = Histogram::new(&[500, 1_000_000]);
         histogram.observe(Duration::from_micros(250));
         histogram.observe(Duration::from_millis(1_250));

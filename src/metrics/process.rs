@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_any_name() {
+    fn fields_are_parsed_after_any_process_name() {
         let stat = "77 (hold) fast) S 1 77 77 0 -1 4194560 20 0 0 0 150 50 0 0 20 0 9 0 1234 99 8";
         let status = "Name:\thold) fast\nVmSize:\t  2000 kB\nVmRSS:\t  1000 kB\n";
         let limits = "Limit                     Soft Limit           Hard Limit           Units\n\
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_made_up() {
+    fn missing_values_are_not_reported() {
         let process = Process::parse("", "", "", "");
         assert_eq!(process.cpu_seconds, None);
         assert_eq!(process.start_seconds, None);

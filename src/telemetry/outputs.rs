@@ -206,7 +206,7 @@ mod tests {
     use crate::clock::ManualClock;
 
     #[test]
-    fn a_full_file_is_put_aside_and_the_oldest_are_removed() {
+    fn a_full_file_is_rotated_and_the_oldest_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("etcd.log");
         std::fs::write(folder.path().join("etcd-old.log"), "not ours").unwrap();
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_is_named_and_standard_error_has_the_log() {
+    fn an_unwritable_file_is_reported_and_logging_falls_back_to_stderr() {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::at_wall_ms(0));
         let outputs = [LogOutput::File("/no/such/folder/etcd.log".into())];
         let (outputs, failures) = Outputs::open(&outputs, None, &clock);

@@ -93,7 +93,7 @@ async fn handshake(acceptor: &Acceptor, client_tls: ClientTls) -> Result<Option<
 }
 
 #[tokio::test]
-async fn both_ends_make_sure_of_each_other() {
+async fn both_ends_authenticate_each_other() {
     let (ours, others) = (Authority::new(), Authority::new());
     let acceptor = Acceptor::new(ours.server_tls()).unwrap();
     let alice = ours.sign("alice", 2, "client");
@@ -139,7 +139,7 @@ fn a_key_of_another_certificate_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn some_certificates_are_not_enough() {
+async fn some_signed_certificates_are_still_refused() {
     let ours = Authority::new();
     let [alice, bob] = [ours.sign("alice", 2, "a.example"), ours.sign("bob", 3, "b.example")];
     for allowed in [
@@ -185,7 +185,7 @@ async fn some_certificates_are_not_enough() {
 }
 
 #[tokio::test]
-async fn new_certificates_count_without_a_restart_and_broken_ones_do_not() {
+async fn new_certificates_are_reloaded_and_broken_ones_are_ignored() {
     let ours = Authority::new();
     let server_tls = ServerTls { trusted_ca: None, ..ours.server_tls() };
     let acceptor = Acceptor::new(server_tls).unwrap();
@@ -208,7 +208,7 @@ async fn new_certificates_count_without_a_restart_and_broken_ones_do_not() {
 }
 
 #[test]
-fn a_file_that_is_of_no_use_is_named() {
+fn an_unusable_file_is_named_in_the_error() {
     let ours = Authority::new();
     let refusal = |cert: &Path, key: &Path| {
         let identity = IdentityFiles { cert: cert.to_owned(), key: key.to_owned() };
@@ -223,7 +223,7 @@ fn a_file_that_is_of_no_use_is_named() {
 }
 
 #[test]
-fn cipher_suites_have_the_names_that_go_has() {
+fn cipher_suites_use_gos_names() {
     let names: Vec<String> = cipher_suites().map(|(name, _)| name).collect();
     assert!(names.contains(&"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".to_owned()), "{names:?}");
 }
@@ -242,7 +242,7 @@ fn self_signed(folder: &TempDir) -> IdentityFiles {
 }
 
 #[tokio::test]
-async fn one_self_signed_certificate_is_good_for_all_who_trust_it() {
+async fn a_self_signed_certificate_is_accepted_wherever_it_is_trusted() {
     let folder = TempDir::new().unwrap();
     let alone = self_signed(&folder);
     let ours = Authority::new();
@@ -268,7 +268,7 @@ async fn one_self_signed_certificate_is_good_for_all_who_trust_it() {
 }
 
 #[test]
-fn a_list_that_no_trusted_authority_has_signed_is_refused() {
+fn a_revocation_list_from_an_untrusted_authority_is_refused() {
     let (ours, others) = (Authority::new(), Authority::new());
     let now = time::OffsetDateTime::now_utc();
     let list = CertificateRevocationListParams {

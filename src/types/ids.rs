@@ -115,7 +115,7 @@ mod tests {
     use super::LeaseId;
 
     #[test]
-    fn a_lease_id_survives_its_hexadecimal_form() {
+    fn a_lease_id_round_trips_through_hexadecimal() {
         for id in [1, 0x4d, -0x4d, i64::MAX, i64::MIN, 7587891234567890123] {
             let text = LeaseId(id).to_hex();
             assert_eq!(LeaseId::from_hex(text.as_bytes()), Some(LeaseId(id)), "{text}");

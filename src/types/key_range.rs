@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wire_forms_mean_what_etcd_means() {
+    fn wire_ranges_have_etcds_meaning() {
         let range = |key: &'static [u8], end: &'static [u8]| {
             KeyRange::from_wire(Bytes::from_static(key), Bytes::from_static(end))
         };
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_ends_where_its_last_byte_that_can_grow_grows() {
+    fn a_prefix_ends_at_its_last_incrementable_byte() {
         assert!(KeyRange::prefix(b"a\xff").contains(b"a\xff\xff\xff"));
         assert!(!KeyRange::prefix(b"a\xff").contains(b"b"));
         assert_eq!(KeyRange::prefix(b"\xff\xff"), KeyRange::From(Bytes::from_static(b"\xff\xff")));

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn objects_are_told_apart_however_they_come() {
+    async fn objects_are_split_correctly_at_any_chunk_boundary() {
         let text = " {\"a\":[{}]}\n{\"}\":\"\\\"{\\\\\"}{}  {\"b";
         for size in 1..=text.len() {
             let found = documents(text, size, 100).await;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_object_may_be_so_large() {
+    async fn the_size_of_an_object_is_limited() {
         let text = "{\"key\":\"abc\"}";
         assert_eq!(documents(text, 5, text.len()).await, [Ok(text.to_owned())]);
         assert_eq!(documents(text, 5, 9).await, [Err(Code::ResourceExhausted)]);

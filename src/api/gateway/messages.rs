@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_taken_when_all_of_it_is_there() {
+    fn a_message_is_returned_only_when_complete() {
         let whole = b"\0\0\0\0\x03abc\0\0\0\0\0\0";
         for size in 0..whole.len() {
             let mut received = Bytes::copy_from_slice(&whole[..size]);

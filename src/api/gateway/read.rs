@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_goes_by_either_name() {
+    fn a_field_accepts_its_proto_and_json_names() {
         let expected =
             RangeRequest { key: "f".into(), range_end: "g".into(), limit: 5, ..Default::default() };
         for json in [
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_the_default_is_a_choice_all_the_same() {
+    fn a_default_value_still_selects_its_oneof_field() {
         let json = r#"{"compare":[{"version":0}],"success":[{"requestTxn":{}}]}"#;
         let txn = bytes("etcdserverpb.KV/Txn", json).unwrap();
         let txn = TxnRequest::decode(&txn[..]).unwrap();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told() {
+    fn errors_describe_the_invalid_input() {
         let refusal = |json: &str| range(json).unwrap_err();
         assert_eq!(
             refusal(r#"{"key":"Z"}"#),

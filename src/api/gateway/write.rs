@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_looks_as_etcds_does() {
+    fn a_response_is_formatted_like_etcds() {
         let header = ResponseHeader { cluster_id: u64::MAX, revision: -1, ..Default::default() };
         let pair =
             |key: &'static str| KeyValue { key: key.into(), version: 1, ..Default::default() };

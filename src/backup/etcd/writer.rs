@@ -338,7 +338,7 @@ mod tests {
     use crate::types::LeaseId;
 
     #[test]
-    fn a_record_is_written_as_protobuf_has_it() {
+    fn a_record_is_encoded_like_protobuf() {
         for (value, create_revision, version, lease) in
             [(&b"value"[..], 1, 1, 0), (b"", 300, 7, -5), (&[7; 300], 5, i64::MAX, i64::MAX)]
         {

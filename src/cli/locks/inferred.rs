@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_that_name_their_lease_stand_in_a_queue() {
+    fn only_keys_that_name_their_lease_are_queued() {
         let found = vec![
             key("a/1f", 12, 0x1f),
             key("a/47", 9, 47),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_ends_where_its_last_byte_does() {
+    fn a_prefix_ends_at_its_incremented_last_byte() {
         assert_eq!(end_of(b"a/"), &b"a0"[..]);
         assert_eq!(end_of(b"a\xff"), &b"b"[..]);
         assert_eq!(end_of(b""), &b"\0"[..]);

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_word_all_locks_are_listed() {
+    fn without_a_subcommand_all_locks_are_listed() {
         let options = parse(&["--json"]).unwrap();
         assert!(options.action.is_none() && options.shared.output.is_json());
         let Some(Action::Ls { prefix, shared }) = parse(&["ls", "-w", "json"]).unwrap().action

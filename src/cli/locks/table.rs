@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_inferred_is_marked_and_has_no_times() {
+    fn inferred_locks_are_marked_and_have_no_times() {
         let holder = Place { token: 7, lease: 0x1f, inferred: true, ..Place::default() };
         let lock = Lock { name: "a".into(), holder: Some(holder), ..Lock::default() };
         let table = format_locks(&[lock]);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn json_tells_an_absent_holder_as_null() {
+    fn an_absent_holder_is_null_in_json() {
         let lock = json(&Lock { name: "a".into(), ..Lock::default() });
         assert_eq!(lock["holder"], Value::Null);
         assert_eq!(json(&held())["waiters"][0]["token"], 50);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_told_in_the_unit_that_fits() {
+    fn durations_are_printed_in_a_suitable_unit() {
         assert_eq!([900, 61_000, 7_500_000].map(time), ["0.9s", "1m01s", "2h05m"]);
     }
 }

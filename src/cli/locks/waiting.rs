@@ -57,7 +57,7 @@ mod tests {
     use crate::pb::holdfastpb::Place;
 
     #[test]
-    fn a_waiter_learns_who_holds_the_lock_and_how_many_come_first() {
+    fn a_waiter_sees_the_holder_and_its_own_position() {
         let place = Place { owner: "vm:7".into(), held_ms: 12_000, ..Place::default() };
         let key = Place { inferred: true, key: "a/1f".into(), ..Place::default() };
         let client = "10.0.0.1:5".to_owned();

@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ended_session_is_told_from_a_failure() {
+    fn an_ended_session_is_distinguished_from_a_failure() {
         assert!(has_ended(&Status::not_found("holdfast: lease not found")));
         assert!(has_ended(&Status::unknown("etcdserver: requested lease not found")));
         assert!(!has_ended(&Status::unknown("context canceled")));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_rights_are_missing_everywhere() {
+    fn permission_errors_are_not_retried_on_other_endpoints() {
         assert!(!is_retryable(&Status::unknown("auth: permission denied")));
         assert!(!is_retryable(&Status::permission_denied("etcdserver: permission denied")));
         assert!(is_retryable(&Status::unknown("context canceled")));

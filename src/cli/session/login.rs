@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_given_with_the_name_or_beside_it() {
+    fn a_password_is_given_with_the_name_or_separately() {
         for (user, password, expected) in [
             ("a:b:c", None, ("a", "b:c")),
             ("a", Some("b"), ("a", "b")),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_token_is_forgotten_unless_there_is_another_by_now() {
+    fn a_refused_token_is_dropped_unless_it_was_already_replaced() {
         let login = login("alice:secret", None).unwrap().unwrap();
         let [old, new] = ["a.1", "a.2"].map(|token| Token::Given(HeaderValue::from_static(token)));
         let refused = || {

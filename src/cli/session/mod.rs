@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn all_endpoints_have_their_chance_before_the_cluster_is_out_of_reach() {
+    fn all_endpoints_are_tried_before_the_cluster_counts_as_unreachable() {
         let mut outage = OutageTimer::new(Duration::ZERO);
         assert!(!outage.expired_after_failure(2));
         assert!(outage.expired_after_failure(2));

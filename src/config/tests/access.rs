@@ -4,7 +4,7 @@ use super::*;
 use crate::tls::Version;
 
 #[test]
-fn there_is_tls_where_urls_ask_for_it() {
+fn https_urls_enable_tls() {
     let urls =
         ["--listen-client-urls=https://127.0.0.1:2379", "--advertise-client-urls=https://a:1"];
     let keys = ["--cert-file=c", "--key-file=k"];
@@ -63,7 +63,7 @@ fn there_is_tls_where_urls_ask_for_it() {
 }
 
 #[test]
-fn the_quota_is_etcds() {
+fn the_quota_behaves_like_etcds() {
     for (flag, bytes) in [
         ("--quota-backend-bytes=0", Some(2 << 30)),
         ("--quota-backend-bytes=8589934592", Some(8 << 30)),
@@ -78,7 +78,7 @@ fn the_quota_is_etcds() {
 }
 
 #[test]
-fn flags_that_ask_for_what_happens_anyway_are_accepted_in_silence() {
+fn flags_that_match_the_fixed_behaviour_do_not_warn() {
     let config = config(&[
         "--client-cert-auth=false",
         "--unsafe-no-fsync=f",
@@ -95,7 +95,7 @@ fn flags_that_ask_for_what_happens_anyway_are_accepted_in_silence() {
 }
 
 #[test]
-fn the_http_part_may_be_closed_to_some() {
+fn http_access_can_be_restricted() {
     assert!(config(&[]).json && config(&["--enable-grpc-gateway"]).json);
     assert!(!config(&["--enable-grpc-gateway=false"]).json);
     let cors = |text: &str| config(&[&format!("--cors={text}")]).cors;

@@ -35,7 +35,7 @@ no-such-setting: 1
 ";
 
 #[test]
-fn with_a_file_nothing_else_counts() {
+fn a_config_file_replaces_flags_and_environment() {
     let config = check_file(SAMPLE).unwrap();
     assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("a", Some("a.holdfast")));
     assert_eq!((config.snapshot_count, config.max_txn_ops), (500, 128));
@@ -46,7 +46,7 @@ fn with_a_file_nothing_else_counts() {
 }
 
 #[test]
-fn a_file_means_the_same_however_an_editor_saves_it() {
+fn a_file_parses_the_same_in_any_encoding_and_line_ending() {
     let expected = check_file(SAMPLE);
     assert!(expected.is_ok());
     let windows = SAMPLE.replace('\n', "\r\n");
@@ -74,7 +74,7 @@ fn a_file_means_the_same_however_an_editor_saves_it() {
 }
 
 #[test]
-fn switches_are_those_of_yaml_1_1() {
+fn booleans_follow_yaml_1_1() {
     let text = "strict-reconfig-check: no\npeer-transport-security:\n  auto-tls: No\n\
                 client-transport-security:\n  auto-tls: off\n  client-cert-auth: n\n";
     let config = check_file(text).unwrap();
@@ -82,7 +82,7 @@ fn switches_are_those_of_yaml_1_1() {
 }
 
 #[test]
-fn who_may_come_in_is_read_from_the_sections_too() {
+fn access_restrictions_are_read_from_sections_too() {
     let peers = "listen-peer-urls: https://127.0.0.1:2380\n\
                  initial-advertise-peer-urls: https://a:2380\n\
                  peer-transport-security: {cert-file: c, key-file: k, trusted-ca-file: a, ALLOWED}\n";
@@ -100,7 +100,7 @@ fn who_may_come_in_is_read_from_the_sections_too() {
 }
 
 #[test]
-fn a_registry_has_sections_within_its_section() {
+fn discovery_settings_have_nested_sections() {
     let text = "discovery-config:\n  token: t\n  client:\n    endpoints: [a:1]\n    dial-timeout: 1000000000\n    \
                 secure: {insecure-transport: no}\n    auth: {username: u, password: p}\n";
     let Some(Discovery::Registry(found)) = check_file(text).unwrap().discovery else { panic!() };
@@ -109,7 +109,7 @@ fn a_registry_has_sections_within_its_section() {
 }
 
 #[test]
-fn a_key_that_nothing_is_known_of_is_an_error_where_it_may_ask_for_protection() {
+fn an_unknown_key_in_a_security_section_is_an_error() {
     for (text, said) in [
         ("peer-transport-security:\n  allowed-cns: [a]", "has no setting \"allowed-cns\""),
         ("client-transport-security:\n  trusted-ca: a", "has no setting \"trusted-ca\""),
@@ -123,7 +123,7 @@ fn a_key_that_nothing_is_known_of_is_an_error_where_it_may_ask_for_protection() 
 }
 
 #[test]
-fn a_file_is_refused_for_what_flags_are_refused_for_and_when_it_does_not_read() {
+fn an_invalid_or_unreadable_file_is_refused() {
     for (text, said) in [
         ("peer-transport-security:\n  cert-file: c", "--peer-cert-file needs --peer-key-file"),
         ("heartbeat-interval: often", "is not a whole number"),
@@ -141,7 +141,7 @@ fn a_file_is_refused_for_what_flags_are_refused_for_and_when_it_does_not_read() 
 }
 
 #[test]
-fn clients_are_told_the_default_where_a_file_does_not_say_how_they_connect() {
+fn a_file_without_advertised_client_urls_uses_the_default() {
     let config = check_file("listen-client-urls: http://0.0.0.0:2379").unwrap();
     assert_eq!(config.advertise_client_urls, ["http://localhost:2379"]);
     assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);

@@ -52,7 +52,7 @@ fn every_flag_of_etcd_is_known() {
 }
 
 #[test]
-fn flags_that_ask_for_what_a_member_cannot_do_are_refused() {
+fn unsupported_flags_are_refused() {
     for flag in ["--discovery=https://discovery.example", "--proxy=on"] {
         let line = refusal(&[flag]);
         assert!(line.contains("is not supported: "), "{flag}: {line}");
@@ -85,7 +85,7 @@ fn a_flag_beats_the_environment_for_unsupported_flags_too() {
 }
 
 #[test]
-fn a_member_makes_certificates_only_where_it_has_none() {
+fn certificates_are_generated_only_if_none_are_configured() {
     let urls =
         ["--listen-client-urls=https://10.0.0.1:2379", "--advertise-client-urls=https://a:1"];
     let with = |flags: &[&str]| config(&[urls.as_slice(), flags].concat()).tls;
@@ -110,7 +110,7 @@ fn a_member_makes_certificates_only_where_it_has_none() {
 }
 
 #[test]
-fn the_log_goes_where_it_is_wanted() {
+fn log_outputs_are_configurable() {
     let log = |flags: &[&str]| config(flags).log;
     assert_eq!(log(&["--log-level=INFO"]).level, LogLevel::Info);
     assert_eq!(log(&["--log-outputs=default,stderr"]).outputs, [LogOutput::Stderr]);
@@ -129,7 +129,7 @@ fn the_log_goes_where_it_is_wanted() {
 }
 
 #[test]
-fn the_members_are_listed_in_one_place() {
+fn only_one_source_of_members_is_allowed() {
     let flags = ["--discovery-srv=example.org", "--discovery-srv-name=a"];
     let records = SrvRecords { domain: "example.org".into(), service: Some("a".into()) };
     assert_eq!(config(&flags).discovery, Some(Discovery::Srv(records)));
@@ -146,7 +146,7 @@ fn the_members_are_listed_in_one_place() {
 }
 
 #[test]
-fn what_endangers_data_is_done_with_a_warning() {
+fn unsafe_options_warn() {
     let unsafe_member = config(&["--unsafe-no-fsync"]);
     assert!(!unsafe_member.syncs && unsafe_member.warnings.len() == 1);
     assert!(config(&["--force-new-cluster"]).force_new_cluster);

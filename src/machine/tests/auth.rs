@@ -307,7 +307,7 @@ fn adjacent_permissions_are_merged() {
 }
 
 #[test]
-fn a_caller_with_a_token_of_older_tables_is_refused() {
+fn a_token_with_an_old_auth_revision_is_refused() {
     let mut member = guarded();
     let by = user(&member, "u");
     ok_as_root(&mut member, permit("r", "q", "", PermissionKind::Read));

@@ -584,7 +584,7 @@ pub fn bias_to_edge_cases(random: &mut Random, command: &mut Command, machine: &
 }
 
 #[test]
-fn random_entries_are_answered_like_by_the_model() {
+fn random_entries_match_the_model() {
     for seed in 0..60 {
         let mut random = Random::new(seed);
         let (mut member, mut model) = (Member::new(), Model::new());

@@ -252,7 +252,7 @@ fn a_read_only_transaction_needs_no_entry() {
 }
 
 #[test]
-fn a_range_in_a_transaction_takes_a_negative_revision_for_a_compacted_one() {
+fn a_range_in_a_transaction_treats_a_negative_revision_as_compacted() {
     let mut member = Member::new();
     member.ok(put_command("k", "1"));
     let in_txn = |revision| {

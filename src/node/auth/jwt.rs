@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_names_its_user_until_it_ends() {
+    fn a_token_identifies_its_user_until_it_expires() {
         let folder = tempfile::tempdir().unwrap();
         let (private, public) = (folder.path().join("key"), folder.path().join("pub"));
         let rsa = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).unwrap();
@@ -445,7 +445,7 @@ mod tests {
 
     /// It was signed by `printf HEADER.CLAIMS | openssl dgst -sha256 -hmac secret -binary`.
     #[test]
-    fn a_token_that_was_signed_elsewhere_is_understood_and_one_without_a_signature_is_not() {
+    fn an_externally_signed_token_is_accepted_and_an_unsigned_one_is_not() {
         let folder = tempfile::tempdir().unwrap();
         let key = folder.path().join("key");
         std::fs::write(&key, "secret").unwrap();
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_fitting_key_is_named_with_the_cure() {
+    fn an_unsuitable_key_file_is_reported_with_a_remedy() {
         let folder = tempfile::tempdir().unwrap();
         let key = folder.path().join("key");
         std::fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap();

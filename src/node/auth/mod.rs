@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_bounded_and_the_oldest_make_room() {
+    fn tokens_are_bounded_and_the_oldest_are_evicted() {
         let mut tokens = Tokens::default();
         for number in 0..MAX_TOKENS + 2 {
             let now = Duration::from_millis(number as u64);

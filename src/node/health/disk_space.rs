@@ -212,7 +212,7 @@ mod tests {
     use crate::vfs::MemVfs;
 
     #[test]
-    fn a_limit_has_a_margin_in_the_upward_direction() {
+    fn disk_space_thresholds_have_hysteresis() {
         let mut room = Room::Enough;
         let mib = 1 << 20;
         for (free, expected) in [

@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoints_of_another_form_are_refused_or_decoded() {
+    fn malformed_checkpoints_do_not_panic() {
         let received =
             Checkpoints { version: DIGEST_VERSION, checkpoints: vec![at(16, 7), at(32, 8)] };
         frame::refuses_or_understands(&[received]);

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_lease_is_a_revoked_one_too() {
+    fn an_expired_lease_also_counts_as_revoked() {
         let meters = Meters::default();
         meters.count(&Reply::LeaseRenewed(vec![Some(5), None, Some(6)]));
         meters.count(&Reply::LeaseExpired(3));

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_another_form_are_refused_or_decoded() {
+    fn malformed_responses_do_not_panic() {
         frame::refuses_or_understands(&[Confirmed { term: 3, entries: 70_000 }]);
     }
 }

@@ -158,7 +158,7 @@ mod tests {
     use crate::node::membership::data_loss_check::PeerVerdict;
 
     #[test]
-    fn introductions_of_another_form_are_refused_or_decoded() {
+    fn malformed_introductions_do_not_panic() {
         let (id, peer_urls) = (MemberId(7), vec!["http://a:1".to_owned()]);
         let (name, client_urls) = (String::new(), Vec::new());
         let member = Member { id, name, peer_urls, client_urls, is_learner: false };

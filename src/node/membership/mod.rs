@@ -529,7 +529,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_id_never_comes_back_and_a_second_makes_another() {
+    fn a_removed_id_is_never_reused_and_ids_depend_on_the_time() {
         let urls = ["http://b:1".to_owned(), "http://a:1".to_owned()];
         let swapped = [urls[1].clone(), urls[0].clone()];
         let mut retired = BTreeSet::new();
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_and_their_verdicts_of_another_form_are_refused_or_understood() {
+    fn malformed_changes_and_verdicts_do_not_panic() {
         let (id, peer_urls) = (MemberId(7), vec!["http://a:1".to_owned()]);
         let member = Member {
             id,

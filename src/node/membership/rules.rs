@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_has_one_owner_and_an_unknown_member_is_complained_of_first() {
+    fn urls_are_unique_and_an_unknown_member_is_reported_first() {
         let update = |id, url: &str| Change::Update {
             id: MemberId(id),
             peer_urls: if url.is_empty() { Vec::new() } else { vec![url.to_owned()] },

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_of_another_form_are_refused_or_decoded() {
+    fn malformed_reports_do_not_panic() {
         frame::refuses_or_understands(&[Support::BEFORE_VERSIONS]);
     }
 }
