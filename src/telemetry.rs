@@ -228,7 +228,7 @@ impl Parts {
         let prefix = if matches!(name, "level" | "ts" | "caller" | "msg") { "field." } else { "" };
         let name = json_string(&format!("{prefix}{name}"));
         let json = if is_secret(field.name()) { r#""[redacted]""# } else { json };
-        write!(self.fields, "{separator}{name}:{json}").expect("a String takes any write");
+        write!(self.fields, "{separator}{name}:{json}").expect("writing to a String cannot fail");
     }
 
     fn add_text(&mut self, field: &Field, text: String) {
@@ -255,7 +255,7 @@ impl Visit for Parts {
         let mut text = value.to_string();
         let mut source = value.source();
         while let Some(cause) = source {
-            write!(text, ": {cause}").expect("a String takes any write");
+            write!(text, ": {cause}").expect("writing to a String cannot fail");
             source = cause.source();
         }
         self.add_text(field, text);
@@ -346,7 +346,7 @@ fn is_secret(field_name: &str) -> bool {
 }
 
 fn json_string(text: &str) -> String {
-    serde_json::to_string(text).expect("every string has a JSON form")
+    serde_json::to_string(text).expect("serializing a string cannot fail")
 }
 
 #[cfg(test)]

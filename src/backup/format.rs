@@ -178,7 +178,7 @@ pub fn block_checksum(number: u64, length: u32, payload: &[u8]) -> u32 {
 }
 
 pub fn encode_header(header: &Header) -> Vec<u8> {
-    serde_json::to_vec(header).expect("a plain structure goes into JSON")
+    serde_json::to_vec(header).expect("the header is serializable")
 }
 
 /// How many bytes [`encode_pairs`] appends.

@@ -186,7 +186,7 @@ impl<R: Read + Seek> Reader<R> {
 
     fn read_array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
         let bytes = self.read_bytes(N)?;
-        Ok(bytes.try_into().expect("as many as were asked for"))
+        Ok(bytes.try_into().expect("exactly N bytes were read"))
     }
 
     fn read_bytes(&mut self, count: usize) -> Result<Vec<u8>, ReadError> {
@@ -314,7 +314,7 @@ mod tests {
                 assert_eq!(pairs.iter().map(size).sum::<usize>(), bytes.len());
             }
         });
-        assert!(split > 0, "no block got through");
+        assert!(split > 0, "no block was accepted");
     }
 
     #[test]

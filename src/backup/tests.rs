@@ -133,7 +133,7 @@ fn without_members(machine: &Machine) -> Machine {
         for (key, value) in chunk.into_iter().filter(|(key, _)| !b"cpx".contains(&key[0])) {
             batch.put(key, value);
         }
-        engine.apply(batch).expect("memory takes everything");
+        engine.apply(batch).expect("the memory engine cannot fail");
     }
     Machine::load(&engine).expect("a state")
 }
@@ -162,7 +162,7 @@ fn a_restored_state_is_the_saved_one() {
         assert_eq!(founded.summary, StateSummary::of(&machine), "seed {seed}");
 
         let contents = inspect(&file).expect("a whole snapshot");
-        let hash = member.view().hash_kv(0, ClusterVersion::FIRST).expect("the present");
+        let hash = member.view().hash_kv(0, ClusterVersion::FIRST).expect("the current revision");
         assert_eq!(contents.hash, hash, "seed {seed}");
         assert_eq!(contents.summary, founded.summary);
 
@@ -171,7 +171,12 @@ fn a_restored_state_is_the_saved_one() {
         assert_eq!(founded.summary.revision, revision);
         assert_eq!(founded.summary.compacted, revision);
         let pairs = |machine: &Machine| {
-            machine.store().view().range(&Range::all(everything())).expect("the present").records
+            machine
+                .store()
+                .view()
+                .range(&Range::all(everything()))
+                .expect("the current revision")
+                .records
         };
         assert_eq!(pairs(&fresh), pairs(&member.machine), "seed {seed}");
         assert!(fresh.leases().iter().eq(member.machine.leases().iter()), "seed {seed}");
@@ -230,7 +235,7 @@ fn leases_and_locks_are_dropped_on_request() {
     assert_ne!(other.cluster_id, founded.cluster_id);
     assert_eq!((other.summary.leases, other.summary.locks, other.summary.keys), (0, 0, 2));
     assert!(machine.queue_head(b"n").is_none() && machine.place_info(b"n/7").is_none());
-    assert_eq!(machine.store().view().get(b"moved").expect("it is on no lease").value(), b"2");
+    assert_eq!(machine.store().view().get(b"moved").expect("the key has no lease").value(), b"2");
 }
 
 #[test]
@@ -303,10 +308,11 @@ fn a_refused_file_leaves_nothing_and_a_full_directory_is_left_alone() {
     fs::write(member.data_dir.join("precious"), "data").expect("a file");
     let refused = attempt(&whole, DEFAULT, &member).expect_err("not empty");
     assert!(refused.to_string().contains("is not empty"), "{refused}");
-    assert_eq!(fs::read_dir(&member.data_dir).expect("as it was").count(), 1);
+    assert_eq!(fs::read_dir(&member.data_dir).expect("unchanged").count(), 1);
     fs::remove_file(member.data_dir.join("precious")).expect("removed");
     attempt(&whole, DEFAULT, &member).expect("a whole file, an empty folder");
-    let again = attempt(&whole, DEFAULT, &member).expect_err("a member's by now");
+    let again =
+        attempt(&whole, DEFAULT, &member).expect_err("the directory now belongs to a member");
     assert!(matches!(again, RestoreError::Build(BuildError::DataDir(_))), "{again}");
 
     let beyond =
@@ -494,7 +500,7 @@ fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
     damaged[40_000] ^= 1;
     let damaged = scene.file(&damaged);
     let member = scene.member();
-    let refused = attempt(&damaged, DEFAULT, &member).expect_err("the hash does not fit");
+    let refused = attempt(&damaged, DEFAULT, &member).expect_err("the hash does not match");
     let is_wrong_hash =
         matches!(refused, RestoreError::File { source: ArchiveError::WrongHash, .. });
     assert!(is_wrong_hash, "{refused}");
@@ -569,12 +575,12 @@ fn the_newer_valid_meta_page_is_used() {
     for meta in [0, 4_096] {
         let mut damaged = content.to_vec();
         damaged[meta + 16 + 48] ^= 1;
-        assert_eq!(revision(&damaged).expect("the other is whole"), 8, "meta at {meta}");
+        assert_eq!(revision(&damaged).expect("the other meta page is intact"), 8, "meta at {meta}");
     }
     let mut damaged = content.to_vec();
     damaged[64] ^= 1;
     damaged[4_096 + 64] ^= 1;
-    let refused = revision(&damaged).expect_err("none is whole");
+    let refused = revision(&damaged).expect_err("no meta page is intact");
     assert!(matches!(refused, EtcdError::Bolt(BoltError::NotBolt)), "{refused}");
 }
 

@@ -38,7 +38,7 @@ impl OutputOptions {
 
 /// Formats `value` as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> String {
-    format!("{}\n", serde_json::to_string(value).expect("plain numbers and texts"))
+    format!("{}\n", serde_json::to_string(value).expect("numbers and strings are serializable"))
 }
 
 /// Bytes as etcd's tools print them: `20 kB`, `1.2 MB`.

@@ -545,7 +545,7 @@ fn auto_compaction(
     Ok(match mode {
         CompactionMode::Revision => {
             let keep = number(flag, Some(text), 1_000, 0..=i64::MAX.unsigned_abs())?;
-            let keep = i64::try_from(keep).expect("the range ends there");
+            let keep = i64::try_from(keep).expect("the flag's range ends at i64::MAX");
             (keep > 0).then_some(AutoCompaction::Revision(keep))
         }
         CompactionMode::Periodic => {

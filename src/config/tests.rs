@@ -552,5 +552,5 @@ fn mutated_flags_are_accepted_or_refused_in_one_line() {
             Err(error) => assert!(!one_line(&error).contains('\n'), "{arguments:?}"),
         }
     });
-    assert!(understood > 0, "nothing was understood");
+    assert!(understood > 0, "no input was accepted");
 }

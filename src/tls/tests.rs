@@ -102,7 +102,7 @@ async fn both_ends_authenticate_each_other() {
         Ok(Some("alice".into()))
     );
     let stranger = ours.client_tls(Some(others.sign("alice", 2, "client")));
-    assert!(handshake(&acceptor, stranger).await.is_err(), "signed by somebody else");
+    assert!(handshake(&acceptor, stranger).await.is_err(), "signed by another authority");
     assert!(handshake(&acceptor, ours.client_tls(None)).await.is_err(), "without a certificate");
     let mistrustful =
         ClientTls { trusted_ca: Some(others.file("ca")), ..ours.client_tls(Some(alice)) };

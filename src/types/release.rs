@@ -25,7 +25,7 @@ impl Release {
 const fn number(text: &str) -> u16 {
     match u16::from_str_radix(text, 10) {
         Ok(number) => number,
-        Err(_) => panic!("cargo takes only numbers"),
+        Err(_) => panic!("cargo only accepts numeric version parts"),
     }
 }
 

@@ -74,7 +74,7 @@ pub async fn read_call(
     head.method = http::Method::POST;
     head.version = Version::HTTP_2;
     let path = format!("/{}/{}", method.service, method.name);
-    head.uri = path.parse().expect("names of methods are fit for a path");
+    head.uri = path.parse().expect("method names are valid in a path");
     head.headers = metadata(&head.headers);
     Ok(Request::from_parts(head, tonic::body::Body::new(body)))
 }

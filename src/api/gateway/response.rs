@@ -127,7 +127,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut passed = json_header();
     for (name, value) in headers.iter().filter(|(name, _)| !name.as_str().starts_with("grpc-")) {
         let name = HeaderName::try_from(format!("grpc-metadata-{name}"));
-        passed.append(name.expect("a longer name is one as well"), value.clone());
+        passed.append(name.expect("a prefixed header name is valid"), value.clone());
     }
     passed
 }
@@ -136,7 +136,7 @@ fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         // The client closed the request. This status code has no constant.
-        Code::Cancelled => StatusCode::from_u16(499).expect("it has three digits"),
+        Code::Cancelled => StatusCode::from_u16(499).expect("the status code has three digits"),
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST
         }

@@ -97,7 +97,7 @@ fn quote(text: &str, json: &mut String) {
 
 /// Formats `text` as a JSON string with quotes.
 pub fn escaped(text: &str) -> String {
-    serde_json::to_string(text).expect("a string can be written")
+    serde_json::to_string(text).expect("serializing a string cannot fail")
 }
 
 #[cfg(test)]

@@ -169,7 +169,7 @@ impl Writer {
         self.buckets.push((name, value));
     }
 
-    /// What was written since the last call.
+    /// The bytes written since the last call.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.written)
     }

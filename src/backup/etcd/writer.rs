@@ -133,7 +133,7 @@ impl Encoder {
         Ok(None)
     }
 
-    /// What was written since the last call. After the last step the hash is at its end.
+    /// The bytes written since the last call. After the last step the hash is at its end.
     pub fn take(&mut self) -> Vec<u8> {
         let mut bytes = self.writer.take();
         self.hash.update(&bytes);

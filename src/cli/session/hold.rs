@@ -51,7 +51,7 @@ pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
                 endpoints.record_failure(&status);
             }
             Err(status) if is_retryable(&status) => {
-                // An overloaded member is not out of reach.
+                // An overloaded member is still reachable.
                 if status.code() == Code::ResourceExhausted && wanted.wait.is_none() {
                     outage.answered();
                 }

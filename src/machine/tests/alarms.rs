@@ -146,7 +146,7 @@ fn an_alarm_is_active_until_it_is_cleared_for_each_member() {
     let alarm = |member, kind| Alarm { member: MemberId(member), kind };
     let raised = Reply::Alarm(Some(alarm(7, no_space)));
     assert_eq!(member.ok(raise(7, no_space)), raised);
-    assert_eq!(member.ok(raise(7, no_space)), raised, "twice is once");
+    assert_eq!(member.ok(raise(7, no_space)), raised, "a repetition has no effect");
     member.ok(raise(3, no_space));
     member.ok(raise(3, corrupt));
     let image = member.machine.image();
@@ -226,7 +226,7 @@ fn a_member_that_once_diverged_has_another_digest_from_then_on() {
     agree(both, Command::Put(put("k", "1")));
     assert!(agree(both, Command::Put(put("l", "1"))));
     both[1].machine.lose(b"k");
-    assert!(agree(both, Command::Put(put("l", "2"))), "nothing shows of it yet");
+    assert!(agree(both, Command::Put(put("l", "2"))), "the difference is not visible yet");
     assert!(!agree(both, Command::Put(put("k", "2"))), "one has made it, the other changed it");
     assert!(!agree(both, Command::Tick));
     both[1].restart();

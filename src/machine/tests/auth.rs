@@ -101,7 +101,7 @@ fn changes_are_refused_in_etcds_order_and_count_only_when_they_change_something(
     assert_eq!(revision(&member), 2);
     member.ok(grant_role("root", "root"));
     member.ok(grant_role("root", "root"));
-    assert_eq!(revision(&member), 3, "granted twice is changed once");
+    assert_eq!(revision(&member), 3, "a repeated grant changes nothing");
     member.ok(add_role("r"));
     refused(&mut member, add_role("r"), RoleExists);
     refused(&mut member, add_role(""), RoleEmpty);
@@ -401,7 +401,7 @@ fn the_size_of_the_tables_is_limited() {
     }
     assert_eq!(refused, Some(AuthRefusal::RoleTooLarge.into()));
     let kept = member.machine.auth().role("r").unwrap().permissions().len();
-    assert_eq!(kept, 3 + 5, "what was refused left nothing");
+    assert_eq!(kept, 3 + 5, "refused commands left no trace");
 }
 
 #[test]

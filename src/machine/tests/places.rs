@@ -251,12 +251,12 @@ fn places_of_version_0_are_registered_when_the_version_rises() {
     }
     member.ok(Command::LeaseRevoke { id: LeaseId(0xbeef) });
     member.ok(Command::Put(put("n/beef", "data")));
-    assert!(!lock(&mut member, "n", 1), "as version 0 has it");
+    assert!(!lock(&mut member, "n", 1), "the behaviour of version 0");
     member.ok(Command::Put(put_on("n/2", "", 2)));
     member.ok(Command::Put(put("n/2", "an application's")));
     let npm = format!("m/{NPM}");
     member.ok(Command::Put(put_on(&npm, "node", NPM)));
-    assert!(lock(&mut member, "m", 3), "as version 0 has it");
+    assert!(lock(&mut member, "m", 3), "the behaviour of version 0");
     let raised = member.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     assert_eq!(heads(&raised), [(key("n/1"), true)]);
     for _ in 0..2 {

@@ -339,7 +339,7 @@ fn the_cost_of_a_transaction_is_measured_only_if_it_may_be_high() {
         [10, 1_000, most].iter().position(fits)
     };
     let nested = |ops| TxnOp::Txn(txn(vec![], vec![], ops));
-    assert_eq!(steps(vec![TxnOp::Range(all()); 5]), Some(0), "it is plain that they are few");
+    assert_eq!(steps(vec![TxnOp::Range(all()); 5]), Some(0), "the cost is obviously low");
     assert_eq!(steps(vec![TxnOp::Range(all()); 101]), Some(1));
     assert_eq!(steps(vec![nested(vec![TxnOp::Range(all()); 102])]), None);
     assert_eq!(steps(vec![TxnOp::DeleteRange(delete(everything())); 102]), None);
@@ -362,7 +362,7 @@ fn all_changes(view: &View, from: i64, range: &KeyRange, limit: usize) -> Vec<Ev
         assert!(changes.next.main > next);
         for event in &changes.events {
             let main = event.record.mod_revision().main;
-            assert!(next <= main && main < changes.next.main, "revisions come whole");
+            assert!(next <= main && main < changes.next.main, "revisions are not split");
         }
         next = changes.next.main;
         events.extend(changes.events);

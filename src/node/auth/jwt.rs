@@ -194,7 +194,7 @@ impl Jwt {
     pub fn sign(&self, user: &str, auth_revision: u64, now_ms: u64) -> Option<String> {
         let exp = (now_ms / 1_000).saturating_add(self.options.ttl.as_secs());
         let claims = OwnClaims { username: user, revision: auth_revision, exp };
-        let claims = serde_json::to_vec(&claims).expect("text and numbers have a JSON form");
+        let claims = serde_json::to_vec(&claims).expect("strings and numbers are serializable");
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method);
         let signed =
             format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims));
@@ -329,7 +329,7 @@ fn pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> {
         (None, Some(Signing::Rsa(pair, _))) => pair.public_key().as_ref().to_vec(),
         (None, Some(Signing::Ecdsa(pair))) => pair.public_key().as_ref().to_vec(),
         (None, Some(Signing::Ed25519(pair))) => pair.public_key().as_ref().to_vec(),
-        (None, None) => unreachable!("the flag names one key at least"),
+        (None, None) => unreachable!("the flag names at least one key"),
     };
     Ok(Key::Pair { signing, public: UnparsedPublicKey::new(verification(method), public) })
 }
@@ -352,7 +352,7 @@ fn private_hint(method: Method) -> &'static str {
     }
 }
 
-/// What a PEM file has, in order; nothing for one that is none.
+/// The sections of a PEM file, in order; empty if the file is not PEM.
 fn sections(mut text: &[u8]) -> Vec<(SectionKind, Vec<u8>)> {
     std::iter::from_fn(|| pem::from_buf(&mut text).ok().flatten()).collect()
 }

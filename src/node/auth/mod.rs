@@ -480,7 +480,7 @@ impl Node {
             hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA))
         });
         let hash = hashed.await.map_err(PasswordFailure::Failed)?;
-        Ok(PasswordHash(hash.expect("the cost is one that bcrypt has")))
+        Ok(PasswordHash(hash.expect("the cost is within bcrypt's range")))
     }
 
     async fn run_blocking<T: Send + 'static>(

@@ -39,7 +39,7 @@ const MARGIN_BYTES: u64 = 32 << 20;
 /// How often the free space is checked. In this time a member writes far less than the difference between the
 /// limits.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The same while there is [`AMPLE_BYTES`] of room: few disks take that in this time.
+/// The interval while [`AMPLE_BYTES`] are free: few disks can write that much in this time.
 const AMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AMPLE_BYTES: u64 = 4 << 30;
 /// How often a leader without room looks for another member with room.
@@ -102,7 +102,7 @@ impl Disk {
             report(first);
         }
         let mut pause = pause_after(first);
-        // Returns when to look again.
+        // Returns the time until the next check.
         let check = move || {
             // If this fails, writes fail too, and report the cause.
             let Ok(free_bytes) = vfs.free_bytes(&dir) else { return CHECK_INTERVAL };

@@ -29,7 +29,7 @@ use crate::vfs::DiskWork;
 
 /// The number of checks per limit. The limit is the election timeout.
 const CHECKS_PER_LIMIT: u32 = 8;
-/// The same while nothing is written: what begins after such a look cannot have taken longer than the limit at the next.
+/// The number while nothing is written: a write that starts after a check cannot have taken longer than the limit at the next.
 const IDLE_CHECKS_PER_LIMIT: u32 = 1;
 
 /// The stalled part of the disk's work.

@@ -17,7 +17,7 @@ pub struct Facts {
     pub committed_index: u64,
     pub applied_index: u64,
     pub proposals_pending: usize,
-    /// Writes that wait until fewer are under way.
+    /// Writes that wait until fewer are in flight.
     pub writes_waiting: usize,
     pub db_size_bytes: u64,
     pub db_size_in_use_bytes: u64,

@@ -26,12 +26,12 @@ const MIN_SPARE_BYTES: u64 = 96 << 20;
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The same while no entry is applied: only calls that read take memory then.
+/// The interval while no entry is applied: only reads allocate memory then.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A process that uses less than this does without huge pages.
+/// A process that uses less than this does not use huge pages.
 const HUGE_PAGES_MIN_BYTES: u64 = 64 << 20;
-/// So does a member that has applied no more entries between two checks than this, in so many checks in a row.
+/// Nor does an idle member: one that applies at most this many entries per check, [`CHECKS_UNTIL_IDLE`] times in a row.
 const FEW_ENTRIES: u64 = 10;
 const CHECKS_UNTIL_IDLE: u32 = 5;
 

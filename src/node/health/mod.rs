@@ -1,4 +1,4 @@
-//! What a member watches on itself, and what it reports.
+//! A member's self-monitoring and statistics.
 //!
 //! - [`disk_space`], [`memory`]: action before either is used up;
 //! - [`disk_stall`]: a disk that hangs;

@@ -17,7 +17,7 @@ use crate::node::{Node, until_true};
 /// The heartbeats of an idle leader per election timeout: the fewest that the flags allow, as in etcd. A follower that
 /// misses three in a row still receives the next one before it may start an election.
 const IDLE_HEARTBEATS: u32 = 5;
-/// A restarted member finds out by a heartbeat who leads, so it must not wait longer, however long the election timeout.
+/// A restarted member discovers the leader from a heartbeat, so it must not wait longer, however long the election timeout.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {

@@ -1,7 +1,7 @@
 //! Renews leases.
 //!
 //! Each keep-alive is replicated as an entry. So its answer proves that the leader still led, and every later leader
-//! has the renewal. All keep-alives that arrive while one such entry is under way share the next.
+//! has the renewal. All keep-alives that arrive while one such entry is in flight share the next.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -50,7 +50,7 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// A renewal under way. If it is dropped, the lease may still be renewed.
+/// A renewal in flight. If it is dropped, the lease may still be renewed.
 pub struct Renewal(oneshot::Receiver<Renewed>);
 
 impl Future for Renewal {

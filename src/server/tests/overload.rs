@@ -1,4 +1,4 @@
-//! A member that has as many writes under way as it allows.
+//! A member that has as many writes in flight as it allows.
 
 use bytes::Bytes;
 

@@ -336,7 +336,7 @@ async fn founders_that_lost_their_data_wait_for_the_one_that_has_it() {
     founders.flags = &[];
     let (mut zero, one) = tokio::join!(founders.start(0), founders.start(1));
     let recovery = tokio::time::timeout(Duration::from_secs(3), one.node().recovered()).await;
-    assert!(recovery.is_err(), "a new cluster was begun without the data");
+    assert!(recovery.is_err(), "a new cluster was bootstrapped without the data");
     let two = founders.start(2).await;
     let stopped = within("its end", zero.server.faults.wait()).await;
     assert!(stopped.contains("lost its data"), "{stopped}");

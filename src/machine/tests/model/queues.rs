@@ -229,7 +229,7 @@ impl Model {
                     return self.command(work, &Command::Release(release));
                 }
             }
-            other => unreachable!("{other:?} is about no queue"),
+            other => unreachable!("{other:?} is not a queue command"),
         })
     }
 

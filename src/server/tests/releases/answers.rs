@@ -97,7 +97,7 @@ async fn history(channel: &Channel, login: &Login, revision: i64, text: &mut Str
     let mut maintenance = MaintenanceClient::with_interceptor(channel.clone(), login.clone());
     let hash = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     let HashKvResponse { hash, compact_revision, hash_revision, .. } = hash;
-    assert_eq!(hash_revision, revision, "nobody writes meanwhile");
+    assert_eq!(hash_revision, revision, "there are no concurrent writes");
     writeln!(text, "history since {compact_revision}, hash {hash:08x}").unwrap();
 
     let create = WatchCreateRequest {
