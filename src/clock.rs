@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manual_clock_moves_only_when_told_to() {
+    fn a_manual_clock_moves_only_when_advanced() {
         let clock = ManualClock::at_wall_ms(5_000);
         assert_eq!((clock.monotonic(), clock.wall_ms()), (Duration::ZERO, 5_000));
         clock.advance(Duration::from_millis(1_500));

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn where_nobody_listens_one_is_refused() {
+    async fn dialling_a_closed_port_is_refused() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let url = format!("http://{free}").parse().unwrap();
         let refused = Tcp::connect(&url).await.unwrap_err();

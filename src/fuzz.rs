@@ -25,44 +25,44 @@ pub fn mutants_in(runs: u64, valid: &[Vec<u8>], mut read: impl FnMut(&[u8], &dyn
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let first = number("HOLDFAST_FUZZ_SEED").unwrap_or_else(|| SystemEntropy.random_u64());
     for seed in (0..number("HOLDFAST_FUZZ_RUNS").unwrap_or(runs)).map(|n| first.wrapping_add(n)) {
-        let chance = SeededEntropy::new(seed);
-        let mut bytes = pick(valid, &chance).clone();
-        for _ in 0..=below(5, &chance) {
-            mutate(&mut bytes, valid, &chance);
+        let rng = SeededEntropy::new(seed);
+        let mut bytes = pick(valid, &rng).clone();
+        for _ in 0..=below(5, &rng) {
+            mutate(&mut bytes, valid, &rng);
         }
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| read(&bytes, &chance))) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| read(&bytes, &rng))) {
             eprintln!("HOLDFAST_FUZZ_SEED={seed}: {}", bytes.escape_ascii());
             resume_unwind(panic);
         }
     }
 }
 
-pub fn below(end: usize, chance: &dyn Entropy) -> usize {
-    (chance.random_u64() % end.max(1) as u64) as usize
+pub fn below(end: usize, rng: &dyn Entropy) -> usize {
+    (rng.random_u64() % end.max(1) as u64) as usize
 }
 
-pub fn pick<'a, T>(from: &'a [T], chance: &dyn Entropy) -> &'a T {
-    &from[below(from.len(), chance)]
+pub fn pick<'a, T>(from: &'a [T], rng: &dyn Entropy) -> &'a T {
+    &from[below(from.len(), rng)]
 }
 
-fn mutate(bytes: &mut Vec<u8>, others: &[Vec<u8>], chance: &dyn Entropy) {
-    let at = below(bytes.len() + 1, chance);
-    let end = (at + 1 + below(8, chance)).min(bytes.len());
-    match below(8, chance) {
-        0 if at < bytes.len() => bytes[at] ^= 1 << below(8, chance),
-        1 if at < bytes.len() => bytes[at] = *pick(&EDGES, chance),
+fn mutate(bytes: &mut Vec<u8>, others: &[Vec<u8>], rng: &dyn Entropy) {
+    let at = below(bytes.len() + 1, rng);
+    let end = (at + 1 + below(8, rng)).min(bytes.len());
+    match below(8, rng) {
+        0 if at < bytes.len() => bytes[at] ^= 1 << below(8, rng),
+        1 if at < bytes.len() => bytes[at] = *pick(&EDGES, rng),
         2 => bytes.truncate(at),
         3 => drop(bytes.drain(at.min(end)..end)),
-        4 => bytes.insert(at, *pick(&EDGES, chance)),
+        4 => bytes.insert(at, *pick(&EDGES, rng)),
         // The longest number of either format, without an end.
         5 => drop(bytes.splice(at.min(end)..end, [0xff; 9])),
         6 => {
-            let again = bytes[at.min(end)..end].repeat(1 + below(40, chance));
+            let again = bytes[at.min(end)..end].repeat(1 + below(40, rng));
             drop(bytes.splice(at..at, again));
         }
         _ => {
-            let other = pick(others, chance);
-            let from = below(other.len() + 1, chance);
+            let other = pick(others, rng);
+            let from = below(other.len() + 1, rng);
             bytes.truncate(at);
             bytes.extend_from_slice(&other[from..]);
         }
@@ -73,9 +73,9 @@ fn mutate(bytes: &mut Vec<u8>, others: &[Vec<u8>], chance: &dyn Entropy) {
 fn the_same_seed_makes_the_same_mutant() {
     let valid = [b"one valid text".to_vec(), b"and another one".to_vec()];
     let made = |seed| {
-        let chance = SeededEntropy::new(seed);
-        let mut bytes = pick(&valid, &chance).clone();
-        (0..5).for_each(|_| mutate(&mut bytes, &valid, &chance));
+        let rng = SeededEntropy::new(seed);
+        let mut bytes = pick(&valid, &rng).clone();
+        (0..5).for_each(|_| mutate(&mut bytes, &valid, &rng));
         bytes
     };
     assert_eq!(made(7), made(7));

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
 /// Buffered bytes are written before they exceed this limit.
-const MOST_BYTES: usize = 64 << 10;
+const MAX_BYTES: usize = 64 << 10;
 
 /// A write of this size means that the library's buffer was full.
 const FULL_BYTES: usize = 15_000;
@@ -83,21 +83,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.buffer.len() + bytes.len() > MOST_BYTES {
+        if this.buffer.len() + bytes.len() > MAX_BYTES {
             ready!(this.poll_drain(context))?;
         }
         this.writes += 1;
         this.was_full |= bytes.len() >= FULL_BYTES;
-        let bytes = &bytes[..bytes.len().min(MOST_BYTES)];
+        let bytes = &bytes[..bytes.len().min(MAX_BYTES)];
         this.buffer.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let more_comes = this.was_full || this.writes > 1;
+        let expects_more = this.was_full || this.writes > 1;
         (this.writes, this.was_full) = (0, false);
-        if more_comes {
+        if expects_more {
             // If no more data follows, the connection's task flushes again on its next run.
             context.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
@@ -159,22 +159,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_belongs_together_leaves_in_one_write() {
+    async fn consecutive_writes_are_coalesced() {
         assert_eq!(writes(&[&[300]]).await, [300]);
         // A long frame, and the end of the call.
         assert_eq!(writes(&[&[1_033, 4_000], &[40]]).await, [5_073]);
         // The library's buffer was full twice, and the empty flush shows that no more data follows.
         assert_eq!(writes(&[&[16_000], &[16_000], &[]]).await, [32_000]);
-        assert_eq!(writes(&[&[16_000], &[16_000]]).await, [0; 0], "until it is asked again");
+        assert_eq!(writes(&[&[16_000], &[16_000]]).await, [0; 0], "until it is polled again");
     }
 
     #[tokio::test]
-    async fn everything_arrives_in_order_and_little_is_kept() {
+    async fn bytes_arrive_in_order_and_the_buffer_stays_small() {
         let mut gathered = CoalescedWrites::new(Wire { is_slow: true, ..Wire::default() });
         let sent: Vec<u8> = (0..500_000_u32).map(|number| (number % 251) as u8).collect();
         for piece in sent.chunks(7_001) {
             gathered.write_all(piece).await.unwrap();
-            assert!(gathered.buffer.len() <= MOST_BYTES);
+            assert!(gathered.buffer.len() <= MAX_BYTES);
         }
         gathered.shutdown().await.unwrap();
         assert!(gathered.connection.writes.concat() == sent);

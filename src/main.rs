@@ -48,7 +48,7 @@ Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl'
 Keys, members, users and alarms are managed with etcdctl.";
 
 #[derive(Subcommand)]
-#[allow(clippy::large_enum_variant, reason = "there is one of it")]
+#[allow(clippy::large_enum_variant, reason = "only one value exists")]
 enum Command {
     /// Run a member of a cluster, with etcd's flags
     #[command(after_help = ENVIRONMENT_HELP)]
@@ -85,7 +85,7 @@ fn complete(shell: Shell) -> ExitCode {
 }
 
 /// Prints the version in the format that scripts expect from `etcd --version`.
-fn print_version_of_etcd() -> ExitCode {
+fn print_etcd_version() -> ExitCode {
     let (etcd, own) = (holdfast::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
     match writeln!(io::stdout(), "etcd Version: {etcd}\nHoldfast Version: {own}") {
         Ok(()) => ExitCode::SUCCESS,
@@ -97,7 +97,7 @@ fn print_version_of_etcd() -> ExitCode {
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 /// How long the allocator keeps unused memory.
-const KEPT: Duration = Duration::from_secs(30);
+const MEMORY_RETENTION: Duration = Duration::from_secs(30);
 /// How often memory that was kept so long is returned.
 const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -106,16 +106,16 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 /// Returning it at once in small pieces splits the kernel's large pages, and the kernel has to zero every piece
 /// that is allocated again. On a virtual machine the first use of a page costs several times that. Never returning
 /// it would keep the peak memory allocated.
-fn keep_memory() {
-    keep_memory_of_c();
-    let milliseconds = KEPT.as_millis().try_into().expect("it is some seconds");
+fn delay_memory_purge() {
+    delay_libc_memory_purge();
+    let milliseconds = MEMORY_RETENTION.as_millis().try_into().expect("the delay is a few seconds");
     // SAFETY: sets one of the allocator's numbers; allowed at any time, from any thread.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
 }
 
 /// Does the same for the C library's allocator, which one C dependency uses: compressing each page of the state
 /// allocates a megabyte.
-fn keep_memory_of_c() {
+fn delay_libc_memory_purge() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     for (number, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 8 << 20)] {
         // SAFETY: sets one of the allocator's numbers, before there are other threads.
@@ -141,13 +141,13 @@ fn return_memory() {
 /// Keeps sled from running the program `sync`. It writes out all file systems of the machine, and hangs if one
 /// of them hangs. The state's own file system is synced when the state is opened (`storage/sled.rs`). A member
 /// runs no other programs.
-fn run_no_programs() {
+fn hide_sync_program() {
     // SAFETY: no other threads exist yet. `/dev/null` is a file, so it cannot contain programs.
     unsafe { std::env::set_var("PATH", "/dev/null") }
 }
 
 fn main() -> ExitCode {
-    keep_memory();
+    delay_memory_purge();
     // A member uses them once it stores more than a few of them hold: `node/health/memory.rs`.
     use_huge_pages(false);
     // SAFETY: no other threads exist yet.
@@ -159,7 +159,7 @@ fn main() -> ExitCode {
         );
     }
     if called == Called::Etcd && words.get(2).is_some_and(|word| word == "--version") {
-        return print_version_of_etcd();
+        return print_etcd_version();
     }
     let arguments = match parse(&words) {
         Ok(arguments) => arguments,
@@ -199,7 +199,7 @@ fn refuse(reason: impl std::fmt::Display) -> ExitCode {
 }
 
 fn serve(config: Config) -> ExitCode {
-    run_no_programs();
+    hide_sync_program();
     if let Err(error) = telemetry::init(&config.log, Arc::new(SystemClock::new())) {
         return refuse(error);
     }
@@ -228,7 +228,7 @@ fn serve(config: Config) -> ExitCode {
     match runtime.block_on(server::run(config)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(ServerError::Restart) => {
-            let error = start_again();
+            let error = re_exec();
             tracing::error!(%error, "the program cannot be started again by itself");
             refuse(ServerError::Restart)
         }
@@ -241,7 +241,7 @@ fn serve(config: Config) -> ExitCode {
 
 /// Replaces this process by a new one of the same program, with the same id, arguments and variables. Returns only if
 /// that fails.
-fn start_again() -> io::Error {
+fn re_exec() -> io::Error {
     let mut words = std::env::args_os();
     let mut program = process::Command::new("/proc/self/exe");
     if let Some(name) = words.next() {

@@ -30,12 +30,12 @@ pub use self::lifecycle::{Ports, Server};
 pub use self::settings::settings;
 pub use self::transport::Incoming;
 
-use self::incoming::{AcceptedStream, clients_at_once, incoming};
+use self::incoming::{AcceptedStream, incoming, max_client_connections};
 use self::listeners::{Listener, Listeners};
 use crate::clock::{SystemClock, SystemEntropy};
 use crate::config::Config;
 use crate::metrics::memory_limit_bytes;
-use crate::node::{Jwt, Limits, World, bootstrap, room_for_data, room_for_process};
+use crate::node::{Jwt, Limits, World, bootstrap, data_memory_limit, process_memory_limit};
 use crate::storage;
 use crate::tls::{Connector, Dialer};
 use crate::vfs::{OsVfs, UnsyncedVfs, Vfs};
@@ -49,7 +49,7 @@ const METRICS_CONNECTIONS: usize = 50;
 pub async fn run(mut config: Config) -> Result<(), ServerError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(ServerError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerError::Signals)?;
-    let at_once = clients_at_once()?;
+    let limit = max_client_connections()?;
     tokio::select! {
         prepared = prepare::prepare(&mut config) => prepared?,
         _ = terminate.recv() => return Ok(()),
@@ -62,14 +62,14 @@ pub async fn run(mut config: Config) -> Result<(), ServerError> {
             _ = interrupt.recv() => {}
         }
     };
-    run_on(&config, listeners, at_once, terminated).await
+    run_on(&config, listeners, limit, terminated).await
 }
 
-/// Runs a member until `terminated` completes or a fault occurs. Serves at most `at_once` client connections.
+/// Runs a member until `terminated` completes or a fault occurs. Serves at most `limit` client connections.
 async fn run_on(
     config: &Config,
     listeners: Listeners,
-    at_once: usize,
+    limit: usize,
     terminated: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
     let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?;
@@ -78,17 +78,17 @@ async fn run_on(
     let mut settings = settings(config);
     settings.auth.jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
     let limit_bytes = memory_limit_bytes();
-    settings.limits.memory_bytes = limit_bytes.map(room_for_data);
-    settings.limits.process_bytes = limit_bytes.map(room_for_process);
+    settings.limits.memory_bytes = limit_bytes.map(data_memory_limit);
+    settings.limits.process_bytes = limit_bytes.map(process_memory_limit);
     warn_of_quota(&settings.limits);
-    let server = Server::start(config, &settings, world, ports(listeners, at_once)).await?;
+    let server = Server::start(config, &settings, world, ports(listeners, limit)).await?;
     server.run(terminated).await
 }
 
 /// Limits the open connections of each group of listeners.
-fn ports(listeners: Listeners, clients_at_once: usize) -> Ports<AcceptedStream> {
-    let limited = |listeners: Vec<Listener>, at_once| {
-        let permits = Arc::new(Semaphore::new(at_once));
+fn ports(listeners: Listeners, max_client_connections: usize) -> Ports<AcceptedStream> {
+    let limited = |listeners: Vec<Listener>, limit| {
+        let permits = Arc::new(Semaphore::new(limit));
         let accept = |listener| {
             let permits = permits.clone();
             // Lazy, because a TLS listener begins its handshakes as soon as it exists.
@@ -96,10 +96,11 @@ fn ports(listeners: Listeners, clients_at_once: usize) -> Ports<AcceptedStream> 
         };
         listeners.into_iter().map(accept).collect()
     };
-    let at_once = if listeners.http.is_empty() { clients_at_once } else { clients_at_once / 2 };
+    let limit =
+        if listeners.http.is_empty() { max_client_connections } else { max_client_connections / 2 };
     Ports {
-        clients: limited(listeners.clients, at_once),
-        http: limited(listeners.http, at_once),
+        clients: limited(listeners.clients, limit),
+        http: limited(listeners.http, limit),
         peers: limited(listeners.peers, Semaphore::MAX_PERMITS),
         metrics: limited(listeners.metrics, METRICS_CONNECTIONS),
     }

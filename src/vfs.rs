@@ -43,7 +43,7 @@ pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replac
 
 /// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could vote
 /// against its earlier votes and confirmations.
-pub const BRING_BACK: &str = "bring back the very directory that this member last wrote to, \
+pub const RESTORE_DIRECTORY: &str = "bring back the very directory that this member last wrote to, \
     never an earlier copy or a backup";
 
 /// Advice for a disk error of this kind, if no acknowledged data was lost.
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn without_syncs_all_else_is_the_same() {
+    fn the_unsynced_vfs_behaves_like_a_file_system() {
         let dir = tempfile::tempdir().unwrap();
         behaves_like_a_file_system(&UnsyncedVfs, dir.path());
     }

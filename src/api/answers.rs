@@ -31,11 +31,11 @@ use tokio::time::Instant;
 pub const MARK_HEADER: &str = "holdfast-answer";
 
 /// How long the reset of an answered call is expected. A connection that confirms nothing for this long is closed.
-const EXPECTED_FOR: Duration = Duration::from_secs(30);
+const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 /// Answers on one connection that can be undone. Beyond that, the oldest cannot be undone any more.
-const MOST_SENT: usize = 1_000;
+const MAX_SENT: usize = 1_000;
 /// Cancelled streams that are remembered while answers wait in the library.
-const MOST_CANCELLED: usize = 10_000;
+const MAX_CANCELLED: usize = 10_000;
 
 type Undo = Box<dyn FnOnce() + Send>;
 
@@ -53,7 +53,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// Whether a filter follows the connection.
-    is_followed: bool,
+    has_filter: bool,
     last_mark: u64,
     /// By mark: answers that have not passed the filter.
     queued: HashMap<u64, Queued>,
@@ -80,7 +80,7 @@ impl Answers {
     pub fn mark(&self, headers: &mut HeaderMap, undo: impl FnOnce() + Send + 'static) {
         let mark = {
             let mut state = self.state();
-            if !state.is_followed {
+            if !state.has_filter {
                 return;
             }
             state.last_mark += 1;
@@ -100,11 +100,11 @@ impl Answers {
 
     /// A filter follows the connection from its first byte on.
     pub fn follow(&self) {
-        self.state().is_followed = true;
+        self.state().has_filter = true;
     }
 
-    /// Whether marks are to pass the filter.
-    pub fn are_queued(&self) -> bool {
+    /// Whether marks are waiting to pass the filter.
+    pub fn has_queued_marks(&self) -> bool {
         self.0.queued.load(Ordering::Acquire) > 0
     }
 
@@ -120,7 +120,7 @@ impl Answers {
         state.sent.insert(stream, undo);
         state.order.push_back((now, stream));
         while let Some((at, oldest)) = state.order.front().copied()
-            && (state.order.len() > MOST_SENT || now.duration_since(at) > EXPECTED_FOR)
+            && (state.order.len() > MAX_SENT || now.duration_since(at) > RESET_TIMEOUT)
         {
             state.order.pop_front();
             state.sent.remove(&oldest);
@@ -137,7 +137,7 @@ impl Answers {
         }
         state.cancelled_at = Some(Instant::now());
         state.waker = Some(waker.clone());
-        if !state.queued.is_empty() && state.cancelled.len() < MOST_CANCELLED {
+        if !state.queued.is_empty() && state.cancelled.len() < MAX_CANCELLED {
             state.cancelled.insert(stream);
         }
     }
@@ -187,7 +187,7 @@ impl Shared {
 impl State {
     /// Whether any call was cancelled lately.
     fn was_cancelled(&self) -> bool {
-        self.cancelled_at.is_some_and(|at| at.elapsed() <= EXPECTED_FOR)
+        self.cancelled_at.is_some_and(|at| at.elapsed() <= RESET_TIMEOUT)
     }
 }
 
@@ -245,7 +245,7 @@ mod tests {
             drop(headers);
             answers.flushed();
             assert_eq!(undone.load(Ordering::Relaxed), usize::from(is_cancelled));
-            assert!(!answers.are_queued());
+            assert!(!answers.has_queued_marks());
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
     fn a_connection_remembers_a_bounded_number_of_answers() {
         let answers = Answers::default();
         answers.follow();
-        let streams = 1..=MOST_SENT as u32 + 1;
+        let streams = 1..=MAX_SENT as u32 + 1;
         let undone: Vec<_> = streams
             .clone()
             .map(|stream| {
@@ -277,6 +277,6 @@ mod tests {
             .collect();
         streams.for_each(|stream| answers.cancelled(stream, Waker::noop()));
         let undone: Vec<_> = undone.iter().map(|undone| undone.load(Ordering::Relaxed)).collect();
-        assert_eq!((undone[0], undone[1..].iter().sum::<usize>()), (0, MOST_SENT));
+        assert_eq!((undone[0], undone[1..].iter().sum::<usize>()), (0, MAX_SENT));
     }
 }

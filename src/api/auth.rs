@@ -151,7 +151,7 @@ impl Auth for AuthService {
     }
 
     /// As in etcd, this also answers callers without a login, so that clients can find out whether they need
-    /// one. A user who is no administrator gets no other information.
+    /// one. A user who is not an administrator gets no other information.
     async fn auth_status(
         &self,
         request: Request<AuthStatusRequest>,
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_is_told_as_it_was_granted() {
+    fn a_permission_is_returned_as_it_was_granted() {
         for (end, number) in [("", 0), ("c", 1), ("\0", 2), ("", 7)] {
             let granted = permission(Some(asked("b", end, number))).expect("a permission");
             assert_eq!(permission_response(&granted), asked("b", end, number));

@@ -2,7 +2,7 @@
 //!
 //! By default all tasks of a member run on one thread, each after those that were ready before it. A renewal or a
 //! heartbeat passes through about ten tasks. If all clients call at once, it would wait for all these calls at each of
-//! the ten. So only [`CALLS_A_TURN`] calls start in one turn of the thread, and the others wait here.
+//! the ten. So only [`CALLS_PER_TURN`] calls start in one turn of the thread, and the others wait here.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::mutant;
 
 /// Calls that start before the other tasks have their turn. They take some milliseconds.
-const CALLS_A_TURN: usize = 64;
+const CALLS_PER_TURN: usize = 64;
 /// Turns are counted after this many calls, because that costs a task.
 const UNCOUNTED: usize = 8;
 
@@ -34,7 +34,7 @@ impl CallTurns {
     /// Whether a call may start now. If not, it may when the future completes.
     pub fn next(&self) -> Result<(), impl Future<Output = ()> + use<>> {
         let mut turn = self.lock();
-        if turn.calls < CALLS_A_TURN && turn.waiting.is_empty() || mutant::is("calls-at-once") {
+        if turn.calls < CALLS_PER_TURN && turn.waiting.is_empty() || mutant::is("calls-at-once") {
             turn.calls += 1;
             if turn.calls >= UNCOUNTED && !std::mem::replace(&mut turn.is_counted, true) {
                 tokio::spawn(self.clone().count());
@@ -61,7 +61,7 @@ impl CallTurns {
                 return;
             }
             turn.calls = 0;
-            while turn.calls < CALLS_A_TURN
+            while turn.calls < CALLS_PER_TURN
                 && let Some(next) = turn.waiting.pop_front()
             {
                 // A client that has cancelled its call does not count.

@@ -14,23 +14,23 @@ use super::connection::Connection;
 use crate::node::{Caller, Credentials, Failure, Node};
 
 /// The user in the caller's certificate, set by the gate for the services. Clients cannot set this header.
-static CERTIFIED: HeaderName = HeaderName::from_static("holdfast-certified");
+static CERTIFICATE_USER: HeaderName = HeaderName::from_static("holdfast-certified");
 
 /// Sets the header of the user in the connection's certificate, and overwrites any value from the client.
-pub fn certify<B>(request: &mut Request<B>) {
+pub fn set_certificate_user<B>(request: &mut Request<B>) {
     let connection = request.extensions().get::<Connection>();
     let user = connection.and_then(|connection| connection.user.clone());
     let headers = request.headers_mut();
     match user.map(|user| HeaderValue::from_bytes(user.as_bytes())) {
-        Some(Ok(name)) => _ = headers.insert(&CERTIFIED, name),
+        Some(Ok(name)) => _ = headers.insert(&CERTIFICATE_USER, name),
         // A name that is not a valid header value belongs to no user.
-        Some(Err(_)) => _ = headers.insert(&CERTIFIED, HeaderValue::from_static("")),
-        None => _ = headers.remove(&CERTIFIED),
+        Some(Err(_)) => _ = headers.insert(&CERTIFICATE_USER, HeaderValue::from_static("")),
+        None => _ = headers.remove(&CERTIFICATE_USER),
     }
 }
 
 fn shown(metadata: &MetadataMap) -> Credentials<'_> {
-    let certified = metadata.get(CERTIFIED.as_str());
+    let certified = metadata.get(CERTIFICATE_USER.as_str());
     let certified = certified.map(|user| std::str::from_utf8(user.as_bytes()).unwrap_or_default());
     Credentials { token: token(metadata), certified }
 }
@@ -55,7 +55,7 @@ pub async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failu
 }
 
 /// As [`caller`], with permissions that are not older than the call. For reads without a proposal; call
-/// [`Node::check_unchanged`] after the read.
+/// [`Node::check_auth_unchanged`] after the read.
 pub async fn up_to_date(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
     if node.auth_enabled() {
         node.read_barrier().await?;
@@ -89,13 +89,13 @@ mod tests {
     /// Returns the user of a request that claims to be root in its header, on a connection of this `user`.
     fn certified(user: Option<&str>) -> Option<String> {
         let mut request = Request::new(());
-        request.headers_mut().append(&CERTIFIED, HeaderValue::from_static("root"));
-        request.headers_mut().append(&CERTIFIED, HeaderValue::from_static("root"));
+        request.headers_mut().append(&CERTIFICATE_USER, HeaderValue::from_static("root"));
+        request.headers_mut().append(&CERTIFICATE_USER, HeaderValue::from_static("root"));
         let connection = Connection { user: user.map(Arc::from), ..Connection::default() };
         request.extensions_mut().insert(connection);
-        certify(&mut request);
+        set_certificate_user(&mut request);
         let metadata = MetadataMap::from_headers(request.headers().clone());
-        assert!(metadata.get_all(CERTIFIED.as_str()).iter().count() <= 1);
+        assert!(metadata.get_all(CERTIFICATE_USER.as_str()).iter().count() <= 1);
         shown(&metadata).certified.map(str::to_owned)
     }
 
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_can_say_whom_its_certificate_names() {
+    fn a_client_cannot_forge_the_certificate_user_header() {
         assert_eq!(certified(None), None);
         assert_eq!(certified(Some("alice")).as_deref(), Some("alice"));
         assert_eq!(certified(Some("")).as_deref(), Some(""));

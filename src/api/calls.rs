@@ -232,13 +232,13 @@ impl Calls {
 
     /// The indices of a service's methods.
     pub fn service(&self, name: &str) -> Range<usize> {
-        let is_of = |method: &Method| method.service == name;
-        let start = self.methods.iter().position(is_of).unwrap_or(self.methods.len());
-        start..start + self.methods[start..].iter().take_while(|method| is_of(method)).count()
+        let has_service = |method: &Method| method.service == name;
+        let start = self.methods.iter().position(has_service).unwrap_or(self.methods.len());
+        start..start + self.methods[start..].iter().take_while(|method| has_service(method)).count()
     }
 
     /// How many calls of `method` in `service` have succeeded.
-    pub fn handled_well(&self, service: &str, method: &str) -> u64 {
+    pub fn succeeded_calls(&self, service: &str, method: &str) -> u64 {
         let methods = &self.methods[self.service(service)];
         let found = methods.iter().find(|known| known.name == method);
         found.map_or(0, |method| method.handled[0].get())
@@ -257,10 +257,10 @@ impl Calls {
         let method = &self.methods[at];
         method.started.increment();
         self.clients.count(headers, method.shape);
-        let patience = headers.get("grpc-timeout").and_then(|value| patience(value.as_bytes()));
-        let timed = patience.is_some() || method.request.is_some() || method.seconds.is_some();
-        let begun = if timed { self.clock.monotonic() } else { Duration::ZERO };
-        Some(Call { calls: self.clone(), method: at, begun, patience, ended: false })
+        let timeout = headers.get("grpc-timeout").and_then(|value| timeout(value.as_bytes()));
+        let timed = timeout.is_some() || method.request.is_some() || method.seconds.is_some();
+        let started_at = if timed { self.clock.monotonic() } else { Duration::ZERO };
+        Some(Call { calls: self.clone(), method: at, started_at, timeout, ended: false })
     }
 
     /// Writes the request metrics of etcd itself, in addition to those of its gRPC library.
@@ -325,9 +325,9 @@ pub struct Call {
     calls: Arc<Calls>,
     method: usize,
     /// Zero if the start time is not needed.
-    begun: Duration,
+    started_at: Duration,
     /// The client's deadline, as a duration.
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     ended: bool,
 }
 
@@ -372,11 +372,11 @@ impl Call {
 
     /// Whether the client's deadline has passed.
     pub fn is_late(&self) -> bool {
-        self.patience.is_some_and(|patience| self.took() >= patience)
+        self.timeout.is_some_and(|timeout| self.took() >= timeout)
     }
 
     fn took(&self) -> Duration {
-        self.calls.clock.monotonic().saturating_sub(self.begun)
+        self.calls.clock.monotonic().saturating_sub(self.started_at)
     }
 }
 
@@ -456,11 +456,11 @@ pub fn code_of(headers: &HeaderMap) -> Option<Code> {
 }
 
 /// Parses a timeout header: digits and a unit.
-pub fn patience(text: &[u8]) -> Option<Duration> {
+pub fn timeout(text: &[u8]) -> Option<Duration> {
     let (unit, digits) = text.split_last()?;
     // The protocol allows at most eight digits.
     let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-    let ns_a_unit: u64 = match unit {
+    let ns_per_unit: u64 = match unit {
         b'H' => 3_600_000_000_000,
         b'M' => 60_000_000_000,
         b'S' => 1_000_000_000,
@@ -469,7 +469,7 @@ pub fn patience(text: &[u8]) -> Option<Duration> {
         b'n' => 1,
         _ => return None,
     };
-    Some(Duration::from_nanos(number.saturating_mul(ns_a_unit)))
+    Some(Duration::from_nanos(number.saturating_mul(ns_per_unit)))
 }
 
 #[cfg(test)]
@@ -500,7 +500,7 @@ mod tests {
 
     /// Parses declarations such as `rpc Range(RangeRequest) returns (stream RangeResponse);` in all files.
     #[test]
-    fn every_method_of_the_protocol_is_counted_in_its_shape() {
+    fn every_method_is_counted_with_its_rpc_type() {
         let mut declared = BTreeSet::new();
         let folders = ["/proto/etcd", "/proto/holdfast/v1"]
             .map(|folder| env!("CARGO_MANIFEST_DIR").to_owned() + folder);
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_stand_at_their_numbers() {
+    fn codes_are_indexed_by_their_numbers() {
         for (number, name) in CODES.iter().enumerate() {
             let code = Code::from_i32(i32::try_from(number).unwrap());
             assert_eq!(code as usize, number);
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_is_dropped_was_given_up_by_its_caller() {
+    fn a_dropped_call_counts_as_abandoned_by_its_caller() {
         let (clock, calls) = calls();
         drop(begin(&calls, &[]));
         let early = begin(&calls, &[("grpc-timeout", "100m")]);
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_counted_however_they_are_cut() {
+    fn messages_are_counted_across_any_frame_boundaries() {
         let body = b"\0\0\0\0\x03abc\0\0\0\0\0\x01\0\0\0\x02de";
         for size in 1..=body.len() {
             let mut frames = Frames::default();
@@ -612,13 +612,13 @@ mod tests {
     }
 
     #[test]
-    fn patience_has_units() {
-        assert_eq!(patience(b"5S"), Some(Duration::from_secs(5)));
-        assert_eq!(patience(b"20m"), Some(Duration::from_millis(20)));
-        assert_eq!(patience(b"1H"), Some(Duration::from_secs(3_600)));
-        assert_eq!(patience(b"99999999H"), Some(Duration::from_nanos(u64::MAX)));
+    fn grpc_timeout_units_are_parsed() {
+        assert_eq!(timeout(b"5S"), Some(Duration::from_secs(5)));
+        assert_eq!(timeout(b"20m"), Some(Duration::from_millis(20)));
+        assert_eq!(timeout(b"1H"), Some(Duration::from_secs(3_600)));
+        assert_eq!(timeout(b"99999999H"), Some(Duration::from_nanos(u64::MAX)));
         for bad in [&b""[..], b"5", b"S", b"-1S", b"5x"] {
-            assert_eq!(patience(bad), None);
+            assert_eq!(timeout(bad), None);
         }
     }
 }

@@ -12,13 +12,13 @@ const VERSION: &str = "client-api-version";
 
 /// The maximum of versions with their own counter. Other versions and longer names count as `other`, because
 /// clients can send any text.
-const MOST_VERSIONS: usize = 32;
-const LONGEST_NAME: usize = 32;
+const MAX_VERSIONS: usize = 32;
+const MAX_NAME: usize = 32;
 
 /// In the order of their first request.
 #[derive(Default)]
 pub struct ClientVersions {
-    known: [(OnceLock<String>, Requests); MOST_VERSIONS],
+    known: [(OnceLock<String>, Requests); MAX_VERSIONS],
     other: Requests,
 }
 
@@ -44,7 +44,7 @@ impl ClientVersions {
     }
 
     fn requests(&self, name: &str) -> &Requests {
-        if name.len() <= LONGEST_NAME {
+        if name.len() <= MAX_NAME {
             for (known, requests) in &self.known {
                 if known.get_or_init(|| name.to_owned()) == name {
                     return requests;
@@ -107,17 +107,17 @@ mod tests {
     }
 
     #[test]
-    fn clients_cannot_make_the_page_grow_without_end() {
+    fn client_version_labels_are_bounded() {
         let versions = ClientVersions::default();
-        count(&versions, &"9".repeat(LONGEST_NAME + 1), Shape::Unary);
-        for number in 0..2 * MOST_VERSIONS {
+        count(&versions, &"9".repeat(MAX_NAME + 1), Shape::Unary);
+        for number in 0..2 * MAX_VERSIONS {
             count(&versions, &number.to_string(), Shape::Unary);
         }
         let samples = samples(&versions);
-        assert_eq!(samples.len(), MOST_VERSIONS + 1);
-        let other = MOST_VERSIONS + 1;
+        assert_eq!(samples.len(), MAX_VERSIONS + 1);
+        let other = MAX_VERSIONS + 1;
         assert_eq!(
-            samples[MOST_VERSIONS],
+            samples[MAX_VERSIONS],
             format!("{{type=\"unary\",client_api_version=\"other\"}} {other}")
         );
     }

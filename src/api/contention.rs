@@ -13,8 +13,8 @@
 //! client 3   read v7  write (lost)  waits  ...............  read v9  write v10
 //! ```
 //!
-//! Correctness does not depend on the turns. A client that does not write within [`TURN`] loses its turn, and a
-//! client that has waited for [`PATIENCE`] reads without one. Reads by clients that do not write the key never
+//! Correctness does not depend on the turns. A client that does not write within [`TURN_DURATION`] loses its turn, and a
+//! client that has waited for [`MAX_TURN_WAIT`] reads without one. Reads by clients that do not write the key never
 //! wait, and no read waits unless a write has lost.
 
 use std::collections::HashMap;
@@ -31,15 +31,15 @@ use crate::machine::{Txn, TxnOp};
 use crate::types::KeyRange;
 
 /// The time from a client's read to its write, including the network.
-const TURN: Duration = Duration::from_millis(5);
+const TURN_DURATION: Duration = Duration::from_millis(5);
 /// The maximum time that a read waits for its turn.
-const PATIENCE: Duration = Duration::from_millis(100);
+const MAX_TURN_WAIT: Duration = Duration::from_millis(100);
 /// How long a key is remembered after the last lost write.
-const MEMORY: Duration = Duration::from_secs(1);
+const FORGET_AFTER: Duration = Duration::from_secs(1);
 
 /// The maximum of contested keys. Clients of further keys compete without turns.
-const MOST_KEYS: usize = 1_000;
-const MOST_CLIENTS: usize = 1_000;
+const MAX_KEYS: usize = 1_000;
+const MAX_CLIENTS: usize = 1_000;
 
 #[derive(Default)]
 pub struct Contention {
@@ -73,12 +73,12 @@ impl Contention {
     /// Call this before proposing `txn` for `client`. `None` if it is not an optimistic change of one key.
     pub fn begin(&self, txn: &Txn, client: Option<SocketAddr>) -> Option<GuardedWrite<'_>> {
         let (key, client) = (guarded_key(txn)?.clone(), client?);
-        let turn = self.is_any().then(|| self.take_turn(&key, client)).flatten();
+        let turn = self.any_contested().then(|| self.take_turn(&key, client)).flatten();
         Some(GuardedWrite { contention: self, key, client, _turn: turn })
     }
 
     /// Whether any key is contested. If not, [`Contention::turn`] need not be called.
-    pub fn is_any(&self) -> bool {
+    pub fn any_contested(&self) -> bool {
         self.contested.load(Ordering::Relaxed) > 0
     }
 
@@ -86,13 +86,13 @@ impl Contention {
     /// for the key.
     pub async fn turn(&self, key: &Bytes, client: SocketAddr) {
         let Some(line) = self.join(key, client) else { return };
-        let Ok(turn) = tokio::time::timeout(PATIENCE, line.lock_owned()).await else { return };
+        let Ok(turn) = tokio::time::timeout(MAX_TURN_WAIT, line.lock_owned()).await else { return };
         let turn: Turn = Arc::new(Mutex::new(Some(turn)));
         if let Some(contested) = self.locked().get_mut(key) {
             contested.reader = Some((client, turn.clone()));
         }
         tokio::spawn(async move {
-            tokio::time::sleep(TURN).await;
+            tokio::time::sleep(TURN_DURATION).await;
             drop(end(&turn));
         });
     }
@@ -107,7 +107,7 @@ impl Contention {
             contested.expected.remove(&client);
         }
         if contested.line.try_lock().is_err() {
-            contested.forget_at = Instant::now() + MEMORY;
+            contested.forget_at = Instant::now() + FORGET_AFTER;
         }
         Some(contested.line.clone())
     }
@@ -121,22 +121,22 @@ impl Contention {
 
     /// Records that a write of `client` has ended.
     fn written(&self, key: &Bytes, client: SocketAddr, has_lost: bool) {
-        if !has_lost && !self.is_any() {
+        if !has_lost && !self.any_contested() {
             return;
         }
         let mut keys = self.locked();
         let now = Instant::now();
         keys.retain(|_, contested| contested.forget_at > now);
-        if has_lost && !keys.contains_key(key) && keys.len() < MOST_KEYS {
+        if has_lost && !keys.contains_key(key) && keys.len() < MAX_KEYS {
             // A copy, so that the map does not keep the whole request in memory.
             keys.insert(Bytes::copy_from_slice(key), Contested::new(now));
         }
         if let Some(contested) = keys.get_mut(key) {
             if has_lost {
-                contested.forget_at = now + MEMORY;
+                contested.forget_at = now + FORGET_AFTER;
             }
             let clients = contested.expected.len();
-            if clients < MOST_CLIENTS || contested.expected.contains_key(&client) {
+            if clients < MAX_CLIENTS || contested.expected.contains_key(&client) {
                 *contested.expected.entry(client).or_default() += 1;
             }
         }
@@ -154,7 +154,7 @@ impl Contested {
             line: Arc::default(),
             reader: None,
             expected: HashMap::new(),
-            forget_at: now + MEMORY,
+            forget_at: now + FORGET_AFTER,
         }
     }
 }
@@ -216,38 +216,38 @@ mod tests {
         assert!(futures::poll!(&mut third).is_pending());
 
         let write = contention.begin(&change(&key), Some(client(1))).expect("a change");
-        tokio::time::sleep(10 * TURN).await;
-        assert!(futures::poll!(&mut second).is_pending(), "the write is under way");
+        tokio::time::sleep(10 * TURN_DURATION).await;
+        assert!(futures::poll!(&mut second).is_pending(), "the write is in flight");
         write.end(false);
         assert!(futures::poll!(&mut second).is_ready());
         assert!(futures::poll!(&mut third).is_pending());
         // The second client never writes.
-        tokio::time::sleep(2 * TURN).await;
+        tokio::time::sleep(2 * TURN_DURATION).await;
         assert!(futures::poll!(&mut third).is_ready());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn other_reads_wait_for_nobody_and_a_turn_is_not_waited_for_without_end() {
+    async fn other_reads_do_not_wait_and_waiting_for_a_turn_times_out() {
         let key = Bytes::from("hot");
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let contention = contested(&key, &[1, 2]);
         contention.turn(&key, client(1)).await;
         let _write = contention.begin(&change(&key), Some(client(1)));
         contention.turn(&key, client(9)).await;
         contention.turn(&"cold".into(), client(2)).await;
-        assert_eq!(begun.elapsed(), Duration::ZERO);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
         contention.turn(&key, client(2)).await;
-        assert!(begun.elapsed() >= PATIENCE);
+        assert!(started_at.elapsed() >= MAX_TURN_WAIT);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_is_forgotten_when_nobody_competes_for_it() {
+    async fn an_uncontested_key_is_forgotten() {
         let key = Bytes::from("hot");
         let contention = contested(&key, &[1]);
-        assert!(contention.is_any());
-        tokio::time::sleep(2 * MEMORY).await;
+        assert!(contention.any_contested());
+        tokio::time::sleep(2 * FORGET_AFTER).await;
         contention.begin(&change(&key), Some(client(1))).expect("a change").end(false);
-        assert!(!contention.is_any());
+        assert!(!contention.any_contested());
     }
 
     #[test]

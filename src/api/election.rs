@@ -22,7 +22,7 @@ use crate::types::LeaseId;
 use super::connection::Connection;
 use super::poll_on_wake::PollOnWake;
 use super::status::{Refusal, as_unknown};
-use super::{callers, convert, header, lock, patience};
+use super::{callers, convert, deadline, header, lock};
 
 pub struct ElectionService {
     queues: Queues,
@@ -66,8 +66,8 @@ impl Election for ElectionService {
         lock::check_size(&self.node, request.get_ref())?;
         let connection = Connection::of(request.extensions());
         let client = connection.peer_text();
-        let until = patience::wait_until(request.metadata(), request.extensions());
-        let keep_while = lock::lease0_life(self.queues.rules, &request);
+        let until = deadline::wait_until(request.metadata(), request.extensions());
+        let keep_while = lock::lease0_lifetime(self.queues.rules, &request);
         let caller = self.caller(request.metadata()).await?;
         let request = request.into_inner();
         let enter = client::Request {
@@ -84,7 +84,7 @@ impl Election for ElectionService {
         let (granted, undo) =
             client::enter(&self.queues, enter).await.map_err(|failure| match failure {
                 EnterFailure::Expired => Refusal::NotElected.into(),
-                failure => lock::entering(failure),
+                failure => lock::enter_error(failure),
             })?;
         let leader = LeaderKey {
             name: request.name,
@@ -129,8 +129,8 @@ impl Election for ElectionService {
         let caller = self.reader(request.metadata(), &request.get_ref().name).await?;
         let name = request.into_inner().name;
         let (leader, revision) = election::leader(&self.node, &name).await.map_err(as_unknown)?;
-        self.node.check_unchanged(&caller).map_err(as_unknown)?;
-        let record = leader.ok_or(Refusal::NobodyElected)?;
+        self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
+        let record = leader.ok_or(Refusal::NoElectionLeader)?;
         let header = Some(header::at(&self.node, revision));
         Ok(Response::new(LeaderResponse { header, kv: Some(convert::key_value(&record)) }))
     }
@@ -147,7 +147,7 @@ impl Election for ElectionService {
         };
         let name = request.into_inner().name;
         let observer = Observer::begin(&self.node, name).await.map_err(as_unknown)?;
-        self.node.check_unchanged(&caller).map_err(as_unknown)?;
+        self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let node = self.node.clone();
         let answers = observer.follow(node.clone()).filter_map(move |seen| {
             let answer = match seen {

@@ -16,11 +16,11 @@ use crate::pb::holdfastpb::observe_response;
 use crate::types::{LeaseId, Timestamp};
 
 use super::connection::Connection;
-use super::locks::convert::{self, Moment, header};
+use super::deadline;
+use super::locks::convert::{self, ResponseBuilder, header};
 use super::locks::{
-    caller, checked_name, checked_token, own, parts, reader, released, unchanged, wait_of,
+    caller, checked_name, checked_token, own, parse_wait, parts, reader, released, unchanged,
 };
-use super::patience;
 use super::poll_on_wake::PollOnWake;
 use super::status::{self, LockRefusal};
 
@@ -33,8 +33,8 @@ impl ElectionsService {
         ElectionsService { queues }
     }
 
-    fn moment(&self) -> Moment<'_> {
-        Moment { node: &self.queues.node }
+    fn responses(&self) -> ResponseBuilder<'_> {
+        ResponseBuilder { node: &self.queues.node }
     }
 }
 
@@ -46,7 +46,7 @@ impl Elections for ElectionsService {
     ) -> Result<Response<pb::CampaignResponse>, Status> {
         let connection = Connection::of(request.extensions());
         let client = connection.peer_text();
-        let until = patience::wait_until(request.metadata(), request.extensions());
+        let until = deadline::wait_until(request.metadata(), request.extensions());
         let (metadata, request) = parts(&self.queues.node, request)?;
         let own = own(request.owner, request.ttl_seconds)?;
         let name = checked_name(request.name)?;
@@ -61,12 +61,12 @@ impl Elections for ElectionsService {
             keep_while: None,
             options: Some(own),
         };
-        let acquired = locks::acquire(&self.queues, enter, wait_of(request.wait_ms)).await;
-        let moment = self.moment();
-        let (answer, undo) = match acquired.map_err(status::of_lock)? {
+        let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
+        let responses = self.responses();
+        let (answer, undo) = match acquired.map_err(status::from_enter_failure)? {
             Ok((granted, undo)) => {
                 let answer = pb::CampaignResponse {
-                    header: header(moment.node, granted.revision),
+                    header: header(responses.node, granted.revision),
                     elected: true,
                     term: granted.create_revision,
                     key: granted.key,
@@ -79,9 +79,9 @@ impl Elections for ElectionsService {
             }
             Err(not) => {
                 let answer = pb::CampaignResponse {
-                    header: moment.header(),
+                    header: responses.header(),
                     elected: false,
-                    leader: not.holder.as_ref().map(|holder| moment.place(holder, 0, not.now)),
+                    leader: not.holder.as_ref().map(|holder| responses.place(holder, 0, not.now)),
                     position: convert::count(not.ahead),
                     ..Default::default()
                 };
@@ -132,7 +132,7 @@ impl Elections for ElectionsService {
         let release = Release { name, token, forced: None };
         let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
         let resigned = released(&self.queues.node, caller, release).await?;
-        Ok(Response::new(pb::ResignResponse { header: self.moment().header(), resigned }))
+        Ok(Response::new(pb::ResignResponse { header: self.responses().header(), resigned }))
     }
 
     async fn candidates(
@@ -144,13 +144,13 @@ impl Elections for ElectionsService {
         let caller = reader(&self.queues.node, &metadata, &name).await?;
         let state = locks::get(&self.queues.node, &name).await.map_err(status::own_api_status)?;
         unchanged(&self.queues.node, &caller)?;
-        let moment = self.moment();
+        let responses = self.responses();
         let leaders = usize::from(state.holder().is_some());
         let waiting = state.queue.iter().enumerate().skip(leaders);
         Ok(Response::new(pb::CandidatesResponse {
-            header: moment.header(),
-            leader: state.holder().map(|leader| candidate(&moment, leader, 0, state.now)),
-            waiting: waiting.map(|(n, key)| candidate(&moment, key, n, state.now)).collect(),
+            header: responses.header(),
+            leader: state.holder().map(|leader| candidate(&responses, leader, 0, state.now)),
+            waiting: waiting.map(|(n, key)| candidate(&responses, key, n, state.now)).collect(),
             count: convert::count(state.length - leaders),
         }))
     }
@@ -176,8 +176,13 @@ impl Elections for ElectionsService {
     }
 }
 
-fn candidate(moment: &Moment<'_>, key: &QueueKey, ahead: usize, now: Timestamp) -> pb::Candidate {
-    let place = Some(moment.place(key, ahead, now));
+fn candidate(
+    responses: &ResponseBuilder<'_>,
+    key: &QueueKey,
+    ahead: usize,
+    now: Timestamp,
+) -> pb::Candidate {
+    let place = Some(responses.place(key, ahead, now));
     pb::Candidate { place, value: Bytes::copy_from_slice(key.record.value()) }
 }
 

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_fence_is_refused() {
+    fn a_malformed_fence_is_refused() {
         for value in ["", "jobs", "jobs=", "jobs=0", "jobs=-1", "jobs=+1", "jobs= 1", "7", "j=0x7"]
         {
             let refused = of(&text(&[value])).unwrap_err();

@@ -66,7 +66,7 @@ impl Applied {
     fn apply(&mut self, command: Command) {
         self.index += 1;
         let entry = Entry { at: Timestamp(1), origin: Origin::default(), command, principal: None };
-        let entry = Entry::decode(self.index, &entry.encode()).expect("what is encoded decodes");
+        let entry = Entry::decode(self.index, &entry.encode()).expect("an encoded entry decodes");
         let position = Position { term: 1, index: self.index };
         self.machine.apply(position, &entry, &mut Batch::default()).expect("no fault");
     }
@@ -93,7 +93,7 @@ fn a_damaged_write_is_refused_or_applied() {
             applied.apply(Command::Txn(txn));
         }
     });
-    assert!(applied.index > 0, "nothing got through");
+    assert!(applied.index > 0, "no input was accepted");
 }
 
 #[test]

@@ -102,13 +102,13 @@ where
         if !is_grpc(request.headers()) {
             return GateFuture::Refused(Some(not_found()));
         }
-        callers::certify(&mut request);
+        callers::set_certificate_user(&mut request);
         let path = request.uri().path();
         let call = self.state.calls.begin(self.methods.clone(), path, request.headers());
         if *self.state.learner.borrow() && !OPEN_TO_LEARNERS.contains(&path) {
             return refused(call, Refusal::on_learner(S::NAME));
         }
-        let turn = if waits_its_turn(path) { self.state.turns.next() } else { Ok(()) };
+        let turn = if is_throttled(path) { self.state.turns.next() } else { Ok(()) };
         if !requires_leader(request.headers()) {
             return match turn {
                 Ok(()) => self.pass(request, call, None),
@@ -129,7 +129,7 @@ where
 }
 
 /// Whether the call may wait while many others start. Calls that keep or release something do not, nor do streams.
-fn waits_its_turn(path: &str) -> bool {
+fn is_throttled(path: &str) -> bool {
     let method = path.strip_prefix("/etcdserverpb.KV/");
     method.is_some_and(|method| matches!(method, "Range" | "Put" | "Txn"))
 }
@@ -205,13 +205,13 @@ fn leader_lost(mut leaderless: watch::Receiver<bool>) -> Lost {
 /// Waits for the end of an election. Returns whether there is a leader.
 fn elected(state: &GateState) -> BoxFuture<'static, bool> {
     let (mut has_leader, mut leaderless) = (state.has_leader.clone(), state.leaderless.clone());
-    let patience = state.election_timeout;
+    let timeout = state.election_timeout;
     async move {
         tokio::select! {
             biased;
             found = has_leader.wait_for(|has_leader| *has_leader) => found.is_ok(),
             _ = leaderless.wait_for(|leaderless| *leaderless) => false,
-            () = tokio::time::sleep(patience) => false,
+            () = tokio::time::sleep(timeout) => false,
         }
     }
     .boxed()
@@ -274,7 +274,7 @@ where
                 } else {
                     match Pin::new(answer).poll(context)? {
                         Poll::Ready(response) => {
-                            large::insert_encoded(reworded(response, service, path.as_ref()))
+                            large::insert_encoded(translate_error(response, service, path.as_ref()))
                         }
                         // tonic has its own timer for the client's deadline, with another error text. But it
                         // polls this future first when the deadline has passed.
@@ -403,7 +403,7 @@ impl http_body::Body for CountedResponse {
 }
 
 /// Replaces an error of tonic by the corresponding one of etcd. Returns other responses unchanged.
-fn reworded(
+fn translate_error(
     response: Response<Body>,
     service: &str,
     path: Option<&PathAndQuery>,
@@ -417,7 +417,7 @@ fn reworded(
     let instead = if status.code() == Code::Unimplemented && status.message().is_empty() {
         path.map(|path| status::unknown_path(path.path(), Some(service)))
     } else {
-        status::instead_of_tonic(&status)
+        status::translate_tonic_error(&status)
     };
     instead.map_or(response, |status| status.into_http())
 }
@@ -593,14 +593,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_grpc_is_not_found() {
+    async fn a_non_grpc_request_gets_not_found() {
         let request = Request::builder().uri(CHECK).header("content-type", "application/json");
         let response = call(true, request, "{}").await;
         assert_eq!((response.status(), refusal(&response)), (StatusCode::NOT_FOUND, None));
     }
 
     #[tokio::test]
-    async fn a_path_without_a_service_is_answered_in_kind() {
+    async fn a_path_without_a_service_is_answered_in_the_callers_protocol() {
         let request = |request: http::request::Builder| {
             request.body(axum::body::Body::empty()).expect("the request is well formed")
         };
@@ -645,17 +645,20 @@ mod tests {
         assert!(other.next().await.unwrap().unwrap().is_data());
 
         fixture.leader.send_replace(false);
-        assert!(futures::poll!(requiring.next()).is_pending(), "an election is no reason to end");
+        assert!(
+            futures::poll!(requiring.next()).is_pending(),
+            "an election does not end the stream"
+        );
         fixture.leaderless.send_replace(true);
         let trailers = requiring.next().await.unwrap().unwrap().into_trailers().unwrap();
         let status = Status::from_header_map(&trailers).unwrap();
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
         assert!(requiring.next().await.is_none());
-        assert!(futures::poll!(other.next()).is_pending(), "it did not ask for it");
+        assert!(futures::poll!(other.next()).is_pending(), "the call did not require a leader");
     }
 
     #[tokio::test]
-    async fn a_stream_ends_with_no_leader_only_where_there_is_none() {
+    async fn a_stream_ends_with_no_leader_only_if_there_is_no_leader() {
         let fixture = Fixture::new(true);
         let requiring = fixture.call(grpc(WATCH).header("hasleader", "true"), EMPTY).await;
         let mut requiring = frames(requiring);
@@ -669,8 +672,8 @@ mod tests {
     async fn a_call_is_counted_when_its_answer_has_ended() {
         let fixture = Fixture::new(true);
         let mut answer = frames(fixture.call(grpc(CHECK), EMPTY).await);
-        let begun = fixture.counted();
-        assert!(begun.iter().all(|line| !line.starts_with("server_handled")), "{begun:?}");
+        let counters = fixture.counted();
+        assert!(counters.iter().all(|line| !line.starts_with("server_handled")), "{counters:?}");
         while answer.next().await.is_some() {}
         assert_eq!(
             fixture.counted(),
@@ -685,7 +688,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusals_and_broken_off_streams_are_counted_as_what_they_are() {
+    async fn refusals_and_aborted_streams_are_counted_with_their_codes() {
         let fixture = Fixture::new(false);
         fixture.call(grpc(CHECK), "\0\0\0\0\x03\x0a\x01x").await;
         fixture.call(grpc(CHECK).header("hasleader", "true"), EMPTY).await;

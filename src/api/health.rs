@@ -30,7 +30,7 @@ impl Health for HealthService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
     /// Sends the status once and keeps the stream open, because the status never changes. By the health
-    /// protocol an unknown service is no error here, because it could be registered later.
+    /// protocol an unknown service is not an error here, because it could be registered later.
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
@@ -51,21 +51,21 @@ mod tests {
 
     use super::*;
 
-    fn about(service: &str) -> Request<HealthCheckRequest> {
+    fn request_for(service: &str) -> Request<HealthCheckRequest> {
         Request::new(HealthCheckRequest { service: service.to_owned() })
     }
 
     #[tokio::test]
     async fn only_the_server_as_a_whole_is_known() {
-        let answer = HealthService.check(about("")).await.unwrap().into_inner();
+        let answer = HealthService.check(request_for("")).await.unwrap().into_inner();
         assert_eq!(answer.status(), ServingStatus::Serving);
-        let refused = HealthService.check(about("etcdserverpb.KV")).await.unwrap_err();
+        let refused = HealthService.check(request_for("etcdserverpb.KV")).await.unwrap_err();
         assert_eq!((refused.code(), refused.message()), (Code::NotFound, "unknown service"));
     }
 
     #[tokio::test]
-    async fn a_watch_tells_the_state_at_once() {
-        let mut watch = HealthService.watch(about("")).await.unwrap().into_inner();
+    async fn a_watch_reports_the_state_immediately() {
+        let mut watch = HealthService.watch(request_for("")).await.unwrap().into_inner();
         let first = watch.next().await.unwrap().unwrap();
         assert_eq!(first.status(), ServingStatus::Serving);
     }

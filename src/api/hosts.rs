@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn scripts_of_other_sites_are_sent_away_unless_they_come_by_tls() {
+    async fn foreign_hosts_are_refused_unless_the_connection_uses_tls() {
         for (host, expected) in [
             ("localhost", StatusCode::OK),
             ("LocalHost:2379", StatusCode::OK),

@@ -232,7 +232,7 @@ mod tests {
     use super::parameters;
 
     #[test]
-    fn a_query_parameter_may_come_often_and_without_a_value() {
+    fn a_query_parameter_may_be_repeated_or_have_no_value() {
         assert_eq!(parameters(Some("verbose"), "verbose"), [""]);
         assert_eq!(parameters(Some("a=1&serializable=true"), "serializable"), ["true"]);
         assert_eq!(parameters(Some("exclude=a&b&exclude=c"), "exclude"), ["a", "c"]);

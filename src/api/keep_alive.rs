@@ -31,15 +31,15 @@ pub struct KeepAlives<S> {
     metadata: Arc<MetadataMap>,
     /// `None` after the client has half-closed the stream.
     requests: Option<S>,
-    under_way: VecDeque<KeepAlive>,
+    in_flight: VecDeque<KeepAlive>,
     /// Whether some requests still wait for the authentication of the caller.
-    asks_who: bool,
+    any_authenticating: bool,
     stopping: Stopping,
 }
 
 enum KeepAlive {
     /// Waits for the authentication of the caller.
-    Asked(BoxFuture<'static, Result<Renewing, Status>>),
+    Authenticating(BoxFuture<'static, Result<Renewing, Status>>),
     Renewing(Renewing),
     Refused(Option<Status>),
 }
@@ -58,20 +58,20 @@ where
     pub fn new(node: Arc<Node>, metadata: MetadataMap, requests: S) -> KeepAlives<S> {
         let (metadata, requests) = (Arc::new(metadata), Some(requests));
         let stopping = Stopping::new(node.stopping());
-        let under_way = VecDeque::new();
-        KeepAlives { node, metadata, requests, under_way, asks_who: false, stopping }
+        let in_flight = VecDeque::new();
+        KeepAlives { node, metadata, requests, in_flight, any_authenticating: false, stopping }
     }
 
     fn begin(&self, request: Result<LeaseKeepAliveRequest, Status>) -> KeepAlive {
         let id = match request {
             Ok(request) => LeaseId(request.id),
-            Err(error) => return KeepAlive::Refused(Some(status::of_stream(error))),
+            Err(error) => return KeepAlive::Refused(Some(status::from_stream_error(error))),
         };
         if !self.node.auth_enabled() {
             return KeepAlive::Renewing(renew(&self.node, id));
         }
         let (node, metadata) = (self.node.clone(), self.metadata.clone());
-        KeepAlive::Asked(Box::pin(async move {
+        KeepAlive::Authenticating(Box::pin(async move {
             // Renewing a lease preserves its keys, so it needs the caller's permissions.
             let caller = callers::caller(&node, &metadata).await?;
             caller.check_user()?;
@@ -87,9 +87,9 @@ fn renew(node: &Node, id: LeaseId) -> Renewing {
 
 impl KeepAlive {
     /// Starts the renewal if the caller is authenticated by now. Returns whether it still waits.
-    fn find_out(&mut self, context: &mut Context<'_>) -> bool {
-        let KeepAlive::Asked(asked) = self else { return false };
-        let Poll::Ready(found) = asked.poll_unpin(context) else { return true };
+    fn poll_authentication(&mut self, context: &mut Context<'_>) -> bool {
+        let KeepAlive::Authenticating(authentication) = self else { return false };
+        let Poll::Ready(found) = authentication.poll_unpin(context) else { return true };
         *self = match found {
             Ok(renewing) => KeepAlive::Renewing(renewing),
             Err(refusal) => KeepAlive::Refused(Some(refusal)),
@@ -105,9 +105,9 @@ impl KeepAlive {
                 Poll::Ready(Ok(LeaseKeepAliveResponse { header: Some(*header), id: id.0, ttl }))
             }
             KeepAlive::Refused(refusal) => {
-                Poll::Ready(Err(refusal.take().expect("it is dropped after its answer")))
+                Poll::Ready(Err(refusal.take().expect("a refusal is polled only once")))
             }
-            KeepAlive::Asked(_) => Poll::Pending,
+            KeepAlive::Authenticating(_) => Poll::Pending,
         }
     }
 }
@@ -123,9 +123,9 @@ where
         if this.requests.is_some() && this.stopping.poll_unpin(context).is_ready() {
             this.requests = None;
             let stopping = Status::from(Failure::Stopping);
-            this.under_way.push_back(KeepAlive::Refused(Some(stopping)));
+            this.in_flight.push_back(KeepAlive::Refused(Some(stopping)));
         }
-        while this.under_way.len() < KEEP_ALIVES_IN_FLIGHT
+        while this.in_flight.len() < KEEP_ALIVES_IN_FLIGHT
             && let Some(requests) = &mut this.requests
             && let Poll::Ready(request) = requests.poll_next_unpin(context)
         {
@@ -133,9 +133,9 @@ where
                 Some(request) => {
                     // After an error no request can be decoded: tonic would parse the same bytes again.
                     let is_last = request.is_err();
-                    let begun = this.begin(request);
-                    this.asks_who |= matches!(begun, KeepAlive::Asked(_));
-                    this.under_way.push_back(begun);
+                    let keep_alive = this.begin(request);
+                    this.any_authenticating |= matches!(keep_alive, KeepAlive::Authenticating(_));
+                    this.in_flight.push_back(keep_alive);
                     if is_last {
                         this.requests = None;
                     }
@@ -143,16 +143,16 @@ where
                 None => this.requests = None,
             }
         }
-        if this.asks_who {
+        if this.any_authenticating {
             // Poll all of them, so that their renewals are sent together.
-            let unknown = this.under_way.iter_mut().map(|it| it.find_out(context));
-            this.asks_who = unknown.fold(false, |any, unknown| any | unknown);
+            let pending = this.in_flight.iter_mut().map(|it| it.poll_authentication(context));
+            this.any_authenticating = pending.fold(false, |any, pending| any | pending);
         }
-        let Some(first) = this.under_way.front_mut() else {
+        let Some(first) = this.in_flight.front_mut() else {
             return if this.requests.is_none() { Poll::Ready(None) } else { Poll::Pending };
         };
         let answer = ready!(first.poll(context));
-        this.under_way.pop_front();
+        this.in_flight.pop_front();
         Poll::Ready(Some(answer))
     }
 }

@@ -61,7 +61,7 @@ impl Kv for KvService {
         let range = convert::range(request)?;
         self.wait_for_revision(range.revision, serializable).await?;
         if !serializable
-            && self.contention.is_any()
+            && self.contention.any_contested()
             && let (KeyRange::One(key), Some(client)) = (&range.range, client(&extensions))
         {
             // Boxed to keep the futures of other reads small.
@@ -69,12 +69,12 @@ impl Kv for KvService {
         }
         let caller = callers::caller(&self.node, &metadata).await?;
         caller.access()?.range(Right::Read, &range.range)?;
-        let begun = self.timings.now();
+        let started_at = self.timings.now();
         let read = self.pool.read(self.node.view(), usize::MAX, range, View::range_within);
         let read = read.await;
-        self.timings.ranges.observe(self.timings.since(begun), read.is_ok());
+        self.timings.ranges.observe(self.timings.since(started_at), read.is_ok());
         let (reply, revision) = read?;
-        self.node.check_unchanged(&caller)?;
+        self.node.check_auth_unchanged(&caller)?;
         let header = header::at(&self.node, revision);
         let small = large::is_small(&reply.records);
         self.pool.answer(small, move || convert::range_response(&reply, header)).await
@@ -99,10 +99,10 @@ impl Kv for KvService {
         if range.target != SortTarget::Key && !range.count_only {
             let read = self.pool.read(view, usize::MAX, range, View::range_within);
             let (reply, revision) = read.await?;
-            self.node.check_unchanged(&caller)?;
+            self.node.check_auth_unchanged(&caller)?;
             return Ok(Response::new(range_stream::sorted(reply, revision, header).boxed()));
         }
-        self.node.check_unchanged(&caller)?;
+        self.node.check_auth_unchanged(&caller)?;
         let answers = range_stream::answers(view, range, self.pool.clone(), header);
         Ok(Response::new(answers.boxed()))
     }
@@ -116,7 +116,7 @@ impl Kv for KvService {
         let Applied { revision, reply: Reply::Put(reply) } =
             self.write(caller, &extensions, fences, FencedWrite::Put(put), request_bytes).await?
         else {
-            return Err(status::misplaced_reply());
+            return Err(status::mismatched_reply());
         };
         Ok(Response::new(convert::put_response(&reply, header::at(&self.node, revision))))
     }
@@ -134,7 +134,7 @@ impl Kv for KvService {
             .write(caller, &extensions, fences, FencedWrite::DeleteRange(delete), request_bytes)
             .await?
         else {
-            return Err(status::misplaced_reply());
+            return Err(status::mismatched_reply());
         };
         let header = header::at(&self.node, revision);
         let small = large::is_small(&reply.prev);
@@ -154,10 +154,10 @@ impl Kv for KvService {
             let caller = callers::caller(&self.node, &metadata).await?;
             caller.check_reads(&txn)?;
             let view = self.node.view();
-            let most = view.max_txn_steps();
-            let read = self.pool.read(view, most, txn, View::read_txn_within);
+            let max = view.max_txn_steps();
+            let read = self.pool.read(view, max, txn, View::read_txn_within);
             let (reply, revision) = read.await?;
-            self.node.check_unchanged(&caller)?;
+            self.node.check_auth_unchanged(&caller)?;
             return self.answer_txn(reply, revision).await;
         }
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -166,7 +166,7 @@ impl Kv for KvService {
         let Applied { revision, reply: Reply::Txn(reply) } =
             self.write(caller, &extensions, fences, FencedWrite::Txn(txn), request_bytes).await?
         else {
-            return Err(status::misplaced_reply());
+            return Err(status::mismatched_reply());
         };
         if let Some(guarded) = guarded {
             guarded.end(!reply.succeeded);
@@ -240,9 +240,9 @@ impl KvService {
     /// keep all results of its ranges, now and at each restart before the next snapshot.
     async fn check_txn_cost(&self, txn: Txn) -> Result<Txn, Status> {
         let view = self.node.view();
-        let (most, txn) = (view.max_txn_steps(), Arc::new(txn));
-        let rehearse = |view: &View, steps, txn: &Arc<Txn>| view.check_txn_cost(steps, txn);
-        self.pool.read(view, most, txn.clone(), rehearse).await?;
+        let (max, txn) = (view.max_txn_steps(), Arc::new(txn));
+        let estimate_cost = |view: &View, steps, txn: &Arc<Txn>| view.check_txn_cost(steps, txn);
+        self.pool.read(view, max, txn.clone(), estimate_cost).await?;
         Ok(Arc::unwrap_or_clone(txn))
     }
 

@@ -32,7 +32,7 @@ const STEPS: usize = 2_000;
 const PAGE_STEPS: usize = 6_000;
 
 /// How much is encoded on the runtime. Each pair counts as some additional bytes for its overhead.
-const ENCODED_AT_ONCE_BYTES: usize = 1 << 20;
+const MAX_INLINE_BYTES: usize = 1 << 20;
 const PAIR_BYTES: usize = 512;
 
 /// The size of a message's prefix: a compression flag and the length.
@@ -41,39 +41,39 @@ const PREFIX_BYTES: usize = 5;
 /// A limited number of threads for expensive work. Further work waits as long as its caller does.
 #[derive(Clone)]
 pub struct BlockingPool {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Default for BlockingPool {
     /// Uses half of the processors.
     fn default() -> BlockingPool {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        BlockingPool { places: Arc::new(Semaphore::new((cores / 2).max(1))) }
+        BlockingPool { permits: Arc::new(Semaphore::new((cores / 2).max(1))) }
     }
 }
 
 impl BlockingPool {
     /// Runs `read` for `query` on `view`. Returns its result and the revision. The second argument of `read`
     /// limits the number of scanned keys, and `read` returns `None` if it needs more. It runs with a small
-    /// limit on the runtime first, and then with `most` in the pool.
+    /// limit on the runtime first, and then with `max` in the pool.
     ///
     /// # Errors
     ///
-    /// [`Refusal::RequestTooLarge`] if `read` needs more than `most`.
-    /// [`Refusal::RequestTooLarge`] when `most` are too few.
+    /// [`Refusal::RequestTooLarge`] if `read` needs more than `max`.
+    /// [`Refusal::RequestTooLarge`] when `max` are too few.
     pub async fn read<Q: Send + 'static, R: Send + 'static>(
         &self,
         mut view: View,
-        most: usize,
+        max: usize,
         query: Q,
         read: fn(&View, usize, &Q) -> Option<Result<R, Rejection>>,
     ) -> Result<(R, i64), Status> {
         if let Some(reply) = read(&view, STEPS, &query) {
             return Ok((reply?, view.revision()));
         }
-        let work = move |given_up: &Arc<AtomicBool>| {
-            view.cancel_on(given_up.clone());
-            (read(&view, most, &query), view.revision())
+        let work = move |cancelled: &Arc<AtomicBool>| {
+            view.cancel_on(cancelled.clone());
+            (read(&view, max, &query), view.revision())
         };
         let (reply, revision) = self.run(work).await?;
         Ok((reply.ok_or(Refusal::RequestTooLarge)??, revision))
@@ -84,21 +84,21 @@ impl BlockingPool {
         if let Some(page) = pages.next_page_within(PAGE_STEPS) {
             return Ok((page?, pages));
         }
-        let work = move |given_up: &Arc<AtomicBool>| {
-            pages.cancel_on(given_up.clone());
+        let work = move |cancelled: &Arc<AtomicBool>| {
+            pages.cancel_on(cancelled.clone());
             (pages.next_page_within(usize::MAX), pages)
         };
         let (page, pages) = self.run(work).await?;
-        Ok((page.expect("it is wanted, and there are fewer keys")?, pages))
+        Ok((page.expect("the read is neither cancelled nor out of steps")?, pages))
     }
 
-    /// Creates and encodes a response with `make`. `at_once`: runs on the runtime, for small responses.
+    /// Creates and encodes a response with `make`. `inline`: runs on the runtime, for small responses.
     pub async fn answer<M: Message + Default + 'static>(
         &self,
-        at_once: bool,
+        inline: bool,
         make: impl FnOnce() -> M + Send + 'static,
     ) -> Result<Response<M>, Status> {
-        if at_once {
+        if inline {
             return Ok(Response::new(make()));
         }
         let encoded = self.run(move |_| encode(&make())).await??;
@@ -113,15 +113,15 @@ impl BlockingPool {
         &self,
         work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let place = self.places.clone().acquire_owned().await.map_err(|_| Failure::Stopping)?;
+        let permit = self.permits.clone().acquire_owned().await.map_err(|_| Failure::Stopping)?;
         let mut caller = Caller::default();
-        let given_up = caller.given_up.clone();
+        let cancelled = caller.cancelled.clone();
         let done = blocking(false, move || {
-            let _place = place;
-            if given_up.load(Ordering::Relaxed) {
+            let _place = permit;
+            if cancelled.load(Ordering::Relaxed) {
                 return Err(io::Error::other("the caller has stopped waiting"));
             }
-            Ok(work(&given_up))
+            Ok(work(&cancelled))
         });
         let done = done.await;
         caller.is_answered = true;
@@ -132,38 +132,38 @@ impl BlockingPool {
 /// The caller of some work in the pool.
 #[derive(Default)]
 struct Caller {
-    given_up: Arc<AtomicBool>,
+    cancelled: Arc<AtomicBool>,
     is_answered: bool,
 }
 
 impl Drop for Caller {
     fn drop(&mut self) {
-        self.given_up.store(!self.is_answered, Ordering::Relaxed);
+        self.cancelled.store(!self.is_answered, Ordering::Relaxed);
     }
 }
 
 /// Whether a response with these pairs is small enough to be encoded on the runtime.
 pub fn is_small(records: &[Record]) -> bool {
-    room_after(ENCODED_AT_ONCE_BYTES, records).is_some()
+    remaining_budget(MAX_INLINE_BYTES, records).is_some()
 }
 
 /// As [`is_small`].
 pub fn is_small_txn(reply: &TxnReply) -> bool {
-    room_after_txn(ENCODED_AT_ONCE_BYTES, reply).is_some()
+    remaining_budget_after_txn(MAX_INLINE_BYTES, reply).is_some()
 }
 
-fn room_after(room: usize, records: &[Record]) -> Option<usize> {
+fn remaining_budget(room: usize, records: &[Record]) -> Option<usize> {
     records.iter().try_fold(room, |room, record| {
         room.checked_sub(PAIR_BYTES + record.key().len() + record.value().len())
     })
 }
 
-fn room_after_txn(room: usize, reply: &TxnReply) -> Option<usize> {
+fn remaining_budget_after_txn(room: usize, reply: &TxnReply) -> Option<usize> {
     reply.responses.iter().try_fold(room, |room, reply| match reply {
-        TxnOpReply::Range { reply, .. } => room_after(room, &reply.records),
-        TxnOpReply::Put { reply, .. } => room_after(room, reply.prev.as_slice()),
-        TxnOpReply::DeleteRange { reply, .. } => room_after(room, &reply.prev),
-        TxnOpReply::Txn(reply) => room_after_txn(room, reply),
+        TxnOpReply::Range { reply, .. } => remaining_budget(room, &reply.records),
+        TxnOpReply::Put { reply, .. } => remaining_budget(room, reply.prev.as_slice()),
+        TxnOpReply::DeleteRange { reply, .. } => remaining_budget(room, &reply.prev),
+        TxnOpReply::Txn(reply) => remaining_budget_after_txn(room, reply),
     })
 }
 
@@ -177,7 +177,7 @@ fn encode(message: &impl Message) -> Result<Encoded, Status> {
     let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
     encoded.put_u8(0);
     encoded.put_u32(prefix);
-    message.encode(&mut encoded).expect("a vector has room");
+    message.encode(&mut encoded).expect("a Vec grows as needed");
     Ok(Encoded(encoded.into()))
 }
 
@@ -232,12 +232,12 @@ mod tests {
     fn endless(
         view: &View,
         steps: usize,
-        begun: &UnboundedSender<()>,
+        started: &UnboundedSender<()>,
     ) -> Option<Result<(), Rejection>> {
         if steps == STEPS {
             return None;
         }
-        begun.send(()).expect("the test waits for it");
+        started.send(()).expect("the test waits for it");
         let nothing = Range::all(KeyRange::One(Bytes::from_static(b"k")));
         (0..100_000_000).try_for_each(|_| view.range_within(steps, &nothing).map(drop)).map(Ok)
     }
@@ -247,17 +247,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_nobody_waits_for_leaves_its_place_to_others() {
-        let pool = BlockingPool { places: Arc::new(Semaphore::new(1)) };
+    async fn an_abandoned_read_releases_its_permit() {
+        let pool = BlockingPool { permits: Arc::new(Semaphore::new(1)) };
         let store = Machine::new().store();
-        let (begun, mut begins) = unbounded_channel();
-        let abandoned = pool.read(store.view(), usize::MAX, begun, endless);
+        let (started, mut starts) = unbounded_channel();
+        let abandoned = pool.read(store.view(), usize::MAX, started, endless);
         tokio::select! {
-            _ = abandoned => panic!("it has no end"),
-            begun = begins.recv() => begun.expect("it begins"),
+            _ = abandoned => panic!("the read never ends"),
+            started = starts.recv() => started.expect("the read starts"),
         }
         let next = pool.read(store.view(), usize::MAX, (), short);
         let next = tokio::time::timeout(Duration::from_secs(20), next).await;
-        next.expect("its turn comes").expect("it is read");
+        next.expect("the next read gets a permit").expect("it is read");
     }
 }

@@ -43,7 +43,7 @@ impl Lease for LeaseService {
         let Applied { revision, reply: Reply::LeaseGranted { id, ttl_seconds } } =
             self.grant(caller, LeaseId(request.id), ttl_seconds).await?
         else {
-            return Err(status::misplaced_reply());
+            return Err(status::mismatched_reply());
         };
         Ok(Response::new(LeaseGrantResponse {
             header: Some(header::at(&self.node, revision)),
@@ -87,7 +87,7 @@ impl Lease for LeaseService {
         for key in info.iter().flat_map(|info| &info.keys) {
             access.range(Right::Read, &KeyRange::One(key.clone()))?;
         }
-        self.node.check_unchanged(&caller)?;
+        self.node.check_auth_unchanged(&caller)?;
         let header = header::current(&self.node);
         Ok(Response::new(convert::lease_time_to_live_response(request.id, info, header)))
     }
@@ -102,7 +102,7 @@ impl Lease for LeaseService {
         for lease in &leases {
             self.node.check_lease(&caller, Right::Read, *lease)?;
         }
-        self.node.check_unchanged(&caller)?;
+        self.node.check_auth_unchanged(&caller)?;
         Ok(Response::new(LeaseLeasesResponse {
             header: Some(header::current(&self.node)),
             leases: leases.into_iter().map(|lease| LeaseStatus { id: lease.0 }).collect(),

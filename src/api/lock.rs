@@ -6,7 +6,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::Queues;
-use crate::concurrency::client::{self, ConnectionLife, EnterFailure, Granted};
+use crate::concurrency::client::{self, ConnectionLifetime, EnterFailure, Granted};
 use crate::concurrency::rules::{Lease0, Rules};
 use crate::node::{Failure, Node};
 use crate::pb::v3lockpb::lock_server::Lock;
@@ -15,7 +15,7 @@ use crate::types::LeaseId;
 
 use super::connection::Connection;
 use super::status::{self, Refusal, as_unknown};
-use super::{callers, convert, header, patience};
+use super::{callers, convert, deadline, header};
 
 /// Response metadata: the lease of the key, its TTL in seconds, and the fencing token.
 const LEASE_ID: &str = "holdfast-lease-id";
@@ -40,8 +40,8 @@ impl Lock for LockService {
         check_size(&self.queues.node, request.get_ref())?;
         let connection = Connection::of(request.extensions());
         let client = connection.peer_text();
-        let until = patience::wait_until(request.metadata(), request.extensions());
-        let keep_while = lease0_life(self.queues.rules, &request);
+        let until = deadline::wait_until(request.metadata(), request.extensions());
+        let keep_while = lease0_lifetime(self.queues.rules, &request);
         let caller = callers::caller(&self.queues.node, request.metadata()).await;
         let caller = caller.map_err(as_unknown)?;
         let request = request.into_inner();
@@ -59,7 +59,7 @@ impl Lock for LockService {
         let (granted, undo) =
             client::enter(&self.queues, enter).await.map_err(|failure| match failure {
                 EnterFailure::Expired => Refusal::SessionExpired.into(),
-                failure => entering(failure),
+                failure => enter_error(failure),
             })?;
         let header = Some(header::at(&self.queues.node, granted.revision));
         let mut response = Response::new(LockResponse { header, key: granted.key.clone() });
@@ -92,12 +92,12 @@ impl Lock for LockService {
 
 /// Rejects a request that is larger than the cluster allows.
 pub(super) fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
-    let most = node.limits().max_request_bytes;
-    convert::check_size(request.encoded_len(), most).map_err(as_unknown)
+    let max = node.limits().max_request_bytes;
+    convert::check_size(request.encoded_len(), max).map_err(as_unknown)
 }
 
 /// Converts errors that are the same for Lock and Campaign.
-pub(super) fn entering(failure: EnterFailure) -> Status {
+pub(super) fn enter_error(failure: EnterFailure) -> Status {
     match failure {
         EnterFailure::LeaseNotFound => status::unknown_lease(),
         // Only calls of Holdfast's own API can ask not to wait.
@@ -110,7 +110,7 @@ pub(super) fn entering(failure: EnterFailure) -> Status {
 }
 
 /// The lifetime of the caller's connection, if a lease created by the server must end with it.
-pub(super) fn lease0_life<T>(rules: Rules, request: &Request<T>) -> Option<ConnectionLife> {
+pub(super) fn lease0_lifetime<T>(rules: Rules, request: &Request<T>) -> Option<ConnectionLifetime> {
     match rules.lease0 {
         Lease0::Etcd => None,
         Lease0::Connection => Connection::of(request.extensions()).life,

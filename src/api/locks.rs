@@ -31,10 +31,10 @@ use crate::types::{KeyRange, LeaseId};
 
 use super::callers;
 use super::connection::Connection;
-use super::patience;
+use super::deadline;
 use super::status::{self, LockRefusal};
 
-use self::convert::{Moment, header};
+use self::convert::{ResponseBuilder, header};
 
 /// The maximum length of a label and of other texts that a client stores.
 const MAX_TEXT_BYTES: usize = 256;
@@ -46,7 +46,7 @@ const LIST_MAX: usize = 1_000;
 /// The maximum of concurrent Hold and Watch streams on one member.
 const MAX_STREAMS: usize = 100_000;
 /// How long a new Hold stream may take to send its first message.
-const OPEN_PATIENCE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct LocksService {
     queues: Queues,
@@ -66,8 +66,8 @@ impl LocksService {
         Ok(permit)
     }
 
-    fn moment(&self) -> Moment<'_> {
-        Moment { node: &self.queues.node }
+    fn responses(&self) -> ResponseBuilder<'_> {
+        ResponseBuilder { node: &self.queues.node }
     }
 }
 
@@ -109,14 +109,14 @@ async fn reader_of(
 }
 
 pub(super) fn unchanged(node: &Node, caller: &Caller) -> Result<(), Status> {
-    node.check_unchanged(caller).map_err(status::own_api_status)
+    node.check_auth_unchanged(caller).map_err(status::own_api_status)
 }
 
 /// Rejects a request that is larger than the cluster allows.
 fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
-    let most = node.limits().max_request_bytes;
-    if request.encoded_len() > most {
-        return Err(LockRefusal::RequestTooLarge { most }.into());
+    let max = node.limits().max_request_bytes;
+    if request.encoded_len() > max {
+        return Err(LockRefusal::RequestTooLarge { max }.into());
     }
     Ok(())
 }
@@ -137,7 +137,7 @@ pub(super) fn checked_name(name: Bytes) -> Result<Bytes, Status> {
 
 fn checked_text(what: &'static str, text: String) -> Result<String, Status> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(LockRefusal::TextTooLong { what, most: MAX_TEXT_BYTES }.into());
+        return Err(LockRefusal::TextTooLong { what, max: MAX_TEXT_BYTES }.into());
     }
     Ok(text)
 }
@@ -150,7 +150,7 @@ fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     match ttl_seconds {
         0 => Ok(SESSION_TTL_SECONDS),
         1..=MAX_TTL_SECONDS => Ok(ttl_seconds),
-        _ => Err(LockRefusal::Ttl { most: MAX_TTL_SECONDS }.into()),
+        _ => Err(LockRefusal::Ttl { max: MAX_TTL_SECONDS }.into()),
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) fn own(owner: String, ttl_seconds: i64) -> Result<HoldfastOptions, St
     })
 }
 
-pub(super) fn wait_of(wait_ms: Option<i64>) -> Wait {
+pub(super) fn parse_wait(wait_ms: Option<i64>) -> Wait {
     match wait_ms {
         Some(0) => Wait::Not,
         Some(ms) if ms > 0 => Wait::For(Duration::from_millis(ms.unsigned_abs())),
@@ -182,7 +182,7 @@ impl Locks for LocksService {
     ) -> Result<Response<pb::AcquireResponse>, Status> {
         let connection = Connection::of(request.extensions());
         let client = connection.peer_text();
-        let until = patience::wait_until(request.metadata(), request.extensions());
+        let until = deadline::wait_until(request.metadata(), request.extensions());
         let (metadata, request) = parts(&self.queues.node, request)?;
         let own = own(request.owner, request.ttl_seconds)?;
         let own = HoldfastOptions { hold: checked_text("hold", request.hold)?, ..own };
@@ -199,12 +199,12 @@ impl Locks for LocksService {
             keep_while: None,
             options: Some(own),
         };
-        let acquired = locks::acquire(&self.queues, enter, wait_of(request.wait_ms)).await;
-        let moment = self.moment();
-        let (answer, undo) = match acquired.map_err(status::of_lock)? {
+        let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
+        let responses = self.responses();
+        let (answer, undo) = match acquired.map_err(status::from_enter_failure)? {
             Ok((granted, undo)) => {
                 let answer = pb::AcquireResponse {
-                    header: header(moment.node, granted.revision),
+                    header: header(responses.node, granted.revision),
                     granted: true,
                     token: granted.create_revision,
                     key: granted.key,
@@ -217,9 +217,9 @@ impl Locks for LocksService {
             }
             Err(not) => {
                 let answer = pb::AcquireResponse {
-                    header: moment.header(),
+                    header: responses.header(),
                     granted: false,
-                    holder: not.holder.as_ref().map(|holder| moment.place(holder, 0, not.now)),
+                    holder: not.holder.as_ref().map(|holder| responses.place(holder, 0, not.now)),
                     position: convert::count(not.ahead),
                     ..Default::default()
                 };
@@ -253,7 +253,7 @@ impl Locks for LocksService {
                 locks::release_hold(node, caller, release).await.map_err(status::own_api_status)?;
             (left == HoldReleased::Last, left == HoldReleased::Others)
         };
-        Ok(Response::new(pb::ReleaseResponse { header: self.moment().header(), released, held }))
+        Ok(Response::new(pb::ReleaseResponse { header: self.responses().header(), released, held }))
     }
 
     type HoldStream = BoxStream<'static, Result<pb::HoldResponse, Status>>;
@@ -272,7 +272,7 @@ impl Locks for LocksService {
             let _permit = permit;
             let opening = opening(&queues.node, &metadata, &mut requests, client);
             let open = tokio::select! {
-                open = tokio::time::timeout(OPEN_PATIENCE, opening) => {
+                open = tokio::time::timeout(OPEN_TIMEOUT, opening) => {
                     open.unwrap_or_else(|_| Err(LockRefusal::NotOpened.into()))
                 }
                 () = to_client.closed() => return,
@@ -280,7 +280,9 @@ impl Locks for LocksService {
             let done = match open {
                 Ok(open) => {
                     let asks = requests.filter_map(|request| async move { ask(request) }).boxed();
-                    hold::run(queues, open, asks, to_client).await.map_err(status::of_lock)
+                    hold::run(queues, open, asks, to_client)
+                        .await
+                        .map_err(status::from_enter_failure)
                 }
                 Err(refused) => Err(refused),
             };
@@ -291,7 +293,7 @@ impl Locks for LocksService {
         });
         let node = self.queues.node.clone();
         let answers = ReceiverStream::new(messages)
-            .map(move |message| Ok(Moment { node: &node }.hold_response(message)))
+            .map(move |message| Ok(ResponseBuilder { node: &node }.hold_response(message)))
             .chain(futures::stream::once(failure).filter_map(|failure| async move {
                 // Without an error the stream has ended normally.
                 failure.ok().map(Err)
@@ -309,7 +311,7 @@ impl Locks for LocksService {
         let standing = locks::check(&self.queues.node, &name, token).await;
         let standing = convert::standing(standing.map_err(status::own_api_status)?);
         unchanged(&self.queues.node, &caller)?;
-        Ok(Response::new(pb::CheckResponse { header: self.moment().header(), standing }))
+        Ok(Response::new(pb::CheckResponse { header: self.responses().header(), standing }))
     }
 
     async fn list(
@@ -327,10 +329,10 @@ impl Locks for LocksService {
         let listed = locks::list(&self.queues.node, &request.prefix, after, limit).await;
         let (states, next) = listed.map_err(status::own_api_status)?;
         unchanged(&self.queues.node, &caller)?;
-        let moment = self.moment();
+        let responses = self.responses();
         Ok(Response::new(pb::ListResponse {
-            header: moment.header(),
-            locks: states.iter().map(|state| moment.lock(state)).collect(),
+            header: responses.header(),
+            locks: states.iter().map(|state| responses.lock(state)).collect(),
             next: next.unwrap_or_default(),
         }))
     }
@@ -344,9 +346,9 @@ impl Locks for LocksService {
         let caller = reader(&self.queues.node, &metadata, &name).await?;
         let state = locks::get(&self.queues.node, &name).await.map_err(status::own_api_status)?;
         unchanged(&self.queues.node, &caller)?;
-        let moment = self.moment();
-        let lock = Some(moment.lock(&state));
-        Ok(Response::new(pb::GetResponse { header: moment.header(), lock }))
+        let responses = self.responses();
+        let lock = Some(responses.lock(&state));
+        Ok(Response::new(pb::GetResponse { header: responses.header(), lock }))
     }
 
     type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
@@ -363,7 +365,7 @@ impl Locks for LocksService {
         };
         let node = self.queues.node.clone();
         let caller = reader_of(&node, &metadata, &scope.range()).await?;
-        let watch = LockWatch::begin(&node, scope).await.map_err(status::of_lock_watch)?;
+        let watch = LockWatch::begin(&node, scope).await.map_err(status::from_watch_failure)?;
         unchanged(&node, &caller)?;
         let watching = Watching { watch, sent_synced: false, failed: false, _permit: permit };
         let answers = futures::stream::unfold(watching, move |mut watching| {
@@ -372,23 +374,23 @@ impl Locks for LocksService {
                 if watching.failed {
                     return None;
                 }
-                let moment = Moment { node: &node };
+                let responses = ResponseBuilder { node: &node };
                 let synced = watching.watch.is_synced();
                 if synced && !watching.sent_synced {
                     watching.sent_synced = true;
-                    let header = moment.header();
+                    let header = responses.header();
                     let synced = pb::WatchResponse { header, lock: None, synced: true };
                     return Some((Ok(synced), watching));
                 }
                 let mut stopping = node.stopping();
                 let next = tokio::select! {
-                    next = watching.watch.next(&node) => next.map_err(status::of_lock_watch),
+                    next = watching.watch.next(&node) => next.map_err(status::from_watch_failure),
                     () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
                 };
                 watching.failed = next.is_err();
                 let answer = next.map(|state: LockState| {
-                    let lock = Some(moment.lock(&state));
-                    pb::WatchResponse { header: moment.header(), lock, synced: false }
+                    let lock = Some(responses.lock(&state));
+                    pb::WatchResponse { header: responses.header(), lock, synced: false }
                 });
                 Some((answer, watching))
             }
@@ -415,13 +417,13 @@ impl Locks for LocksService {
             let refusal = if token == 0 { LockRefusal::NotHeld } else { LockRefusal::StaleToken };
             return Err(refusal.into());
         };
-        let moment = self.moment();
+        let responses = self.responses();
         let now = self.queues.node.cluster_time();
         Ok(Response::new(pb::RequestReleaseResponse {
-            header: moment.header(),
+            header: responses.header(),
             token: asked.token,
             told: asked.delivered,
-            holder: asked.holder.as_ref().map(|holder| moment.place(holder, 0, now)),
+            holder: asked.holder.as_ref().map(|holder| responses.place(holder, 0, now)),
         }))
     }
 
@@ -455,7 +457,7 @@ impl Locks for LocksService {
             lock = %name.escape_ascii(), fence, by = force.by, reason = force.reason, client, user,
             "a lock was released by force"
         );
-        Ok(Response::new(pb::ForceReleaseResponse { header: self.moment().header() }))
+        Ok(Response::new(pb::ForceReleaseResponse { header: self.responses().header() }))
     }
 }
 
@@ -471,7 +473,7 @@ pub(super) async fn released(
     // The variable is named `fence` because the log hides fields that are called tokens.
     let fence = release.release.token;
     let released = locks::release(node, caller, release).await.map_err(status::own_api_status)?;
-    if released == Released::OfAnother {
+    if released == Released::OwnedByOther {
         tracing::warn!(
             lock = %name.escape_ascii(), fence, client, user,
             "a lock was released by another client than its holder"
@@ -495,7 +497,7 @@ async fn opening(
     requests: &mut Streaming<pb::HoldRequest>,
     client: String,
 ) -> Result<hold::Open, Status> {
-    let first = requests.message().await.map_err(status::of_stream)?;
+    let first = requests.message().await.map_err(status::from_stream_error)?;
     let Some(HoldAsk::Open(open)) = first.and_then(|first| first.request) else {
         return Err(LockRefusal::NotOpened.into());
     };
@@ -508,7 +510,7 @@ async fn opening(
         ttl_seconds: checked_ttl(open.ttl_seconds)?,
         owner: checked_text("owner", open.owner)?,
         client,
-        wait: wait_of(open.wait_ms),
+        wait: parse_wait(open.wait_ms),
     })
 }
 

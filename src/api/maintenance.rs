@@ -19,7 +19,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::types::MemberId;
 
-use super::convert::{self, AlarmAsked};
+use super::convert::{self, AlarmOperation};
 use super::status::{self, Refusal};
 use super::timings::Timings;
 use super::{ETCD_VERSION, callers, cluster_version, header};
@@ -49,7 +49,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<AlarmResponse>, Status> {
         let caller = callers::caller(&self.node, request.metadata()).await?;
         match convert::alarm(request.get_ref())? {
-            AlarmAsked::List(name) => {
+            AlarmOperation::List(name) => {
                 caller.check_user()?;
                 self.node.read_barrier().await?;
                 let header = header::current(&self.node);
@@ -58,17 +58,17 @@ impl Maintenance for MaintenanceService {
                 let alarms = self.node.alarms().into_iter().filter(is_asked);
                 Ok(Response::new(convert::alarm_response(alarms, header)))
             }
-            AlarmAsked::Nothing => {
+            AlarmOperation::Nothing => {
                 caller.check_admin()?;
                 self.node.read_barrier().await?;
                 let header = header::current(&self.node);
                 Ok(Response::new(convert::alarm_response([], header)))
             }
-            AlarmAsked::Change(action) => {
+            AlarmOperation::Change(action) => {
                 let Applied { revision, reply: Reply::Alarm(alarm) } =
                     self.node.propose_for(caller, Command::Alarm(action)).await?
                 else {
-                    return Err(status::misplaced_reply());
+                    return Err(status::mismatched_reply());
                 };
                 let header = header::at(&self.node, revision);
                 Ok(Response::new(convert::alarm_response(alarm, header)))
@@ -90,8 +90,8 @@ impl Maintenance for MaintenanceService {
         let member = self.node.status();
         let leaderless = member.leader.is_none();
         let no_leader = || Status::from(Refusal::NoLeader).message().to_owned();
-        let alarms = self.node.alarms().into_iter().map(status::of_alarm);
-        let disk = status::of_disk(self.node.disk());
+        let alarms = self.node.alarms().into_iter().map(status::alarm_text);
+        let disk = status::disk_error_text(self.node.disk());
         let errors = leaderless.then(no_leader).into_iter().chain(alarms).chain(disk).collect();
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(Response::new(StatusResponse {
@@ -117,9 +117,9 @@ impl Maintenance for MaintenanceService {
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
-        let (begun, _under_way) = (self.timings.now(), self.timings.defragmenting.enter());
+        let (started_at, _in_flight) = (self.timings.now(), self.timings.defragmenting.enter());
         self.node.flush_state().await?;
-        self.timings.defragmentations.observe(self.timings.since(begun));
+        self.timings.defragmentations.observe(self.timings.since(started_at));
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
@@ -127,9 +127,9 @@ impl Maintenance for MaintenanceService {
     /// read now, which does not.
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
-        let begun = self.timings.now();
+        let started_at = self.timings.now();
         let hashed = self.node.hash_kv(0).await?;
-        self.timings.hashes.observe(self.timings.since(begun));
+        self.timings.hashes.observe(self.timings.since(started_at));
         Ok(Response::new(HashResponse {
             header: Some(header::current(&self.node)),
             hash: hashed.hash,
@@ -142,9 +142,9 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<HashKvResponse>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
         let revision = request.into_inner().revision;
-        let begun = self.timings.now();
+        let started_at = self.timings.now();
         let hashed = self.node.hash_kv(revision).await?;
-        self.timings.hashes_by_revision.observe(self.timings.since(begun));
+        self.timings.hashes_by_revision.observe(self.timings.since(started_at));
         Ok(Response::new(HashKvResponse {
             header: Some(header::current(&self.node)),
             hash: hashed.hash,
@@ -161,12 +161,12 @@ impl Maintenance for MaintenanceService {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
-        let (timings, begun) = (self.timings.clone(), self.timings.now());
+        let (timings, started_at) = (self.timings.clone(), self.timings.now());
         let pieces = self.saves.begin(&self.node)?;
         let answers = pieces.map(move |piece| {
             let piece = piece?;
             if piece.remaining_bytes == 0 {
-                timings.note_snapshot(begun);
+                timings.record_snapshot(started_at);
             }
             Ok(SnapshotResponse {
                 header: None,
@@ -204,7 +204,7 @@ impl Maintenance for MaintenanceService {
                 check_downgrade(&request.version)?;
                 Err(status::downgrade_not_enabled())
             }
-            // There is never one to cancel, which is no error.
+            // There is never one to cancel, which is not an error.
             Ok(DowngradeAction::Cancel) => Ok(Response::new(self.cluster_version())),
             Err(_) => Err(status::unknown_downgrade_action()),
         }
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_downgrade_goes_to_the_release_before() {
+    fn a_downgrade_targets_the_previous_release() {
         let refused = |target| check_downgrade(target).err().map(|it| it.message().to_owned());
         for target in ["3.6", "3.6.0", "3.6.9", "3.6.0-rc.1"] {
             assert_eq!(refused(target), None, "{target}");

@@ -144,8 +144,8 @@ fn store(page: &mut Page, node: &Node, calls: &Calls, facts: &Facts) {
     let name = "etcd_mvcc_db_open_read_transactions";
     let help = "Reads, snapshots and backups that keep compacted history in memory.";
     page.gauge(name, help, facts.history_holds);
-    let of_kv = |method| calls.handled_well("etcdserverpb.KV", method);
-    let ranges = meters.ranges.get() + of_kv("Range") + of_kv("RangeStream");
+    let kv_calls = |method| calls.succeeded_calls("etcdserverpb.KV", method);
+    let ranges = meters.ranges.get() + kv_calls("Range") + kv_calls("RangeStream");
     page.counter("etcd_mvcc_range_total", "Ranges read.", ranges);
     let counters = [
         ("etcd_mvcc_put_total", "Puts applied.", &meters.puts),

@@ -15,6 +15,7 @@ pub mod connection;
 mod contention;
 pub mod convert;
 pub mod cors;
+mod deadline;
 pub mod dispatch;
 pub mod election;
 pub mod elections;
@@ -34,7 +35,6 @@ pub mod locks;
 pub mod maintenance;
 pub mod metrics;
 mod packed_events;
-mod patience;
 mod poll_on_wake;
 pub mod range_stream;
 mod recipes;
@@ -139,7 +139,7 @@ impl Api {
     }
 
     /// The same services for separate ports: gRPC, and plain HTTP.
-    pub fn apart(&self) -> (Dispatch<ClientServices>, Router) {
+    pub fn split_services(&self) -> (Dispatch<ClientServices>, Router) {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
         let nothing = unread_body::discard(Router::new().fallback(gate::unknown));

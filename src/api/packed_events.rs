@@ -13,7 +13,7 @@ use crate::types::Revision;
 const EVENTS_KEPT: usize = 256;
 
 /// Larger events are encoded for each stream. This limits the cache to 1 MiB.
-const LARGEST_KEPT_BYTES: usize = 4096;
+const MAX_KEPT_BYTES: usize = 4096;
 
 /// The most recent events in encoded form. A member has one such cache.
 pub struct PackedEvents {
@@ -52,7 +52,7 @@ fn pack_one(kept: &mut [Option<Kept>], event: &Event) -> Bytes {
         return kept.packed.clone();
     }
     let packed = pack(&convert(event));
-    if packed.len() <= LARGEST_KEPT_BYTES {
+    if packed.len() <= MAX_KEPT_BYTES {
         kept[place] = Some(Kept { revision, with_prev, packed: packed.clone() });
     }
     packed
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_was_packed_before_each_event_comes_as_itself() {
+    fn the_cache_never_returns_another_event() {
         let events = PackedEvents::default();
         let kept = EVENTS_KEPT as i64;
         let all = [
@@ -107,7 +107,7 @@ mod tests {
             event(6, 1, 3, false),
             event(7, 1, 3, false),
             event(7, 0, 3, false),
-            event(8, 0, LARGEST_KEPT_BYTES, false),
+            event(8, 0, MAX_KEPT_BYTES, false),
         ];
         for _ in 0..2 {
             let packed = events.pack(&all);
@@ -122,9 +122,9 @@ mod tests {
         let first = events.pack(&[event(7, 0, 3, false)]);
         let second = events.pack(&[event(7, 0, 3, false)]);
         assert_eq!(first[0].as_ptr(), second[0].as_ptr());
-        let large = event(8, 0, LARGEST_KEPT_BYTES, false);
+        let large = event(8, 0, MAX_KEPT_BYTES, false);
         events.pack(&[large]);
         let kept = events.kept.lock().expect("no thread panicked");
-        assert!(kept.iter().flatten().all(|kept| kept.packed.len() <= LARGEST_KEPT_BYTES));
+        assert!(kept.iter().flatten().all(|kept| kept.packed.len() <= MAX_KEPT_BYTES));
     }
 }

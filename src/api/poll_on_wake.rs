@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_is_asked_once_for_each_time_that_it_woke() {
+    async fn a_stream_is_polled_once_per_wake_up() {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let mut asked = 0;
         let inner = futures::stream::poll_fn(|context| {

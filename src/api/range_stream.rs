@@ -97,7 +97,7 @@ mod tests {
 
     /// The maximum of pages between the server and the test's reader: one is being sent, one is in the server's
     /// buffer, and one may have been received but not read.
-    const MOST_IN_FLIGHT: usize = 3;
+    const MAX_IN_FLIGHT: usize = 3;
 
     /// The initial flow-control window of HTTP/2, which is smaller than a page.
     const WINDOW_BYTES: u32 = 65_535;
@@ -230,7 +230,7 @@ mod tests {
         let revision = 1 + KEYS as i64 / 1_000;
         let mut client = fixture.serve().await;
         let mut stream = client.range_stream(everything()).await.unwrap().into_inner();
-        let (mut keys, mut messages, mut most) = (0, 0, 0);
+        let (mut keys, mut messages, mut max) = (0, 0, 0);
         let mut last = None;
         while let Some(part) = next(&mut stream).await {
             assert_eq!(last, None, "nothing follows the last part");
@@ -250,16 +250,16 @@ mod tests {
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
-            most = most.max(fixture.made.load(Ordering::SeqCst) - messages);
+            max = max.max(fixture.made.load(Ordering::SeqCst) - messages);
         }
         assert_eq!(keys, KEYS);
         assert_eq!(last, Some((revision, false, KEYS as i64)));
         assert!(messages > 50, "{messages}");
-        assert!(most <= MOST_IN_FLIGHT, "{most} pages were made ahead of the reader");
+        assert!(max <= MAX_IN_FLIGHT, "{max} pages were made ahead of the reader");
     }
 
     #[tokio::test]
-    async fn a_limit_ends_the_stream_and_the_last_part_tells_what_it_left_out() {
+    async fn a_limit_ends_the_stream_and_the_last_part_reports_the_remainder() {
         let (fixture, _endings) = Fixture::new();
         fixture.put(0..25, PAGE_BYTES / 4);
         let mut client = fixture.serve().await;
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pairs_in_another_order_come_in_pieces_too() {
+    async fn sorted_pairs_are_streamed_in_parts_too() {
         let (fixture, _endings) = Fixture::new();
         fixture.put(0..9, PAGE_BYTES / 3);
         let view = fixture.machine.lock().unwrap().0.store().view();
@@ -317,13 +317,13 @@ mod tests {
         let status = loop {
             match stream.message().await {
                 Ok(Some(_)) => read += 1,
-                Ok(None) => panic!("the stream ended well after {read} parts"),
+                Ok(None) => panic!("the stream ended without an error after {read} parts"),
                 Err(status) => break status,
             }
         };
         assert_eq!(status.code(), Code::OutOfRange);
         assert_eq!(status.message(), "etcdserver: mvcc: required revision has been compacted");
-        assert!(read <= 1 + MOST_IN_FLIGHT, "{read}");
+        assert!(read <= 1 + MAX_IN_FLIGHT, "{read}");
     }
 
     #[tokio::test]
@@ -335,11 +335,11 @@ mod tests {
         assert!(next(&mut stream).await.is_some());
         drop(stream);
         endings.recv().await.unwrap();
-        assert!(fixture.made.load(Ordering::SeqCst) <= 1 + MOST_IN_FLIGHT);
+        assert!(fixture.made.load(Ordering::SeqCst) <= 1 + MAX_IN_FLIGHT);
     }
 
     #[tokio::test]
-    async fn what_takes_all_pairs_to_answer_is_refused() {
+    async fn queries_that_need_all_pairs_at_once_are_refused() {
         let (fixture, _endings) = Fixture::new();
         let mut client = fixture.serve().await;
         let order = RangeRequest { sort_order: 2, ..everything() };

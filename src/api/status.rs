@@ -41,13 +41,13 @@ pub enum Refusal {
     Learner,
     /// The same for Holdfast's own services, whose clients interpret FAILED_PRECONDITION as the end of a
     /// session.
-    LearnerHoldsNothing,
+    LearnerUnavailable,
     /// A request to grant a permission that contains none.
     PermissionNotGiven,
     /// A waiter reached the front of the queue, but its key or lease no longer exists.
     SessionExpired,
     /// An election without a leader.
-    NobodyElected,
+    NoElectionLeader,
     /// A proclamation by a client that is not the leader.
     NotElected,
     /// A proclamation or resignation without a leader key.
@@ -58,7 +58,7 @@ impl Refusal {
     /// The error for a call to `service` on a learner.
     pub fn on_learner(service: &str) -> Refusal {
         if service.starts_with("holdfast.") {
-            Refusal::LearnerHoldsNothing
+            Refusal::LearnerUnavailable
         } else {
             Refusal::Learner
         }
@@ -91,14 +91,14 @@ impl From<Refusal> for Status {
             Refusal::Learner => {
                 (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")
             }
-            Refusal::LearnerHoldsNothing => {
+            Refusal::LearnerUnavailable => {
                 (Code::Unavailable, "etcdserver: rpc not supported for learner")
             }
             Refusal::PermissionNotGiven => {
                 (Code::InvalidArgument, "etcdserver: permission not given")
             }
             Refusal::SessionExpired => (Code::Unknown, "mutex: session is expired"),
-            Refusal::NobodyElected => (Code::Unknown, "election: no leader"),
+            Refusal::NoElectionLeader => (Code::Unknown, "election: no leader"),
             Refusal::NotElected => (Code::Unknown, "election: not leader"),
             Refusal::LeaderMissing => (Code::Unknown, "\"leader\" field must be provided"),
         };
@@ -182,8 +182,8 @@ impl From<LoginFailure> for Status {
 impl From<PasswordFailure> for Status {
     fn from(failure: PasswordFailure) -> Status {
         match failure {
-            PasswordFailure::TooLong { most_bytes } => {
-                Status::unknown(format!("bcrypt: password length exceeds {most_bytes} bytes"))
+            PasswordFailure::TooLong { max_bytes } => {
+                Status::unknown(format!("bcrypt: password length exceeds {max_bytes} bytes"))
             }
             PasswordFailure::Failed(failure) => failure.into(),
         }
@@ -219,7 +219,7 @@ impl From<Rejection> for Status {
             Rejection::TooManyAlarms(_) => {
                 (Code::ResourceExhausted, "holdfast: too many alarms are raised")
             }
-            Rejection::TooManyHolds(most) => return LockRefusal::TooManyHolds(most).into(),
+            Rejection::TooManyHolds(max) => return LockRefusal::TooManyHolds(max).into(),
             Rejection::Auth(refusal) => return refusal.into(),
         };
         Status::new(code, text)
@@ -230,7 +230,7 @@ impl From<Rejection> for Status {
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// The text in a Status response about a disk with little free space.
-pub fn of_disk(disk: DiskState) -> Option<String> {
+pub fn disk_error_text(disk: DiskState) -> Option<String> {
     let what = match disk.room {
         Room::Enough => return None,
         Room::Low => "nearly full, writes are refused",
@@ -325,13 +325,13 @@ pub enum LockRefusal {
     EmptyName,
     TextTooLong {
         what: &'static str,
-        most: usize,
+        max: usize,
     },
     Ttl {
-        most: i64,
+        max: i64,
     },
     RequestTooLarge {
-        most: usize,
+        max: usize,
     },
     NoToken,
     NoReason,
@@ -346,7 +346,7 @@ pub enum LockRefusal {
     LeaseNotFound,
     TooManyStreams(usize),
     TooManyLocks(usize),
-    /// Too many holds of one place, by its client's count.
+    /// Too many reentrant holds of one lock.
     TooManyHolds(usize),
     TooManyRequests,
     /// The NOSPACE alarm is raised.
@@ -367,16 +367,16 @@ impl From<LockRefusal> for Status {
     fn from(refusal: LockRefusal) -> Status {
         let (code, text) = match refusal {
             LockRefusal::EmptyName => (Code::InvalidArgument, "the name is empty"),
-            LockRefusal::TextTooLong { what, most } => {
-                let text = format!("holdfast: {what} is longer than {most} bytes");
+            LockRefusal::TextTooLong { what, max } => {
+                let text = format!("holdfast: {what} is longer than {max} bytes");
                 return Status::invalid_argument(text);
             }
-            LockRefusal::Ttl { most } => {
-                let text = format!("holdfast: the TTL is not between 1 and {most} seconds");
+            LockRefusal::Ttl { max } => {
+                let text = format!("holdfast: the TTL is not between 1 and {max} seconds");
                 return Status::invalid_argument(text);
             }
-            LockRefusal::RequestTooLarge { most } => {
-                let text = format!("holdfast: the request is larger than {most} bytes");
+            LockRefusal::RequestTooLarge { max } => {
+                let text = format!("holdfast: the request is larger than {max} bytes");
                 return Status::invalid_argument(text);
             }
             LockRefusal::NoToken => (Code::InvalidArgument, "a token is a positive number"),
@@ -389,15 +389,15 @@ impl From<LockRefusal> for Status {
                 "the session ended: its key or its lease is gone, or the key is another's",
             ),
             LockRefusal::LeaseNotFound => (Code::NotFound, "lease not found"),
-            LockRefusal::TooManyStreams(most) => {
-                return Status::resource_exhausted(format!("holdfast: more than {most} streams"));
+            LockRefusal::TooManyStreams(max) => {
+                return Status::resource_exhausted(format!("holdfast: more than {max} streams"));
             }
-            LockRefusal::TooManyLocks(most) => {
-                let text = format!("holdfast: more than {most} locks; watch a longer prefix");
+            LockRefusal::TooManyLocks(max) => {
+                let text = format!("holdfast: more than {max} locks; watch a longer prefix");
                 return Status::resource_exhausted(text);
             }
-            LockRefusal::TooManyHolds(most) => {
-                return Status::resource_exhausted(format!("holdfast: more than {most} holds"));
+            LockRefusal::TooManyHolds(max) => {
+                return Status::resource_exhausted(format!("holdfast: more than {max} holds"));
             }
             LockRefusal::TooManyRequests => (Code::ResourceExhausted, "too many requests"),
             LockRefusal::NoSpace => {
@@ -421,13 +421,13 @@ pub fn own_api_status(failure: Failure) -> Status {
     Status::from(match failure {
         Failure::Rejected(Rejection::LeaseNotFound(_)) => LockRefusal::LeaseNotFound,
         Failure::Rejected(Rejection::Detached(_)) => LockRefusal::SessionEnded,
-        Failure::Rejected(Rejection::TooManyHolds(most)) => LockRefusal::TooManyHolds(most),
+        Failure::Rejected(Rejection::TooManyHolds(max)) => LockRefusal::TooManyHolds(max),
         Failure::Rejected(Rejection::NoSpace) => LockRefusal::NoSpace,
         Failure::Rejected(Rejection::Corrupt) => LockRefusal::Corrupt,
         Failure::InvalidToken
         | Failure::RequestTooLarge
         | Failure::Rejected(Rejection::Auth(_)) => {
-            return own_words(failure);
+            return with_holdfast_prefix(failure);
         }
         Failure::Rejected(_) => LockRefusal::Internal,
         Failure::NoLeader => LockRefusal::NoLeader,
@@ -441,14 +441,14 @@ pub fn own_api_status(failure: Failure) -> Status {
 }
 
 /// Converts one of etcd's errors into an error of Holdfast's own services.
-fn own_words(failure: Failure) -> Status {
+fn with_holdfast_prefix(failure: Failure) -> Status {
     let status = Status::from(failure);
     let text = status.message();
     Status::new(status.code(), format!("holdfast: {}", text.trim_start_matches("etcdserver: ")))
 }
 
 /// Converts an error of taking a lock.
-pub fn of_lock(failure: EnterFailure) -> Status {
+pub fn from_enter_failure(failure: EnterFailure) -> Status {
     match failure {
         EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
         EnterFailure::Expired => LockRefusal::SessionEnded.into(),
@@ -460,9 +460,9 @@ pub fn of_lock(failure: EnterFailure) -> Status {
 }
 
 /// Converts an error of watching locks.
-pub fn of_lock_watch(failure: WatchFailure) -> Status {
+pub fn from_watch_failure(failure: WatchFailure) -> Status {
     match failure {
-        WatchFailure::TooManyLocks(most) => LockRefusal::TooManyLocks(most).into(),
+        WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
         WatchFailure::Failed(failure) => own_api_status(failure),
     }
 }
@@ -483,8 +483,8 @@ pub fn malformed_fence(reason: &str) -> Status {
     Status::invalid_argument(format!("holdfast: malformed fence, expected NAME=TOKEN: {reason}"))
 }
 
-pub fn too_many_fences(most: usize) -> Status {
-    Status::invalid_argument(format!("holdfast: more than {most} fences"))
+pub fn too_many_fences(max: usize) -> Status {
+    Status::invalid_argument(format!("holdfast: more than {max} fences"))
 }
 
 /// Downgrades need no preparation: members can return to the earlier release until the cluster version rises.
@@ -497,7 +497,7 @@ pub fn downgrade_not_enabled() -> Status {
 }
 
 /// An alarm in the format of a Status response, including etcd's trailing space.
-pub fn of_alarm(alarm: Alarm) -> String {
+pub fn alarm_text(alarm: Alarm) -> String {
     format!("memberID:{} alarm:{}", alarm.member.0, convert::alarm_name(alarm.kind))
 }
 
@@ -526,15 +526,15 @@ pub fn unknown_alarm_action(action: i32) -> Status {
 }
 
 /// The machine returned the reply of another command, which is a bug in Holdfast.
-pub fn misplaced_reply() -> Status {
+pub fn mismatched_reply() -> Status {
     Status::internal("holdfast: the reply does not match the command")
 }
 
 /// A response that exceeds the length field of gRPC.
 pub fn too_large_to_send(bytes: usize) -> Status {
-    let most = u32::MAX;
+    let max = u32::MAX;
     Status::resource_exhausted(format!(
-        "holdfast: the response has {bytes} bytes; the limit is {most}"
+        "holdfast: the response has {bytes} bytes; the limit is {max}"
     ))
 }
 
@@ -573,8 +573,8 @@ pub fn malformed_json(reason: String) -> Status {
     Status::invalid_argument(reason)
 }
 
-pub fn too_much_json(most_bytes: usize) -> Status {
-    Status::resource_exhausted(format!("holdfast: JSON of more than {most_bytes} bytes"))
+pub fn json_too_large(max_bytes: usize) -> Status {
+    Status::resource_exhausted(format!("holdfast: JSON of more than {max_bytes} bytes"))
 }
 
 /// An invalid timeout header.
@@ -585,7 +585,7 @@ pub fn malformed_timeout(text: &HeaderValue) -> Status {
 
 /// The error of etcd's gRPC library that corresponds to an error created by tonic. `None` if both are the same
 /// or `status` was not created by tonic.
-pub fn instead_of_tonic(status: &Status) -> Option<Status> {
+pub fn translate_tonic_error(status: &Status) -> Option<Status> {
     // A message above the receive limit. If a newer release of tonic changes this text, the tests of `gate`
     // fail.
     if status.code() != Code::OutOfRange || !status.message().contains("message length too large") {
@@ -602,21 +602,21 @@ pub fn instead_of_tonic(status: &Status) -> Option<Status> {
 }
 
 /// Converts the `status` with which tonic has ended a stream of requests into etcd's error.
-pub fn of_stream(status: Status) -> Status {
-    instead_of_tonic(&status).unwrap_or(status)
+pub fn from_stream_error(status: Status) -> Status {
+    translate_tonic_error(&status).unwrap_or(status)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn said(status: impl Into<Status>) -> (Code, String) {
+    fn code_and_message(status: impl Into<Status>) -> (Code, String) {
         let status = status.into();
         (status.code(), status.message().to_owned())
     }
 
     #[test]
-    fn a_rejection_is_told_alike_alone_and_inside_a_failure() {
+    fn a_rejection_has_the_same_status_when_wrapped_in_a_failure() {
         for rejection in [
             Rejection::Compacted { requested: 1, oldest: 2 },
             Rejection::FutureRevision { requested: 3, current: 2 },
@@ -627,10 +627,13 @@ mod tests {
             Rejection::NoSpace,
             Rejection::Corrupt,
         ] {
-            assert_eq!(said(rejection.clone()), said(Failure::Rejected(rejection)));
+            assert_eq!(
+                code_and_message(rejection.clone()),
+                code_and_message(Failure::Rejected(rejection))
+            );
         }
         assert_eq!(
-            said(Failure::Rejected(Rejection::Compacted { requested: 1, oldest: 2 })),
+            code_and_message(Failure::Rejected(Rejection::Compacted { requested: 1, oldest: 2 })),
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted".into())
         );
     }
@@ -638,13 +641,13 @@ mod tests {
     #[test]
     fn locks_keep_the_text_and_lose_the_code() {
         assert_eq!(
-            said(as_unknown(Rejection::LeaseNotFound(LeaseId(7)))),
+            code_and_message(as_unknown(Rejection::LeaseNotFound(LeaseId(7)))),
             (Code::Unknown, "etcdserver: requested lease not found".into())
         );
     }
 
     #[test]
-    fn unknown_paths_are_told_apart() {
+    fn unknown_paths_have_distinct_errors() {
         let text = |path, served| unknown_path(path, served).message().to_owned();
         assert_eq!(text("/a.B/C", Some("a.B")), "unknown method C for service a.B");
         assert_eq!(text("/a.B/C", None), "unknown service a.B");

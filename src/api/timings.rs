@@ -42,13 +42,13 @@ impl Timings {
         self.clock.monotonic()
     }
 
-    pub fn since(&self, begun: Duration) -> Duration {
-        self.now().saturating_sub(begun)
+    pub fn since(&self, started_at: Duration) -> Duration {
+        self.now().saturating_sub(started_at)
     }
 
     /// Notes a snapshot that a client has received to the end.
-    pub fn note_snapshot(&self, begun: Duration) {
-        self.snapshots.observe(self.since(begun));
+    pub fn record_snapshot(&self, started_at: Duration) {
+        self.snapshots.observe(self.since(started_at));
         self.last_snapshot.store(self.clock.wall_ms() / 1_000, Ordering::Relaxed);
     }
 

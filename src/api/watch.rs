@@ -36,7 +36,7 @@ use crate::watch::{CreateError, Delivery, Hub, WatchSpec, WatchStream};
 const RESPONSE_BYTES: usize = 1 << 20;
 
 /// How many events are encoded without yielding to other tasks. Only large revisions contain more.
-const PACKED_AT_ONCE: usize = 4_096;
+const EVENTS_PER_YIELD: usize = 4_096;
 
 /// The size limit of a fragment is `--max-request-bytes` plus this, like the limit of a message.
 const FRAGMENT_EXTRA_BYTES: usize = 512 << 10;
@@ -150,17 +150,17 @@ where
                 return Ok(answer);
             }
             // The connection requests the next response after it has sent the previous one.
-            if let Some((sent, begun)) = self.sending.take() {
-                self.service.send_times.observe(sent, begun.elapsed());
+            if let Some((sent, started_at)) = self.sending.take() {
+                self.service.send_times.observe(sent, started_at.elapsed());
             }
             // Requests have priority, so that a cancellation works however many events are pending.
             tokio::select! {
                 biased;
                 request = next_request(&mut self.requests) => match request {
                     Some(request) => {
-                        let begun = Instant::now();
-                        self.take_request(request.map_err(status::of_stream)?);
-                        self.sending = (!self.answers.is_empty()).then_some((Sent::Control, begun));
+                        let started_at = Instant::now();
+                        self.take_request(request.map_err(status::from_stream_error)?);
+                        self.sending = (!self.answers.is_empty()).then_some((Sent::Control, started_at));
                     }
                     None => self.requests = None,
                 },
@@ -266,7 +266,7 @@ where
             .contains(&id)
             .then(|| self.service.max_request_bytes + FRAGMENT_EXTRA_BYTES);
         let mut packed = Vec::with_capacity(events.len());
-        for some in events.chunks(PACKED_AT_ONCE) {
+        for some in events.chunks(EVENTS_PER_YIELD) {
             if !packed.is_empty() {
                 // Lets other tasks run.
                 tokio::task::yield_now().await;
@@ -363,7 +363,7 @@ impl Packed {
                 bytes = 0;
             }
             bytes += event.len();
-            pieces.last_mut().expect("there is always one").push(event);
+            pieces.last_mut().expect("the list starts with one piece").push(event);
         }
         pieces
     }

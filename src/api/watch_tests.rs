@@ -92,7 +92,7 @@ impl Call {
     }
 
     async fn next(&mut self) -> WatchResponse {
-        within(self.responses.message()).await.unwrap().expect("the stream goes on")
+        within(self.responses.message()).await.unwrap().expect("the stream is open")
     }
 
     async fn end(&mut self) -> Status {
@@ -217,7 +217,7 @@ async fn refused_watches_are_created_and_canceled_at_once() {
         refused(2, "rpc error: code = PermissionDenied desc = etcdserver: permission denied")
     );
     server.fixture.put("a", "2");
-    assert_eq!(events(&call.next().await), ["3 a"], "the watches before live on");
+    assert_eq!(events(&call.next().await), ["3 a"], "earlier watches are unaffected");
 }
 
 #[tokio::test]
@@ -277,7 +277,7 @@ async fn unknown_filters_are_ignored() {
 }
 
 #[tokio::test]
-async fn progress_of_the_stream_is_for_no_watch() {
+async fn stream_progress_has_no_watch_id() {
     let mut server = Server::new();
     let mut call = server.call().await;
     call.ask_for_progress();
@@ -290,7 +290,7 @@ async fn progress_of_the_stream_is_for_no_watch() {
 }
 
 #[tokio::test]
-async fn the_time_of_sending_counts_by_what_was_sent() {
+async fn send_times_are_recorded_by_response_kind() {
     let mut server = Server::new();
     let mut call = server.call().await;
     call.create(on("a")).await;
@@ -321,7 +321,7 @@ async fn progress_of_a_watch_has_its_id() {
 }
 
 #[tokio::test]
-async fn events_go_on_after_the_client_half_closed() {
+async fn events_continue_after_the_client_half_closes() {
     let mut server = Server::new();
     let mut call = server.call().await;
     call.create(on("a")).await;
@@ -345,7 +345,7 @@ async fn streams_end_when_the_member_stops() {
 }
 
 #[tokio::test]
-async fn a_call_that_goes_away_takes_its_watches_along() {
+async fn a_dropped_call_cancels_its_watches() {
     let server = Server::new();
     let mut call = server.call().await;
     call.create(on("a")).await;

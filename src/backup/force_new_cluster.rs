@@ -65,10 +65,10 @@ pub async fn force(member: &NewMember) -> Result<Option<RestoredMember>, ForceEr
     let rebase =
         RestoreRebase { bump_revision: BUMP_REVISION, mark_compacted: true, forget_leases: false };
     let new = NewMember { data_dir: made, ..member.clone() };
-    let Restored { founded, .. } = restore(&snapshot, true, rebase, &new, &mut |_| {})?;
+    let Restored { restored_member, .. } = restore(&snapshot, true, rebase, &new, &mut |_| {})?;
     fs::remove_file(&snapshot).map_err(failed)?;
     swap(data_dir)?;
-    Ok(Some(founded))
+    Ok(Some(restored_member))
 }
 
 /// Completes the move of an earlier start, if there is one.

@@ -24,7 +24,7 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::machine::{LARGEST_VALUE_BYTES, Pair};
+use crate::machine::{MAX_VALUE_BYTES, Pair};
 use crate::node::Member;
 
 pub const MAGIC: [u8; 8] = *b"HOLDSNAP";
@@ -38,7 +38,7 @@ pub const BLOCK_HEAD_BYTES: usize = 8;
 /// A header lists a few members.
 pub const MAX_HEADER_BYTES: usize = 1 << 20;
 /// A block holds one chunk of an image: pairs of a small total size, plus one of any size.
-pub const MAX_BLOCK_BYTES: usize = LARGEST_VALUE_BYTES + (1 << 20);
+pub const MAX_BLOCK_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 
 pub const HASH_BYTES: usize = 32;
 const ALIGNMENT: u64 = 512;

@@ -68,7 +68,7 @@ impl Failure {
 /// The result of a restore.
 #[derive(Debug)]
 pub struct Restored {
-    pub founded: RestoredMember,
+    pub restored_member: RestoredMember,
     /// The header of the file.
     pub header: Header,
     pub is_from_etcd: bool,
@@ -123,7 +123,7 @@ fn restore_from(
         {
             return Ok(());
         }
-        match rebase.carry(pair)? {
+        match rebase.convert(pair)? {
             Some(pair) => copy.add(pair),
             None => Ok::<(), Failure>(()),
         }
@@ -133,9 +133,9 @@ fn restore_from(
     let summary = summarizer.finish()?;
     let header = archive.header().clone();
     check_revision(&header, summary.revision - rebase.bump_revision)?;
-    let founded = finish(builder, member, summary, &archive, rebase)?;
+    let restored_member = finish(builder, member, summary, &archive, rebase)?;
     let (is_from_etcd, hash_checked) = (archive.is_from_etcd(), archive.is_hash_checked());
-    Ok(Restored { founded, header, is_from_etcd, hash_checked, orphans: archive.orphans() })
+    Ok(Restored { restored_member, header, is_from_etcd, hash_checked, orphans: archive.orphans() })
 }
 
 /// Copies a state into a data directory in batches.
@@ -207,7 +207,7 @@ fn inspect_file(file: &Path) -> Result<Contents, Failure> {
     let unchanged = RestoreRebase { bump_revision: 0, mark_compacted: false, forget_leases: false };
     let mut pairs = Pairs::default();
     archive.read(|pair| {
-        pairs.0.extend(unchanged.carry(pair)?);
+        pairs.0.extend(unchanged.convert(pair)?);
         Ok::<(), Failure>(())
     })?;
     let machine = Machine::load(&pairs)?;

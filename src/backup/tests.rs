@@ -75,7 +75,7 @@ impl Fixture {
     fn restored(&mut self, file: &Path, rebase: RestoreRebase) -> (RestoredMember, Machine) {
         let member = self.member();
         let restored = restore(file, true, rebase, &member, &mut |_| {}).expect("a whole snapshot");
-        (restored.founded, load(&member.data_dir))
+        (restored.restored_member, load(&member.data_dir))
     }
 }
 
@@ -157,19 +157,19 @@ fn a_restored_state_is_the_saved_one() {
         }
         let bytes = if seed % 2 == 0 { in_etcd_format } else { snapshot_of }(&member.machine);
         let file = scene.file(&bytes);
-        let (founded, machine) = scene.restored(&file, UNCHANGED);
+        let (restored_member, machine) = scene.restored(&file, UNCHANGED);
         assert_eq!(machine.hash(), without_members(&member.machine).hash(), "seed {seed}");
-        assert_eq!(founded.summary, StateSummary::of(&machine), "seed {seed}");
+        assert_eq!(restored_member.summary, StateSummary::of(&machine), "seed {seed}");
 
         let contents = inspect(&file).expect("a whole snapshot");
         let hash = member.view().hash_kv(0, ClusterVersion::FIRST).expect("the current revision");
         assert_eq!(contents.hash, hash, "seed {seed}");
-        assert_eq!(contents.summary, founded.summary);
+        assert_eq!(contents.summary, restored_member.summary);
 
-        let (founded, fresh) = scene.restored(&file, DEFAULT);
+        let (restored_member, fresh) = scene.restored(&file, DEFAULT);
         let revision = member.machine.store().revision() + DEFAULT.bump_revision;
-        assert_eq!(founded.summary.revision, revision);
-        assert_eq!(founded.summary.compacted, revision);
+        assert_eq!(restored_member.summary.revision, revision);
+        assert_eq!(restored_member.summary.compacted, revision);
         let pairs = |machine: &Machine| {
             machine
                 .store()
@@ -228,11 +228,11 @@ fn with_lock() -> Member {
 fn leases_and_locks_are_dropped_on_request() {
     let mut scene = Fixture::new();
     let file = scene.file(&snapshot_of(&with_lock().machine));
-    let (founded, _) = scene.restored(&file, DEFAULT);
-    assert_eq!((founded.summary.leases, founded.summary.locks), (1, 1));
+    let (restored_member, _) = scene.restored(&file, DEFAULT);
+    assert_eq!((restored_member.summary.leases, restored_member.summary.locks), (1, 1));
     let forgetful = RestoreRebase { forget_leases: true, ..DEFAULT };
     let (other, machine) = scene.restored(&file, forgetful);
-    assert_ne!(other.cluster_id, founded.cluster_id);
+    assert_ne!(other.cluster_id, restored_member.cluster_id);
     assert_eq!((other.summary.leases, other.summary.locks, other.summary.keys), (0, 0, 2));
     assert!(machine.queue_head(b"n").is_none() && machine.place_info(b"n/7").is_none());
     assert_eq!(machine.store().view().get(b"moved").expect("the key has no lease").value(), b"2");
@@ -328,13 +328,13 @@ fn a_refused_file_leaves_nothing_and_a_full_directory_is_left_alone() {
 fn a_pair_that_this_release_does_not_know_is_refused() {
     let pair = |key: &[u8]| (key.to_vec(), vec![1]);
     for known in [b"f12345678".as_slice(), b"hkey", b"l12345678", b"r123456789012"] {
-        assert_eq!(DEFAULT.carry(pair(known)).expect("known"), Some(pair(known)));
+        assert_eq!(DEFAULT.convert(pair(known)).expect("known"), Some(pair(known)));
     }
     for left_behind in [b"c123456781".as_slice(), b"p12345678", b"x12345678"] {
-        assert_eq!(DEFAULT.carry(pair(left_behind)).expect("known"), None);
+        assert_eq!(DEFAULT.convert(pair(left_behind)).expect("known"), None);
     }
     for unknown in [b"".as_slice(), b"a", b"z1", b"mm"] {
-        assert!(DEFAULT.carry(pair(unknown)).is_err(), "{unknown:?}");
+        assert!(DEFAULT.convert(pair(unknown)).is_err(), "{unknown:?}");
     }
 }
 
@@ -482,7 +482,7 @@ fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
     let restored = attempt(&file, RestoreRebase { bump_revision: 100, ..DEFAULT }, &member);
     let restored = restored.expect("whole");
     assert!(restored.hash_checked && restored.is_from_etcd);
-    let summary = restored.founded.summary;
+    let summary = restored.restored_member.summary;
     assert_eq!((summary.revision, summary.compacted, summary.keys), (108, 108, 53));
     let machine = load(&member.data_dir);
     assert_eq!(StateSummary::of(&machine), summary);
@@ -490,9 +490,9 @@ fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
     assert_eq!((lease.deadline, lease.keys.len()), (Timestamp(500_000), 1));
     assert_eq!(machine.auth().users().count(), 1);
 
-    let (founded, machine) = scene.restored(&file, UNCHANGED);
-    assert_eq!(founded.summary.revision, 8);
-    let compacted = founded.summary.compacted;
+    let (restored_member, machine) = scene.restored(&file, UNCHANGED);
+    assert_eq!(restored_member.summary.revision, 8);
+    let compacted = restored_member.summary.compacted;
     let changes = machine.store().view().changes(Revision::first_of(compacted), &everything(), 99);
     assert!(!changes.expect("history").events.is_empty());
 

@@ -71,7 +71,7 @@ pub async fn run(options: Options) -> ExitCode {
         (_, true) => table(&findings),
         _ => findings.iter().map(line).collect(),
     };
-    // A closed output is no error, because the exit code contains the result.
+    // A closed output is not an error, because the exit code contains the result.
     let _ = io::stdout().write_all(text.as_bytes());
     let is_healthy = findings.iter().all(|(_, answer)| answer.is_ok());
     if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }

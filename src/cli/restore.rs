@@ -107,7 +107,7 @@ pub fn restore(options: Options) -> ExitCode {
 }
 
 fn report(restored: &Restored, member: &NewMember) {
-    let RestoredMember { cluster_id, member_id, summary } = restored.founded;
+    let RestoredMember { cluster_id, member_id, summary } = restored.restored_member;
     if restored.is_from_etcd {
         println!("etcd was at revision {}", restored.header.revision);
     }
@@ -136,10 +136,12 @@ fn report(restored: &Restored, member: &NewMember) {
 
 /// Prints warnings for the operator, one per line.
 fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
-    let Restored { founded, is_from_etcd, hash_checked, orphans, .. } = restored;
+    let Restored { restored_member, is_from_etcd, hash_checked, orphans, .. } = restored;
     let bump_revision = rebase.bump_revision;
     // Such a cluster cannot skip the revisions used by an earlier restore of the same file.
-    if founded.summary.version == ClusterVersion::FIRST && (!is_from_etcd || bump_revision > 0) {
+    if restored_member.summary.version == ClusterVersion::FIRST
+        && (!is_from_etcd || bump_revision > 0)
+    {
         eprintln!(
             "holdfast: the file is from etcd or of cluster version 0. To restore it a second time, give \
              --bump-revision {}, and more each further time: otherwise fencing tokens repeat",

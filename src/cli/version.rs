@@ -102,7 +102,7 @@ pub async fn run(options: Options) -> ExitCode {
     let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
     let report = examine(&members, limit).await;
     let text = if options.output.is_json() { json_line(&report) } else { table(&report) };
-    // A closed output is no error, because the exit code contains the result.
+    // A closed output is not an error, because the exit code contains the result.
     let _ = io::stdout().write_all(text.as_bytes());
     if report.ready || members.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

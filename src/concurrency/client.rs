@@ -51,7 +51,7 @@ const UNDO_PAUSE: Duration = Duration::from_millis(200);
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Closed when the client's connection ends.
-pub type ConnectionLife = tokio::sync::watch::Receiver<()>;
+pub type ConnectionLifetime = tokio::sync::watch::Receiver<()>;
 
 /// The request of a client to enter a queue.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub struct Request {
     /// When the call must give up, so that the caller receives the answer in time.
     pub until: Option<Instant>,
     /// If set, a lease that the server created is renewed until this is closed.
-    pub keep_while: Option<ConnectionLife>,
+    pub keep_while: Option<ConnectionLifetime>,
     /// Set for calls of our own API.
     pub options: Option<HoldfastOptions>,
 }
@@ -231,7 +231,7 @@ impl Task {
     async fn keep(
         mut self,
         held: Granted,
-        keep_while: Option<ConnectionLife>,
+        keep_while: Option<ConnectionLifetime>,
         claims: oneshot::Sender<GrantedClaim>,
     ) {
         if let Some(share) = self.share.take() {
@@ -596,7 +596,7 @@ async fn renew_while_connected(
     node: &Node,
     lease: LeaseId,
     held: &Granted,
-    mut life: ConnectionLife,
+    mut life: ConnectionLifetime,
 ) {
     let mut stopping = node.stopping();
     loop {

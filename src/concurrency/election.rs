@@ -224,13 +224,13 @@ async fn lost_place(node: &Node, record: Option<&Record>) {
     let Some(record) = record else { return std::future::pending().await };
     let mut waiter = node.waiters().listen(Bytes::copy_from_slice(record.key()));
     loop {
-        waiter.news.borrow_and_update();
+        waiter.key_status.borrow_and_update();
         let now = node.view().get(record.key());
         let exists = now.is_some_and(|it| it.create_revision() == record.create_revision());
         if exists && !node.is_place(record) {
             return;
         }
-        if waiter.news.changed().await.is_err() {
+        if waiter.key_status.changed().await.is_err() {
             return std::future::pending().await;
         }
     }

@@ -199,7 +199,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                     // The grant cannot get lost: a client keeps the stream open as long as it holds the lock.
                     Ok((granted, _)) => break granted,
                     Err(EnterFailure::Busy) => {
-                        self.send(ToClient::NotGranted(NotGranted::here(&self.node, &self.name, None))).await;
+                        self.send(ToClient::NotGranted(NotGranted::read_local(&self.node, &self.name, None))).await;
                         return Ok(None);
                     }
                     Err(failure) => return Err(failure),
@@ -229,7 +229,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             }
             let Some(place) = &place else { continue };
             let token = place.create_revision;
-            let now = NotGranted::here(&self.node, &self.name, Some(token));
+            let now = NotGranted::read_local(&self.node, &self.name, Some(token));
             match ending {
                 Some(Ending::Release) => {
                     self.release(token, now.ahead == 0).await?;
@@ -298,7 +298,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         let mut uncertain = false;
         let mut last_request: Option<ReleaseRequest> = None;
         loop {
-            waiter.news.borrow_and_update();
+            waiter.key_status.borrow_and_update();
             if self.report_if_lost(&granted, &waiter).await {
                 return Ok(());
             }
@@ -356,7 +356,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                         }
                     }
                 }
-                _ = waiter.news.changed() => {}
+                _ = waiter.key_status.changed() => {}
                 () = to_client.closed() => return Ok(()),
                 () = tokio::time::sleep_until(alarm) => {
                     if uncertain {
@@ -380,7 +380,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
 
     /// Whether the holder has lost the lock. Sends it the reason then.
     async fn report_if_lost(&mut self, granted: &Granted, waiter: &Waiter<'_>) -> bool {
-        let was_released = waiter.news.borrow().released == Some(granted.create_revision);
+        let was_released = waiter.key_status.borrow().released == Some(granted.create_revision);
         let loss = lost(&self.node, &self.name, granted, was_released);
         let Some(loss) = loss else { return false };
         self.send(ToClient::Lost(loss)).await;

@@ -50,7 +50,7 @@ impl LockState {
     }
 
     /// The state of the lock on this member.
-    pub fn here(node: &Node, name: &Bytes, shown: usize) -> LockState {
+    pub fn read_local(node: &Node, name: &Bytes, shown: usize) -> LockState {
         let QueueFront { keys: queue, length, now } = node.queue_front(name, 1 + shown);
         LockState { name: name.clone(), queue, length, forced: Vec::new(), now }
     }
@@ -58,7 +58,7 @@ impl LockState {
 
 pub async fn get(node: &Node, name: &Bytes) -> Result<LockState, Failure> {
     let now = node.read_time().await?;
-    let state = LockState::here(node, name, WAITERS_SHOWN);
+    let state = LockState::read_local(node, name, WAITERS_SHOWN);
     Ok(LockState { now, forced: node.forced_releases(name, None, FORCED_SHOWN), ..state })
 }
 
@@ -73,7 +73,7 @@ pub async fn list(
     let now = node.read_time().await?;
     // A page is read without yielding, because it must be linearizable.
     let (names, next) = node.lock_names(prefix, after, limit, QUEUES_CHECKED);
-    let state = |name| LockState { now, ..LockState::here(node, name, WAITERS_LISTED) };
+    let state = |name| LockState { now, ..LockState::read_local(node, name, WAITERS_LISTED) };
     Ok((names.iter().map(state).collect(), next))
 }
 
@@ -98,7 +98,7 @@ pub struct NotGranted {
 
 impl NotGranted {
     /// The state on this member, for the place with this token or for a new one.
-    pub fn here(node: &Node, name: &Bytes, token: Option<i64>) -> NotGranted {
+    pub fn read_local(node: &Node, name: &Bytes, token: Option<i64>) -> NotGranted {
         let QueuePosition { first, ahead, length, now, .. } = node.queue_position(name, token);
         let holder = first.filter(|first| first.attached);
         NotGranted { holder, ahead: ahead.unwrap_or(length), now }
@@ -118,7 +118,7 @@ pub async fn busy(
     let other = first.is_some_and(|first| first.record.key() != own);
     // Another call with this lease may be in the queue.
     let token = node.view().get(&own).map(|own| own.create_revision());
-    Ok(other.then(|| NotGranted::here(node, name, token)))
+    Ok(other.then(|| NotGranted::read_local(node, name, token)))
 }
 
 /// The result of a call that waits for a lock.
@@ -143,7 +143,7 @@ pub async fn acquire(
     }
     let mut entering = pin!(client::enter(queues, request));
     let entered = match wait {
-        Wait::For(patience) => match tokio::time::timeout(patience, &mut entering).await {
+        Wait::For(timeout) => match tokio::time::timeout(timeout, &mut entering).await {
             Ok(entered) => entered,
             Err(_) => return overdue(node, &name, entering, joining).await,
         },
@@ -151,7 +151,7 @@ pub async fn acquire(
     };
     match entered {
         Ok(granted) => Ok(Ok(granted)),
-        Err(EnterFailure::Busy) => Ok(Err(NotGranted::here(node, &name, None))),
+        Err(EnterFailure::Busy) => Ok(Err(NotGranted::read_local(node, &name, None))),
         Err(failure) => Err(failure),
     }
 }
@@ -169,7 +169,7 @@ async fn overdue(
     let answer = async {
         // No place is sent for a call that does not wait. Then only its result matters.
         if let Ok(joined) = joining.await {
-            let place = NotGranted::here(node, name, Some(joined.create_revision));
+            let place = NotGranted::read_local(node, name, Some(joined.create_revision));
             if place.ahead > 0 {
                 return Ok(Err(place));
             }
@@ -206,13 +206,13 @@ pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<Standing, Fa
         return Ok(Standing::Future);
     }
     // No place has the token. The history shows whether one had it, as far as it is not compacted.
-    let made_then = Range {
+    let created_at_token = Range {
         revision: token,
         min_create_revision: token,
         max_create_revision: token,
         ..Range::all(queue_range(name))
     };
-    let was = view.range(&made_then).is_ok_and(|reply| {
+    let was = view.range(&created_at_token).is_ok_and(|reply| {
         let mut records = reply.records.iter();
         records
             .any(|it| queue_name(it.key()) == Some(&name[..]) && names_lease(it.key(), it.lease()))
@@ -225,7 +225,7 @@ pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<Standing, Fa
 pub enum Released {
     Done,
     /// The place belonged to another client. The release was recorded.
-    OfAnother,
+    OwnedByOther,
     /// There was no place with the token.
     Gone,
 }
@@ -242,7 +242,7 @@ pub async fn release(
     };
     match node.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(Released::Done),
-        Reply::ReleasedByOther => Ok(Released::OfAnother),
+        Reply::ReleasedByOther => Ok(Released::OwnedByOther),
         Reply::Left(false) => Ok(Released::Gone),
         other => unreachable!("a release was answered with {other:?}"),
     }
@@ -275,7 +275,7 @@ pub async fn release_hold(
 
 /// A holder that was asked to release its lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AskedHolder {
+pub struct ReleaseRequestResult {
     pub token: i64,
     /// Whether it has received the request over a Hold stream, or has already left the queue.
     pub delivered: bool,
@@ -288,7 +288,7 @@ pub async fn request_release(
     node: &Node,
     caller: Caller,
     request: RequestRelease,
-) -> Result<Option<AskedHolder>, Failure> {
+) -> Result<Option<ReleaseRequestResult>, Failure> {
     let name = request.name.clone();
     let asked = node.propose_for(caller, Command::RequestRelease(request)).await?.reply;
     let Reply::ReleaseRequested(asked) = asked else {
@@ -298,16 +298,18 @@ pub async fn request_release(
     let mut waiter = node.waiters().listen(key);
     let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
     loop {
-        waiter.news.borrow_and_update();
+        waiter.key_status.borrow_and_update();
         let first = node.first_in_queue(&name);
         let Some(holder) = first.filter(|it| it.record.create_revision() == token) else {
-            return Ok(Some(AskedHolder { token, delivered: true, holder: None }));
+            return Ok(Some(ReleaseRequestResult { token, delivered: true, holder: None }));
         };
         let request = holder.info.as_ref().and_then(|info| info.release_request.as_ref());
         let is_pending = request.is_some_and(|it| !it.delivered);
         let delivered = request.is_some_and(|it| it.delivered);
-        if !is_pending || tokio::time::timeout_at(deadline, waiter.news.changed()).await.is_err() {
-            return Ok(Some(AskedHolder { token, delivered, holder: Some(holder) }));
+        if !is_pending
+            || tokio::time::timeout_at(deadline, waiter.key_status.changed()).await.is_err()
+        {
+            return Ok(Some(ReleaseRequestResult { token, delivered, holder: Some(holder) }));
         }
     }
 }
@@ -385,7 +387,7 @@ impl LockWatch {
     pub async fn next(&mut self, node: &Node) -> Result<LockState, WatchFailure> {
         loop {
             while let Some(name) = self.pending.pop_front() {
-                let state = LockState::here(node, &name, WAITERS_SHOWN);
+                let state = LockState::read_local(node, &name, WAITERS_SHOWN);
                 if state.queue.iter().any(|key| key.attached) {
                     self.reported.insert(name);
                 } else if !self.reported.remove(&name) {
@@ -406,10 +408,12 @@ impl LockWatch {
                 // The history that it needed is compacted. Continue with the current state, also of locks
                 // that no longer exist.
                 Delivery::Compacted { .. } => {
-                    let mut begun = LockWatch::begin(node, self.scope.clone()).await?;
-                    begun.pending.extend(self.reported.difference(&begun.reported).cloned());
-                    begun.reported.append(&mut self.reported);
-                    *self = begun;
+                    let mut restarted = LockWatch::begin(node, self.scope.clone()).await?;
+                    restarted
+                        .pending
+                        .extend(self.reported.difference(&restarted.reported).cloned());
+                    restarted.reported.append(&mut self.reported);
+                    *self = restarted;
                 }
                 Delivery::Progress { .. } => {}
             }

@@ -46,13 +46,13 @@ pub async fn wait(node: &Node, place: &Place) -> WaitResult {
     loop {
         // A notification is only a reason to read the state: only the latest one is kept, and that may be
         // about a later key with the same name.
-        let became_first = waiter.news.borrow_and_update().became_first;
+        let became_first = waiter.key_status.borrow_and_update().became_first;
         if let Some(result) = wait_result(node, place, became_first) {
             return result;
         }
         tokio::select! {
             biased;
-            changed = waiter.news.changed() => if changed.is_err() { return WaitResult::NotLeader },
+            changed = waiter.key_status.changed() => if changed.is_err() { return WaitResult::NotLeader },
             _ = roles.wait_for(|now| now.term != role.term || now.leading.is_none()) => {
                 return WaitResult::NotLeader;
             }

@@ -147,7 +147,7 @@ impl DiscoveryArgs {
                 .map(str::to_owned)
                 .collect();
         let lists = [has_list, self.discovery_srv.is_some(), !endpoints.is_empty()];
-        if lists.into_iter().filter(|is_there| *is_there).count() > 1 {
+        if lists.into_iter().filter(|is_present| *is_present).count() > 1 {
             return Err(ConfigError::ConflictingMemberSources);
         }
         if let Some(domain) = self.discovery_srv {

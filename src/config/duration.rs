@@ -25,7 +25,7 @@ pub fn parse(text: &str) -> Option<Duration> {
 }
 
 fn nanoseconds(number: &str, unit: &str) -> Option<u128> {
-    let ns_a_unit: u128 = match unit {
+    let ns_per_unit: u128 = match unit {
         "ns" => 1,
         "us" | "µs" | "μs" => 1_000,
         "ms" => 1_000_000,
@@ -40,11 +40,11 @@ fn nanoseconds(number: &str, unit: &str) -> Option<u128> {
     }
     let digits =
         |digits: &str| if digits.is_empty() { Some(0) } else { digits.parse::<u128>().ok() };
-    let whole = digits(whole)?.checked_mul(ns_a_unit)?;
+    let whole = digits(whole)?.checked_mul(ns_per_unit)?;
     // Fractions of a nanosecond are cut off.
     let fraction = &fraction[..fraction.len().min(15)];
     let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    whole.checked_add(digits(fraction)? * ns_a_unit / scale)
+    whole.checked_add(digits(fraction)? * ns_per_unit / scale)
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ pub enum ConfigError {
     NotANumber { flag: &'static str, value: String, example: u64 },
     #[error("--{flag}={value:?} is not a duration; write it like --{flag}={example}")]
     NotADuration { flag: &'static str, value: String, example: &'static str },
-    #[error("--{flag}={value} is out of range; choose {least} to {most}")]
-    OutOfRange { flag: &'static str, value: u64, least: u64, most: u64 },
+    #[error("--{flag}={value} is out of range; choose {min} to {max}")]
+    OutOfRange { flag: &'static str, value: u64, min: u64, max: u64 },
     #[error("--{flag}={value:?} is not one of {choices}; choose one of them")]
     NotAChoice { flag: &'static str, value: String, choices: &'static str },
 

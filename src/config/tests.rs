@@ -535,11 +535,11 @@ fn mutated_flags_are_accepted_or_refused_in_one_line() {
         .filter(|long| !["--help", "--version"].contains(&long.as_str()))
         .collect();
     let mut understood = 0;
-    mutants(&valid.map(|text| text.as_bytes().to_vec()), |bytes, chance| {
+    mutants(&valid.map(|text| text.as_bytes().to_vec()), |bytes, rng| {
         let value = String::from_utf8_lossy(bytes).into_owned();
-        let flag = format!("{}={value}", pick(&names, chance));
+        let flag = format!("{}={value}", pick(&names, rng));
         // Two flags together also test the rules between them.
-        let other = format!("{}={}", pick(&names, chance), pick(&valid, chance));
+        let other = format!("{}={}", pick(&names, rng), pick(&valid, rng));
         let arguments = ["holdfast", &flag, &other].map(str::to_owned);
         match Program::try_parse_from(&arguments) {
             Ok(program) => match program.server.check_with([], 2) {

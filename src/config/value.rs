@@ -48,8 +48,8 @@ pub(super) fn number(
         return Err(ConfigError::NotANumber { flag, value: text, example: default });
     };
     if !range.contains(&value) {
-        let (least, most) = range.into_inner();
-        return Err(ConfigError::OutOfRange { flag, value, least, most });
+        let (min, max) = range.into_inner();
+        return Err(ConfigError::OutOfRange { flag, value, min, max });
     }
     Ok(value)
 }

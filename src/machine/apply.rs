@@ -60,13 +60,13 @@ impl Machine {
             index: position.index,
             effects: Vec::new(),
             left_places: Vec::new(),
-            first_before: BTreeMap::new(),
+            previous_heads: BTreeMap::new(),
         };
         let refusal = edit.alarms.refusal(&entry.command);
         let refusal = refusal.or_else(|| edit.auth.refusal(entry, edit.leases));
         let reply = match (refusal, &entry.command) {
             (Some(refusal), _) => Err(refusal),
-            // Compaction changes the history itself, to which an edit only adds.
+            // An edit only appends to the history; compaction removes from it.
             (None, Command::Compact { revision }) => {
                 edit.writer.compact(*revision).map(|()| Reply::Compacted)
             }
@@ -74,7 +74,7 @@ impl Machine {
         };
         let (revision, events, effects) = edit.finish();
         let outcome = Outcome { revision, reply, events, effects };
-        self.digest = if digest::begins_behind(entry) {
+        self.digest = if digest::restarts_after(entry) {
             Some(Digest { since: position.index, ..Digest::BEGIN })
         } else {
             let compacted = self.history.compacted();
@@ -112,7 +112,7 @@ pub(super) struct Edit<'m> {
     /// The places that the entry has removed from their queues.
     pub(super) left_places: Vec<Place>,
     /// For each queue that lost a key: the place that was first before.
-    pub(super) first_before: BTreeMap<Bytes, Place>,
+    pub(super) previous_heads: BTreeMap<Bytes, Place>,
 }
 
 impl<'m> Edit<'m> {
@@ -159,7 +159,7 @@ impl<'m> Edit<'m> {
             // The entry was proposed before the member was removed.
             Command::PublishMember { id, .. } if self.retired.contains(id) => Ok(Reply::Done),
             Command::PublishMember { id, name, client_urls } => {
-                if *id == incarnation::HOLDER && !self.members.contains_key(id) {
+                if *id == incarnation::RESERVED_MEMBER && !self.members.contains_key(id) {
                     self.skip_revisions(name);
                 }
                 let member =
@@ -264,7 +264,7 @@ impl<'m> Edit<'m> {
                     TxnOpReply::DeleteRange { revision: self.writer.revision(), reply }
                 }
                 TxnOp::Txn(txn) => {
-                    let path = nested.next().expect("a path has a place for each nested");
+                    let path = nested.next().expect("each nested transaction has a path");
                     TxnOpReply::Txn(self.run_branch(txn, path))
                 }
             });
@@ -285,7 +285,7 @@ impl<'m> Edit<'m> {
             renewed_at_index: self.index,
             keys: Default::default(),
         };
-        held(&mut self.effects, self.writer.batch(), id, &lease);
+        store_lease(&mut self.effects, self.writer.batch(), id, &lease);
         self.leases.insert(id, lease);
         Ok(Reply::LeaseGranted { id, ttl_seconds })
     }
@@ -293,14 +293,14 @@ impl<'m> Edit<'m> {
     /// Returns the granted TTL; `None` if the lease does not exist.
     fn renew(&mut self, id: LeaseId) -> Option<i64> {
         let lease = self.leases.renew(id, self.now, self.index)?;
-        held(&mut self.effects, self.writer.batch(), id, lease);
+        store_lease(&mut self.effects, self.writer.batch(), id, lease);
         Some(lease.ttl_seconds)
     }
 
     fn expire(&mut self, expired: &[ExpiredLease]) -> Reply {
-        let over = expired.iter().filter(|lease| self.leases.is_over(lease, self.now));
-        let over: Vec<LeaseId> = over.map(|lease| lease.id).collect();
-        Reply::LeaseExpired(self.end_leases(over))
+        let due = expired.iter().filter(|lease| self.leases.is_expired(lease, self.now));
+        let due: Vec<LeaseId> = due.map(|lease| lease.id).collect();
+        Reply::LeaseExpired(self.end_leases(due))
     }
 
     /// Ends those of the leases that exist, and deletes their keys. Returns how many ended; duplicates
@@ -368,7 +368,7 @@ impl<'m> Edit<'m> {
         for (create_revision, key) in self.left_places {
             self.effects.push(Effect::QueueLeft { key, create_revision });
         }
-        for (name, before) in self.first_before {
+        for (name, before) in self.previous_heads {
             if self.queues.contains(&name, &before) {
                 continue;
             }
@@ -386,7 +386,7 @@ impl<'m> Edit<'m> {
 }
 
 /// Stores a lease that was granted or renewed, and adds the effect.
-fn held(effects: &mut Vec<Effect>, batch: &mut Batch, id: LeaseId, lease: &Lease) {
+fn store_lease(effects: &mut Vec<Effect>, batch: &mut Batch, id: LeaseId, lease: &Lease) {
     batch.put(schema::lease_key(id), codec::encode_lease(lease));
     let &Lease { deadline, renewed_at_index, .. } = lease;
     effects.push(Effect::LeaseHeld { id, deadline, renewed_at_index });

@@ -39,18 +39,17 @@ const FORMAT_WITH_VERSION: u8 = 3;
 
 /// The largest entry or stored value. This also limits how much memory a corrupt length can make decoding
 /// allocate.
-pub const LARGEST_VALUE_BYTES: usize = 64 * 1024 * 1024;
+pub const MAX_VALUE_BYTES: usize = 64 * 1024 * 1024;
 
 /// What a number or a length counts against that limit when it is decoded, however few bytes it takes.
 const NUMBER_BYTES: usize = 8;
 
 /// How deep transactions may nest in an entry; the outermost is at depth 1. Requests in protobuf or JSON
 /// cannot nest deeper than 50.
-pub const DEEPEST_TXN: usize = 64;
+pub const MAX_TXN_DEPTH: usize = 64;
 
 fn config()
--> Configuration<bincode::config::LittleEndian, bincode::config::Varint, Limit<LARGEST_VALUE_BYTES>>
-{
+-> Configuration<bincode::config::LittleEndian, bincode::config::Varint, Limit<MAX_VALUE_BYTES>> {
     bincode::config::standard().with_limit()
 }
 
@@ -68,7 +67,7 @@ impl Entry {
     /// with very many numbers that are far smaller than the limit. Takes no time for an entry that is small
     /// enough in any case.
     pub fn is_decodable(bytes: &[u8]) -> bool {
-        bytes.len() <= LARGEST_VALUE_BYTES / NUMBER_BYTES || Entry::decode(0, bytes).is_ok()
+        bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES || Entry::decode(0, bytes).is_ok()
     }
 
     /// The inverse of [`Entry::encode`]. The result shares no memory with `bytes`. `index` is the log index
@@ -78,7 +77,7 @@ impl Entry {
     ///
     /// [`Fault::LaterEntry`] for an entry that only a later release can have written;
     /// [`Fault::Undecodable`] for everything else that `encode` does not produce, and for transactions
-    /// nested deeper than [`DEEPEST_TXN`].
+    /// nested deeper than [`MAX_TXN_DEPTH`].
     pub fn decode(index: u64, bytes: &[u8]) -> Result<Entry, Fault> {
         let is_later = bytes.first().is_some_and(|format| *format >= FORMAT_OF_LATER_COMMANDS);
         let decoded = match bytes.first() {
@@ -120,7 +119,7 @@ pub(super) fn nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<T
             TXN_DEPTH.set(TXN_DEPTH.get() - 1);
         }
     }
-    if TXN_DEPTH.get() >= DEEPEST_TXN {
+    if TXN_DEPTH.get() >= MAX_TXN_DEPTH {
         return Err(D::Error::custom("transactions are nested too deep"));
     }
     TXN_DEPTH.set(TXN_DEPTH.get() + 1);
@@ -312,7 +311,7 @@ pub(super) fn encode_as(format: u8, value: &impl Serialize, expected_bytes: usiz
     let mut bytes = Vec::with_capacity(1 + expected_bytes);
     bytes.push(format);
     bincode::serde::encode_into_std_write(value, &mut bytes, config())
-        .expect("memory takes all bytes, and the types are plain");
+        .expect("encoding these types into memory cannot fail");
     bytes
 }
 
@@ -462,10 +461,10 @@ mod tests {
             }
             entry(Command::Txn(txn)).encode()
         };
-        Entry::decode(1, &nested(DEEPEST_TXN)).unwrap();
-        Entry::decode(1, &nested(DEEPEST_TXN + 1)).unwrap_err();
+        Entry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
+        Entry::decode(1, &nested(MAX_TXN_DEPTH + 1)).unwrap_err();
         // The depth starts at 1 again after the failure.
-        Entry::decode(1, &nested(DEEPEST_TXN)).unwrap();
+        Entry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
 
         let mut hostile = nested(2).to_vec();
         let level = hostile.len();
@@ -487,16 +486,14 @@ mod tests {
         // The first is larger than what is accepted without decoding it.
         for (count, decodable) in [(700_000, true), (1_000_000, false)] {
             let bytes = ranges(count);
-            assert!(
-                (LARGEST_VALUE_BYTES / NUMBER_BYTES..LARGEST_VALUE_BYTES).contains(&bytes.len())
-            );
+            assert!((MAX_VALUE_BYTES / NUMBER_BYTES..MAX_VALUE_BYTES).contains(&bytes.len()));
             assert_eq!(Entry::is_decodable(&bytes), decodable, "{count}");
             assert_eq!(Entry::decode(1, &bytes).is_ok(), decodable, "{count}");
         }
     }
 
     #[test]
-    fn the_buffer_of_an_entry_has_its_size() {
+    fn an_entry_is_encoded_without_spare_capacity() {
         let mut random = Random::new(3);
         for _ in 0..100 {
             let bytes = random_entry(&mut random).encode().try_into_mut().expect("the only one");

@@ -63,7 +63,7 @@ impl Digest {
 }
 
 /// Whether the digest restarts after `entry`.
-pub(super) fn begins_behind(entry: &Entry) -> bool {
+pub(super) fn restarts_after(entry: &Entry) -> bool {
     matches!(entry.command, Command::Alarm(super::AlarmAction::BeginDigest))
 }
 
@@ -210,9 +210,9 @@ fn add_rejection(hasher: &mut Hasher, rejection: &Rejection) {
         Rejection::StaleFence { token } => (7, *token),
         Rejection::NoSpace => (8, 0),
         Rejection::Corrupt => (9, 0),
-        Rejection::TooManyAlarms(most) => (10, *most as i64),
+        Rejection::TooManyAlarms(max) => (10, *max as i64),
         Rejection::Auth(refusal) => (11, refusal.number()),
-        Rejection::TooManyHolds(most) => (12, *most as i64),
+        Rejection::TooManyHolds(max) => (12, *max as i64),
     };
     hasher.number(1_000 + kind);
     hasher.number(number as u64);

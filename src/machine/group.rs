@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_has_its_entries_and_every_release_reads_it_alike() {
+    fn a_group_round_trips_and_its_format_is_stable() {
         let entries = [1, 2, 300].map(entry);
         let encoded = entries.each_ref().map(Entry::encode);
         let group = Entry::group(&encoded);
@@ -82,7 +82,7 @@ mod tests {
             \x0e\0\0\0\x01\x07\0\0\0\0\0\0\0\x03\xfb\x2c\x01\x08";
         assert_eq!(group, expected.as_slice());
         assert_eq!(Entry::decode_all(1, &group).expect("a group"), entries);
-        assert_eq!(Entry::group(&encoded[..1]), encoded[0], "one entry is no group");
+        assert_eq!(Entry::group(&encoded[..1]), encoded[0], "a single entry is not a group");
         assert_eq!(Entry::decode_all(1, &encoded[0]).expect("an entry"), entries[..1]);
         for length in 2..group.len() {
             let is_whole = [17, 33].contains(&length);

@@ -11,10 +11,10 @@ use super::{Command, Entry, Machine};
 use crate::mutant;
 use crate::types::{Incarnation, MemberId};
 
-pub(super) const HOLDER: MemberId = MemberId(0);
+pub(super) const RESERVED_MEMBER: MemberId = MemberId(0);
 
 /// More revisions than a cluster ever writes in a second.
-const REVISIONS_A_SECOND: i64 = 1_000_000;
+const REVISIONS_PER_SECOND: i64 = 1_000_000;
 
 /// More bytes than an entry with an incarnation has.
 const ENTRY_BYTES: usize = 64;
@@ -23,7 +23,7 @@ impl Command {
     /// Sets the incarnation of the cluster. To be proposed only if the state has none.
     pub fn name_incarnation(incarnation: Incarnation) -> Command {
         let name = incarnation.to_string();
-        Command::PublishMember { id: HOLDER, name, client_urls: Vec::new() }
+        Command::PublishMember { id: RESERVED_MEMBER, name, client_urls: Vec::new() }
     }
 }
 
@@ -34,7 +34,9 @@ impl Entry {
             return None;
         }
         match Entry::decode(0, encoded).ok()?.command {
-            Command::PublishMember { id: HOLDER, name, .. } => Incarnation::from_hex(&name),
+            Command::PublishMember { id: RESERVED_MEMBER, name, .. } => {
+                Incarnation::from_hex(&name)
+            }
             _ => None,
         }
     }
@@ -52,14 +54,14 @@ impl Edit<'_> {
             return;
         };
         let seconds = i64::try_from(named.unix_seconds()).unwrap_or(i64::MAX);
-        self.writer.skip_to(seconds.saturating_mul(REVISIONS_A_SECOND));
+        self.writer.skip_to(seconds.saturating_mul(REVISIONS_PER_SECOND));
     }
 }
 
 impl Machine {
     /// `None` before the first election, and while only earlier releases have led the cluster.
     pub fn incarnation(&self) -> Option<Incarnation> {
-        Incarnation::from_hex(&self.members.get(&HOLDER)?.name)
+        Incarnation::from_hex(&self.members.get(&RESERVED_MEMBER)?.name)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Leases: their deadlines, and the keys attached to them.
 //!
 //! Deadlines are in cluster time, which entries carry, so they are equal on all members. This module does
-//! not end a lease when its deadline passes: the leader proposes that, and [`LeaseTable::is_over`] checks
+//! not end a lease when its deadline passes: the leader proposes that, and [`LeaseTable::is_expired`] checks
 //! when the proposal is applied whether the lease was renewed in the meantime.
 //!
 //! Attachments follow from the records, because the current record of a key names its lease. So only the
@@ -67,7 +67,7 @@ impl LeaseTable {
 
     /// Whether a lease that the leader has found expired may be ended at `now`: it exists, was not renewed
     /// since, and its deadline has passed.
-    pub(super) fn is_over(&self, expired: &ExpiredLease, now: Timestamp) -> bool {
+    pub(super) fn is_expired(&self, expired: &ExpiredLease, now: Timestamp) -> bool {
         let unchecked = mutant::is("expire-unchecked");
         self.get(expired.id).is_some_and(|lease| {
             unchecked || lease.renewed_at_index == expired.renewed_at_index && lease.deadline <= now
@@ -158,11 +158,11 @@ mod tests {
         let mut table = LeaseTable::default();
         table.insert(LeaseId(1), lease(10, 7));
         let seen = ExpiredLease { id: LeaseId(1), renewed_at_index: 7 };
-        assert!(!table.is_over(&seen, Timestamp(9_999)));
-        assert!(table.is_over(&seen, Timestamp(10_000)));
+        assert!(!table.is_expired(&seen, Timestamp(9_999)));
+        assert!(table.is_expired(&seen, Timestamp(10_000)));
         table.renew(LeaseId(1), Timestamp(0), 8).unwrap();
-        assert!(!table.is_over(&seen, Timestamp(99_000)));
-        assert!(!table.is_over(&ExpiredLease { id: LeaseId(2), ..seen }, Timestamp(99_000)));
+        assert!(!table.is_expired(&seen, Timestamp(99_000)));
+        assert!(!table.is_expired(&ExpiredLease { id: LeaseId(2), ..seen }, Timestamp(99_000)));
     }
 
     #[test]

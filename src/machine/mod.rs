@@ -44,7 +44,7 @@ pub use auth::{
     Access, Auth, AuthChange, AuthRefusal, PasswordHash, Permission, PermissionKind, Principal,
     ROOT, Right,
 };
-pub use codec::{DEEPEST_TXN, LARGEST_VALUE_BYTES};
+pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
 pub use command::*;
 pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;

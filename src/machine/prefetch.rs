@@ -7,14 +7,14 @@
 use super::{Command, Entry, FencedWrite, Machine, Txn, TxnOp, WriteFrom};
 
 /// With more keys, the first ones would be evicted from the cache again.
-const KEYS_AT_ONCE: usize = 128;
+const MAX_PREFETCHED_KEYS: usize = 128;
 
 impl Machine {
     /// Prefetches the memory that these entries need. They should be applied next. Affects only the speed.
     pub fn prefetch<'e>(&self, entries: impl Iterator<Item = &'e Entry>) {
         let mut keys = Vec::new();
         entries.for_each(|entry| add_keys(&entry.command, &mut keys));
-        self.keys.prefetch(keys.into_iter().take(KEYS_AT_ONCE));
+        self.keys.prefetch(keys.into_iter().take(MAX_PREFETCHED_KEYS));
     }
 }
 

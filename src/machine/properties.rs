@@ -165,10 +165,13 @@ mod tests {
             Command::Txn(txn(vec![], success, failure)).growth_bytes()
         };
         let deleted = || TxnOp::DeleteRange(delete(one("k")));
-        let of_one = RECORD_OVERHEAD_BYTES + 2;
+        let overhead_per_record = RECORD_OVERHEAD_BYTES + 2;
         assert_eq!(growth(vec![deleted()], vec![nested(vec![deleted()])]), 0);
-        assert_eq!(growth(vec![deleted()], vec![put("v")]), of_one);
-        assert_eq!(growth(vec![nested(vec![put("v"), put("v")])], vec![put("v")]), 2 * of_one);
+        assert_eq!(growth(vec![deleted()], vec![put("v")]), overhead_per_record);
+        assert_eq!(
+            growth(vec![nested(vec![put("v"), put("v")])], vec![put("v")]),
+            2 * overhead_per_record
+        );
         assert_eq!(Command::LeaseRevoke { id: LeaseId(1) }.growth_bytes(), 0);
     }
 }

@@ -10,7 +10,7 @@
 //! 'm'                   revision, compacted revision, cluster time
 //! 'o' name              a role
 //! 'p' member id (8)     the name and client URLs of a member
-//! 'q' key               the claims on a queue key, if it has others than that of the call that created it
+//! 'q' key               the claims on a queue key, unless only the creating call has one
 //! 'r' revision (12)     one record of the key history
 //! 'u' name              a user
 //! 'x' member id (8)     a removed member, whose id is never used again
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_another_form_are_not_decoded() {
+    fn malformed_keys_are_not_decoded() {
         assert_eq!(lease_id(&lease_key(LeaseId(-5))), Some(LeaseId(-5)));
         assert_eq!(member_id(&member_key(MemberId(u64::MAX))), Some(MemberId(u64::MAX)));
         assert_eq!(lease_id(&member_key(MemberId(1))), None);

@@ -163,7 +163,7 @@ impl RestoreRebase {
     /// # Errors
     ///
     /// A pair of an unknown kind, and a revision that would be too large.
-    pub fn carry(&self, (key, value): Pair) -> Result<Option<Pair>, Fault> {
+    pub fn convert(&self, (key, value): Pair) -> Result<Option<Pair>, Fault> {
         match schema::subject(&key) {
             _ if key == schema::META_KEY => {
                 let meta = self.renew(codec::decode_meta(&value)?)?;

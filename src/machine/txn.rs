@@ -52,7 +52,7 @@ impl Path {
         for op in self.branch(txn) {
             match op {
                 TxnOp::Txn(txn) => {
-                    nested.next().expect("a path has a place for each nested").each(txn, visit)?;
+                    nested.next().expect("each nested transaction has a path").each(txn, visit)?;
                 }
                 TxnOp::Range(_) | TxnOp::Put(_) | TxnOp::DeleteRange(_) => visit(op)?,
             }
@@ -127,7 +127,7 @@ fn read_branch(present: Snapshot<'_>, txn: &Txn, path: &Path) -> TxnReply {
     let responses = path.branch(txn).iter().map(|op| match op {
         TxnOp::Range(query) => range(present, query),
         TxnOp::Txn(txn) => {
-            let path = nested.next().expect("a path has a place for each nested");
+            let path = nested.next().expect("each nested transaction has a path");
             TxnOpReply::Txn(read_branch(present, txn, path))
         }
         TxnOp::Put(_) | TxnOp::DeleteRange(_) => unreachable!("the transaction is read-only"),

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_survives_its_bytes() {
+    fn a_version_round_trips() {
         let release = Release { major: 1, minor: 258, patch: u16::MAX };
         let version = ClusterVersion { number: 70_000, release };
         assert_eq!(ClusterVersion::from_bytes(version.to_bytes()), version);

@@ -95,22 +95,22 @@ fn reference() -> Vec<u64> {
 }
 
 /// An opened member's disk.
-struct Life {
+struct OpenMember {
     log: LogStore,
     applier: Applier,
     machine: SharedMachine,
 }
 
-impl Life {
-    async fn start(vfs: &MemVfs) -> Result<Life, String> {
+impl OpenMember {
+    async fn start(vfs: &MemVfs) -> Result<OpenMember, String> {
         let files: Arc<dyn crate::vfs::Vfs> = Arc::new(vfs.clone());
         let identity =
             Identity { cluster_id: ClusterId(1), member_id: MemberId(7), name: "a".to_owned() };
         let data_dir = DataDir::open(files, Path::new("/var/holdfast"), &identity);
         let mut data_dir = data_dir.map_err(|error| error.to_string())?;
-        let life = Life::open(vfs, &data_dir.log(), vfs, &data_dir.state()).await?;
+        let member = OpenMember::open(vfs, &data_dir.log(), vfs, &data_dir.state()).await?;
         data_dir.log_begun().map_err(|error| error.to_string())?;
-        Ok(life)
+        Ok(member)
     }
 
     /// Opens log and state, which may be on different disks, and runs openraft's recovery.
@@ -119,7 +119,7 @@ impl Life {
         log_dir: &Path,
         state_vfs: &MemVfs,
         state_dir: &Path,
-    ) -> Result<Life, String> {
+    ) -> Result<OpenMember, String> {
         let text = |error: io::Error| error.to_string();
         let options =
             LogOptions { segment_bytes: 1_024, drive: Drive::Inline, ..LogOptions::default() };
@@ -153,7 +153,7 @@ impl Life {
         let mut applier = Applier::new(machine.clone(), state, writer, home, observer, timing);
         let mut recovery = StorageHelper::new(&mut log, &mut applier).with_id(7);
         recovery.get_initial_state().await.map_err(|error| error.to_string())?;
-        Ok(Life { log, applier, machine })
+        Ok(OpenMember { log, applier, machine })
     }
 
     async fn append(&mut self, entries: Vec<LogEntry>) -> io::Result<()> {
@@ -181,80 +181,80 @@ struct Confirmed {
 }
 
 /// The state of another member, at entry 25.
-async fn donor() -> Life {
-    let mut donor = Life::start(&MemVfs::default()).await.expect("an undisturbed disk");
+async fn donor() -> OpenMember {
+    let mut donor = OpenMember::start(&MemVfs::default()).await.expect("an undisturbed disk");
     donor.append(entries(0..=25)).await.expect("appended");
     donor.apply(0..=25).await.expect("applied");
     donor
 }
 
 async fn live(vfs: &MemVfs, confirmed: &mut Confirmed) -> Result<(), String> {
-    let mut life = Life::start(vfs).await?;
+    let mut member = OpenMember::start(vfs).await?;
     let text = |error: io::Error| error.to_string();
-    life.log.save_vote(&Vote::new(1, 7)).await.map_err(text)?;
+    member.log.save_vote(&Vote::new(1, 7)).await.map_err(text)?;
     confirmed.vote = 1;
-    life.append(vec![beginning()]).await.map_err(text)?;
+    member.append(vec![beginning()]).await.map_err(text)?;
     for index in 1..=9 {
-        life.append(vec![entry(index)]).await.map_err(text)?;
+        member.append(vec![entry(index)]).await.map_err(text)?;
         confirmed.stored = index;
     }
-    life.apply(0..=6).await.map_err(text)?;
+    member.apply(0..=6).await.map_err(text)?;
     // The new leader replaces the entries of an old one.
-    life.append((10..=12).map(|index| abandoned(2, index)).collect()).await.map_err(text)?;
-    life.log.save_vote(&Vote::new(3, 2)).await.map_err(text)?;
+    member.append((10..=12).map(|index| abandoned(2, index)).collect()).await.map_err(text)?;
+    member.log.save_vote(&Vote::new(3, 2)).await.map_err(text)?;
     confirmed.vote = 3;
-    life.log.truncate_after(Some(entry(9).log_id)).await.map_err(text)?;
-    life.append((10..=14).map(entry).collect()).await.map_err(text)?;
+    member.log.truncate_after(Some(entry(9).log_id)).await.map_err(text)?;
+    member.append((10..=14).map(entry).collect()).await.map_err(text)?;
     confirmed.stored = 14;
-    life.apply(7..=14).await.map_err(text)?;
-    life.applier.scrub(2).await.map_err(text)?;
-    let mut builder = life.applier.get_snapshot_builder().await;
+    member.apply(7..=14).await.map_err(text)?;
+    member.applier.scrub(2).await.map_err(text)?;
+    let mut builder = member.applier.get_snapshot_builder().await;
     let built = builder.build_snapshot().await.map_err(text)?;
     drop(built);
-    life.log.purge(entry(12).log_id).await.map_err(text)?;
+    member.log.purge(entry(12).log_id).await.map_err(text)?;
     // Simulates a member that is too far behind to read the other members' logs. It receives the whole state.
     let mut donor = donor().await;
     let state = donor.applier.get_current_snapshot().await.map_err(text)?.expect("a state");
-    life.applier.install_snapshot(&state.meta, state.snapshot).await.map_err(text)?;
+    member.applier.install_snapshot(&state.meta, state.snapshot).await.map_err(text)?;
     confirmed.stored = 25;
-    life.log.purge(entry(25).log_id).await.map_err(text)?;
+    member.log.purge(entry(25).log_id).await.map_err(text)?;
     for index in 26..=ENTRIES {
-        life.append(vec![entry(index)]).await.map_err(text)?;
+        member.append(vec![entry(index)]).await.map_err(text)?;
         confirmed.stored = index;
     }
-    life.apply(26..=ENTRIES).await.map_err(text)?;
-    while life.applier.scrub(3).await.map_err(text)? == Scrubbed::Some {}
+    member.apply(26..=ENTRIES).await.map_err(text)?;
+    while member.applier.scrub(3).await.map_err(text)? == Scrubbed::Some {}
     Ok(())
 }
 
 /// Checks that a start finds everything that was confirmed, and a state that the member was once in.
 async fn check(vfs: &MemVfs, confirmed: Confirmed, hashes: &[u64]) -> Result<(), String> {
-    let mut life = Life::start(vfs).await?;
+    let mut member = OpenMember::start(vfs).await?;
     let text = |error: io::Error| error.to_string();
-    let vote = life.log.read_vote().await.map_err(text)?.map_or(0, |vote| vote.leader_id.term);
+    let vote = member.log.read_vote().await.map_err(text)?.map_or(0, |vote| vote.leader_id.term);
     if vote < confirmed.vote {
         return Err(format!("vote {vote}, {} was confirmed", confirmed.vote));
     }
-    let (applied, _) = life.applier.applied_state().await.map_err(text)?;
+    let (applied, _) = member.applier.applied_state().await.map_err(text)?;
     let applied = applied.map_or(0, |applied| applied.index);
-    if life.hash() != hashes[applied as usize] {
+    if member.hash() != hashes[applied as usize] {
         return Err(format!("the state is not that of entry {applied}"));
     }
-    let log = life.log.get_log_state().await.map_err(text)?;
+    let log = member.log.get_log_state().await.map_err(text)?;
     let purged = log.last_purged_log_id.map_or(0, |purged| purged.index);
     if purged > applied {
         return Err(format!("the log begins after {purged}, the state ends at {applied}"));
     }
     let wanted = confirmed.stored.max(applied);
-    let found = life.log.try_get_log_entries(applied + 1..wanted + 1).await.map_err(text)?;
+    let found = member.log.try_get_log_entries(applied + 1..wanted + 1).await.map_err(text)?;
     if found != (applied + 1..=wanted).map(entry).collect::<Vec<_>>() {
         let found: Vec<u64> = found.iter().map(|entry| entry.log_id.index).collect();
         return Err(format!("state at {applied}, log {found:?}, {wanted} was stored"));
     }
     if wanted > applied {
-        life.apply(applied + 1..=wanted).await.map_err(text)?;
+        member.apply(applied + 1..=wanted).await.map_err(text)?;
     }
-    if life.hash() != hashes[wanted as usize] {
+    if member.hash() != hashes[wanted as usize] {
         return Err(format!("the state after replaying is not that of entry {wanted}"));
     }
     Ok(())
@@ -282,7 +282,7 @@ async fn everything_confirmed_survives_a_power_cut_at_any_operation() {
             if cut % 3 == 0 {
                 // Cut the power again during the recovery.
                 left.cut_power_after(cut / 3 % 12);
-                drop(Life::start(&left).await);
+                drop(OpenMember::start(&left).await);
                 left = left.after_power_cut(survival);
             }
             if let Err(error) = check(&left, confirmed, &hashes).await {
@@ -298,20 +298,20 @@ async fn a_state_that_does_not_fit_into_memory_is_loaded_after_the_restart() {
     let hashes = reference();
     let mut donor = donor().await;
     let mut install = async |vfs: &MemVfs| {
-        let mut life = Life::start(vfs).await.map_err(io::Error::other)?;
-        life.append(entries(0..=14)).await?;
-        life.apply(0..=14).await?;
+        let mut member = OpenMember::start(vfs).await.map_err(io::Error::other)?;
+        member.append(entries(0..=14)).await?;
+        member.apply(0..=14).await?;
         let (has_room, restart) = (Arc::new(|_| false), watch::Sender::new(false));
         let mut wanted = restart.subscribe();
-        life.applier = life.applier.within_memory(MemoryLimit { has_room, restart });
+        member.applier = member.applier.within_memory(MemoryLimit { has_room, restart });
         let state = donor.applier.get_current_snapshot().await?.expect("a state");
         tokio::select! {
             biased;
-            installed = life.applier.install_snapshot(&state.meta, state.snapshot) => installed?,
+            installed = member.applier.install_snapshot(&state.meta, state.snapshot) => installed?,
             _ = wanted.wait_for(|wanted| *wanted) => {}
         }
         assert!(*wanted.borrow(), "openraft would continue with a state that is not loaded");
-        assert_eq!(life.hash(), hashes[14], "readers have the old state");
+        assert_eq!(member.hash(), hashes[14], "readers have the old state");
         Ok::<(), io::Error>(())
     };
     let whole = MemVfs::default();
@@ -321,11 +321,11 @@ async fn a_state_that_does_not_fit_into_memory_is_loaded_after_the_restart() {
         vfs.cut_power_after(cut);
         let is_installed = install(&vfs).await.is_ok();
         for survival in [Survival::Nothing, Survival::Everything, Survival::Some(cut)] {
-            let life = Life::start(&vfs.after_power_cut(survival)).await;
-            let mut life = life.unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
-            let (applied, _) = life.applier.applied_state().await.expect("a state");
+            let member = OpenMember::start(&vfs.after_power_cut(survival)).await;
+            let mut member = member.unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
+            let (applied, _) = member.applier.applied_state().await.expect("a state");
             let applied = applied.map_or(0, |applied| applied.index);
-            assert_eq!(life.hash(), hashes[applied as usize], "cut at {cut}, {survival:?}");
+            assert_eq!(member.hash(), hashes[applied as usize], "cut at {cut}, {survival:?}");
             assert!(applied == 25 || !is_installed, "cut at {cut}, {survival:?}: {applied}");
         }
     }
@@ -357,13 +357,13 @@ async fn a_state_that_is_ahead_of_the_log_replaces_the_end_of_the_log() {
     // The state is applied and durable, but this member's log is behind: other members are the majority.
     let state = MemVfs::default();
     let (log_dir, state_dir) = (Path::new("/log"), Path::new("/state"));
-    let life = Life::open(&MemVfs::default(), log_dir, &state, state_dir).await;
-    let mut life = life.expect("a first start");
+    let member = OpenMember::open(&MemVfs::default(), log_dir, &state, state_dir).await;
+    let mut member = member.expect("a first start");
     let committed = entries(0..=14).into_iter().map(|entry| Ok((entry, None)));
-    life.applier.apply(stream::iter(committed.collect::<Vec<_>>())).await.expect("applied");
-    let mut builder = life.applier.get_snapshot_builder().await;
+    member.applier.apply(stream::iter(committed.collect::<Vec<_>>())).await.expect("applied");
+    let mut builder = member.applier.get_snapshot_builder().await;
     drop(builder.build_snapshot().await.expect("flushed"));
-    drop(life);
+    drop(member);
 
     // The old leader's entries end before or after the applied index. Their term may be later than that of
     // the new leader's entries in the same place.
@@ -378,17 +378,17 @@ async fn a_state_that_is_ahead_of_the_log_replaces_the_end_of_the_log() {
             for survival in [Survival::Nothing, Survival::Everything, Survival::Some(cut)] {
                 let context = format!("{stale_term}, {stale_end}, cut at {cut}, {survival:?}");
                 let (log, state) = (log.after_power_cut(survival), state.after_kill());
-                let life = Life::open(&log, log_dir, &state, state_dir).await;
-                let mut life = life.unwrap_or_else(|error| panic!("{context}: {error}"));
-                let found = life.log.get_log_state().await.expect("a log");
+                let member = OpenMember::open(&log, log_dir, &state, state_dir).await;
+                let mut member = member.unwrap_or_else(|error| panic!("{context}: {error}"));
+                let found = member.log.get_log_state().await.expect("a log");
                 assert_eq!(found.last_log_id, Some(entry(14).log_id), "{context}");
-                assert_eq!(life.hash(), hashes[14], "{context}");
-                life.append(entries(15..=20)).await.expect("new entries are accepted");
-                life.apply(15..=20).await.expect("new entries are applied");
-                assert_eq!(life.hash(), hashes[20], "{context}");
-                drop(life);
-                let life = Life::open(&log, log_dir, &state, state_dir).await;
-                assert_eq!(life.expect("the next start").hash(), hashes[20], "{context}");
+                assert_eq!(member.hash(), hashes[14], "{context}");
+                member.append(entries(15..=20)).await.expect("new entries are accepted");
+                member.apply(15..=20).await.expect("new entries are applied");
+                assert_eq!(member.hash(), hashes[20], "{context}");
+                drop(member);
+                let member = OpenMember::open(&log, log_dir, &state, state_dir).await;
+                assert_eq!(member.expect("the next start").hash(), hashes[20], "{context}");
             }
         }
     }
@@ -399,39 +399,39 @@ async fn a_state_that_is_older_than_the_log_is_refused() {
     let vfs = MemVfs::default();
     let (log_dir, state_dir) = (Path::new("/log"), Path::new("/state"));
     let early = MemVfs::default();
-    drop(Life::open(&early, log_dir, &early, state_dir).await.expect("a first start"));
-    let mut life = Life::open(&vfs, log_dir, &vfs, state_dir).await.expect("a first start");
-    life.append(entries(0..=9)).await.expect("appended");
-    life.apply(0..=9).await.expect("applied");
-    let mut builder = life.applier.get_snapshot_builder().await;
+    drop(OpenMember::open(&early, log_dir, &early, state_dir).await.expect("a first start"));
+    let mut member = OpenMember::open(&vfs, log_dir, &vfs, state_dir).await.expect("a first start");
+    member.append(entries(0..=9)).await.expect("appended");
+    member.apply(0..=9).await.expect("applied");
+    let mut builder = member.applier.get_snapshot_builder().await;
     drop(builder.build_snapshot().await.expect("flushed"));
-    life.log.purge(entry(6).log_id).await.expect("purged");
-    drop(life);
-    let refused = Life::open(&vfs, log_dir, &early, state_dir).await.err().expect("refused");
+    member.log.purge(entry(6).log_id).await.expect("purged");
+    drop(member);
+    let refused = OpenMember::open(&vfs, log_dir, &early, state_dir).await.err().expect("refused");
     assert!(
         refused.contains("begins after entry 6") && refused.contains("holds nothing"),
         "{refused}"
     );
     let elsewhere = Path::new("/empty");
-    let refused = Life::open(&vfs, log_dir, &vfs, elsewhere).await.err().expect("refused");
+    let refused = OpenMember::open(&vfs, log_dir, &vfs, elsewhere).await.err().expect("refused");
     assert!(refused.contains("/empty/CURRENT: missing"), "{refused}");
 }
 
 #[tokio::test]
 async fn nothing_is_written_while_a_snapshot_needs_the_history() {
     let vfs = MemVfs::default();
-    let mut life = Life::start(&vfs).await.expect("a first start");
-    life.append(entries(0..=14)).await.expect("appended");
-    life.apply(0..=14).await.expect("applied");
-    let image = life.applier.get_current_snapshot().await.expect("a state");
+    let mut member = OpenMember::start(&vfs).await.expect("a first start");
+    member.append(entries(0..=14)).await.expect("appended");
+    member.apply(0..=14).await.expect("applied");
+    let image = member.applier.get_current_snapshot().await.expect("a state");
     let operations = vfs.operations();
     for _ in 0..100 {
-        assert_eq!(life.applier.scrub(10).await.expect("nothing to do"), Scrubbed::Held);
+        assert_eq!(member.applier.scrub(10).await.expect("nothing to do"), Scrubbed::Held);
     }
     assert_eq!(vfs.operations(), operations);
     drop(image);
-    while life.applier.scrub(3).await.expect("removed") == Scrubbed::Some {}
-    let hash = life.hash();
-    drop(life);
-    assert_eq!(Life::start(&vfs).await.expect("the next start").hash(), hash);
+    while member.applier.scrub(3).await.expect("removed") == Scrubbed::Some {}
+    let hash = member.hash();
+    drop(member);
+    assert_eq!(OpenMember::start(&vfs).await.expect("the next start").hash(), hash);
 }

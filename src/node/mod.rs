@@ -46,7 +46,7 @@ pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure}
 pub use compaction::auto::AutoCompaction;
 pub use health::disk_space::{DiskState, Room};
 pub use health::facts::Facts;
-pub use health::memory::{room_for_data, room_for_process};
+pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;

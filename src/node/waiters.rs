@@ -21,7 +21,7 @@ pub struct BecameFirst {
 
 /// What a waiting call receives about its key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct News {
+pub struct KeyStatus {
     /// When the key last became the first.
     pub became_first: Option<BecameFirst>,
     /// If a call has given up the key's place: the key's create revision.
@@ -33,14 +33,14 @@ pub struct News {
 /// The waiting calls by key. Updated in log order while entries are applied.
 #[derive(Default)]
 pub struct Waiters {
-    by_key: Mutex<HashMap<Bytes, (usize, watch::Sender<News>)>>,
+    by_key: Mutex<HashMap<Bytes, (usize, watch::Sender<KeyStatus>)>>,
 }
 
 /// A waiting call. Unregistered when dropped.
 pub struct Waiter<'a> {
     waiters: &'a Waiters,
     key: Bytes,
-    pub news: watch::Receiver<News>,
+    pub key_status: watch::Receiver<KeyStatus>,
 }
 
 impl Waiters {
@@ -48,10 +48,10 @@ impl Waiters {
     /// so that no update is missed.
     pub fn listen(&self, key: Bytes) -> Waiter<'_> {
         let mut by_key = locked(&self.by_key);
-        let (listeners, news) = by_key.entry(key.clone()).or_default();
+        let (listeners, key_status) = by_key.entry(key.clone()).or_default();
         *listeners += 1;
-        let news = news.subscribe();
-        Waiter { waiters: self, key, news }
+        let key_status = key_status.subscribe();
+        Waiter { waiters: self, key, key_status }
     }
 
     /// Passes the effects of an entry to the calls concerned. `revision`: the store's revision after the
@@ -78,12 +78,12 @@ impl Waiters {
                 Effect::LeaseHeld { .. } | Effect::LeaseEnded { .. } => continue,
             };
             if let Some((_, sender)) = by_key.get(key) {
-                sender.send_modify(|news| {
-                    news.became_first = became_first.or(news.became_first);
+                sender.send_modify(|key_status| {
+                    key_status.became_first = became_first.or(key_status.became_first);
                     if let Effect::Released { create_revision, .. } = effect {
-                        news.released = Some(*create_revision);
+                        key_status.released = Some(*create_revision);
                     }
-                    news.count += 1;
+                    key_status.count += 1;
                 });
             }
         }
@@ -98,7 +98,7 @@ impl Waiters {
     /// Wakes all calls to check their keys again, because a snapshot has replaced the state.
     pub fn on_installed(&self) {
         for (_, sender) in locked(&self.by_key).values() {
-            sender.send_modify(|news| news.count += 1);
+            sender.send_modify(|key_status| key_status.count += 1);
         }
     }
 }
@@ -130,9 +130,9 @@ mod tests {
             lease_alive: true,
         };
         waiters.on_effects(&[head], 9);
-        assert!(!first.news.has_changed().expect("sender lives"));
+        assert!(!first.key_status.has_changed().expect("the sender is not dropped"));
         assert_eq!(
-            second.news.borrow().became_first,
+            second.key_status.borrow().became_first,
             Some(BecameFirst { create_revision: 7, revision: 9 })
         );
         drop((first, second));

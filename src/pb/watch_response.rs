@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_survives_its_bytes() {
+    fn a_response_round_trips() {
         for answer in [full(), WatchResponse::default()] {
             let bytes = answer.encode_to_vec();
             assert_eq!(bytes.len(), answer.encoded_len());

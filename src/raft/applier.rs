@@ -29,7 +29,7 @@ use crate::types::MemberId;
 pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
 
 /// Commands applied before other tasks get a turn.
-const COMMANDS_A_TURN: usize = 256;
+const COMMANDS_PER_TURN: usize = 256;
 
 /// Entries that are decoded together, so that the machine can prefetch memory for them.
 const ENTRIES_AHEAD: usize = 8;
@@ -71,7 +71,7 @@ pub struct ApplyTiming {
 ///
 /// Such a state is activated on disk only. Then this process must be replaced by a new one, which loads it.
 pub struct MemoryLimit {
-    /// Whether a state with so many bytes of keys and values can be loaded now.
+    /// Whether a state with this many bytes of keys and values can be loaded now.
     pub has_room: Arc<dyn Fn(u64) -> bool + Send + Sync>,
     /// Set once this process must be replaced. It applies no more entries.
     pub restart: watch::Sender<bool>,
@@ -177,7 +177,7 @@ impl Applier {
         is_last: bool,
         batch: &mut Batch,
     ) -> Result<(), Fault> {
-        let begun = self.timing.clock.monotonic();
+        let started_at = self.timing.clock.monotonic();
         let has_succeeded = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let outcome = machine.apply(position, entry, batch)?;
@@ -185,7 +185,7 @@ impl Applier {
             (self.observer)(&machine, Applied::Entry { position, entry, outcome, is_last });
             has_succeeded
         };
-        let took = self.timing.clock.monotonic().saturating_sub(begun);
+        let took = self.timing.clock.monotonic().saturating_sub(started_at);
         if let Some(operation) = entry.command.operation() {
             self.timing.times.of(operation).observe(took, has_succeeded);
         }
@@ -326,7 +326,7 @@ impl RaftStateMachine<Raft> for Applier {
                     responder.send(());
                 }
             }
-            if since_turn >= COMMANDS_A_TURN {
+            if since_turn >= COMMANDS_PER_TURN {
                 since_turn = 0;
                 self.persist(std::mem::take(&mut batch)).await?;
                 tokio::task::yield_now().await;

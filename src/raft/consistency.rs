@@ -13,7 +13,7 @@
 //! | finding | what this member does |
 //! | --- | --- |
 //! | another member has seen this one lead a term that this one has no record of | it has lost data: it stops |
-//! | a leader has a different entry where this member has a committed one | it refuses the leader. If the leader has lost data, the other members refuse it too, and elect another. If the same leader still leads after [`PATIENCE`], a majority agrees with it: this member stops |
+//! | a leader has a different entry where this member has a committed one | it refuses the leader. If the leader has lost data, the other members refuse it too, and elect another. If the same leader still leads after [`CONTRADICTION_TIMEOUT`], a majority agrees with it: this member stops |
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::types::MemberId;
 use crate::vfs::REPLACE_MEMBER;
 
 /// Longer than the other members need to elect another leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const DATA_LOST: &str = "this member has lost data that it had stored";
 const CONTRADICTION: &str = "the leader's log contradicts entries that this member has committed";
@@ -107,7 +107,7 @@ impl ConsistencyCheck {
         let mut contradicted = self.contradicted.lock().unwrap_or_else(PoisonError::into_inner);
         match *contradicted {
             Some((by, since)) if by == term => {
-                if since.elapsed() >= PATIENCE {
+                if since.elapsed() >= CONTRADICTION_TIMEOUT {
                     let reason = format!(
                         "it has committed entry {own}, where the leader {leader}, which a majority \
                          follows, has {other}; {REPLACE_MEMBER}"
@@ -170,7 +170,7 @@ mod tests {
         assert!(check.follows(&leader));
         let mut log = check.log.clone();
         let vote = Vote::new(5, 3);
-        let _under_way = log.save_vote(&vote).now_or_never();
+        let _in_flight = log.save_vote(&vote).now_or_never();
         assert!(!check.follows(&leader));
     }
 
@@ -204,10 +204,10 @@ mod tests {
             |term| ask(term, Some(entry(1, 4)), vec![entry(2, 5)]).expect_err("committed");
         refused(4);
         ask(4, Some(entry(2, 6)), vec![]).expect_err("also without entries");
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(CONTRADICTION_TIMEOUT).await;
         refused(5);
         assert!(fault.borrow().is_none(), "another leader");
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(CONTRADICTION_TIMEOUT).await;
         refused(5);
         let reason = fault.borrow().clone().expect("a majority follows this leader");
         assert!(reason.contains("has committed entry"), "{reason}");

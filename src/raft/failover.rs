@@ -99,7 +99,7 @@ pub struct FastFailover {
     links: Arc<Links>,
     contact: Arc<LeaderContact>,
     /// Limit for one check of the leader, and for one member's answer.
-    patience: Duration,
+    timeout: Duration,
     state: Mutex<State>,
     suspicion: Notify,
     ended: Notify,
@@ -130,20 +130,20 @@ pub enum PreVotes {
 }
 
 impl FastFailover {
-    /// `patience` limits each check of the leader, and each call to another member.
+    /// `timeout` limits each check of the leader, and each call to another member.
     pub fn new(
         me: MemberId,
         raft: RaftHandle,
         links: Arc<Links>,
         contact: Arc<LeaderContact>,
-        patience: Duration,
+        timeout: Duration,
     ) -> FastFailover {
         FastFailover {
             me: me.0,
             raft,
             links,
             contact,
-            patience,
+            timeout,
             state: Mutex::default(),
             suspicion: Notify::new(),
             ended: Notify::new(),
@@ -197,7 +197,7 @@ impl FastFailover {
     /// Whether another candidate has this member's pre-vote.
     pub fn granted_to_another(&self) -> bool {
         let now = self.links.now();
-        self.lock().holder(now, self.patience).is_some_and(|holder| holder != self.me)
+        self.lock().holder(now, self.timeout).is_some_and(|holder| holder != self.me)
     }
 
     /// Asks all voters for their pre-vote, and starts an election if a majority gives it.
@@ -211,15 +211,15 @@ impl FastFailover {
         }
         self.counts.pre_vote_rounds.increment();
         let mut result = self.collect_pre_votes(&view).await;
-        let of_this = |granted_to: &mut (u64, Duration)| granted_to.0 == self.me;
+        let is_granted_to_self = |granted_to: &mut (u64, Duration)| granted_to.0 == self.me;
         // Meanwhile this member may have given its pre-vote to a better candidate.
         if result == PreVotes::ElectionStarted
-            && !self.lock().granted_to.as_mut().is_some_and(of_this)
+            && !self.lock().granted_to.as_mut().is_some_and(is_granted_to_self)
         {
             result = PreVotes::Refused;
         }
         if result != PreVotes::ElectionStarted {
-            self.lock().granted_to.take_if(of_this);
+            self.lock().granted_to.take_if(is_granted_to_self);
             return result;
         }
         // To openraft this looks like a transfer by the dead leader. openraft verifies that this member still
@@ -272,9 +272,9 @@ impl FastFailover {
         request: &VoteRequest<Raft>,
     ) -> Result<VoteResponse<Raft>, Status> {
         let mut client = self.links.peer(member, node)?.raft();
-        let question = frame::encode(&wire::VoteRequest::from(request))?;
+        let encoded = frame::encode(&wire::VoteRequest::from(request))?;
         // The other member checks the leader first.
-        let answer = tokio::time::timeout(2 * self.patience, client.pre_vote(question)).await;
+        let answer = tokio::time::timeout(2 * self.timeout, client.pre_vote(encoded)).await;
         let answer = answer.map_err(|_| Status::unavailable("no answer within the deadline"))??;
         frame::decode::<wire::VoteResponse>(answer.get_ref()).map(VoteResponse::from)
     }
@@ -294,8 +294,8 @@ impl FastFailover {
             return Ok(answer);
         }
         let Some(view) = self.raft_view().await else { return Ok(answer) };
-        let of_this_term = request.vote.leader_id.term <= view.vote.leader_id.term;
-        if of_this_term || view.leader().is_none_or(|leader| leader == self.me) {
+        let is_current_term = request.vote.leader_id.term <= view.vote.leader_id.term;
+        if is_current_term || view.leader().is_none_or(|leader| leader == self.me) {
             return Ok(answer);
         }
         if request.last_log_id < view.last {
@@ -332,13 +332,13 @@ impl FastFailover {
         self.counts.leader_checks.increment();
         let messages = self.contact.messages();
         let probe = self.probe(leader, node, view.vote.leader_id.term);
-        let found = match tokio::time::timeout(self.patience, probe).await {
+        let found = match tokio::time::timeout(self.timeout, probe).await {
             Ok(Probe::Leads) => return false,
             Ok(found) => found,
             Err(_) => Probe::Silent,
         };
         // A leader with open streams is running, even if it accepts no new connections.
-        if tokio::time::timeout(self.patience, self.ended_after(messages)).await.is_err() {
+        if tokio::time::timeout(self.timeout, self.ended_after(messages)).await.is_err() {
             return false;
         }
         let mut state = self.lock();
@@ -349,7 +349,7 @@ impl FastFailover {
         if self.contact.messages() == messages && state.dead != Some((view.vote, messages)) {
             tracing::info!(leader = %MemberId(leader), ?found, "leader failure detected before the election timeout");
             self.counts.dead_leaders.increment();
-            state.note_dead(view.vote, messages);
+            state.mark_dead(view.vote, messages);
         }
         drop(state);
         self.is_known_dead(&view.vote)
@@ -403,7 +403,7 @@ impl FastFailover {
     /// candidacy.
     fn grant(&self, candidate: u64, better: bool) -> bool {
         let now = self.links.now();
-        self.lock().grant(candidate, now, self.patience, better.then_some(self.me))
+        self.lock().grant(candidate, now, self.timeout, better.then_some(self.me))
     }
 
     async fn raft_view(&self) -> Option<RaftView> {
@@ -427,28 +427,28 @@ impl FastFailover {
 }
 
 impl State {
-    fn note_dead(&mut self, leader: Vote, messages: u64) {
+    fn mark_dead(&mut self, leader: Vote, messages: u64) {
         // The pre-vote given for the previous leader's successor is settled by now.
         self.granted_to.take_if(|_| self.dead.is_some_and(|(before, _)| before != leader));
         self.dead = Some((leader, messages));
     }
 
-    fn holder(&self, now: Duration, patience: Duration) -> Option<u64> {
+    fn holder(&self, now: Duration, timeout: Duration) -> Option<u64> {
         let (candidate, since) = self.granted_to?;
         // An election takes a few messages and one or two syncs.
-        (now.saturating_sub(since) <= 2 * patience).then_some(candidate)
+        (now.saturating_sub(since) <= 2 * timeout).then_some(candidate)
     }
 
-    /// Gives the pre-vote to `candidate` from `now` on, unless a candidate other than `gives_way` has it.
+    /// Gives the pre-vote to `candidate` from `now` on, unless a candidate other than `yielding` has it.
     fn grant(
         &mut self,
         candidate: u64,
         now: Duration,
-        patience: Duration,
-        gives_way: Option<u64>,
+        timeout: Duration,
+        yielding: Option<u64>,
     ) -> bool {
-        let holder = self.holder(now, patience);
-        if holder.is_some() && holder != Some(candidate) && holder != gives_way {
+        let holder = self.holder(now, timeout);
+        if holder.is_some() && holder != Some(candidate) && holder != yielding {
             return false;
         }
         self.granted_to = Some((candidate, now));
@@ -463,30 +463,30 @@ mod tests {
     #[test]
     fn one_candidate_at_a_time_has_the_pre_vote() {
         let at = Duration::from_millis;
-        let patience = at(100);
+        let timeout = at(100);
         let mut state = State::default();
-        assert!(state.grant(1, at(1_000), patience, None));
-        assert!(!state.grant(2, at(1_010), patience, None), "1 has it");
-        assert!(state.grant(1, at(1_020), patience, None), "it may ask again");
-        assert!(!state.grant(3, at(1_030), patience, Some(2)), "2 would give way, but 1 has it");
-        assert!(state.grant(3, at(1_040), patience, Some(1)), "1 gives way");
-        assert_eq!(state.holder(at(1_240), patience), Some(3));
-        assert_eq!(state.holder(at(1_241), patience), None, "the pre-vote has expired");
-        assert!(state.grant(2, at(1_300), patience, None));
+        assert!(state.grant(1, at(1_000), timeout, None));
+        assert!(!state.grant(2, at(1_010), timeout, None), "1 has it");
+        assert!(state.grant(1, at(1_020), timeout, None), "it may ask again");
+        assert!(!state.grant(3, at(1_030), timeout, Some(2)), "2 would give way, but 1 has it");
+        assert!(state.grant(3, at(1_040), timeout, Some(1)), "1 gives way");
+        assert_eq!(state.holder(at(1_240), timeout), Some(3));
+        assert_eq!(state.holder(at(1_241), timeout), None, "the pre-vote has expired");
+        assert!(state.grant(2, at(1_300), timeout, None));
     }
 
     /// With an election timeout of 10 s the pre-vote lasted 2 s, and the next leader had to live for as long.
     #[test]
     fn a_pre_vote_for_one_leaders_successor_ends_when_the_next_leader_dies() {
         let at = Duration::from_millis;
-        let patience = at(1_000);
+        let timeout = at(1_000);
         let mut state = State::default();
-        state.note_dead(Vote::new_committed(3, 1), 10);
-        assert!(state.grant(2, at(100), patience, None));
-        state.note_dead(Vote::new_committed(3, 1), 11);
-        assert!(!state.grant(3, at(200), patience, None), "the same leader, checked again");
-        state.note_dead(Vote::new_committed(4, 2), 20);
-        assert!(state.grant(3, at(300), patience, None));
+        state.mark_dead(Vote::new_committed(3, 1), 10);
+        assert!(state.grant(2, at(100), timeout, None));
+        state.mark_dead(Vote::new_committed(3, 1), 11);
+        assert!(!state.grant(3, at(200), timeout, None), "the same leader, checked again");
+        state.mark_dead(Vote::new_committed(4, 2), 20);
+        assert!(state.grant(3, at(300), timeout, None));
     }
 
     #[test]

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_another_form_is_refused_or_understood() {
+    fn malformed_messages_do_not_panic() {
         let entry = |index| LogEntry {
             log_id: log_id(index),
             payload: openraft::EntryPayload::Normal(Payload(Bytes::from_static(b"an entry"))),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_promises_too_much_is_refused() {
+    fn an_oversized_length_is_refused() {
         let body = Bytes::from_static(&[0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         let frame = Frame { checksum: crc32fast::hash(&body), body, ..Frame::default() };
         assert!(decode::<Vec<u64>>(&frame).is_err());

@@ -81,7 +81,7 @@ impl IncarnationCheck {
     }
 
     /// Records the incarnation in entries that this member is about to append.
-    pub fn note_entries<'a>(&self, entries: impl IntoIterator<Item = &'a LogEntry>) {
+    pub fn record_entries<'a>(&self, entries: impl IntoIterator<Item = &'a LogEntry>) {
         if self.applied().is_some() {
             return;
         }
@@ -89,13 +89,13 @@ impl IncarnationCheck {
             if let EntryPayload::Normal(payload) = &entry.payload
                 && let Some(incarnation) = Entry::incarnation_in(&payload.0)
             {
-                self.note_logged(incarnation);
+                self.record_logged(incarnation);
             }
         }
     }
 
     /// Records that an entry that names `incarnation` is in the log, or is about to be.
-    pub fn note_logged(&self, incarnation: Incarnation) {
+    pub fn record_logged(&self, incarnation: Incarnation) {
         self.logged.store(incarnation.0, Ordering::Relaxed);
     }
 
@@ -104,7 +104,7 @@ impl IncarnationCheck {
         let mut log = log.clone();
         let mut entries = pin!(log.entries_stream(from..).await);
         while let Some(entry) = entries.try_next().await? {
-            self.note_entries([&entry]);
+            self.record_entries([&entry]);
         }
         Ok(())
     }

@@ -56,14 +56,14 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
 /// Whether `status` reports that the caller was removed from the cluster.
-pub fn says_removed(status: &Status) -> bool {
+pub fn is_removed_error(status: &Status) -> bool {
     status.code() == Code::PermissionDenied && status.message() == REMOVED
 }
 
 const OTHER_CLUSTER: &str = "etcdserver: cluster ID mismatch";
 
 /// Whether `status` comes from a member of another cluster.
-pub fn says_other_cluster(status: &Status) -> bool {
+pub fn is_other_cluster_error(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message() == OTHER_CLUSTER
 }
 
@@ -470,7 +470,7 @@ mod tests {
         assert_eq!(mistaken.code(), Code::FailedPrecondition);
         check.retired.replace(&BTreeSet::from([MemberId(3)]));
         for target in [2, 9] {
-            assert!(says_removed(&check.call(signed(3, target)).unwrap_err()));
+            assert!(is_removed_error(&check.call(signed(3, target)).unwrap_err()));
         }
         check.call(signed(4, 2)).unwrap();
     }

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 /// How long the entries after an installed snapshot are kept for its receiver. By then the receiver has asked
 /// for them, and its place in the log shows what it needs.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// Shared by the tasks that need entries and the task that purges them.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub struct LogRetention {
 #[derive(Debug, Default)]
 struct Snapshots {
     /// Snapshots begun since the member started.
-    made: u64,
+    started: u64,
     needed: BTreeMap<u64, Snapshot>,
 }
 
@@ -60,8 +60,8 @@ impl LogRetention {
     /// Keeps the entries after a snapshot whose last entry is `index`.
     pub fn begin_snapshot(self: &Arc<Self>, index: u64) -> OutgoingSnapshot {
         let mut snapshots = self.snapshots();
-        snapshots.made += 1;
-        let number = snapshots.made;
+        snapshots.started += 1;
+        let number = snapshots.started;
         snapshots.needed.insert(number, Snapshot { index, delivered: None });
         OutgoingSnapshot { retention: self.clone(), number, delivered: false }
     }
@@ -70,7 +70,7 @@ impl LogRetention {
     pub fn oldest_snapshot(&self) -> Option<u64> {
         let mut snapshots = self.snapshots();
         let is_needed = |snapshot: &Snapshot| {
-            snapshot.delivered.is_none_or(|delivered| delivered.elapsed() < CATCH_UP)
+            snapshot.delivered.is_none_or(|delivered| delivered.elapsed() < CATCH_UP_GRACE)
         };
         snapshots.needed.retain(|_, snapshot| is_needed(snapshot));
         snapshots.needed.values().map(|snapshot| snapshot.index).min()
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(retention.oldest_snapshot(), Some(90), "a failed transfer keeps nothing");
         second.delivered();
         assert_eq!(retention.oldest_snapshot(), Some(90), "its receiver asks for what follows");
-        tokio::time::sleep(CATCH_UP).await;
+        tokio::time::sleep(CATCH_UP_GRACE).await;
         assert_eq!(retention.oldest_snapshot(), None);
     }
 

@@ -98,7 +98,7 @@ struct AppendLink {
 }
 
 impl AppendLink {
-    fn is_of_use(&self) -> bool {
+    fn is_usable(&self) -> bool {
         !self.requests.is_closed() && !self.closed.is_cancelled()
     }
 }
@@ -109,7 +109,7 @@ impl Network {
     }
 
     /// Records the `answer` to the request `sent`.
-    fn note(&self, sent: &Sent, answer: &StreamAppendResult<Raft>) {
+    fn record_response(&self, sent: &Sent, answer: &StreamAppendResult<Raft>) {
         if let Some(at) = sent.heartbeat_at {
             self.traffic.round_trip.observe(self.links.now().saturating_sub(at));
         }
@@ -181,7 +181,7 @@ struct Session<'s, S> {
     unanswered: VecDeque<Sent>,
     /// Whether this session has sent a request. The first one is always answered, because it asks how much
     /// the peer has.
-    begun: bool,
+    has_sent: bool,
     /// Whether only commit indexes were sent since the last answered request. If the peer refuses one of
     /// them, that answer is still to come.
     quiet: bool,
@@ -249,7 +249,7 @@ where
                         Err(StreamAppendError::Conflict(_)) => {}
                     }
                     if let Some(sent) = self.unanswered.pop_front() {
-                        self.network.note(&sent, &answer);
+                        self.network.record_response(&sent, &answer);
                     }
                     return Ok(Some(answer));
                 }
@@ -276,7 +276,7 @@ where
         &mut self,
         mut request: AppendEntriesRequest<Raft>,
     ) -> AppendEntriesRequest<Raft> {
-        while self.begun && request.entries.is_empty() {
+        while self.has_sent && request.entries.is_empty() {
             let Some(input) = &mut self.input else { break };
             let next = tokio::select! {
                 biased;
@@ -293,8 +293,8 @@ where
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<Raft>) -> Result<(), RPCError<Raft>> {
-        self.quiet = self.begun && request.entries.is_empty();
-        self.begun = true;
+        self.quiet = self.has_sent && request.entries.is_empty();
+        self.has_sent = true;
         if !request.entries.is_empty() {
             self.peer_last.get_or_insert(request.prev_log_id.map_or(0, |prev| prev.index));
         }
@@ -382,7 +382,7 @@ impl RaftNetworkV2<Raft> for Network {
             };
             let input = futures::stream::iter([first]).chain(input);
             let link = match self.appends.take() {
-                Some(link) if link.is_of_use() => link,
+                Some(link) if link.is_usable() => link,
                 _ => self.open_appends(deadline).await?,
             };
             let session = Session {
@@ -390,7 +390,7 @@ impl RaftNetworkV2<Raft> for Network {
                 link,
                 input: Some(input),
                 unanswered: VecDeque::new(),
-                begun: false,
+                has_sent: false,
                 quiet: false,
                 peer_last: None,
                 deadline,

@@ -121,7 +121,7 @@ impl SnapshotBarrier {
         raft: &RaftHandle,
         leader: Vote,
     ) -> Result<OwnedRwLockWriteGuard<()>, Status> {
-        let alone = self.0.clone().write_owned().await;
+        let exclusive = self.0.clone().write_owned().await;
         // Streams may have ended before their entries were durable. openraft answers an append without
         // entries, sent in the name of the snapshot's leader, once all earlier entries are durable.
         let empty = AppendEntriesRequest {
@@ -131,7 +131,7 @@ impl SnapshotBarrier {
             leader_commit: None,
         };
         raft.append_entries(empty).await.map_err(unavailable)?;
-        Ok(alone)
+        Ok(exclusive)
     }
 }
 
@@ -152,7 +152,7 @@ impl LeaderContact {
         LeaderContact { clock, last_message_ms, messages, is_transferring }
     }
 
-    fn note_message(&self) {
+    fn record_message(&self) {
         self.messages.fetch_add(1, Ordering::Relaxed);
         self.last_message_ms.store(self.now_ms().max(1), Ordering::Relaxed);
         self.is_transferring.store(false, Ordering::Relaxed);
@@ -165,7 +165,7 @@ impl LeaderContact {
             .then(|| Duration::from_millis(self.now_ms().saturating_sub(last_message_ms)))
     }
 
-    /// Whether a transfer of leadership is under way. If the successor fails, any member may stand for election early.
+    /// Whether a transfer of leadership is in progress. If the successor fails, any member may stand for election early.
     pub fn is_transferring(&self) -> bool {
         self.is_transferring.load(Ordering::Relaxed)
     }
@@ -243,7 +243,7 @@ async fn next_append(
     if !request.entries.is_empty() {
         checks.admission.accept(frame.body.len())?;
         append = Some(checks.snapshot_barrier.begin_append().await);
-        checks.incarnation.note_entries(&request.entries);
+        checks.incarnation.record_entries(&request.entries);
     }
     let is_confirmed = request.prev_log_id.is_some_and(|prev| prev.index < frame.confirmed);
     // A leader that searches for the point from which to send its log also sends appends without entries. The
@@ -299,7 +299,7 @@ impl raft_server::Raft for PeerService {
                     drop(handed_over);
                     match next_append(&mut frames, &pending_appends, &checks, &early).await {
                         Ok(Some((request, append))) => {
-                            contact.note_message();
+                            contact.record_message();
                             Some((request, (frames, append)))
                         }
                         Ok(None) => {

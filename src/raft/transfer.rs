@@ -15,7 +15,7 @@
 //! connection resumes there. A transfer resumes only with the same image from the same leader, because
 //! another image may have different chunk boundaries.
 //!
-//! A slow transfer continues. It ends only if no data arrives for [`STALL`], or if the log that must be kept
+//! A slow transfer continues. It ends only if no data arrives for [`STALL_TIMEOUT`], or if the log that must be kept
 //! for it becomes too large ([`super::log_retention`]).
 
 use std::collections::VecDeque;
@@ -46,20 +46,20 @@ use crate::storage::Home;
 /// behind them.
 const CHUNKS_AHEAD: usize = 2;
 /// The transfer is aborted if the other side sends nothing for this long. A chunk has about 256 KiB.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a broken connection, the sender tries for this long to deliver the next chunk.
 const RESUME_WITHIN: Duration = Duration::from_secs(60);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 /// After a broken connection, the receiver keeps a partial snapshot for this long.
-const KEPT_FOR: Duration = Duration::from_secs(120);
+const PARTIAL_RETENTION: Duration = Duration::from_secs(120);
 /// Limit for the receiver to install a complete snapshot.
 const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
 /// A new connection waits this long for the previous one to stop. Only an installation takes longer.
-const HANDOVER: Duration = Duration::from_secs(5);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The receiver makes the chunks durable in groups of this size, to limit the memory for unwritten data.
-const CHUNKS_A_FLUSH: u64 = 256;
+const CHUNKS_PER_FLUSH: u64 = 256;
 /// The longest pause of the sender between two chunks.
-const LONGEST_REST: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize)]
 enum Part<'a> {
@@ -148,8 +148,8 @@ impl SnapshotSender {
             };
             let (chunks, since) = self.farthest;
             let is_whole = chunks == self.encoded && self.unconfirmed.is_empty();
-            let patience = if is_whole { INSTALL_DEADLINE } else { RESUME_WITHIN };
-            if chunks == 0 || !is_connection_error(&error) || since.elapsed() > patience {
+            let timeout = if is_whole { INSTALL_DEADLINE } else { RESUME_WITHIN };
+            if chunks == 0 || !is_connection_error(&error) || since.elapsed() > timeout {
                 return Err(error);
             }
             tracing::info!(%error, chunks, "snapshot transfer interrupted; will resume");
@@ -167,8 +167,8 @@ impl SnapshotSender {
         };
         put(self.begin.clone()).await?;
         let call = client.install_snapshot(ReceiverStream::new(outgoing));
-        let mut answers = within(STALL, call).await?.into_inner();
-        match next(STALL, &mut answers).await? {
+        let mut answers = within(STALL_TIMEOUT, call).await?.into_inner();
+        match next(STALL_TIMEOUT, &mut answers).await? {
             Answer::Has { chunks } => self.resume_from(chunks),
             Answer::Installed(vote) => return Ok(vote.into()),
         }
@@ -187,7 +187,7 @@ impl SnapshotSender {
             if self.outgoing.is_released() {
                 return Err(Status::aborted("the log grew too long while the snapshot was sent"));
             }
-            match next(STALL, &mut answers).await? {
+            match next(STALL_TIMEOUT, &mut answers).await? {
                 Answer::Has { chunks } => self.confirm(chunks),
                 Answer::Installed(_) => {
                     return Err(Status::data_loss(
@@ -214,7 +214,7 @@ impl SnapshotSender {
         let part = frame::encode(&Part::Chunk { number: self.encoded, pairs })?;
         self.encoded += 1;
         self.unconfirmed.push_back(part.clone());
-        tokio::time::sleep(began.elapsed().min(LONGEST_REST)).await;
+        tokio::time::sleep(began.elapsed().min(MAX_PAUSE)).await;
         Ok(Some(part))
     }
 
@@ -296,7 +296,7 @@ struct Turn {
 struct Partial {
     of: ImageId,
     /// The connection that received it.
-    left_by: u64,
+    received_by: u64,
     staged: Received,
     chunks: u64,
 }
@@ -337,7 +337,7 @@ impl SnapshotReceiver {
         &self,
         parts: &mut (impl Stream<Item = Result<Frame, Status>> + Unpin),
     ) -> Result<IncomingSnapshot, Status> {
-        let Part::Begin { vote, meta, image } = next(STALL, parts).await? else {
+        let Part::Begin { vote, meta, image } = next(STALL_TIMEOUT, parts).await? else {
             return Err(Status::data_loss("the first message of the snapshot is missing"));
         };
         let (vote, meta) = (Vote::from(vote), SnapshotMeta::from(meta));
@@ -353,7 +353,7 @@ impl SnapshotReceiver {
         if !admitted {
             return Err(Status::failed_precondition("a later leader has sent a snapshot"));
         }
-        let kept = tokio::time::timeout(HANDOVER, self.kept.clone().lock_owned()).await;
+        let kept = tokio::time::timeout(HANDOVER_TIMEOUT, self.kept.clone().lock_owned()).await;
         let kept = kept.map_err(|_| Status::unavailable("a snapshot is being installed"))?;
         let of = ImageId { vote, last: meta.last_log_id, image };
         let (turn, home) = (self.turn.subscribe(), self.home.clone());
@@ -389,8 +389,8 @@ impl IncomingSnapshot {
             let part = match self.next_part(chunks, parts, answers).await {
                 Ok(part) => part,
                 Err(error) => {
-                    let (of, left_by) = (self.of, self.number);
-                    *self.kept = Some(Partial { of, left_by, staged, chunks });
+                    let (of, received_by) = (self.of, self.number);
+                    *self.kept = Some(Partial { of, received_by, staged, chunks });
                     self.forget_later();
                     return Err(error);
                 }
@@ -406,7 +406,7 @@ impl IncomingSnapshot {
             chunks += 1;
             staged = blocking(simulated, move || {
                 let mut state = staged.into_inner();
-                if chunks % CHUNKS_A_FLUSH == 0 {
+                if chunks % CHUNKS_PER_FLUSH == 0 {
                     state.engine().flush()?;
                 }
                 write(&mut state, pairs.into_iter().map(|(k, v)| (k.into_vec(), v.into_vec())))?;
@@ -440,7 +440,7 @@ impl IncomingSnapshot {
         let part = async {
             let sent = answers.send(Ok(answer)).await;
             sent.map_err(|_| Status::unavailable("the sender of the snapshot has disconnected"))?;
-            next(STALL, parts).await
+            next(STALL_TIMEOUT, parts).await
         };
         tokio::select! {
             part = part => part,
@@ -455,9 +455,9 @@ impl IncomingSnapshot {
         let kept = Arc::downgrade(OwnedMutexGuard::mutex(&self.kept));
         let number = self.number;
         tokio::spawn(async move {
-            tokio::time::sleep(KEPT_FOR).await;
+            tokio::time::sleep(PARTIAL_RETENTION).await;
             if let Some(kept) = kept.upgrade() {
-                kept.lock().await.take_if(|partial| partial.left_by == number);
+                kept.lock().await.take_if(|partial| partial.received_by == number);
             }
         });
     }

@@ -113,13 +113,13 @@ impl PeerNode {
     }
 
     /// Whether the member was added as a learner. It may have become a voter since.
-    pub fn came_as_learner(&self) -> bool {
+    pub fn was_added_as_learner(&self) -> bool {
         self.name == LEARNER
     }
 
     /// Empty for a member that was added later.
-    pub fn first_name(&self) -> &str {
-        if self.came_as_learner() { "" } else { &self.name }
+    pub fn initial_name(&self) -> &str {
+        if self.was_added_as_learner() { "" } else { &self.name }
     }
 }
 
@@ -132,5 +132,6 @@ pub fn has_majority(voters: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
 /// Whether `id` is a learner. A member that was added as a voter and has no vote yet is not one.
 pub fn is_learner(membership: &Membership, id: u64) -> bool {
     let node = membership.membership().get_node(&id);
-    node.is_some_and(PeerNode::came_as_learner) && !membership.voter_ids().any(|voter| voter == id)
+    node.is_some_and(PeerNode::was_added_as_learner)
+        && !membership.voter_ids().any(|voter| voter == id)
 }

@@ -22,22 +22,22 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use self::authority::AnyAuthority;
-use super::listeners::{Listener, Plain, Socket, Speaks};
+use super::listeners::{Listener, Plain, Protocols, Socket};
 use crate::api::connection::Tracked;
 use crate::tls::Acceptor;
 
 /// File descriptors that a member reserves for its log, its state (twice while that is replaced),
 /// connections to other members, and metrics scrapers.
-const OWN_FILES: u64 = 400;
+const RESERVED_FILES: u64 = 400;
 /// A member does not start if its descriptor limit allows fewer clients.
-const FEWEST_CLIENTS: u64 = 50;
+const MIN_CLIENTS: u64 = 50;
 
 /// The maximum number of concurrent TLS handshakes. Further connections wait, unanswered, until one
 /// completes or times out.
 const HANDSHAKES: usize = 1_000;
 
 /// How long a new connection to a port with TLS may be silent.
-const SILENCE_LIMIT: Duration = Duration::from_secs(3);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
@@ -98,12 +98,12 @@ pub fn incoming(
         let (stream, permit) = limited.next(KEEP_ALIVE).await;
         Some(((stream, permit), limited))
     });
-    match listener.speaks {
-        Speaks::Plain => {
+    match listener.protocols {
+        Protocols::Plain => {
             accepted.map(|(stream, permit)| plain(stream).holding(permit)).left_stream()
         }
-        Speaks::Tls(tls) => secured(accepted, tls, false).right_stream(),
-        Speaks::Both(tls) => secured(accepted, tls, true).right_stream(),
+        Protocols::Tls(tls) => secured(accepted, tls, false).right_stream(),
+        Protocols::Both(tls) => secured(accepted, tls, true).right_stream(),
     }
     .map(Ok)
 }
@@ -157,7 +157,7 @@ fn secured(
 }
 
 async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Result<Connection> {
-    let first = tokio::time::timeout(SILENCE_LIMIT, first_byte(&stream)).await??;
+    let first = tokio::time::timeout(FIRST_BYTE_TIMEOUT, first_byte(&stream)).await??;
     if first != TLS_HANDSHAKE {
         if allows_plain {
             return Ok(plain(stream));
@@ -269,7 +269,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 /// # Errors
 ///
 /// If the limit is too low for a member.
-pub fn clients_at_once() -> Result<usize, TooFewFiles> {
+pub fn max_client_connections() -> Result<usize, TooFewFiles> {
     let found = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: found.maximum, maximum: found.maximum };
     let files = match setrlimit(Resource::Nofile, raised) {
@@ -284,16 +284,16 @@ pub fn clients_at_once() -> Result<usize, TooFewFiles> {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this process may open {0} files, a member needs {least} at least: raise the limit (ulimit -n, \
+    "this process may open {0} files, a member needs {min} at least: raise the limit (ulimit -n, \
      LimitNOFILE)",
-    least = OWN_FILES + FEWEST_CLIENTS
+    min = RESERVED_FILES + MIN_CLIENTS
 )]
 pub struct TooFewFiles(u64);
 
 /// `None`: without a limit.
 fn clients_within(files: Option<u64>) -> Result<usize, TooFewFiles> {
     let files = files.unwrap_or(u64::MAX);
-    let clients = files.checked_sub(OWN_FILES).filter(|clients| *clients >= FEWEST_CLIENTS);
+    let clients = files.checked_sub(RESERVED_FILES).filter(|clients| *clients >= MIN_CLIENTS);
     let clients = clients.ok_or(TooFewFiles(files))?;
     Ok(usize::try_from(clients).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS))
 }
@@ -308,10 +308,10 @@ mod tests {
     use super::*;
 
     /// How long a test waits for what must happen.
-    const SOON: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     async fn within<T>(future: impl Future<Output = T>) -> T {
-        tokio::time::timeout(SOON, future).await.expect("too late")
+        tokio::time::timeout(TEST_TIMEOUT, future).await.expect("too late")
     }
 
     async fn limited(places: usize) -> (LimitedListener, std::net::SocketAddr) {
@@ -324,7 +324,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_over_the_limit_waits_until_another_closes() {
         let (LimitedListener { socket, room, .. }, address) = limited(2).await;
-        let mut incoming = pin!(incoming(Listener { socket, speaks: Speaks::Plain }, room));
+        let mut incoming = pin!(incoming(Listener { socket, protocols: Protocols::Plain }, room));
         let mut clients = Vec::new();
         for _ in 0..3 {
             clients.push(within(TcpStream::connect(address)).await.unwrap());

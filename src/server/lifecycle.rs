@@ -112,10 +112,10 @@ impl<S: Stream + 'static> Server<S> {
                      one: starting again with the new state"
                 );
                 // What clients read until now is the old state, which was valid.
-                self.clients.dismiss().await;
+                self.clients.drain().await;
                 Err(ServerError::Restart)
             }
-            Err(_) = self.clients.get_ready() => {
+            Err(_) = self.clients.wait_until_ready() => {
                 // Raft stops because of a fault, which may be reported a moment later.
                 let reason = tokio::time::timeout(REPORT_DEADLINE, self.faults.wait()).await;
                 Err(reason.map_or(ServerError::NotReady, ServerError::Fault))
@@ -129,7 +129,7 @@ impl<S: Stream + 'static> Server<S> {
         let node = &self.member.node;
         node.hand_over().await;
         self.metrics.close();
-        self.clients.dismiss().await;
+        self.clients.drain().await;
         node.background().close();
         if tokio::time::timeout(GRACE, node.background().wait()).await.is_err() {
             tracing::warn!(
@@ -167,7 +167,7 @@ impl<S: Stream + 'static> ClientSide<S> {
     /// # Errors
     ///
     /// If Raft stops before that.
-    pub async fn get_ready(&mut self) -> Result<(), Failure> {
+    pub async fn wait_until_ready(&mut self) -> Result<(), Failure> {
         let node = self.node.clone();
         let mut recovered = pin!(async {
             node.recovered().await?;
@@ -203,14 +203,14 @@ impl<S: Stream + 'static> ClientSide<S> {
         if self.http_ports.is_empty() {
             self.transport.serve(grpc_ports, &self.api.everything());
         } else {
-            let (grpc, http) = self.api.apart();
+            let (grpc, http) = self.api.split_services();
             self.transport.serve(grpc_ports, &grpc);
             self.transport.serve(std::mem::take(&mut self.http_ports), &Routes::from(http));
         }
     }
 
     /// Stops serving: connections accept no new calls, streams end, and running calls get [`GRACE`].
-    async fn dismiss(&mut self) {
+    async fn drain(&mut self) {
         self.grpc_ports.clear();
         self.http_ports.clear();
         self.transport.close();

@@ -19,12 +19,12 @@ const BACKLOG: i32 = 1_024;
 /// A socket, and the protocols that it accepts.
 pub struct Listener {
     pub socket: Socket,
-    pub speaks: Speaks,
+    pub protocols: Protocols,
 }
 
 /// The protocols of a listener.
 #[derive(Clone)]
-pub enum Speaks {
+pub enum Protocols {
     Plain,
     Tls(Arc<Acceptor>),
     /// Both, for an address that is listed with http and with https.
@@ -78,13 +78,16 @@ impl Listeners {
         let acceptor = |server_tls: &Option<ServerTls>| {
             server_tls.clone().map(Acceptor::new).transpose().map(|it| it.map(Arc::new))
         };
-        let (of_clients, of_peers) = (acceptor(&config.tls.clients)?, acceptor(&config.tls.peers)?);
+        let (client_acceptor, peer_acceptor) =
+            (acceptor(&config.tls.clients)?, acceptor(&config.tls.peers)?);
         Ok(Listeners {
-            clients: listen(&config.listen_client, &of_clients, "--listen-client-urls").await?,
-            http: listen(&config.listen_client_http, &of_clients, "--listen-client-http-urls")
+            clients: listen(&config.listen_client, &client_acceptor, "--listen-client-urls")
                 .await?,
-            peers: listen(&config.listen_peer, &of_peers, "--listen-peer-urls").await?,
-            metrics: listen(&config.listen_metrics, &of_clients, "--listen-metrics-urls").await?,
+            http: listen(&config.listen_client_http, &client_acceptor, "--listen-client-http-urls")
+                .await?,
+            peers: listen(&config.listen_peer, &peer_acceptor, "--listen-peer-urls").await?,
+            metrics: listen(&config.listen_metrics, &client_acceptor, "--listen-metrics-urls")
+                .await?,
         })
     }
 }
@@ -109,12 +112,12 @@ pub async fn listen(
     for (address, schemes) in places {
         let socket = bind(&address).await;
         let socket = socket.map_err(|source| ServerError::Listen { address, source, flag })?;
-        let speaks = match (tls, schemes.contains(&true), schemes.contains(&false)) {
-            (Some(tls), true, true) => Speaks::Both(tls.clone()),
-            (Some(tls), true, false) => Speaks::Tls(tls.clone()),
-            _ => Speaks::Plain,
+        let protocols = match (tls, schemes.contains(&true), schemes.contains(&false)) {
+            (Some(tls), true, true) => Protocols::Both(tls.clone()),
+            (Some(tls), true, false) => Protocols::Tls(tls.clone()),
+            _ => Protocols::Plain,
         };
-        listeners.push(Listener { socket, speaks });
+        listeners.push(Listener { socket, protocols });
     }
     Ok(listeners)
 }
@@ -198,12 +201,12 @@ mod tests {
     fn port(listener: &Listener) -> u16 {
         match &listener.socket {
             Socket::Tcp(listener) => listener.local_addr().unwrap().port(),
-            Socket::Unix { .. } => unreachable!("it is none"),
+            Socket::Unix { .. } => unreachable!("not a TCP listener"),
         }
     }
 
     #[tokio::test]
-    async fn every_interface_is_one_of_ipv6_too_unless_that_is_listed() {
+    async fn a_wildcard_listener_covers_ipv6_unless_that_is_listed_separately() {
         // Loopback addresses only. Listening on all addresses is tested in a network namespace.
         let both = [url("0.0.0.0:2379"), url("[::]:2379")];
         assert_eq!(covering(&both[0].address, &both), both[1].address);
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_was_left_behind_is_replaced_and_one_in_use_is_not() {
+    async fn a_stale_socket_is_replaced_and_one_in_use_is_not() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("sock");
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());

@@ -103,10 +103,10 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
     config.contradiction = None;
     let Settings { data_dir, identity, initial_members: members, .. } = settings(config);
     match forced::force(&NewMember { data_dir, identity, members }).await? {
-        Some(founded) => tracing::warn!(
-            cluster_id = %founded.cluster_id,
-            revision = founded.summary.revision,
-            keys = founded.summary.keys,
+        Some(restored_member) => tracing::warn!(
+            cluster_id = %restored_member.cluster_id,
+            revision = restored_member.summary.revision,
+            keys = restored_member.summary.keys,
             "made a new cluster of this member and its data; what it had is in before-new-cluster/. Remove \
              --force-new-cluster, and add the other members again, with empty data directories"
         ),

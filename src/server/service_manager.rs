@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_may_be_a_file_or_a_name() {
+    fn a_socket_may_be_a_path_or_an_abstract_name() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify").into_os_string();
         let abstract_name = format!("@holdfast-notify-{}", std::process::id()).into();

@@ -17,7 +17,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 const DNS_PORT: u16 = 53;
 /// Each name server is asked twice, and gets this long to answer.
 const ATTEMPTS: usize = 2;
-const ANSWER_LIMIT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest answer over UDP without extensions.
 const UDP_BYTES: usize = 512;
 const SRV: u16 = 33;
@@ -96,7 +96,8 @@ async fn lookup(servers: &[SocketAddr], name: &str) -> io::Result<Vec<String>> {
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "there is no name server");
     for server in servers.iter().cycle().take(ATTEMPTS * servers.len()) {
         let id = SystemEntropy.random_u64().to_le_bytes();
-        let asked = tokio::time::timeout(ANSWER_LIMIT, ask(*server, [id[0], id[1]], name)).await;
+        let asked =
+            tokio::time::timeout(RESPONSE_TIMEOUT, ask(*server, [id[0], id[1]], name)).await;
         match asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(targets) => return Ok(targets),
             Err(error) => failure = io::Error::new(error.kind(), format!("{server}: {error}")),
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_server_is_asked_and_one_that_is_silent_is_passed_over() {
+    async fn a_silent_name_server_is_skipped() {
         let bind = || UdpSocket::bind("127.0.0.1:0");
         let (silent, server) = (bind().await.unwrap(), bind().await.unwrap());
         let servers = [silent.local_addr().unwrap(), server.local_addr().unwrap()];
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_answer_is_none_and_an_unknown_name_has_no_targets() {
+    fn a_malformed_response_is_rejected_and_an_unknown_name_has_no_targets() {
         let question = question([1, 2], "_etcd-server._tcp.example.org").unwrap();
         let whole = answer(&question);
         for length in 0..whole.len() {
@@ -247,10 +248,10 @@ mod tests {
         let mut unknown = whole.clone();
         unknown[3] = NO_NAME;
         assert_eq!(targets(&unknown).unwrap().unwrap(), [""; 0]);
-        let mut circle = whole;
-        circle[12] = 0xC0;
-        circle[13] = 12;
-        assert!(targets(&circle).is_none());
+        let mut pointer_loop = whole;
+        pointer_loop[12] = 0xC0;
+        pointer_loop[13] = 12;
+        assert!(targets(&pointer_loop).is_none());
         assert!(super::question([0; 2], "a..b").is_err());
     }
 

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_has_one_place_and_a_new_one_an_empty_place() {
+    fn the_wal_dir_cannot_change_and_must_start_empty() {
         let folder = tempfile::tempdir().unwrap();
         let [data, wal, other] = ["data", "wal", "other"].map(|name| folder.path().join(name));
         fs::create_dir(&other).unwrap();

@@ -36,7 +36,7 @@ pub const BLOCK_BYTES: usize = 8_680;
 const FORMAT: u8 = 1;
 
 /// Two numbers of at most ten bytes, and one of five.
-const LARGEST_HEAD_BYTES: usize = 20;
+const MAX_HEAD_BYTES: usize = 20;
 
 pub fn block_key(first: Revision) -> [u8; 13] {
     key(BLOCK_PREFIX, first)
@@ -96,7 +96,7 @@ impl Block {
 
     /// Whether the block has room for a value of this length.
     pub fn has_room(&self, value_bytes: usize) -> bool {
-        self.records == 0 || self.bytes.len() + LARGEST_HEAD_BYTES + value_bytes <= BLOCK_BYTES
+        self.records == 0 || self.bytes.len() + MAX_HEAD_BYTES + value_bytes <= BLOCK_BYTES
     }
 
     /// Appends a record. It must be later than all others in the block.
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_gives_back_what_went_in() {
+    fn a_block_round_trips() {
         let first = Revision::new(i64::MAX / 2, 3);
         let mut block = Block::new(first);
         let all = [
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_never_change() {
+    fn the_format_is_stable() {
         let first = Revision::new(300, 0);
         let mut block = Block::new(first);
         block.push(first, b"one");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_survives_its_bytes() {
+    fn removed_revisions_round_trip() {
         let first = Revision::new(5, 1);
         let gone = BTreeSet::from([first, Revision::new(5, 2), Revision::new(900, 0)]);
         assert_eq!(decode_removed(first, &encode_removed(first, &gone)).unwrap(), gone);

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_of_a_later_release_is_told_from_a_damaged_one() {
+    fn a_note_of_a_later_release_is_distinguished_from_a_damaged_one() {
         let (vfs, dir) = (MemVfs::default(), Path::new("/state"));
         vfs.create_dir_all(dir).expect("made");
         let refusal = |note: &str| {

@@ -22,7 +22,7 @@ use super::migration::{self, SLED_ALPHA_124};
 use super::{Engine, Memory, Packed, Sled};
 use crate::mutant;
 use crate::types::Release;
-use crate::vfs::{BRING_BACK, OsVfs, REPLACE_MEMBER, Vfs, create_dir_durably, replace_file};
+use crate::vfs::{OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file};
 
 const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "state-";
@@ -63,7 +63,7 @@ pub struct NextSledEngines {
 #[cfg(any(test, feature = "next-release"))]
 impl Engines for NextSledEngines {
     fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
-        Ok(Box::new(super::sled::SledOf::<64>::open(dir, self.cache_bytes)?))
+        Ok(Box::new(super::sled::SledWithFanout::<64>::open(dir, self.cache_bytes)?))
     }
 
     fn format(&self) -> u32 {
@@ -175,7 +175,7 @@ impl Home {
         };
         let path = self.root.join(&current.name);
         if !self.vfs.exists(&path)? {
-            return Err(self.not_there(&current.name));
+            return Err(self.missing_state_error(&current.name));
         }
         // The names found may not be durable yet, and the following steps rely on them.
         self.vfs.sync_dir(&self.root)?;
@@ -237,7 +237,7 @@ impl Home {
         };
         match self.vfs.exists(&self.root.join(&state.name))? {
             true => Ok(state),
-            false => Err(self.not_there(&state.name)),
+            false => Err(self.missing_state_error(&state.name)),
         }
     }
 
@@ -349,13 +349,13 @@ impl Home {
     fn lost(&self, why: &str) -> io::Error {
         let file = self.root.join(CURRENT);
         let text = format!(
-            "{}: missing, but {why}: {BRING_BACK}; or else {REPLACE_MEMBER}",
+            "{}: missing, but {why}: {RESTORE_DIRECTORY}; or else {REPLACE_MEMBER}",
             file.display()
         );
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 
-    fn not_there(&self, name: &str) -> io::Error {
+    fn missing_state_error(&self, name: &str) -> io::Error {
         self.damaged(&format!("it refers to {name}, which does not exist"))
     }
 

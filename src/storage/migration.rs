@@ -15,7 +15,7 @@ pub const SLED_ALPHA_124: u32 = 1;
 /// Pairs are written in batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;
 /// The number of batches between two flushes. Until a flush, an engine may keep the batches in memory.
-const BATCHES_A_FLUSH: u32 = 64;
+const BATCHES_PER_FLUSH: u32 = 64;
 
 /// Whether [`copy`] can read files of `format`.
 pub fn reads(format: u32) -> bool {
@@ -36,7 +36,7 @@ pub fn copy(vfs: &dyn Vfs, dir: &Path, to: &mut dyn Engine) -> io::Result<()> {
         if batch_bytes >= BATCH_BYTES {
             to.take(&mut batch)?;
             (batch_bytes, batches) = (0, batches + 1);
-            if batches % BATCHES_A_FLUSH == 0 {
+            if batches % BATCHES_PER_FLUSH == 0 {
                 to.flush()?;
             }
         }

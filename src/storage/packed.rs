@@ -61,17 +61,17 @@ impl Packed {
     /// Reads all blocks and calls `visit` with each record, in order, until it returns false. Always completes
     /// the directory.
     fn read(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
-        let mut gone_from = BTreeMap::new();
+        let mut removed_by_block = BTreeMap::new();
         self.scan_decoding(REMOVED_PREFIX, |key, bytes| {
             let first = first_revision(key)?;
-            gone_from.insert(first, decode_removed(first, bytes)?);
+            removed_by_block.insert(first, decode_removed(first, bytes)?);
             Ok(())
         })?;
         let mut directory = Directory::default();
         let mut wanted = true;
         self.scan_decoding(BLOCK_PREFIX, |key, bytes| {
             let first = first_revision(key)?;
-            let noted = gone_from.remove(&first).unwrap_or_default();
+            let noted = removed_by_block.remove(&first).unwrap_or_default();
             let (mut records, mut gone) = (0, BTreeSet::new());
             blocks::read(first, bytes, |revision, value| {
                 records += 1;
@@ -153,7 +153,7 @@ impl Directory {
         }
         if self.open.as_ref().is_some_and(|block| !block.has_room(value.len())) {
             self.count_open();
-            let full = self.open.take().expect("it was just looked at");
+            let full = self.open.take().expect("checked above");
             batch.put(block_key(full.first()), full.into_bytes());
         }
         let block = self.open.get_or_insert_with(|| {
@@ -186,16 +186,17 @@ impl Directory {
         for first in &touched {
             batch.put(removed_key(*first), encode_removed(*first, &self.blocks[first].gone));
         }
-        let is_scant = |first: &Revision| {
+        let is_sparse = |first: &Revision| {
             let contents = &self.blocks[first];
             contents.gone.len() * 2 >= contents.records
         };
-        touched.into_iter().filter(is_scant).collect()
+        touched.into_iter().filter(is_sparse).collect()
     }
 
     /// Rewrites the block `bytes` without its removed records, into `batch`.
     fn rewrite(&mut self, first: Revision, bytes: &[u8], batch: &mut Batch) -> io::Result<()> {
-        let contents = self.blocks.get_mut(&first).expect("it was just struck from");
+        let contents =
+            self.blocks.get_mut(&first).expect("records were just removed from this block");
         let mut left = Block::new(first);
         blocks::read(first, bytes, |revision, value| {
             if !contents.gone.contains(&revision) {
@@ -252,12 +253,12 @@ impl Engine for Packed {
         if let Some(open) = directory.open.as_ref().filter(|_| appended) {
             below.put(block_key(open.first()), open.bytes());
         }
-        let scant = directory.mark_removed(gone, below);
+        let sparse = directory.mark_removed(gone, below);
         engine.take(below)?;
-        if scant.is_empty() {
+        if sparse.is_empty() {
             return Ok(());
         }
-        for first in scant {
+        for first in sparse {
             let bytes = engine.get(&block_key(first))?.ok_or_else(|| lost(first))?;
             directory.rewrite(first, &bytes, below)?;
         }

@@ -36,15 +36,15 @@ use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 /// The engine of this release. A leaf is written and cached as a whole, so it must not hold many pairs when
 /// these are blocks of records (`blocks.rs`). Another number of pairs is another file format, see
 /// [`super::Engines`].
-pub type Sled = SledOf<32>;
+pub type Sled = SledWithFanout<32>;
 
 /// A year: sled's own flusher must do nothing before shutdown.
 const FLUSHER_INTERVAL_MS: usize = 365 * 24 * 60 * 60 * 1000;
 
-/// How often, and at which interval, opening is tried while the directory is locked.
+/// How many times, and at what interval, opening is tried while the directory is locked.
 const LOCK_TRIES: u32 = 50;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// How often files are read before they are reported as damaged.
+/// How many times files are read before they are reported as damaged.
 const DAMAGE_TRIES: u32 = 5;
 
 const ZSTD_LEVEL: i32 = 1;
@@ -53,7 +53,7 @@ const ZSTD_LEVEL: i32 = 1;
 const REOPEN_AFTER_CACHES: u64 = 4;
 
 /// A scan reopens the database at most this often, because opening takes longer the larger the database is.
-const MOST_REOPENINGS: u64 = 16;
+const MAX_REOPENINGS: u64 = 16;
 
 /// A scan reads ahead this many pieces of this many pairs: a few leaves.
 const PIECE_PAIRS: usize = 32;
@@ -61,7 +61,7 @@ const PIECES_AHEAD: usize = 4;
 
 /// An [`Engine`] in a directory, which it locks. A leaf holds `LEAF_FANOUT` pairs, a number that is fixed when
 /// the database is created.
-pub struct SledOf<const LEAF_FANOUT: usize> {
+pub struct SledWithFanout<const LEAF_FANOUT: usize> {
     /// `None` only if reopening has failed.
     db: RefCell<Option<Db<LEAF_FANOUT>>>,
     path: PathBuf,
@@ -76,7 +76,7 @@ pub struct SledOf<const LEAF_FANOUT: usize> {
     size_bytes: Cell<u64>,
 }
 
-impl<const LEAF_FANOUT: usize> SledOf<LEAF_FANOUT> {
+impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
     /// The default of `cache_bytes` in [`Sled::open`].
     pub const DEFAULT_CACHE_BYTES: usize = 8 << 20;
 
@@ -89,9 +89,9 @@ impl<const LEAF_FANOUT: usize> SledOf<LEAF_FANOUT> {
     ///
     /// Errors of the file system; `InvalidData` if the files are damaged; `WouldBlock` if another handle keeps
     /// the directory locked for a second.
-    pub fn open(path: &Path, cache_bytes: usize) -> io::Result<SledOf<LEAF_FANOUT>> {
+    pub fn open(path: &Path, cache_bytes: usize) -> io::Result<SledWithFanout<LEAF_FANOUT>> {
         let db = open_db(path, cache_bytes)?;
-        let sled = SledOf {
+        let sled = SledWithFanout {
             db: RefCell::new(Some(db)),
             path: path.to_owned(),
             cache_bytes,
@@ -119,7 +119,7 @@ impl<const LEAF_FANOUT: usize> SledOf<LEAF_FANOUT> {
     }
 
     /// Makes everything durable, and records the durable position.
-    fn flush_and_note(&self) -> io::Result<()> {
+    fn flush_and_record(&self) -> io::Result<()> {
         self.guarded(|db| {
             db.flush()?;
             flushed::note(&OsVfs, &self.path)
@@ -128,7 +128,7 @@ impl<const LEAF_FANOUT: usize> SledOf<LEAF_FANOUT> {
         Ok(())
     }
 
-    fn note_cached(&self, bytes: usize) {
+    fn record_cached(&self, bytes: usize) {
         self.cached_since_open.set(self.cached_since_open.get() + bytes as u64);
     }
 
@@ -237,9 +237,9 @@ fn remove_unwritten_cookie(path: &Path) -> io::Result<()> {
     }
 }
 
-impl<const LEAF_FANOUT: usize> Engine for SledOf<LEAF_FANOUT> {
+impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
-        self.note_cached(batch.len_bytes());
+        self.record_cached(batch.len_bytes());
         self.is_flushed.set(false);
         self.guarded(|db| {
             // `apply_batch` is the only function that does not check for an earlier error itself.
@@ -260,7 +260,7 @@ impl<const LEAF_FANOUT: usize> Engine for SledOf<LEAF_FANOUT> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.flush_and_note()?;
+        self.flush_and_record()?;
         if self.cached_since_open.get() > REOPEN_AFTER_CACHES * self.cache_bytes as u64 {
             self.reopen()?;
         }
@@ -275,23 +275,23 @@ impl<const LEAF_FANOUT: usize> Engine for SledOf<LEAF_FANOUT> {
         let mut from = prefix.to_vec();
         loop {
             // A scan of everything would leave half of it in the cache.
-            let longest = (REOPEN_AFTER_CACHES * self.cache_bytes as u64)
-                .max(self.size_bytes() / MOST_REOPENINGS);
+            let max_scan_bytes = (REOPEN_AFTER_CACHES * self.cache_bytes as u64)
+                .max(self.size_bytes() / MAX_REOPENINGS);
             let (mut scanned, mut stopped_at) = (0, None);
             let mut visit_counted = |key: &[u8], value: &[u8]| {
                 let bytes = key.len() + value.len();
-                self.note_cached(bytes);
+                self.record_cached(bytes);
                 scanned += bytes as u64;
-                let goes_on = visit(key, value);
-                if goes_on && scanned > longest && self.is_flushed.get() {
+                let continues = visit(key, value);
+                if continues && scanned > max_scan_bytes && self.is_flushed.get() {
                     stopped_at = Some(key.to_vec());
                 }
-                goes_on && stopped_at.is_none()
+                continues && stopped_at.is_none()
             };
             self.guarded(|db| scan(db, prefix, &from, &mut visit_counted))?;
             let Some(last) = stopped_at else { return Ok(()) };
             self.reopen()?;
-            // The next key there can be.
+            // The smallest key after `last`.
             from = last;
             from.push(0);
         }
@@ -307,10 +307,10 @@ impl<const LEAF_FANOUT: usize> Engine for SledOf<LEAF_FANOUT> {
     }
 }
 
-impl<const LEAF_FANOUT: usize> Drop for SledOf<LEAF_FANOUT> {
+impl<const LEAF_FANOUT: usize> Drop for SledWithFanout<LEAF_FANOUT> {
     fn drop(&mut self) {
         // Flush here, because a failure of sled's own flusher at shutdown aborts the process.
-        if self.flush_and_note().is_err() {
+        if self.flush_and_record().is_err() {
             mem::forget(self.db.take());
         }
     }
@@ -368,12 +368,12 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_what_the_memory_engine_holds_also_after_reopening() {
+    fn contents_match_the_memory_engine_also_after_reopening() {
         (1..=3).for_each(mirror);
     }
 
     #[test]
-    fn a_scan_ends_where_its_visitor_has_seen_enough() {
+    fn a_scan_stops_when_its_visitor_returns_false() {
         let directory = tempfile::tempdir().unwrap();
         let mut sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
         // More pairs than are ever read ahead.
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_scan_goes_on_where_it_has_emptied_the_cache() {
+    fn a_long_scan_resumes_after_the_cache_is_emptied() {
         let directory = tempfile::tempdir().unwrap();
         let mut sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
         let mut memory = Memory::new();
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_gives_its_leaves_back() {
+    fn removing_garbage_frees_its_leaves() {
         let directory = tempfile::tempdir().unwrap();
         let mut sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
         let keys = || (0..40_000_u32).map(|number| number.to_be_bytes().to_vec());
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_power_cut_leaves_of_the_cookie_keeps_nobody_from_opening() {
+    fn a_cookie_emptied_by_a_power_cut_does_not_prevent_opening() {
         let directory = tempfile::tempdir().unwrap();
         let mut batch = Batch::default();
         batch.put("k", "kept");
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_file_is_damaged_the_state_is_right_or_refused() {
+    fn damage_to_any_file_never_yields_a_wrong_state() {
         let original = tempfile::tempdir().unwrap();
         let mut sled = Sled::open(original.path(), CACHE_BYTES).unwrap();
         for round in 0..30_u64 {

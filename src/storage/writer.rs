@@ -87,7 +87,7 @@ pub struct StateWriter {
     execution: Execution,
     room: Arc<Semaphore>,
     queue_bytes: u32,
-    /// The number of started plus the number of ended waits for room: odd while a wait is under way.
+    /// The number of started plus the number of ended waits for room: odd while a wait is in progress.
     waits: AtomicU64,
     shared: Arc<Shared>,
     work: Arc<DiskWork>,
@@ -227,22 +227,22 @@ impl StateWriter {
         self.answer(replaced).await
     }
 
-    /// Runs `look` on the writer's thread, after writing all batches sent before. It blocks all writing, so it
+    /// Runs `inspect_fn` on the writer's thread, after writing all batches sent before. It blocks all writing, so it
     /// should be short.
     ///
     /// # Errors
     ///
-    /// The fault, if the engine has failed. A panic in `look` is a fault.
+    /// The fault, if the engine has failed. A panic in `inspect_fn` is a fault.
     pub async fn inspect<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&dyn Engine) -> T + Send + 'static,
+        inspect_fn: impl FnOnce(&dyn Engine) -> T + Send + 'static,
     ) -> io::Result<T> {
         let (found, seen) = oneshot::channel();
         // The send fails if the caller was cancelled, which does not matter.
-        let look = move |engine: &dyn Engine| {
-            let _ = found.send(look(engine));
+        let inspect_fn = move |engine: &dyn Engine| {
+            let _ = found.send(inspect_fn(engine));
         };
-        self.post(Message::Inspect(Box::new(look)))?;
+        self.post(Message::Inspect(Box::new(inspect_fn)))?;
         self.answer(seen).await
     }
 
@@ -442,8 +442,8 @@ impl Worker {
                 self.flush()?;
                 let _ = old.send(replaced);
             }
-            Message::Inspect(look) => self.call(|engine| {
-                look(engine);
+            Message::Inspect(inspect_fn) => self.call(|engine| {
+                inspect_fn(engine);
                 Ok(())
             })?,
             Message::Close { engine } => {
@@ -530,7 +530,7 @@ impl Worker {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "only for an observer, which a simulation has not")]
+#[allow(clippy::disallowed_methods, reason = "only used by an observer; simulations have none")]
 fn now() -> Instant {
     Instant::now()
 }

@@ -69,7 +69,7 @@ struct Disk {
 /// The simulated duration of batches.
 #[derive(Debug, Clone)]
 struct Pace {
-    dice: StdRng,
+    rng: StdRng,
     longest: Duration,
 }
 
@@ -122,19 +122,19 @@ impl MemVfs {
     pub fn after_power_cut(&self, survival: Survival) -> MemVfs {
         let mut disk = self.disk();
         disk.power = Power::Off;
-        let mut dice = match survival {
+        let mut rng = match survival {
             Survival::Some(seed) => Some(StdRng::seed_from_u64(seed)),
             _ => None,
         };
-        let survives = |dice: &mut Option<StdRng>| match survival {
+        let survives = |rng: &mut Option<StdRng>| match survival {
             Survival::Nothing => false,
             Survival::Everything => true,
-            Survival::Some(_) => dice.as_mut().is_some_and(|dice| dice.random()),
+            Survival::Some(_) => rng.as_mut().is_some_and(|rng| rng.random()),
         };
 
         let mut names = disk.durable_names.clone();
         for change in &disk.unsynced_names {
-            if survives(&mut dice) {
+            if survives(&mut rng) {
                 change.apply(&mut names);
             }
         }
@@ -150,14 +150,14 @@ impl MemVfs {
             let mut left = content.durable.clone();
             for change in &content.unsynced {
                 match change {
-                    ContentChange::Resize(length) if survives(&mut dice) => left.resize(*length, 0),
+                    ContentChange::Resize(length) if survives(&mut rng) => left.resize(*length, 0),
                     ContentChange::Resize(_) => {}
                     ContentChange::Write { offset, bytes } => {
                         for (start, piece) in sectors(*offset, bytes) {
-                            if !survives(&mut dice) {
+                            if !survives(&mut rng) {
                                 continue;
                             }
-                            let kept = kept_of_sector(dice.as_mut(), piece.len());
+                            let kept = kept_of_sector(rng.as_mut(), piece.len());
                             overwrite(&mut left, start, &piece[..kept]);
                         }
                     }
@@ -225,7 +225,7 @@ impl MemVfs {
     /// From now on, the disk needs no threads, and each batch of the log takes a random time that depends on
     /// `seed`. It is at most `longest` and usually a tenth of that. Also applies to the disk after a power cut.
     pub fn simulate_time(&self, seed: u64, longest: Duration) {
-        self.disk().pace = Some(Pace { dice: StdRng::seed_from_u64(seed), longest });
+        self.disk().pace = Some(Pace { rng: StdRng::seed_from_u64(seed), longest });
     }
 
     /// From now on, the disk writes at most this many bytes per second. With simulated time the limit applies
@@ -470,9 +470,9 @@ impl Vfs for MemVfs {
 
     fn simulated_time(&self) -> Option<Duration> {
         let pace = &mut self.disk().pace;
-        let Pace { dice, longest } = pace.as_mut()?;
-        let usual = if dice.random_ratio(9, 10) { *longest / 10 } else { *longest };
-        Some(usual.mul_f64(dice.random()))
+        let Pace { rng, longest } = pace.as_mut()?;
+        let usual = if rng.random_ratio(9, 10) { *longest / 10 } else { *longest };
+        Some(usual.mul_f64(rng.random()))
     }
 
     fn simulated_rate(&self) -> Option<u64> {
@@ -661,11 +661,11 @@ fn overwrite(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 /// How many of the `length` bytes of a surviving sector are written.
-fn kept_of_sector(dice: Option<&mut StdRng>, length: usize) -> usize {
-    match dice {
-        Some(dice) => {
-            let torn = dice.random_ratio(1, 4);
-            if torn { dice.random_range(0..=length) } else { length }
+fn kept_of_sector(rng: Option<&mut StdRng>, length: usize) -> usize {
+    match rng {
+        Some(rng) => {
+            let torn = rng.random_ratio(1, 4);
+            if torn { rng.random_range(0..=length) } else { length }
         }
         None => length,
     }
@@ -742,7 +742,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_forgets_the_bytes_for_good() {
+    fn a_failed_sync_loses_the_bytes_permanently() {
         let (vfs, file, path) = disk_with_file();
         vfs.sync_dir(Path::new("/data")).unwrap();
         vfs.fail(Operation::Sync, 0, io::ErrorKind::Other);
@@ -754,7 +754,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_process_leaves_everything_but_nothing_more_durable() {
+    fn a_kill_keeps_written_data_without_making_it_durable() {
         let (vfs, file, path) = disk_with_file();
         file.write_at(0, b"seen").unwrap();
         let next = vfs.after_kill();

@@ -107,7 +107,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_slower_disk_counts_at_once_and_a_faster_one_step_by_step() {
+    fn the_estimate_follows_a_slower_disk_at_once_and_a_faster_one_gradually() {
         let work = DiskWork::default();
         assert_eq!(work.bytes_in(SECOND), None);
         work.note(100 * MIB, SECOND);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_operation_may_take_as_long_as_its_size_explains() {
+    fn the_allowed_time_grows_with_the_size_of_the_operation() {
         let work = DiskWork::default();
         assert_eq!(work.allowed(0), Duration::ZERO);
         assert_eq!(work.allowed(5 * MIB), SECOND, "also before anything was measured");

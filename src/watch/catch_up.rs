@@ -6,8 +6,8 @@ use crate::mutant;
 use crate::types::Revision;
 
 /// The maximum of records that one chunk scans. More would block the other tasks of the runtime for too long.
-const MOST_RECORDS: usize = 1024;
-const FEWEST_RECORDS: usize = 16;
+const MAX_RECORDS: usize = 1024;
+const MIN_RECORDS: usize = 16;
 
 /// The target size of a chunk. A stream keeps at most one chunk in memory, however slow its client is.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -22,11 +22,11 @@ impl Default for ChunkSize {
 }
 
 impl ChunkSize {
-    fn learn(&mut self, chunk_bytes: usize) {
+    fn adapt(&mut self, chunk_bytes: usize) {
         if chunk_bytes > CHUNK_BYTES {
-            self.0 = (self.0 / 2).max(FEWEST_RECORDS);
+            self.0 = (self.0 / 2).max(MIN_RECORDS);
         } else if chunk_bytes < CHUNK_BYTES / 2 {
-            self.0 = (self.0 * 2).min(MOST_RECORDS);
+            self.0 = (self.0 * 2).min(MAX_RECORDS);
         }
     }
 }
@@ -84,7 +84,7 @@ pub fn read_chunk(
     assert!(changes.next > next, "a chunk from {next:?} ends at {:?}", changes.next);
     let (interest, known) = (watcher.interest(), events.len());
     events.extend(changes.events.iter().filter_map(|event| interest.show(event)));
-    size.learn(events[known..].iter().map(event_bytes).sum());
+    size.adapt(events[known..].iter().map(event_bytes).sum());
     if changes.next.sub > 0 {
         return Ok(Chunk::Partial(PartialRevision {
             watcher: watcher.serial(),

@@ -180,7 +180,7 @@ fn run_schedule(seed: u64) {
                 }
             }
             750..795 => fixture.round(),
-            795..800 => fixture.crowd(),
+            795..800 => fixture.force_deferral(),
             800..900 => clients[client].watch(spec(random, fixture.store.revision())),
             900..930 => {
                 if let Some(id) = clients[client].observers.keys().next().copied() {

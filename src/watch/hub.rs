@@ -15,15 +15,15 @@ use crate::machine::{Event, Store};
 
 /// See [`Hub::pause`]. The timers of the runtime have a resolution of one millisecond.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(15);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(5);
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(5);
 
 /// The fan-out decays by this fraction with each publication.
 const FAN_OUT_DECAY: usize = 16;
 
 /// How many streams a round wakes before the other tasks run. Tokio polls for I/O, and resumes tasks that
 /// yielded, only after 61 tasks, so waking many more at once would delay the rest.
-const WOKEN_AT_ONCE: usize = 64;
+const WAKE_UPS_PER_YIELD: usize = 64;
 
 /// Connects the applier with all watch streams of this member. Clones share the same hub.
 #[derive(Clone)]
@@ -111,7 +111,7 @@ impl Hub {
             live.index.remove(&watcher);
             census::subtract(&self.0.tally.live, 1);
         }
-        self.note_fan_out(offered.watchers);
+        self.record_fan_out(offered.watchers);
         self.set_published(&mut live, revision);
         if self.pause().is_zero() {
             release(&offered.deferred);
@@ -123,7 +123,7 @@ impl Hub {
 
     /// Updates the fan-out after an event went to this many watchers. If only some keys have many watchers,
     /// their events set the pace and the others let it decay.
-    pub(super) fn note_fan_out(&self, watchers: usize) {
+    pub(super) fn record_fan_out(&self, watchers: usize) {
         let fan_out = self.0.fan_out.load(Ordering::Relaxed);
         let fan_out = watchers.max(fan_out - fan_out.div_ceil(FAN_OUT_DECAY));
         self.0.fan_out.store(fan_out, Ordering::Relaxed);
@@ -139,9 +139,9 @@ impl Hub {
             if Instant::now() < due {
                 tokio::time::sleep_until(due).await;
             }
-            let begun = Instant::now();
+            let started_at = Instant::now();
             if self.wake_deferred().await {
-                last_round = begun;
+                last_round = started_at;
             }
         }
     }
@@ -149,7 +149,7 @@ impl Hub {
     /// Runs one round. Returns false if no wake-up was deferred.
     pub(super) async fn wake_deferred(&self) -> bool {
         let deferred = std::mem::take(&mut self.lock().deferred);
-        for some in deferred.chunks(WOKEN_AT_ONCE) {
+        for some in deferred.chunks(WAKE_UPS_PER_YIELD) {
             // Let the other tasks run first: they answer the last write and process the next one.
             tokio::task::yield_now().await;
             release(some);
@@ -165,8 +165,8 @@ impl Hub {
     /// round at once. With few watchers there are no rounds, and each event wakes its streams.
     pub(super) fn pause(&self) -> Duration {
         let watchers = u32::try_from(self.0.fan_out.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        let pause = PAUSE_PER_WATCHER.saturating_mul(watchers).min(LONGEST_PAUSE);
-        if pause < SHORTEST_PAUSE { Duration::ZERO } else { pause }
+        let pause = PAUSE_PER_WATCHER.saturating_mul(watchers).min(MAX_PAUSE);
+        if pause < MIN_PAUSE { Duration::ZERO } else { pause }
     }
 
     /// Makes every live watcher fall behind and continue from the history, after a snapshot replaced the
@@ -282,7 +282,7 @@ struct OfferResults {
 }
 
 impl OfferResults {
-    fn note(&mut self, watcher: &Arc<Watcher>, answer: Offer) {
+    fn record(&mut self, watcher: &Arc<Watcher>, answer: Offer) {
         self.watchers += 1;
         match answer {
             Offer::Done => {}
@@ -296,7 +296,7 @@ impl Live {
     fn offer_one(&self, revision: i64, event: &Event) -> OfferResults {
         let mut offered = OfferResults::default();
         self.index.visit(event.record.key(), |watcher| {
-            offered.note(watcher, watcher.offer(revision, [event].into_iter()));
+            offered.record(watcher, watcher.offer(revision, [event].into_iter()));
         });
         offered
     }
@@ -313,7 +313,7 @@ impl Live {
         for own in matches.chunk_by(|(a, _), (b, _)| a.serial() == b.serial()) {
             let watcher = own[0].0;
             let events = own.iter().map(|(_, order)| &events[*order]);
-            offered.note(watcher, watcher.offer(revision, events));
+            offered.record(watcher, watcher.offer(revision, events));
         }
         offered
     }

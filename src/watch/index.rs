@@ -60,7 +60,7 @@ impl Index {
             members.0.iter().for_each(&mut visit);
         }
         if !self.spans.is_empty() {
-            self.spans.visit_around(key, &mut |members| members.0.iter().for_each(&mut visit));
+            self.spans.visit_containing(key, &mut |members| members.0.iter().for_each(&mut visit));
         }
     }
 

@@ -1,8 +1,8 @@
-//! An interval tree: an ordered map from key spans to values that finds all spans around a key.
+//! An interval tree: an ordered map from key spans to values that finds all spans that contain a key.
 //!
 //! It is a treap, ordered by (start, end). Each node also stores the largest end in its subtree, so a subtree
 //! that ends before the key is skipped. Inserting, removing and finding a span take O(log n) expected time.
-//! Visiting the m spans around a key takes O(m log n) in the worst case.
+//! Visiting the m spans that contain a key takes O(m log n) in the worst case.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasher, RandomState};
@@ -49,15 +49,15 @@ struct Node<V> {
     /// At least the priority of each child.
     priority: u64,
     /// The largest end in this subtree.
-    furthest: End,
+    max_end: End,
     left: Link<V>,
     right: Link<V>,
 }
 
 impl<V> Node<V> {
     fn refresh(&mut self) {
-        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.furthest);
-        self.furthest = below.fold(&self.span.end, std::cmp::max).clone();
+        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.max_end);
+        self.max_end = below.fold(&self.span.end, std::cmp::max).clone();
     }
 }
 
@@ -88,8 +88,8 @@ impl<V> Intervals<V> {
     pub fn insert(&mut self, span: Span, value: V) {
         self.inserted += 1;
         let priority = self.random.hash_one(self.inserted);
-        let furthest = span.end.clone();
-        let node = Box::new(Node { span, value, priority, furthest, left: None, right: None });
+        let max_end = span.end.clone();
+        let node = Box::new(Node { span, value, priority, max_end, left: None, right: None });
         self.root = Some(insert(self.root.take(), node));
     }
 
@@ -100,8 +100,8 @@ impl<V> Intervals<V> {
     }
 
     /// Calls `visit` with the value of each span that contains `key`, in span order.
-    pub fn visit_around<'a>(&'a self, key: &[u8], visit: &mut impl FnMut(&'a V)) {
-        visit_around(&self.root, key, visit);
+    pub fn visit_containing<'a>(&'a self, key: &[u8], visit: &mut impl FnMut(&'a V)) {
+        visit_containing(&self.root, key, visit);
     }
 
     /// Calls `visit` with every value, in span order.
@@ -178,18 +178,18 @@ fn merge<V>(left: Link<V>, right: Link<V>) -> Link<V> {
     }
 }
 
-fn visit_around<'a, V>(link: &'a Link<V>, key: &[u8], visit: &mut impl FnMut(&'a V)) {
+fn visit_containing<'a, V>(link: &'a Link<V>, key: &[u8], visit: &mut impl FnMut(&'a V)) {
     let Some(node) = link else { return };
-    if !node.furthest.is_after(key) {
+    if !node.max_end.is_after(key) {
         return;
     }
-    visit_around(&node.left, key, visit);
+    visit_containing(&node.left, key, visit);
     // All spans to the right start after the key, too.
     if node.span.start.as_ref() <= key {
         if node.span.end.is_after(key) {
             visit(&node.value);
         }
-        visit_around(&node.right, key, visit);
+        visit_containing(&node.right, key, visit);
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_exactly_the_spans_around_a_key() {
+    fn finds_exactly_the_spans_that_contain_a_key() {
         for seed in 0..20 {
             let mut random = StdRng::seed_from_u64(seed);
             let key = |n: u32| Bytes::from(format!("{n:03}"));
@@ -240,7 +240,7 @@ mod tests {
                 }
                 let wanted = key(random.random_range(0..260));
                 let mut found = Vec::new();
-                tree.visit_around(&wanted, &mut |step| found.push(*step));
+                tree.visit_containing(&wanted, &mut |step| found.push(*step));
                 let around = model
                     .iter()
                     .filter(|(span, _)| span.start <= wanted && span.end.is_after(&wanted));

@@ -77,8 +77,8 @@ impl Fixture {
 
     /// Sets the fan-out as if a thousand watchers had just received an event. Wake-ups are then deferred, for
     /// some forty events.
-    pub fn crowd(&self) {
-        self.hub.note_fan_out(1000);
+    pub fn force_deferral(&self) {
+        self.hub.record_fan_out(1000);
     }
 
     /// Runs one round of deferred wake-ups, like the task of a member. Must not be called on a runtime.

@@ -23,7 +23,7 @@ fn progress(revision: i64) -> Delivery {
 }
 
 #[test]
-fn a_watch_from_now_sees_what_comes_and_nothing_before() {
+fn a_watch_from_now_sees_only_new_events() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let mut stream = fixture.stream();
@@ -37,7 +37,7 @@ fn a_watch_from_now_sees_what_comes_and_nothing_before() {
 }
 
 #[test]
-fn the_census_tells_who_watches_and_what_waits() {
+fn the_census_counts_watchers_and_pending_events() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let mut stream = fixture.stream();
@@ -50,20 +50,20 @@ fn the_census_tells_who_watches_and_what_waits() {
     };
     assert_eq!(standing(&fixture), (2, 2, 1, 0));
     fixture.put("a", "2");
-    assert_eq!(standing(&fixture), (2, 2, 1, 1), "the one behind will read it");
+    assert_eq!(standing(&fixture), (2, 2, 1, 1), "the lagging watch will read it");
     drain(&mut stream);
     assert_eq!(standing(&fixture), (2, 2, 0, 0));
     assert_eq!(fixture.hub.census().events, 3);
     fixture.put("a", "3");
     assert!(stream.cancel(behind));
-    assert_eq!(standing(&fixture), (2, 1, 0, 1), "what waited for it is forgotten");
+    assert_eq!(standing(&fixture), (2, 1, 0, 1), "its pending events are dropped");
     drop(stream);
     drop(other);
     assert_eq!(standing(&fixture), (0, 0, 0, 0));
 }
 
 #[test]
-fn a_watch_from_the_past_sees_the_history_and_then_what_comes() {
+fn a_watch_from_the_past_sees_the_history_and_then_new_events() {
     let mut fixture = Fixture::new();
     for value in ["1", "2", "3"] {
         fixture.put("a", value);
@@ -77,7 +77,7 @@ fn a_watch_from_the_past_sees_the_history_and_then_what_comes() {
 }
 
 #[test]
-fn a_watch_from_the_future_skips_what_comes_before() {
+fn a_watch_from_the_future_skips_earlier_events() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.stream();
     watch(&mut stream, one("a"), 4);
@@ -88,18 +88,18 @@ fn a_watch_from_the_future_skips_what_comes_before() {
 }
 
 #[test]
-fn a_revision_the_store_shows_but_that_is_not_published_comes_once() {
+fn a_stored_but_unpublished_revision_is_delivered_once() {
     let mut fixture = Fixture::new();
     let outcome = fixture.apply(put("a", "1"));
     let mut stream = fixture.stream();
-    let from_it = watch(&mut stream, one("a"), 2);
-    let after_it = watch(&mut stream, one("a"), 0);
+    let from_revision = watch(&mut stream, one("a"), 2);
+    let from_now = watch(&mut stream, one("a"), 0);
     let early = drain(&mut stream);
     fixture.hub.publish(outcome.revision, &outcome.events);
     fixture.put("a", "2");
     let all = shown(&[early, drain(&mut stream)].concat());
-    assert_eq!(all[&from_it], ["2 PUT a=1", "3 PUT a=2"]);
-    assert_eq!(all[&after_it], ["3 PUT a=2"]);
+    assert_eq!(all[&from_revision], ["2 PUT a=1", "3 PUT a=2"]);
+    assert_eq!(all[&from_now], ["3 PUT a=2"]);
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn the_previous_pair_comes_only_when_asked_for() {
 }
 
 #[test]
-fn ids_count_from_zero_and_pass_over_those_in_use() {
+fn ids_count_from_zero_and_skip_those_in_use() {
     let fixture = Fixture::new();
     let mut stream = fixture.stream();
     let mut create = |id| {
@@ -191,7 +191,7 @@ fn a_refused_duplicate_leaves_the_old_watch_alone() {
 }
 
 #[test]
-fn what_cannot_be_watched_is_refused() {
+fn invalid_watches_are_refused() {
     let fixture = Fixture::new();
     let mut stream = fixture.stream();
     let empty = KeyRange::Span { start: "b".into(), end: "b".into() };
@@ -309,7 +309,7 @@ fn a_client_that_does_not_read_costs_no_memory_and_misses_nothing() {
 }
 
 #[test]
-fn a_revision_larger_than_the_queue_comes_whole() {
+fn a_revision_larger_than_the_queue_is_delivered_whole() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.stream();
     watch(&mut stream, all(), 0);
@@ -329,7 +329,7 @@ fn a_revision_larger_than_the_queue_comes_whole() {
 }
 
 #[test]
-fn a_revision_of_very_many_keys_comes_whole_and_other_tasks_have_turns_meanwhile() {
+fn a_huge_revision_is_delivered_whole_without_starving_other_tasks() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.stream();
     let cancelled = watch(&mut stream, all(), 0);
@@ -375,7 +375,7 @@ fn watches_with_a_long_history_take_turns() {
 }
 
 #[test]
-fn after_a_snapshot_each_watch_goes_on_from_where_it_was() {
+fn each_watch_resumes_after_a_snapshot() {
     let mut fixture = Fixture::new();
     let mut other = Fixture::new();
     for n in 2..=4 {
@@ -406,7 +406,7 @@ fn after_a_snapshot_each_watch_goes_on_from_where_it_was() {
 }
 
 #[test]
-fn a_snapshot_that_has_forgotten_what_a_watch_needs_ends_it() {
+fn a_snapshot_without_the_needed_history_ends_the_watch() {
     let mut fixture = Fixture::new();
     let mut other = Fixture::new();
     fixture.put("a", "2");
@@ -449,7 +449,7 @@ fn progress_waits_for_the_watch_that_is_furthest_behind() {
 }
 
 #[test]
-fn progress_comes_under_load_that_never_pauses() {
+fn progress_is_reported_under_continuous_load() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.stream();
     watch(&mut stream, one("a"), 0);
@@ -476,11 +476,11 @@ fn a_stream_without_watches_has_no_progress() {
     stream.cancel(id);
     assert_eq!(ready(&mut stream), None);
     watch(&mut stream, one("a"), 0);
-    assert_eq!(ready(&mut stream), None, "the request went with the watches");
+    assert_eq!(ready(&mut stream), None, "the request was dropped with the watches");
 }
 
 #[test]
-fn progress_is_not_told_before_a_watch_of_the_stream_begins() {
+fn stream_progress_waits_for_a_future_start_revision() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.stream();
     watch(&mut stream, one("a"), 0);
@@ -497,19 +497,19 @@ fn progress_is_not_told_before_a_watch_of_the_stream_begins() {
 }
 
 #[tokio::test]
-async fn a_watch_that_has_not_begun_tells_no_progress_of_its_own() {
+async fn a_watch_reports_no_progress_before_its_start_revision() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.hub.stream(Duration::from_millis(20));
     let notified = |start| WatchSpec { progress_notify: true, ..WatchSpec::new(one("a"), start) };
     stream.create(notified(3)).unwrap();
-    let begun = stream.create(notified(0)).unwrap().id;
-    let tell = |id, revision| Delivery::Progress { id: Some(id), revision };
-    assert_eq!(stream.next().await, tell(begun, 1));
-    assert_eq!(stream.next().await, tell(begun, 1));
+    let active = stream.create(notified(0)).unwrap().id;
+    let progress_at = |id, revision| Delivery::Progress { id: Some(id), revision };
+    assert_eq!(stream.next().await, progress_at(active, 1));
+    assert_eq!(stream.next().await, progress_at(active, 1));
     fixture.put("b", "1");
     fixture.put("b", "2");
-    stream.cancel(begun);
-    assert_eq!(stream.next().await, tell(0, 3));
+    stream.cancel(active);
+    assert_eq!(stream.next().await, progress_at(0, 3));
 }
 
 #[test]
@@ -531,7 +531,7 @@ fn progress_waits_until_the_revision_it_shows_is_published() {
 }
 
 #[tokio::test]
-async fn idle_watches_tell_their_progress_at_each_interval() {
+async fn idle_watches_report_progress_at_each_interval() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.hub.stream(Duration::from_millis(50));
     let notified = |key| WatchSpec { progress_notify: true, ..WatchSpec::new(one(key), 0) };
@@ -540,17 +540,17 @@ async fn idle_watches_tell_their_progress_at_each_interval() {
     let busy = stream.create(notified("busy")).unwrap().id;
     fixture.put("busy", "1");
     assert!(matches!(stream.next().await, Delivery::Events { id, .. } if id == busy));
-    let tell = |id| Delivery::Progress { id: Some(id), revision: 2 };
-    assert_eq!(stream.next().await, tell(idle));
-    assert_eq!(stream.next().await, tell(idle));
-    assert_eq!(stream.next().await, tell(busy), "idle for a whole interval now");
+    let progress_at = |id| Delivery::Progress { id: Some(id), revision: 2 };
+    assert_eq!(stream.next().await, progress_at(idle));
+    assert_eq!(stream.next().await, progress_at(idle));
+    assert_eq!(stream.next().await, progress_at(busy), "idle for a whole interval now");
     stream.cancel(idle);
     stream.cancel(busy);
     tokio::time::timeout(Duration::from_millis(150), stream.next()).await.unwrap_err();
 }
 
 #[test]
-fn one_wake_up_serves_many_events_and_reaches_nobody_else() {
+fn one_wake_up_serves_many_events_and_wakes_no_other_stream() {
     let mut fixture = Fixture::new();
     let mut stream = fixture.stream();
     let mut other = fixture.stream();
@@ -663,7 +663,7 @@ fn a_round_wakes_all_deferred_streams_and_each_delivers_all_its_events() {
 #[test]
 fn a_deferred_stream_still_handles_cancels_and_progress() {
     let mut fixture = Fixture::new();
-    fixture.crowd();
+    fixture.force_deferral();
     let mut stream = fixture.stream();
     let (first, second) = (watch(&mut stream, one("a"), 0), watch(&mut stream, one("a"), 0));
     stream.request_progress();
@@ -680,10 +680,10 @@ fn a_deferred_stream_still_handles_cancels_and_progress() {
 }
 
 #[test]
-fn who_reads_the_history_waits_for_no_round() {
+fn catching_up_does_not_wait_for_a_round() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
-    fixture.crowd();
+    fixture.force_deferral();
     let mut stream = fixture.stream();
     let live = watch(&mut stream, one("a"), 0);
     watch(&mut stream, one("b"), 0);
@@ -711,7 +711,7 @@ fn who_reads_the_history_waits_for_no_round() {
 #[test]
 fn deferred_events_arrive_even_if_few_watchers_remain() {
     let mut fixture = Fixture::new();
-    fixture.crowd();
+    fixture.force_deferral();
     let (mut stream, mut other) = (fixture.stream(), fixture.stream());
     watch(&mut stream, one("a"), 0);
     watch(&mut other, one("b"), 0);
@@ -733,7 +733,7 @@ fn deferred_events_arrive_even_if_few_watchers_remain() {
 #[test]
 fn dropping_a_deferred_stream_leaves_nothing_behind() {
     let mut fixture = Fixture::new();
-    fixture.crowd();
+    fixture.force_deferral();
     let (mut stream, mut other) = (fixture.stream(), fixture.stream());
     watch(&mut stream, one("a"), 0);
     watch(&mut other, one("a"), 0);
@@ -747,9 +747,9 @@ fn dropping_a_deferred_stream_leaves_nothing_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_round_begins_at_once_after_a_rest_and_else_after_the_pause() {
+async fn a_round_starts_at_once_when_idle_and_otherwise_after_the_pause() {
     let mut fixture = Fixture::new();
-    fixture.crowd();
+    fixture.force_deferral();
     tokio::spawn(fixture.hub.clone().run_deferred_wake_ups());
     let mut stream = fixture.stream();
     watch(&mut stream, one("a"), 0);
@@ -786,5 +786,5 @@ async fn wake_ups_are_deferred_only_with_many_watchers_and_lose_no_events() {
     for _ in 0..100 {
         fixture.put("b", "nobody watches it");
     }
-    assert_eq!(fixture.hub.pause(), Duration::ZERO, "the fan-out has waned");
+    assert_eq!(fixture.hub.pause(), Duration::ZERO, "the fan-out has decayed");
 }

@@ -10,7 +10,7 @@ use crate::types::MemberId;
 
 /// The action of an Alarm call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AlarmAsked {
+pub enum AlarmOperation {
     /// Lists the alarms with this name, or all. As in etcd, the member id in the request is ignored.
     List(Option<&'static str>),
     Change(AlarmAction),
@@ -21,7 +21,7 @@ pub enum AlarmAsked {
 /// # Errors
 ///
 /// Actions and alarms that etcd does not define. etcd crashes in these cases.
-pub fn alarm(request: &pb::AlarmRequest) -> Result<AlarmAsked, Status> {
+pub fn alarm(request: &pb::AlarmRequest) -> Result<AlarmOperation, Status> {
     let kind = match pb::AlarmType::try_from(request.alarm) {
         Ok(pb::AlarmType::None) => None,
         Ok(pb::AlarmType::Nospace) => Some(AlarmKind::NoSpace),
@@ -30,15 +30,15 @@ pub fn alarm(request: &pb::AlarmRequest) -> Result<AlarmAsked, Status> {
     };
     let alarm = kind.map(|kind| Alarm { member: MemberId(request.member_id), kind });
     match Asked::try_from(request.action) {
-        Ok(Asked::Get) => Ok(AlarmAsked::List(kind.map(alarm_name))),
+        Ok(Asked::Get) => Ok(AlarmOperation::List(kind.map(alarm_name))),
         Ok(Asked::Activate) => Ok(changed(alarm.map(AlarmAction::Raise))),
         Ok(Asked::Deactivate) => Ok(changed(alarm.map(AlarmAction::Clear))),
         Err(_) => Err(status::unknown_alarm_action(request.action)),
     }
 }
 
-fn changed(action: Option<AlarmAction>) -> AlarmAsked {
-    action.map_or(AlarmAsked::Nothing, AlarmAsked::Change)
+fn changed(action: Option<AlarmAction>) -> AlarmOperation {
+    action.map_or(AlarmOperation::Nothing, AlarmOperation::Change)
 }
 
 pub fn alarm_response(

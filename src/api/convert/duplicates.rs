@@ -69,10 +69,10 @@ impl<'a> Changes<'a> {
         } else {
             (&other.puts, &self.puts)
         };
-        few.iter().any(|key| many.contains(key)) || other.puts_meet(&self.deletes)
+        few.iter().any(|key| many.contains(key)) || other.puts_overlap(&self.deletes)
     }
 
-    fn puts_meet(&self, deletes: &Spans<'a>) -> bool {
+    fn puts_overlap(&self, deletes: &Spans<'a>) -> bool {
         if self.puts.len() < deletes.0.len() {
             self.puts.iter().any(|key| deletes.covers(key))
         } else {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_an_end_is_not_looked_at() {
+    fn an_open_ended_range_is_not_checked() {
         for (start, end) in [("\0", "\0"), ("a", "\0"), ("b", "\0")] {
             assert!(allowed(&[put("b"), delete(start, end)]), "{start}");
             assert!(allowed(&[delete(start, end), put("b")]), "{start}");

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_come_in_one_form() {
+    fn urls_are_normalised() {
         for (url, normal) in [
             ("http://10.0.0.1:2380", "http://10.0.0.1:2380"),
             ("HTTP://Node-1.Example:02380", "http://node-1.example:2380"),
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_member_can_be_reached_at_is_refused() {
+    fn unusable_peer_urls_are_refused() {
         assert_eq!(peer_urls(&[]), None);
         for url in [
             "",

@@ -10,7 +10,7 @@ use crate::pb::etcdserverpb::response_op::Response;
 use crate::pb::mvccpb::KeyValue;
 
 /// The remaining time of a lease that does not exist.
-const TTL_OF_NO_LEASE: i64 = -1;
+const MISSING_LEASE_TTL: i64 = -1;
 
 /// The pair as clients see it. A tombstone only has its key and modification revision.
 pub fn key_value(record: &Record) -> KeyValue {
@@ -122,7 +122,7 @@ pub fn lease_time_to_live_response(
         None => pb::LeaseTimeToLiveResponse {
             header,
             id,
-            ttl: TTL_OF_NO_LEASE,
+            ttl: MISSING_LEASE_TTL,
             granted_ttl: 0,
             keys: Vec::new(),
         },

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_complained_of_before_value_and_lease() {
+    fn the_key_is_validated_before_value_and_lease() {
         let mut request = pb::PutRequest {
             key: Bytes::new(),
             value: "v".into(),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn each_list_of_a_transaction_is_measured_by_itself() {
+    fn each_list_of_a_transaction_has_its_own_limit() {
         let full = || ["a", "b", "c"].map(put_op).to_vec();
         let compares = |count| vec![pb::Compare { key: "k".into(), ..Default::default() }; count];
         let request = pb::TxnRequest { compare: compares(3), success: full(), failure: full() };
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nested_transaction_has_what_the_longest_list_around_it_leaves() {
+    fn a_nested_transaction_is_limited_to_the_remaining_operation_budget() {
         let two = || op(Request::RequestTxn(succeeding(vec![put_op("a"), put_op("b")])));
         assert!(txn(succeeding(vec![two()]), MAX_OPS).is_ok());
         let request = succeeding(vec![put_op("c"), two()]);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_operations_is_complained_of_before_their_keys() {
+    fn the_number_of_operations_is_validated_before_their_keys() {
         let request = succeeding(["", "", "", ""].map(put_op).to_vec());
         assert_eq!(txn(request, MAX_OPS), Err(Refusal::TooManyOperations));
     }
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_operation_is_complained_of_before_a_duplicate_key() {
+    fn an_invalid_operation_is_reported_before_a_duplicate_key() {
         let request = succeeding(vec![put_op("a"), put_op("a"), pb::RequestOp::default()]);
         assert_eq!(txn(request, MAX_OPS), Err(Refusal::EmptyOperation));
         let request = succeeding(vec![put_op("a"), put_op("a")]);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_nest_only_so_deep() {
+    fn transaction_nesting_is_limited() {
         let enough = MAX_TXN_DEPTH + 1;
         assert!(txn(nested(MAX_TXN_DEPTH), enough).is_ok());
         assert_eq!(txn(nested(MAX_TXN_DEPTH + 1), enough), Err(Refusal::TooManyOperations));

@@ -16,7 +16,7 @@ pub struct Documents {
     /// The current nesting depth of brackets.
     depth: usize,
     text: Text,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 /// Brackets inside strings are ignored.
@@ -28,15 +28,15 @@ enum Text {
 }
 
 impl Documents {
-    /// `most_bytes` is the size limit of an object.
-    pub fn new(body: Body, most_bytes: usize) -> Documents {
+    /// `max_bytes` is the size limit of an object.
+    pub fn new(body: Body, max_bytes: usize) -> Documents {
         Documents {
             body: Some(body.into_data_stream()),
             received: BytesMut::new(),
             seen: 0,
             depth: 0,
             text: Text::Outside,
-            most_bytes,
+            max_bytes,
         }
     }
 
@@ -52,8 +52,8 @@ impl Documents {
                 (self.seen, self.depth, self.text) = (0, 0, Text::Outside);
                 return Some(Ok(self.received.split_to(end).freeze()));
             }
-            if self.received.len() > self.most_bytes {
-                return Some(Err(status::too_much_json(self.most_bytes)));
+            if self.received.len() > self.max_bytes {
+                return Some(Err(status::json_too_large(self.max_bytes)));
             }
             if self.body.is_none() {
                 let rest = self.received.split().freeze();
@@ -137,10 +137,10 @@ mod tests {
     use super::*;
 
     /// Splits `text`, which arrives in pieces of this size.
-    async fn documents(text: &str, size: usize, most_bytes: usize) -> Vec<Result<String, Code>> {
+    async fn documents(text: &str, size: usize, max_bytes: usize) -> Vec<Result<String, Code>> {
         let pieces: Vec<_> =
             text.as_bytes().chunks(size).map(|it| Ok::<_, Infallible>(it.to_vec())).collect();
-        let mut documents = Documents::new(Body::from_stream(stream::iter(pieces)), most_bytes);
+        let mut documents = Documents::new(Body::from_stream(stream::iter(pieces)), max_bytes);
         let mut found = Vec::new();
         while let Some(next) = documents.next().await {
             let has_failed = next.is_err();

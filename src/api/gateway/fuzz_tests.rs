@@ -20,7 +20,7 @@ const TXN: &str = r#"{"compare":[{"result":"GREATER","target":"MOD","key":"YQ=="
 fn damaged_json_is_refused_or_understood() {
     let put = r#"{"key":"Zm9v","value":"YmFy","lease":"5","ignore_lease":false}"#;
     let mut understood = 0;
-    mutants(&[TXN.as_bytes().to_vec(), put.as_bytes().to_vec()], |json, chance| {
+    mutants(&[TXN.as_bytes().to_vec(), put.as_bytes().to_vec()], |json, rng| {
         for method in ["etcdserverpb.KV/Put", "etcdserverpb.KV/Txn"] {
             let mut bytes = Vec::new();
             let message = Method::find(method).unwrap().input;
@@ -33,11 +33,11 @@ fn damaged_json_is_refused_or_understood() {
                 assert!(decodes, "{method}");
             }
         }
-        let _ = read(pick(METHODS, chance).input, json, &mut Vec::new());
+        let _ = read(pick(METHODS, rng).input, json, &mut Vec::new());
         let mut documents = Documents::new(Body::from(json.to_vec()), 1_000);
         while let Some(Some(Ok(_))) = documents.next().now_or_never() {}
     });
-    assert!(understood > 0, "nothing got through");
+    assert!(understood > 0, "no input was accepted");
 }
 
 #[test]
@@ -45,9 +45,9 @@ fn a_damaged_answer_is_refused_or_written() {
     let kvs = vec![KeyValue { key: "k".into(), version: 300, ..Default::default() }; 3];
     let header = Some(ResponseHeader { cluster_id: 7, ..Default::default() });
     let answer = RangeResponse { header, kvs, more: true, count: 3 }.encode_to_vec();
-    mutants(&[answer], |bytes, chance| {
+    mutants(&[answer], |bytes, rng| {
         let mut json = String::new();
-        if write(pick(METHODS, chance).output, bytes, &mut json).is_ok() {
+        if write(pick(METHODS, rng).output, bytes, &mut json).is_ok() {
             serde_json::from_str::<serde::de::IgnoredAny>(&json).expect("it is JSON");
         }
     });

@@ -106,8 +106,8 @@ impl Gateway {
         if request.method() != Method::POST {
             return Err(status::only_post());
         }
-        let (most_bytes, pool) = (self.max_json_bytes, self.pool.clone());
-        let call = request::read_call(method, request, most_bytes, pool).await?;
+        let (max_bytes, pool) = (self.max_json_bytes, self.pool.clone());
+        let call = request::read_call(method, request, max_bytes, pool).await?;
         let answer = match self.services.call(method.service, call) {
             Ok(answer) => answer.await.unwrap_or_else(|never| match never {}),
             Err(_) => return Err(status::unknown_json_path()),

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Version};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::calls::patience;
+use crate::api::calls::timeout;
 use crate::api::large::BlockingPool;
 use crate::api::status;
 
@@ -37,8 +37,8 @@ const PREFIX_BYTES: usize = 5;
 /// If the timeout header is invalid.
 pub fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
     let Some(text) = headers.get(&TIMEOUT) else { return Ok(None) };
-    let patience = patience(text.as_bytes()).ok_or_else(|| status::malformed_timeout(text))?;
-    Ok(Instant::now().checked_add(patience.saturating_sub(DEADLINE_MARGIN)))
+    let timeout = timeout(text.as_bytes()).ok_or_else(|| status::malformed_timeout(text))?;
+    Ok(Instant::now().checked_add(timeout.saturating_sub(DEADLINE_MARGIN)))
 }
 
 /// Converts `request` into a call of `method`. For a streaming method, further messages follow while the body

@@ -32,7 +32,7 @@ impl Writer {
         let write = move || {
             // Base64 makes bytes a third longer, and field names are longer than field numbers.
             let mut json = String::with_capacity(message.len() * 3 / 2 + 64);
-            write(kind, &message, &mut json).map_err(|_| status::misplaced_reply())?;
+            write(kind, &message, &mut json).map_err(|_| status::mismatched_reply())?;
             Ok(json)
         };
         if is_small { write() } else { self.pool.run(move |_| write()).await? }
@@ -61,7 +61,7 @@ pub async fn unary(
     mut messages: Messages,
     writer: Writer,
 ) -> Result<Response, Status> {
-    let message = messages.next().await.unwrap_or_else(|| Err(status::misplaced_reply()))?;
+    let message = messages.next().await.unwrap_or_else(|| Err(status::mismatched_reply()))?;
     // The call has succeeded only if no error follows the message.
     if let Some(after) = messages.next().await {
         after?;

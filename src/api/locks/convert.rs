@@ -12,7 +12,7 @@ use crate::pb::holdfastpb::hold_response::{self, Response};
 use crate::types::Timestamp;
 
 /// Creates the messages of one response.
-pub struct Moment<'a> {
+pub struct ResponseBuilder<'a> {
     pub node: &'a Node,
 }
 
@@ -45,7 +45,7 @@ fn whole_ms(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-impl Moment<'_> {
+impl ResponseBuilder<'_> {
     pub fn header(&self) -> Option<pb::Header> {
         header(self.node, self.node.header().revision)
     }
@@ -88,7 +88,7 @@ impl Moment<'_> {
             held_since_unix_ms: held.map_or(0, |held| wall_ms.saturating_sub(whole_ms(held))),
             asked: label
                 .and_then(|label| label.release_request.as_ref())
-                .map(|asked| wish(asked, now)),
+                .map(|asked| wire_release_request(asked, now)),
             user: registration.map(|it| it.user.clone()).unwrap_or_default(),
         }
     }
@@ -145,7 +145,7 @@ fn wire_cause(cause: Cause) -> i32 {
     })
 }
 
-fn wish(asked: &ReleaseRequest, now: Timestamp) -> pb::ReleaseWish {
+fn wire_release_request(asked: &ReleaseRequest, now: Timestamp) -> pb::ReleaseWish {
     pb::ReleaseWish {
         by: asked.by.clone(),
         reason: asked.reason.clone(),

@@ -21,10 +21,10 @@ use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// Concurrent puts while the history is written.
-const PUTS_UNDER_WAY: usize = 64;
+const PUTS_IN_FLIGHT: usize = 64;
 
 /// The watch is given up after this time without an event.
-const PATIENCE: Duration = Duration::from_secs(10);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(
     options: &Options,
@@ -57,7 +57,7 @@ async fn write(keys: &KeySpace, channels: &Channels, value: &Bytes) -> Result<()
         let (key, value) = (keys.key(number), value.clone());
         async move { kv.put(PutRequest { key, value, ..PutRequest::default() }).await.map(drop) }
     });
-    stream::iter(puts).map(Ok).try_for_each_concurrent(PUTS_UNDER_WAY, |put| put).await
+    stream::iter(puts).map(Ok).try_for_each_concurrent(PUTS_IN_FLIGHT, |put| put).await
 }
 
 async fn first_revision(channel: Connection, keys: &KeySpace) -> Result<i64, Status> {
@@ -86,7 +86,7 @@ async fn read(
     let mut answers = open(channel, range).await?;
     let mut last_revision = 0;
     while tally.operations < count {
-        let answer = tokio::time::timeout(PATIENCE, answers.message())
+        let answer = tokio::time::timeout(EVENT_TIMEOUT, answers.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no event for a while"))??;
         let answer = answer.ok_or_else(|| Status::unavailable("the server ended the watch"))?;

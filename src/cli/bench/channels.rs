@@ -4,7 +4,7 @@ use http::HeaderValue;
 
 use super::connection::Connection;
 use super::{BenchError, Options};
-use crate::cli::session::endpoints::CALL_LIMIT;
+use crate::cli::session::endpoints::CALL_TIMEOUT;
 use crate::cli::session::tls::TlsOptions;
 use crate::pb::etcdserverpb::StatusRequest;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -60,8 +60,9 @@ impl Channels {
 /// Logs in once for all calls of a run. The token stays valid, because members only forget unused tokens.
 async fn log_in(options: &Options) -> Result<Option<HeaderValue>, BenchError> {
     let mut endpoints = options.cluster.open()?;
-    let token = endpoints
-        .ask(CALL_LIMIT, |channel| async move { channel.token().await.map(tonic::Response::new) });
+    let token = endpoints.ask(CALL_TIMEOUT, |channel| async move {
+        channel.token().await.map(tonic::Response::new)
+    });
     Ok(token.await?)
 }
 

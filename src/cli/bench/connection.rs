@@ -65,7 +65,7 @@ impl Connection {
     fn uri(&self, path: Option<&PathAndQuery>) -> Uri {
         let mut parts = self.server.clone().into_parts();
         parts.path_and_query = Some(path.cloned().unwrap_or(PathAndQuery::from_static("/")));
-        Uri::from_parts(parts).expect("all three parts are there")
+        Uri::from_parts(parts).expect("scheme, authority and path are set")
     }
 }
 

@@ -72,7 +72,7 @@ pub async fn proclaim(
 }
 
 /// Proclaims values that contain the time of sending and a number.
-struct Herald {
+struct Proclaimer {
     elections: ElectionClient<Connection>,
     leader: LeaderKey,
     value_bytes: usize,
@@ -80,7 +80,7 @@ struct Herald {
     newest: Arc<AtomicU64>,
 }
 
-impl Client for Herald {
+impl Client for Proclaimer {
     async fn operate(&mut self) -> Result<(), Status> {
         let mut value = BytesMut::zeroed(self.value_bytes.max(STAMP_BYTES));
         let stamp = nanoseconds(self.origin);
@@ -162,14 +162,14 @@ pub async fn observe(
         running.spawn(observer.run());
     }
     let newest = Arc::new(AtomicU64::new(0));
-    let herald = Herald {
+    let proclaimer = Proclaimer {
         elections: ElectionClient::new(channels.of(observers)),
         leader,
         value_bytes: options.value_size,
         origin,
         newest: Arc::clone(&newest),
     };
-    let mut measured = closed_loop(vec![herald], &plan, window, meter).await?;
+    let mut measured = closed_loop(vec![proclaimer], &plan, window, meter).await?;
     let behind = await_last(&observed, newest.load(Ordering::Relaxed)).await;
     drop(running);
 

@@ -18,7 +18,7 @@ const KEYS_PER_FILL: u32 = 64;
 const FILL_BYTES_MAX: usize = 512 * 1024;
 
 /// Concurrent transactions while the keys are created.
-const FILLS_UNDER_WAY: usize = 16;
+const FILLS_IN_FLIGHT: usize = 16;
 
 /// All keys of a run in one buffer, so that choosing a key allocates nothing.
 #[derive(Clone)]
@@ -84,7 +84,7 @@ impl KeySpace {
         });
         stream::iter(fills)
             .map(Ok)
-            .try_for_each_concurrent(FILLS_UNDER_WAY, |fill| fill)
+            .try_for_each_concurrent(FILLS_IN_FLIGHT, |fill| fill)
             .await
             .map_err(failed)
     }

@@ -18,7 +18,7 @@ use crate::pb::etcdserverpb::kv_client::KvClient;
 const TTL_SECONDS: i64 = 600;
 
 /// Keys attached to each lease in `lease-cycle`.
-const KEYS_A_LEASE: u32 = 10;
+const KEYS_PER_LEASE: u32 = 10;
 
 struct Grant {
     channel: Connection,
@@ -66,7 +66,7 @@ pub async fn cycle(
     let value = value(options);
     drive(options, meter, |number| Cycle {
         channel: channels.of(number),
-        keys: (0..KEYS_A_LEASE)
+        keys: (0..KEYS_PER_LEASE)
             .map(|n| format!("{}/cycle/{number:06}/{n:02}", options.prefix).into())
             .collect(),
         value: value.clone(),

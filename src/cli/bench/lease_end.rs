@@ -32,10 +32,10 @@ const TTL: Duration = Duration::from_secs(TTL_SECONDS as u64);
 const OTHERS_TTL_SECONDS: i64 = 600;
 
 /// Concurrent puts and renewals.
-const CALLS_UNDER_WAY: usize = 64;
+const CALLS_IN_FLIGHT: usize = 64;
 
 /// How late a lease may end before the benchmark gives up.
-const PATIENCE: Duration = Duration::from_secs(20);
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(20);
 
 pub async fn run(
     options: &Options,
@@ -55,14 +55,14 @@ pub async fn run(
         async move { kv.put(PutRequest { key, value, lease, ..PutRequest::default() }).await }
     });
     stream::iter(puts)
-        .buffer_unordered(CALLS_UNDER_WAY)
+        .buffer_unordered(CALLS_IN_FLIGHT)
         .try_for_each(|_| async { Ok(()) })
         .await
         .map_err(prepared("putting a key"))?;
 
     let renewed: Vec<Instant> = stream::iter(streams)
         .map(renew)
-        .buffered(CALLS_UNDER_WAY)
+        .buffered(CALLS_IN_FLIGHT)
         .try_collect()
         .await
         .map_err(prepared("renewing a lease"))?;
@@ -74,8 +74,8 @@ pub async fn run(
     let before = meter.read()?;
     let mut tally = Tally::new();
     let seen = tokio::time::timeout_at(
-        (last + PATIENCE).into(),
-        see_ends(&mut deletes, &ends, &mut tally),
+        (last + MAX_EXPIRY_DELAY).into(),
+        await_deletes(&mut deletes, &ends, &mut tally),
     )
     .await
     .unwrap_or_else(|_| Err(Status::deadline_exceeded("a lease has not ended")));
@@ -98,7 +98,7 @@ async fn renew(mut stream: KeepAlive) -> Result<Instant, Status> {
 }
 
 /// Receives events until each key of `ends` was deleted.
-async fn see_ends(
+async fn await_deletes(
     deletes: &mut Streaming<WatchResponse>,
     ends: &HashMap<Bytes, Instant>,
     tally: &mut Tally,

@@ -19,7 +19,7 @@ const TTL_SECONDS: i64 = 60;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Concurrent grants or revocations.
-const CALLS_UNDER_WAY: usize = 64;
+const CALLS_IN_FLIGHT: usize = 64;
 
 /// The leases of a run. Dropping them stops the renewals, and the leases expire.
 pub struct Leases {
@@ -72,7 +72,7 @@ pub async fn grant_many(
 ) -> Result<Vec<i64>, BenchError> {
     stream::iter(0..count)
         .map(|client| grant(channels.of(client), ttl_seconds))
-        .buffered(CALLS_UNDER_WAY)
+        .buffered(CALLS_IN_FLIGHT)
         .try_collect()
         .await
         .map_err(|source| BenchError::Prepare { what: "granting a lease", source })
@@ -82,7 +82,7 @@ pub async fn grant_many(
 pub async fn revoke_many(channels: &Channels, ids: &[i64]) -> Errors {
     let revoked = stream::iter(ids.iter().enumerate())
         .map(|(client, &id)| revoke(channels.of(client), id))
-        .buffer_unordered(CALLS_UNDER_WAY)
+        .buffer_unordered(CALLS_IN_FLIGHT)
         .try_collect::<()>()
         .await;
     let mut errors = Errors::default();

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_operation_without_an_answer_is_given_up() {
+    async fn an_unanswered_operation_times_out() {
         let measured = run(vec![Silent], 1).await;
         assert_eq!(measured.tally.operations, 0);
         assert_eq!(measured.tally.errors.total(), 1);

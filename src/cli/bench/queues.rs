@@ -172,14 +172,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hand_over_is_from_the_end_of_a_turn_to_the_beginning_of_the_next_of_that_name() {
+    fn a_hand_over_is_measured_between_consecutive_holders_of_a_lock() {
         let hand_overs = HandOvers {
             opens: Instant::now(),
             ended: (0..2).map(|_| Mutex::default()).collect(),
             took: Mutex::new(Tally::new().latencies),
         };
         hand_overs.begins(0);
-        assert_eq!(locked(&hand_overs.took).len(), 0, "the first turn follows nobody's");
+        assert_eq!(locked(&hand_overs.took).len(), 0, "the first holder has no predecessor");
         *locked(&hand_overs.ended[0]) = Some(Instant::now());
         hand_overs.begins(1);
         assert_eq!(locked(&hand_overs.took).len(), 0, "it is another name");

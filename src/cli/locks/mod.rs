@@ -151,7 +151,7 @@ pub async fn elections(options: ElectionsOptions) -> ExitCode {
 fn code(done: Result<(), LocksError>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader of the output has stopped early, which is no error.
+        // The reader of the output has stopped early, which is not an error.
         Err(LocksError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }

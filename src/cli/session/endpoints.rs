@@ -21,7 +21,7 @@ use crate::dial::Dial;
 use crate::tls::{ClientTls, Connector};
 
 /// The timeout of a call that does not wait for other clients.
-pub const CALL_LIMIT: Duration = Duration::from_secs(3);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval of pings that detect a dead member during a waiting call. etcd allows one every 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The time limit for diagnosing a member.
@@ -78,7 +78,7 @@ impl Endpoints {
             Ok::<_, SessionError>(Member { url: uri, channel })
         });
         let members = members.collect::<Result<_, _>>()?;
-        let (time_limit, failures) = (CALL_LIMIT, BTreeMap::new());
+        let (time_limit, failures) = (CALL_TIMEOUT, BTreeMap::new());
         Ok(Endpoints { members, at: 0, login: None, time_limit, failures })
     }
 
@@ -179,7 +179,7 @@ impl Endpoints {
         let mut outage = OutageTimer::new(limit);
         let mut logged_in_again = false;
         loop {
-            match within(CALL_LIMIT, call(self.channel())).await {
+            match within(CALL_TIMEOUT, call(self.channel())).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) if !is_retryable(&status) => return Err(SessionError::Refused(status)),
                 Err(status) => self.record_failure(&status),
@@ -339,7 +339,7 @@ mod tests {
     #[tokio::test]
     async fn endpoints_are_used_in_turn() {
         let urls = ["a:1".into(), "http://b:2".into()];
-        let open = |urls: &[String]| Endpoints::new(urls, &TlsOptions::default(), CALL_LIMIT);
+        let open = |urls: &[String]| Endpoints::new(urls, &TlsOptions::default(), CALL_TIMEOUT);
         let mut endpoints = open(&urls).unwrap();
         endpoints.turn();
         assert_eq!(endpoints.at, 1);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::endpoints::{CALL_LIMIT, Endpoints, has_ended, is_retryable, reason, within};
+use super::endpoints::{CALL_TIMEOUT, Endpoints, has_ended, is_retryable, reason, within};
 use super::login::Channel;
 use super::{
     HeldPlace, HoldState, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE, ReleaseResult, Session,
@@ -162,7 +162,7 @@ async fn enter(
             Err(status) => return Err(SessionError::Refused(status)),
         };
         // A member that let the call wait was reachable, whatever the result.
-        if status.code() != Code::DeadlineExceeded && asked.elapsed() > CALL_LIMIT {
+        if status.code() != Code::DeadlineExceeded && asked.elapsed() > CALL_TIMEOUT {
             outage.answered();
         }
         endpoints.record_failure(&status);
@@ -202,7 +202,9 @@ async fn ask(
         };
         let mut client = ElectionsClient::new(channel);
         let answer = match wait {
-            Some(wait) => within(wait.saturating_add(CALL_LIMIT), client.campaign(request)).await?,
+            Some(wait) => {
+                within(wait.saturating_add(CALL_TIMEOUT), client.campaign(request)).await?
+            }
             None => client.campaign(request).await?,
         };
         let answer = answer.into_inner();
@@ -264,7 +266,7 @@ async fn first(channel: Channel, name: &str) -> Result<Option<String>, Status> {
         ..RangeRequest::default()
     };
     let mut client = KvClient::new(channel);
-    let answer = within(CALL_LIMIT, client.range(request)).await?.into_inner();
+    let answer = within(CALL_TIMEOUT, client.range(request)).await?.into_inner();
     Ok(answer.kvs.first().map(|first| {
         let place = holdfastpb::Place {
             key: first.key.clone(),
@@ -414,7 +416,7 @@ async fn gone(mut endpoints: Endpoints, place: &Place) -> String {
 
 async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
     let found =
-        within(CALL_LIMIT, read_key(channel.clone(), place.key.clone())).await?.into_inner();
+        within(CALL_TIMEOUT, read_key(channel.clone(), place.key.clone())).await?.into_inner();
     if let Some(reason) = verdict(found.kvs.first(), place) {
         return Ok(reason);
     }
@@ -429,7 +431,7 @@ async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
     request_sender.try_send(request).map_err(|_| Status::internal("the queue is new"))?;
     let mut client = WatchClient::new(channel);
     let opened = client.watch(ReceiverStream::new(waiting));
-    let mut answers = within(CALL_LIMIT, opened).await?.into_inner();
+    let mut answers = within(CALL_TIMEOUT, opened).await?.into_inner();
     while let Some(answer) = answers.message().await? {
         if answer.canceled {
             break;

@@ -20,7 +20,7 @@ use tonic::{Code, Status, transport};
 use tower::{BoxError, Service};
 
 use super::SessionError;
-use super::endpoints::{CALL_LIMIT, within};
+use super::endpoints::{CALL_TIMEOUT, within};
 use super::tls::TlsOptions;
 use crate::pb::etcdserverpb::AuthenticateRequest;
 use crate::pb::etcdserverpb::auth_client::AuthClient;
@@ -135,7 +135,7 @@ impl Login {
         let request =
             AuthenticateRequest { name: self.name.clone(), password: self.password.0.clone() };
         let mut client = AuthClient::new(channel);
-        match within(CALL_LIMIT, client.authenticate(request)).await {
+        match within(CALL_TIMEOUT, client.authenticate(request)).await {
             Ok(answer) => {
                 let token = HeaderValue::try_from(answer.into_inner().token);
                 let mut token = token.map_err(|_| Status::internal("the token is not text"))?;

@@ -169,7 +169,7 @@ impl Edit<'_> {
         let ReleaseFrom { release, lease, client } = from;
         let place = self.queues.at(&release.name, release.token);
         let info = place.and_then(|(_, key)| self.places.by_key.get(key));
-        let is_own = info.is_none_or(|info| info.is_of(*lease, client, self.user));
+        let is_own = info.is_none_or(|info| info.belongs_to(*lease, client, self.user));
         if release.forced.is_none() && (is_own || mutant::is("release-unrecorded")) {
             return self.release(release);
         }
@@ -190,8 +190,9 @@ impl Edit<'_> {
         let Release { name, token, forced } = release;
         let place = self.queues.at(name, *token);
         let record = place.and_then(|(_, key)| self.writer.get(key));
-        let may_go = |record: &Record| forced.is_some() || self.places.may_be_released(record);
-        let Some(record) = record.filter(may_go) else {
+        let is_releasable =
+            |record: &Record| forced.is_some() || self.places.may_be_released(record);
+        let Some(record) = record.filter(is_releasable) else {
             return Reply::Left(false);
         };
         if let Some(force) = forced {

@@ -72,11 +72,11 @@ pub struct Releaser {
 
 #[derive(Debug, Default)]
 pub struct Places {
-    /// Whether exactly the keys with a [`PlaceInfo`] are places, as from cluster version 1 on.
+    /// Whether a key is a place if and only if it has a [`PlaceInfo`]. True from cluster version 1 on.
     pub has_registrations: bool,
     pub detached: DetachedKeys,
     pub by_key: BTreeMap<Bytes, PlaceInfo>,
-    /// The claims on keys that other calls depend on than the one that created them.
+    /// The claims on each key, unless only the creating call has one.
     pub claims: BTreeMap<Bytes, BTreeSet<Claim>>,
     /// The newest last, each with its number.
     pub forced: VecDeque<(u64, ForcedRelease)>,
@@ -132,7 +132,7 @@ impl Places {
 impl PlaceInfo {
     /// Whether a caller with this lease, address and authenticated user is the client of the place. A
     /// caller that does not name its lease is recognised by its address.
-    pub fn is_of(&self, lease: LeaseId, client: &str, user: &str) -> bool {
+    pub fn belongs_to(&self, lease: LeaseId, client: &str, user: &str) -> bool {
         let Some(registration) = &self.registration else { return true };
         let is_same = registration.lease == lease || !client.is_empty() && self.client == client;
         is_same && registration.user == user

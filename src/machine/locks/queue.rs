@@ -125,7 +125,7 @@ impl Block {
 }
 
 /// The index of a block, and of a place in it.
-type Spot = (usize, usize);
+type BlockPosition = (usize, usize);
 
 impl Queue {
     fn first(&self) -> Option<&Place> {
@@ -145,18 +145,18 @@ impl Queue {
     }
 
     /// The position of `place`, or where it would be inserted.
-    fn find(&self, place: &Place) -> Spot {
+    fn find(&self, place: &Place) -> BlockPosition {
         let is_before = |block: &Block| block.places.back().is_some_and(|last| last < place);
         let at = self.blocks.partition_point(is_before);
         let within = self.blocks.get(at).map_or(0, |it| it.places.partition_point(|it| it < place));
         (at, within)
     }
 
-    fn get(&self, (at, within): Spot) -> Option<&Place> {
+    fn get(&self, (at, within): BlockPosition) -> Option<&Place> {
         self.blocks.get(at)?.places.get(within)
     }
 
-    fn rank(&self, (at, within): Spot) -> usize {
+    fn rank(&self, (at, within): BlockPosition) -> usize {
         self.blocks.get(at).map_or(self.len(), |block| block.before + within)
     }
 
@@ -177,12 +177,12 @@ impl Queue {
         let places = &mut self.blocks[at].places;
         places.insert(within, place);
         let length = places.len();
-        let parted = (length > BLOCK_PLACES).then(|| {
+        let upper_half = (length > BLOCK_PLACES).then(|| {
             // A block in the middle of the queue gets no more places, so it is left full.
             places.split_off(if within + 1 == length { within } else { length / 2 })
         });
         self.blocks[at + 1..].iter_mut().for_each(|block| block.before += 1);
-        if let Some(places) = parted {
+        if let Some(places) = upper_half {
             let before = self.blocks[at].end();
             self.blocks.insert(at + 1, Block { before, places });
         }

@@ -168,7 +168,7 @@ impl Edit<'_> {
         }
         if let Some((name, first)) = self.queues.remove(key, create_revision) {
             self.left_places.push((create_revision, Bytes::copy_from_slice(key)));
-            self.first_before.entry(name).or_insert(first);
+            self.previous_heads.entry(name).or_insert(first);
         }
     }
 

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn every_record_is_found_after_any_cut() {
+    fn every_record_is_found_after_any_truncation() {
         for cut in [0, 1, 2, 50, 63, 64, 99, 100] {
             let chain = chain(100);
             if cut > 0 {

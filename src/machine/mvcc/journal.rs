@@ -326,7 +326,7 @@ mod tests {
                     // Mostly the oldest, as compaction does.
                     let among = model.len().min(random.random_range(1..600));
                     let chosen = model.keys().nth(random.random_range(0..among)).copied();
-                    let chosen = chosen.expect("there are as many");
+                    let chosen = chosen.expect("the index is below the length");
                     journal.remove(&record(chosen, b"v"));
                     model.remove(&chosen);
                 }

@@ -117,7 +117,7 @@ impl<'a> Snapshot<'a> {
                     return;
                 }
             }
-            let Some(end) = start.filter(|_| self.steps.is_none_or(Steps::are_left)) else {
+            let Some(end) = start.filter(|_| self.steps.is_none_or(Steps::has_remaining)) else {
                 return;
             };
             rest = KeyRange::Span { start: range.start().clone(), end };

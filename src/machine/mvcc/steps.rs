@@ -19,11 +19,11 @@ impl<'a> Steps<'a> {
     pub fn take(&self) -> bool {
         let cancelled = self.cancelled.is_some_and(|cancelled| cancelled.load(Ordering::Relaxed));
         self.left.set(if cancelled { 0 } else { self.left.get().saturating_sub(1) });
-        self.are_left()
+        self.has_remaining()
     }
 
     /// If no steps are left, the read may have ended early, and its result must not be used.
-    pub fn are_left(&self) -> bool {
+    pub fn has_remaining(&self) -> bool {
         self.left.get() > 0
     }
 }

@@ -292,7 +292,7 @@ impl View {
         self.read(|state| {
             let steps = Steps::new(steps, self.cancelled.as_deref());
             let (result, oldest_used) = read(state.within(&steps));
-            (steps.are_left().then_some(result), oldest_used)
+            (steps.has_remaining().then_some(result), oldest_used)
         })
     }
 

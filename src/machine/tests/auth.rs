@@ -374,7 +374,7 @@ fn users_and_roles_survive_a_restart_and_an_image() {
     let mut restored = Member::new();
     let mut batch = Batch::default();
     for pair in pairs {
-        if let Some((key, value)) = rebase.carry(pair).unwrap() {
+        if let Some((key, value)) = rebase.convert(pair).unwrap() {
             batch.put(key, value);
         }
     }

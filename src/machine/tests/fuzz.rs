@@ -47,16 +47,16 @@ fn a_damaged_store_is_refused_or_loaded() {
         pairs.extend(chunk);
     }
     let valid: Vec<Vec<u8>> = pairs.iter().map(|(_, value)| value.clone()).collect();
-    mutants(&valid, |bytes, chance| {
+    mutants(&valid, |bytes, rng| {
         let mut engine = Memory::new();
         let mut batch = Batch::default();
-        let damaged = below(pairs.len(), chance);
+        let damaged = below(pairs.len(), rng);
         for (number, (key, value)) in pairs.iter().enumerate() {
             match number == damaged {
                 // A damaged value at its own key or at another one, or a damaged key.
-                true if below(10, chance) > 0 => batch.put(key.clone(), bytes),
+                true if below(10, rng) > 0 => batch.put(key.clone(), bytes),
                 true => batch.put(
-                    pick(&pairs, chance).0[..1].iter().chain(bytes).copied().collect::<Vec<_>>(),
+                    pick(&pairs, rng).0[..1].iter().chain(bytes).copied().collect::<Vec<_>>(),
                     bytes,
                 ),
                 false => batch.put(key.clone(), value.clone()),

@@ -38,7 +38,7 @@ struct Work {
     events: Vec<Event>,
     effects: Vec<Effect>,
     left: Vec<Effect>,
-    first_before: BTreeMap<Bytes, Record>,
+    previous_heads: BTreeMap<Bytes, Record>,
     places: BTreeMap<Bytes, PlaceInfo>,
     claims: Claims,
     forced: Vec<ForcedRelease>,
@@ -96,7 +96,7 @@ impl Work {
     fn delete(&mut self, key: &Bytes) {
         if let Some((name, _)) = parse_key(key) {
             let first = head(&self.pairs, &name).unwrap();
-            self.first_before.entry(name).or_insert(first);
+            self.previous_heads.entry(name).or_insert(first);
             let create_revision = self.pairs[key].create_revision();
             self.left.push(Effect::QueueLeft { key: key.clone(), create_revision });
             self.places.remove(key);
@@ -422,7 +422,7 @@ impl Model {
             events: vec![],
             effects: vec![],
             left: vec![],
-            first_before: BTreeMap::new(),
+            previous_heads: BTreeMap::new(),
             places: self.places.clone(),
             claims: self.claims.clone(),
             forced: self.forced.clone(),
@@ -430,7 +430,7 @@ impl Model {
         let reply = self.command(&mut work, &entry.command);
         let mut effects = work.effects;
         effects.extend(work.left);
-        for (name, before) in work.first_before {
+        for (name, before) in work.previous_heads {
             let stays = work
                 .pairs
                 .get(before.key())

@@ -331,12 +331,12 @@ fn the_cost_of_a_transaction_is_measured_only_if_it_may_be_high() {
     member.ok(Command::Txn(txn(vec![], puts.collect(), vec![])));
     let view = member.view();
     let all = || Range::all(everything());
-    let most = view.max_txn_steps();
-    assert_eq!(most, 1_010_000);
+    let max = view.max_txn_steps();
+    assert_eq!(max, 1_010_000);
     let steps = |ops: Vec<TxnOp>| {
         let txn = txn(vec![], ops, vec![]);
         let fits = |steps: &usize| view.check_txn_cost(*steps, &txn).is_some();
-        [10, 1_000, most].iter().position(fits)
+        [10, 1_000, max].iter().position(fits)
     };
     let nested = |ops| TxnOp::Txn(txn(vec![], vec![], ops));
     assert_eq!(steps(vec![TxnOp::Range(all()); 5]), Some(0), "the cost is obviously low");
@@ -351,7 +351,7 @@ fn the_cost_of_a_transaction_is_measured_only_if_it_may_be_high() {
         target: CompareTarget::Version(0),
     };
     let compares = txn(vec![wanted; 102], vec![], vec![]);
-    assert_eq!(view.check_txn_cost(most, &compares), None);
+    assert_eq!(view.check_txn_cost(max, &compares), None);
 }
 
 /// Reads all changes from `from` on, with this limit for each read.

@@ -238,8 +238,8 @@ fn a_transaction_without_writes_creates_no_revision() {
 fn a_read_only_transaction_needs_no_entry() {
     let mut member = Member::new();
     member.ok(put_command("k", "v"));
-    let is_there = compare("k", CompareResult::Greater, CompareTarget::Version(0));
-    let read = txn(vec![is_there], vec![get("k")], vec![]);
+    let is_present = compare("k", CompareResult::Greater, CompareTarget::Version(0));
+    let read = txn(vec![is_present], vec![get("k")], vec![]);
     let reply = member.view().read_txn(&read).unwrap();
     assert_eq!(reply, txn_reply(member.ok(Command::Txn(read))));
     let future = Range { revision: 9, ..Range::all(one("k")) };

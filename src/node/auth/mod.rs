@@ -37,7 +37,7 @@ const MAX_TOKENS: usize = 100_000;
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of passwords that wait to be hashed or verified. Each takes a core for a tenth of a
 /// second. Beyond that, callers get the error "too many requests".
-const MOST_WAITING: usize = 1_000;
+const MAX_WAITING: usize = 1_000;
 /// How often a login or a command is tried if users or roles change in the meantime.
 const ATTEMPTS: usize = 5;
 /// bcrypt ignores all further bytes.
@@ -73,7 +73,7 @@ pub enum LoginFailure {
 /// Why a password was not hashed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PasswordFailure {
-    TooLong { most_bytes: usize },
+    TooLong { max_bytes: usize },
     Failed(Failure),
 }
 
@@ -160,7 +160,7 @@ impl AuthState {
             table: ArcSwap::new(machine.auth().clone()),
             tokens: Mutex::default(),
             hashing: Semaphore::new((cores / 2).max(1)),
-            hashing_or_waiting: Semaphore::new(MOST_WAITING),
+            hashing_or_waiting: Semaphore::new(MAX_WAITING),
         }
     }
 
@@ -359,7 +359,7 @@ impl Node {
 
     /// Checks that users and roles have not changed since the caller's rights were checked. Call this before
     /// returning data that was read in the caller's name.
-    pub fn check_unchanged(&self, caller: &Caller) -> Result<(), Failure> {
+    pub fn check_auth_unchanged(&self, caller: &Caller) -> Result<(), Failure> {
         let unchanged = match &caller.auth {
             None => return if self.auth_enabled() { Err(outdated()) } else { Ok(()) },
             Some(auth) => auth.revision() == self.shared.auth.table.load().revision(),
@@ -470,7 +470,7 @@ impl Node {
     /// Hashes a new password.
     pub async fn hash_password(&self, password: String) -> Result<PasswordHash, PasswordFailure> {
         if password.len() > MAX_PASSWORD_BYTES {
-            return Err(PasswordFailure::TooLong { most_bytes: MAX_PASSWORD_BYTES });
+            return Err(PasswordFailure::TooLong { max_bytes: MAX_PASSWORD_BYTES });
         }
         let cost = self.shared.auth.settings.bcrypt_cost;
         let salt = salt(self.entropy.as_ref());

@@ -16,7 +16,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How often the revision is checked in one interval.
 const CHECKS_PER_INTERVAL: u32 = 10;
 /// The minimum time between two checks.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// The time between two checks if the number of revisions counts.
 const REVISION_CHECK: Duration = Duration::from_secs(300);
 
@@ -63,7 +63,7 @@ impl Schedule {
     fn pause(&self) -> Duration {
         match self {
             Schedule::Periodic { retention, .. } => {
-                (interval(*retention) / CHECKS_PER_INTERVAL).max(SHORTEST_PAUSE)
+                (interval(*retention) / CHECKS_PER_INTERVAL).max(MIN_PAUSE)
             }
             Schedule::Revision { .. } => REVISION_CHECK,
         }
@@ -76,8 +76,8 @@ impl Schedule {
         checks.push_back(revision);
         // One more than the number of pauses in a retention period. At the next check, the first one is older
         // than that.
-        let most = retention.as_nanos() / pause.as_nanos() + 1;
-        while checks.len() as u128 > most {
+        let max = retention.as_nanos() / pause.as_nanos() + 1;
+        while checks.len() as u128 > max {
             checks.pop_front();
         }
     }

@@ -48,11 +48,8 @@ impl ScrubPace {
 fn scrub_pace(behind: Duration, written_in: Duration) -> (usize, Duration) {
     let periods = behind.as_secs() / SCRUB_SPEED_UP_INTERVAL.as_secs();
     let speed_up = u32::try_from(periods + 1).unwrap_or(SCRUB_MAX_SPEED_UP).min(SCRUB_MAX_SPEED_UP);
-    let (least, most) = SCRUB_PAUSES;
-    (
-        SCRUB_BATCH * speed_up as usize,
-        (written_in * SCRUB_PAUSE_FACTOR).clamp(least, most) / speed_up,
-    )
+    let (min, max) = SCRUB_PAUSES;
+    (SCRUB_BATCH * speed_up as usize, (written_in * SCRUB_PAUSE_FACTOR).clamp(min, max) / speed_up)
 }
 
 impl Node {

@@ -39,19 +39,19 @@ const CHECKS_UNTIL_IDLE: u32 = 5;
 const MEMORY_PER_TWO_DATA_BYTES: u64 = 3;
 
 /// The maximum size of keys, history and leases if the process has `limit_bytes` of memory.
-pub fn room_for_data(limit_bytes: u64) -> u64 {
+pub fn data_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_RESERVE_BYTES.min(limit_bytes / 2))
 }
 
 /// The maximum memory usage of the process before the cluster refuses more data, if its limit is
 /// `limit_bytes`.
-pub fn room_for_process(limit_bytes: u64) -> u64 {
+pub fn process_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
 }
 
 /// Whether a state with `data_bytes` can be loaded while the process still has the present one. `room_bytes`:
 /// the maximum memory usage of the process. `None`: unlimited.
-pub fn has_room_beside(data_bytes: u64, room_bytes: Option<u64>) -> bool {
+pub fn has_room_for_second_state(data_bytes: u64, room_bytes: Option<u64>) -> bool {
     let Some(room_bytes) = room_bytes else { return true };
     let needed_bytes = data_bytes.saturating_mul(MEMORY_PER_TWO_DATA_BYTES) / 2;
     let fits = |used_bytes: u64| used_bytes.saturating_add(needed_bytes) <= room_bytes;
@@ -127,8 +127,8 @@ mod tests {
         for (limit, data, process) in
             [(0, 0, 0), (64, 32, 32), (256, 128, 160), (512, 384, 416), (10_000, 9_000, 9_000)]
         {
-            assert_eq!(room_for_data(mib(limit)), mib(data), "{limit} MiB");
-            assert_eq!(room_for_process(mib(limit)), mib(process), "{limit} MiB");
+            assert_eq!(data_memory_limit(mib(limit)), mib(data), "{limit} MiB");
+            assert_eq!(process_memory_limit(mib(limit)), mib(process), "{limit} MiB");
         }
     }
 
@@ -137,8 +137,8 @@ mod tests {
         let used_bytes = anonymous_memory_bytes().expect("the system reports it");
         assert!(is_full(Some(used_bytes), used_bytes / 8));
         assert!(!is_full(Some(used_bytes), used_bytes * 8));
-        assert!(has_room_beside(used_bytes, None));
-        assert!(has_room_beside(used_bytes, Some(used_bytes * 16)));
-        assert!(!has_room_beside(used_bytes, Some(used_bytes)));
+        assert!(has_room_for_second_state(used_bytes, None));
+        assert!(has_room_for_second_state(used_bytes, Some(used_bytes * 16)));
+        assert!(!has_room_for_second_state(used_bytes, Some(used_bytes)));
     }
 }

@@ -18,7 +18,7 @@ use super::tasks::Tasks;
 use crate::node::health::HealthState;
 use crate::node::health::disk_space::{Disk, Room};
 use crate::node::health::disk_stall::Stall;
-use crate::node::health::memory::has_room_beside;
+use crate::node::health::memory::has_room_for_second_state;
 use crate::node::leadership::LeadershipState;
 use crate::node::membership::data_loss_check::{ANSWER_DEADLINE, DataLossCheck, Participation};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, Found};
@@ -50,7 +50,7 @@ pub use super::start_error::StartError;
 pub const ENGINE_CACHE_BYTES: usize = 8 << 20;
 
 /// The limit for one check of the leader, as a fraction of the election timeout.
-const LEADER_CHECKS_IN_ELECTION_TIMEOUT: u32 = 10;
+const LEADER_CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
 
 /// A running member: the node, the service for its peers, and their background tasks.
 pub struct Member {
@@ -157,7 +157,7 @@ async fn assemble(
     let applier =
         Applier::new(machine.clone(), state, writer.clone(), home.clone(), observer, timing);
     let room_bytes = settings.limits.process_bytes;
-    let has_room = Arc::new(move |data_bytes| has_room_beside(data_bytes, room_bytes));
+    let has_room = Arc::new(move |data_bytes| has_room_for_second_state(data_bytes, room_bytes));
     let applier = applier.within_memory(MemoryLimit { has_room, restart });
     let incarnation = shared.incarnation.clone();
     if incarnation.applied().is_none() {
@@ -184,9 +184,9 @@ async fn assemble(
     let data_loss_check = data_loss_check(settings, me, &links, &world, &raft).await?;
 
     let contact = Arc::new(LeaderContact::new(world.clock.clone()));
-    let patience = settings.limits.election_timeout / LEADER_CHECKS_IN_ELECTION_TIMEOUT;
+    let max_wait = settings.limits.election_timeout / LEADER_CHECKS_PER_ELECTION_TIMEOUT;
     let failover =
-        Arc::new(FastFailover::new(me, raft.clone(), links.clone(), contact.clone(), patience));
+        Arc::new(FastFailover::new(me, raft.clone(), links.clone(), contact.clone(), max_wait));
     let (has_leader_sender, has_leader) = watch::channel(false);
     let refusals = shared.clone();
     let on_refused: OnRefused = Arc::new(move |call, term| {
@@ -320,9 +320,9 @@ async fn data_loss_check(
     world: &World,
     raft: &RaftHandle,
 ) -> Result<Option<DataLossCheck>, StartError> {
-    let begun = raft.is_initialized().await;
-    let begun = begun.map_err(|error| StartError::Raft(error.to_string()))?;
-    if !begun && settings.joins {
+    let is_initialized = raft.is_initialized().await;
+    let is_initialized = is_initialized.map_err(|error| StartError::Raft(error.to_string()))?;
+    if !is_initialized && settings.joins {
         // The other members have just reported that it never received anything, so the leader will send it
         // everything.
         return Ok(None);
@@ -333,16 +333,16 @@ async fn data_loss_check(
         let is_founding = found.log_id().is_none_or(|log_id| log_id.leader_id.term == 0);
         joining::check_flags(settings, me, node, is_founding);
     }
-    if begun && raft.server_metrics().borrow_watched().vote.leader_id.term > 0 {
+    if is_initialized && raft.server_metrics().borrow_watched().vote.leader_id.term > 0 {
         return Ok(None);
     }
     let found = found.nodes().map(|(id, node)| (*id, node.clone())).collect();
     Ok(Some(DataLossCheck {
         me,
-        founders: if begun { found } else { settings.initial_members.clone() },
+        founders: if is_initialized { found } else { settings.initial_members.clone() },
         data_dir: settings.data_dir.clone(),
-        is_founded: begun,
-        patience: settings.founders_wait,
+        is_founded: is_initialized,
+        max_wait: settings.founders_wait,
         answer_deadline: settings.limits.election_timeout.max(ANSWER_DEADLINE),
         links: links.clone(),
         raft: raft.clone(),
@@ -364,7 +364,7 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_count),
         // openraft purges nothing by itself: `run_log_purge` decides.
         max_in_snapshot_log_to_keep: u64::MAX,
-        max_payload_entries: settings.sizes.entries_a_message,
+        max_payload_entries: settings.sizes.entries_per_message,
         install_snapshot_timeout: 600_000,
         broadcast_submitted_on_append: Some(true),
         enable_pre_vote: Some(true),

@@ -114,7 +114,7 @@ impl DataDir {
     /// # Errors
     ///
     /// If another process uses the directory, it belongs to a member with another name, or its log was
-    /// removed. The directory is unchanged then. It is no error if `--initial-cluster` differs from the first
+    /// removed. The directory is unchanged then. It is not an error if `--initial-cluster` differs from the first
     /// start.
     pub fn open(
         vfs: Arc<dyn Vfs>,
@@ -140,9 +140,9 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // `--wal-dir` leaves an empty log directory.
                 let has_log = has_segments(vfs.as_ref(), &path.join(LOG)).map_err(failed)?;
-                let is_half_made =
+                let is_incomplete =
                     [STATE, UNFINISHED_FILE].map(|name| vfs.exists(&path.join(name)));
-                let [has_state, is_restored] = is_half_made;
+                let [has_state, is_restored] = is_incomplete;
                 if has_log || has_state.map_err(failed)? || is_restored.map_err(failed)? {
                     return Err(DataDirError::Unfinished(path.to_owned()));
                 }
@@ -190,9 +190,9 @@ impl DataDir {
         has_begun: bool,
     ) -> Result<(), DataDirError> {
         // A member that has the cluster's own id received it from this file or from another member.
-        let described = identity.cluster_id.to_string();
+        let configured = identity.cluster_id.to_string();
         let known = [Some(&self.file.cluster_id), self.file.described_cluster_id.as_ref()];
-        let is_known = known.contains(&Some(&described));
+        let is_known = known.contains(&Some(&configured));
         if has_begun {
             if !is_known {
                 tracing::warn!(
@@ -274,7 +274,7 @@ pub(super) fn lock(vfs: &dyn Vfs, path: &Path) -> Result<Box<dyn Lock>, DataDirE
 impl MemberFile {
     pub(super) fn new(
         identity: &Identity,
-        described: Option<ClusterId>,
+        configured: Option<ClusterId>,
         log_begun: bool,
     ) -> MemberFile {
         let mut file = MemberFile {
@@ -282,7 +282,7 @@ impl MemberFile {
             cluster_id: identity.cluster_id.to_string(),
             member_id: identity.member_id.to_string(),
             name: identity.name.clone(),
-            described_cluster_id: described.map(|id| id.to_string()),
+            described_cluster_id: configured.map(|id| id.to_string()),
             log_begun,
             checksum: String::new(),
         };
@@ -296,8 +296,8 @@ impl MemberFile {
         let MemberFile { format, cluster_id, member_id, name, .. } = self;
         let log_begun = self.log_begun;
         let mut text = format!("{format}\n{cluster_id}\n{member_id}\n{name}\n{log_begun}\n");
-        if let Some(described) = &self.described_cluster_id {
-            text.push_str(described);
+        if let Some(configured) = &self.described_cluster_id {
+            text.push_str(configured);
             text.push('\n');
         }
         format!("{:08x}", crc32fast::hash(text.as_bytes()))
@@ -394,17 +394,17 @@ mod tests {
     fn a_restored_data_dir_has_its_own_cluster_id_and_is_unusable_until_finished() {
         let directory = tempfile::tempdir().expect("tempdir");
         let path = directory.path().join("data");
-        let (described, own) = (identity("a", 1), identity("a", 99));
+        let (configured, own) = (identity("a", 1), identity("a", 99));
 
         let unfinished = NewDataDir::begin(&path).expect("an absent directory");
         fs::create_dir(unfinished.state()).expect("a state");
         std::mem::forget(unfinished);
-        let started = DataDir::open(Arc::new(OsVfs), &path, &described);
+        let started = DataDir::open(Arc::new(OsVfs), &path, &configured);
         assert!(matches!(started, Err(DataDirError::InUse(_))), "{started:?}");
         let again = NewDataDir::begin(&path);
         assert!(matches!(again, Err(DataDirError::InUse(_))), "{again:?}");
         fs::remove_file(path.join(LOCK_FILE)).expect("a kill releases the lock");
-        let started = DataDir::open(Arc::new(OsVfs), &path, &described);
+        let started = DataDir::open(Arc::new(OsVfs), &path, &configured);
         assert!(matches!(started, Err(DataDirError::Unfinished(_))), "{started:?}");
 
         let abandoned = NewDataDir::begin(&path).expect("after a crash");
@@ -415,11 +415,11 @@ mod tests {
         fs::create_dir(finished.state()).expect("a state");
         fs::create_dir(finished.log()).expect("a log");
         fs::write(finished.log().join("1.log"), "a segment").expect("a segment");
-        finished.finish(&own, described.cluster_id).expect("finished");
+        finished.finish(&own, configured.cluster_id).expect("finished");
         let again = NewDataDir::begin(&path);
         assert!(matches!(again, Err(DataDirError::NotEmpty(_))), "{again:?}");
         fs::write(path.join(UNFINISHED_FILE), "").expect("a power cut can restore this file");
-        let opened = DataDir::open(Arc::new(OsVfs), &path, &described).expect("started");
+        let opened = DataDir::open(Arc::new(OsVfs), &path, &configured).expect("started");
         assert!(!path.join(UNFINISHED_FILE).exists());
         assert_eq!(opened.cluster_id(), own.cluster_id);
         drop(opened);

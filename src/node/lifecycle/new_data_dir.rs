@@ -72,11 +72,15 @@ impl NewDataDir {
     }
 
     /// Turns the directory into that of member `identity`. All other files must be durable already. The
-    /// directory is durable on return. `described`: the cluster id that follows from the member's flags.
-    pub fn finish(mut self, identity: &Identity, described: ClusterId) -> Result<(), DataDirError> {
+    /// directory is durable on return. `configured`: the cluster id that follows from the member's flags.
+    pub fn finish(
+        mut self,
+        identity: &Identity,
+        configured: ClusterId,
+    ) -> Result<(), DataDirError> {
         let failed = |source| DataDirError::Io { path: self.path.clone(), source };
         OsVfs.sync_dir(&self.path).map_err(failed)?;
-        let file = MemberFile::new(identity, Some(described), true);
+        let file = MemberFile::new(identity, Some(configured), true);
         file.write(&OsVfs, &self.path).map_err(failed)?;
         if let Some(parent) = self.path.canonicalize().map_err(failed)?.parent() {
             OsVfs.sync_dir(parent).map_err(failed)?;

@@ -9,7 +9,7 @@ use crate::machine::Command;
 use crate::node::{Failure, Node, until_true};
 
 /// Like etcd, a member that has had no leader for this long after its start serves requests that need none.
-const LEADERLESS_PATIENCE: Duration = Duration::from_secs(5);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Returns once this member has a leader, and has applied everything that it may have shown to clients
@@ -44,7 +44,7 @@ impl Node {
         let mut has_leader = self.leadership.has_leader.clone();
         loop {
             let found = async { has_leader.wait_for(|has| *has).await.map(drop) };
-            let Ok(found) = tokio::time::timeout(LEADERLESS_PATIENCE, found).await else { break };
+            let Ok(found) = tokio::time::timeout(LEADER_WAIT_TIMEOUT, found).await else { break };
             found.map_err(stopped)?;
             has_leader.wait_for(|has| !has).await.map_err(stopped)?;
         }

@@ -74,12 +74,12 @@ impl DataDirBuilder {
     }
 
     /// Finishes the directory for member `identity`, one of `members`, which are all voters. The log starts
-    /// after `index`. Everything is durable on return. `described`: the cluster id that follows from the
+    /// after `index`. Everything is durable on return. `configured`: the cluster id that follows from the
     /// members' flags.
     pub fn finish(
         mut self,
         identity: &Identity,
-        described: ClusterId,
+        configured: ClusterId,
         members: &BTreeMap<u64, PeerNode>,
         index: u64,
         vfs: Arc<dyn Vfs>,
@@ -93,6 +93,6 @@ impl DataDirBuilder {
         let log = log.map_err(BuildError::Log)?;
         log_start.mark(&log).map_err(BuildError::Log)?;
         log.close().map_err(BuildError::Log)?;
-        Ok(self.directory.finish(identity, described)?)
+        Ok(self.directory.finish(identity, configured)?)
     }
 }

@@ -76,7 +76,7 @@ pub struct Sizes {
     /// The largest batch that the log writes.
     pub log_batch_bytes: usize,
     /// The maximum number of entries in one message to a member that is behind.
-    pub entries_a_message: u64,
+    pub entries_per_message: u64,
     /// In a simulation, which has no clock, the state writer flushes after this many bytes.
     pub simulated_flush_bytes: usize,
 }
@@ -91,7 +91,7 @@ impl Default for Sizes {
             log_held_bytes: 768 << 20,
             purge_interval: Duration::from_secs(1),
             log_batch_bytes: 4 << 20,
-            entries_a_message: 300,
+            entries_per_message: 300,
             simulated_flush_bytes: 16 << 10,
         }
     }

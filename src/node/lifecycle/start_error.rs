@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::data_dir::DataDirError;
 use crate::machine::Fault;
-use crate::vfs::BRING_BACK;
+use crate::vfs::RESTORE_DIRECTORY;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -22,7 +22,7 @@ pub enum StartError {
     Raft(String),
     #[error(
         "data dir {data_dir} is empty, but the cluster knows this member: it has lost its data and \
-         must not vote as if it were new; {BRING_BACK}, or replace the member"
+         must not vote as if it were new; {RESTORE_DIRECTORY}, or replace the member"
     )]
     LostMember { data_dir: PathBuf },
     #[error(

@@ -14,7 +14,7 @@ use crate::raft::snapshot::{RaftState, blocking};
 use crate::storage::{Home, StateWriter, WriterOptions};
 
 /// The longest disk operation of the log, as a fraction of the election timeout.
-const BATCHES_IN_ELECTION_TIMEOUT: u32 = 5;
+const BATCHES_PER_ELECTION_TIMEOUT: u32 = 5;
 
 /// The member's data on disk, opened and loaded.
 pub(super) struct Stores {
@@ -41,7 +41,7 @@ impl Stores {
             sync_observer: Some(Arc::new(move |took| syncs.observe(took))),
             written_bytes: meters.log_bytes.clone(),
             segment_bytes: settings.sizes.log_segment_bytes,
-            batch_time: settings.limits.election_timeout / BATCHES_IN_ELECTION_TIMEOUT,
+            batch_time: settings.limits.election_timeout / BATCHES_PER_ELECTION_TIMEOUT,
             batch_bytes: settings.sizes.log_batch_bytes,
             drive: if simulated { Drive::Task } else { Drive::Thread },
             ..LogOptions::default()

@@ -17,7 +17,7 @@ use crate::clock::until_shared_tick;
 use crate::node::{Node, locked, until_true};
 use crate::raft::frame;
 use crate::raft::incarnation::other_incarnation;
-use crate::raft::links::says_removed;
+use crate::raft::links::is_removed_error;
 use crate::raft::types::PeerNode;
 use crate::types::{Incarnation, MemberId};
 
@@ -155,7 +155,7 @@ impl Node {
             .iter()
             .map(|(member, node)| async { (*member, self.ping(member.0, node).await) });
         let answers: Vec<_> = futures::future::join_all(calls).await;
-        if answers.iter().any(|(_, answer)| answer.as_ref().is_err_and(says_removed)) {
+        if answers.iter().any(|(_, answer)| answer.as_ref().is_err_and(is_removed_error)) {
             self.shared.removed.send_replace(true);
         }
         for ((member, answer), (_, node)) in answers.iter().zip(&called) {

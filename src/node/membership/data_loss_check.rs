@@ -41,7 +41,7 @@ use crate::mutant;
 use crate::node::lifecycle::bootstrap::StartError;
 use crate::node::{Failure, Node};
 use crate::raft::frame;
-use crate::raft::links::{Links, io_error, says_other_cluster, says_removed};
+use crate::raft::links::{Links, io_error, is_other_cluster_error, is_removed_error};
 use crate::raft::peer_service::RaftHandle;
 use crate::raft::types::PeerNode;
 use crate::types::MemberId;
@@ -92,7 +92,7 @@ enum Absence {
 impl Absence {
     /// The absence that `status` reports; `None` where it is the answer of a founder.
     fn of(status: &Status) -> Option<Absence> {
-        if says_other_cluster(status) {
+        if is_other_cluster_error(status) {
             return Some(Absence::OtherCluster);
         }
         // Only errors that arose on this side have a cause.
@@ -142,8 +142,8 @@ enum Obstacle {
 }
 
 /// `others`: the answers of all other founders. `waited`: for how long a majority has been without data.
-/// `patience`: how long it waits for the missing founders.
-fn obstacle(others: &[Answer], waited: Duration, patience: Duration) -> Option<Obstacle> {
+/// `max_wait`: how long it waits for the missing founders.
+fn obstacle(others: &[Answer], waited: Duration, max_wait: Duration) -> Option<Obstacle> {
     let received =
         |verdict| others.iter().filter(|answer| **answer == Answer::Received(verdict)).count();
     if received(PeerVerdict::Settled) > 0 {
@@ -156,7 +156,7 @@ fn obstacle(others: &[Answer], waited: Duration, patience: Duration) -> Option<O
         Some(Obstacle::Begun)
     } else if without_data <= all / 2 {
         Some(Obstacle::NoMajority)
-    } else if without_data < all && waited < patience && !mutant::is("founders-unawaited") {
+    } else if without_data < all && waited < max_wait && !mutant::is("founders-unawaited") {
         Some(Obstacle::Missing)
     } else {
         None
@@ -203,7 +203,7 @@ pub(in crate::node) struct DataLossCheck {
     /// Whether its log or its state contains the members: it was restored, or stopped before it voted.
     pub is_founded: bool,
     /// How long a majority without data waits for the missing founders.
-    pub patience: Duration,
+    pub max_wait: Duration,
     /// The limit for one answer. The other member may have to commit an entry first, which can take an
     /// election.
     pub answer_deadline: Duration,
@@ -243,7 +243,7 @@ impl DataLossCheck {
             let now = self.clock.monotonic();
             let waited = majority_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
             let answers: Vec<Answer> = others.values().cloned().collect();
-            let Some(obstacle) = obstacle(&answers, waited, self.patience) else { break };
+            let Some(obstacle) = obstacle(&answers, waited, self.max_wait) else { break };
             if obstacle == Obstacle::Missing {
                 majority_since.get_or_insert(now);
             }
@@ -252,7 +252,7 @@ impl DataLossCheck {
                 Some((last, at)) => last != obstacle || now.saturating_sub(at) >= REPORT_INTERVAL,
             };
             if is_due {
-                self.report(obstacle, &others, self.patience.saturating_sub(waited));
+                self.report(obstacle, &others, self.max_wait.saturating_sub(waited));
                 reported = Some((obstacle, now));
             }
             tokio::time::sleep(if reported.is_some() { LONG_PAUSE } else { PAUSE }).await;
@@ -364,7 +364,7 @@ impl DataLossCheck {
         };
         match tokio::time::timeout(self.answer_deadline, answer).await {
             Ok(Ok(verdict)) => Answer::Received(verdict),
-            Ok(Err(status)) if says_removed(&status) => Answer::Removed,
+            Ok(Err(status)) if is_removed_error(&status) => Answer::Removed,
             Ok(Err(status)) => {
                 // Without TLS a connection that breaks means only that the other process was stopped.
                 let by_tls = node.peer_urls.iter().any(|url| url.starts_with("https:"));
@@ -426,10 +426,10 @@ mod tests {
             't' => Answer::Missing(Absence::Tls("certificate unknown".to_owned())),
             _ => unreachable!(),
         };
-        let patience = Duration::from_secs(300);
+        let max_wait = Duration::from_secs(300);
         let may = |others: &str, waited| {
             let others: Vec<Answer> = others.chars().map(answer).collect();
-            obstacle(&others, waited, patience).is_none()
+            obstacle(&others, waited, max_wait).is_none()
         };
         for (others, at_once, later) in [
             ("", true, true),
@@ -453,7 +453,7 @@ mod tests {
             ("n---", false, false),
         ] {
             assert_eq!(may(others, Duration::ZERO), at_once, "{others:?}");
-            assert_eq!(may(others, patience), later, "{others:?}, later");
+            assert_eq!(may(others, max_wait), later, "{others:?}, later");
         }
     }
 }

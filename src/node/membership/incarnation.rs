@@ -35,7 +35,7 @@ impl Node {
 
         let call = self.proposals.next_call();
         let incarnation = Incarnation::new(self.clock.wall_ms(), self.entropy.random_u64());
-        self.shared.incarnation.note_logged(incarnation);
+        self.shared.incarnation.record_logged(incarnation);
         let command = Command::name_incarnation(incarnation);
         let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
         let entry = Entry { at, origin: Origin { member, call }, command, principal: None };

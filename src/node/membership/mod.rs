@@ -485,7 +485,7 @@ pub(super) fn list(membership: &Membership, machine: &Machine) -> Vec<Member> {
     let published = machine.published_members();
     let member = |(id, node): (&u64, &PeerNode)| {
         let known = published.get(&MemberId(*id));
-        let name = known.map_or_else(|| node.first_name(), |known| known.name.as_str());
+        let name = known.map_or_else(|| node.initial_name(), |known| known.name.as_str());
         Member {
             id: MemberId(*id),
             name: name.to_owned(),
@@ -500,7 +500,8 @@ pub(super) fn list(membership: &Membership, machine: &Machine) -> Vec<Member> {
 /// The members that were added as voters and are not voters in openraft yet.
 fn without_vote(membership: &Membership) -> Vec<u64> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let waits = |(id, node): &(&u64, &PeerNode)| !voters.contains(id) && !node.came_as_learner();
+    let waits =
+        |(id, node): &(&u64, &PeerNode)| !voters.contains(id) && !node.was_added_as_learner();
     membership.nodes().filter(waits).map(|(id, _)| *id).collect()
 }
 

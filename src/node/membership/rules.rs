@@ -176,8 +176,8 @@ impl ClusterView<'_> {
 
     /// How many voting members have been connected for long enough, including this one.
     fn connected(&self) -> usize {
-        let is_there = |member: &&Member| member.id == self.me || (self.connected)(member.id);
-        self.voting().filter(is_there).count()
+        let is_present = |member: &&Member| member.id == self.me || (self.connected)(member.id);
+        self.voting().filter(is_present).count()
     }
 }
 

@@ -91,10 +91,10 @@ impl Node {
         on_refused: &OnRefused,
     ) -> Result<(), Failure> {
         self.name_incarnation(term).await?;
-        let most = if self.supports(GROUPS_SINCE) { COMMANDS_PER_ENTRY } else { 1 };
+        let max = if self.supports(GROUPS_SINCE) { COMMANDS_PER_ENTRY } else { 1 };
         let mut rest = entries.as_slice();
         while !rest.is_empty() {
-            let (group, behind) = rest.split_at(group_length(rest, most));
+            let (group, behind) = rest.split_at(group_length(rest, max));
             rest = behind;
             let calls: Vec<u64> = group.iter().map(|(call, _)| *call).collect();
             let payloads: Vec<Bytes> = group.iter().map(|(_, payload)| payload.clone()).collect();
@@ -115,13 +115,13 @@ impl Node {
 }
 
 /// How many of `entries` form the next entry of the log. At least one.
-fn group_length(entries: &[(u64, Bytes)], most: usize) -> usize {
+fn group_length(entries: &[(u64, Bytes)], max: usize) -> usize {
     let mut bytes = 0;
     let fits = |(_, payload): &&(u64, Bytes)| {
         bytes += payload.len();
         bytes <= ENTRY_BYTES
     };
-    entries.iter().take(most).take_while(fits).count().max(1)
+    entries.iter().take(max).take_while(fits).count().max(1)
 }
 
 /// When dropped, closes the outbox and ends the calls in it.

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_can_never_be_applied_is_sent_again() {
+    fn only_proposals_that_can_never_be_applied_are_resent() {
         let calls = Calls::default();
         let _old = calls.open(1, Bytes::new(), sent(3, 0), None).expect("open");
         let _new = calls.open(2, Bytes::new(), sent(4, 0), None).expect("open");
@@ -242,10 +242,10 @@ mod tests {
     #[tokio::test]
     async fn skipped_entries_leave_sent_calls_unknown_and_others_waiting() {
         let calls = Calls::default();
-        let under_way = calls.open(1, Bytes::new(), sent(3, 0), None).expect("open");
+        let in_flight = calls.open(1, Bytes::new(), sent(3, 0), None).expect("open");
         let _waiting = calls.open(2, Bytes::new(), None, None).expect("open");
         calls.fail_sent();
-        assert!(matches!(under_way.await, Ok(Err(Failure::Unknown))));
+        assert!(matches!(in_flight.await, Ok(Err(Failure::Unknown))));
         assert_eq!(calls.unsent(), vec![2]);
     }
 

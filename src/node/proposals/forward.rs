@@ -27,9 +27,9 @@ use crate::raft::types::OnRefused;
 use crate::raft::{frame, links};
 use crate::types::{MemberId, Timestamp};
 
-/// The maximum of proposals in one message, of messages under way, and of proposals that wait for a message.
+/// The maximum of proposals in one message, of messages in flight, and of proposals that wait for a message.
 const PROPOSALS_PER_MESSAGE: usize = 256;
-const MESSAGES_UNDER_WAY: usize = 8;
+const MESSAGES_IN_FLIGHT: usize = 8;
 const PROPOSALS_QUEUED: usize = 1024;
 /// The maximum size of a message. Only a single proposal may be larger.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -138,7 +138,7 @@ impl Node {
         let Some(peer) = self.links_to(leader) else {
             return Status::unavailable("the leader is not a member");
         };
-        let (messages, outgoing) = mpsc::channel(MESSAGES_UNDER_WAY);
+        let (messages, outgoing) = mpsc::channel(MESSAGES_IN_FLIGHT);
         let mut client = peer.forward();
         let open = client.propose(ReceiverStream::new(outgoing));
         let mut response = match tokio::time::timeout(ANSWER_DEADLINE, open).await {
@@ -197,9 +197,9 @@ impl Node {
     ) -> Result<ReadPoint, Failure> {
         let peer = self.links_to(leader).ok_or(Failure::NoLeader)?;
         let mut client = peer.forward();
-        let question = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
-        let question = Frame { follows_term, ..question };
-        match tokio::time::timeout(ANSWER_DEADLINE, client.read_index(question)).await {
+        let query = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
+        let query = Frame { follows_term, ..query };
+        match tokio::time::timeout(ANSWER_DEADLINE, client.read_index(query)).await {
             Ok(Ok(answer)) => frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader),
             Ok(Err(_)) | Err(_) => Err(Failure::NoLeader),
         }
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarded_proposals_of_another_form_are_refused_or_understood() {
+    fn malformed_forwarded_proposals_do_not_panic() {
         let payloads = vec![ByteBuf::from("an entry"), ByteBuf::from("another")];
         frame::refuses_or_understands(&[Proposals { term: 3, payloads }]);
         frame::refuses_or_understands(&[ReadPoint { index: 9, now: Timestamp(7) }]);

@@ -5,7 +5,7 @@
 //!    A follower sends it to the leader over a stream ([`forward`]).
 //! 3. The entry is applied on every member. The member that received the call answers it.
 //!
-//! [`space`] refuses commands for which the cluster has no space. While many writes are under way, further ones
+//! [`space`] refuses commands for which the cluster has no space. While many writes are in flight, further ones
 //! wait in [`write_limit`].
 
 pub(super) mod append;

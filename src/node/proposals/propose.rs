@@ -166,16 +166,16 @@ impl Node {
             streams.borrow_and_update();
             let guess = mutant::is("forwarded-twice");
             self.shared.calls.unsend_if(|it| it.term < now.applied_term || guess && it.stream != 0);
-            let mut have_to_wait = false;
+            let mut needs_resend = false;
             for id in self.shared.calls.unsent() {
-                have_to_wait |= !self.send(id).await;
+                needs_resend |= !self.send(id).await;
             }
             tokio::select! {
                 changed = role.changed() => if changed.is_err() { return },
                 changed = streams.changed() => if changed.is_err() { return },
                 () = self.shared.refused.notified() => tokio::time::sleep(REFUSAL_PAUSE).await,
-                () = self.shared.unsent.notified(), if !have_to_wait => {}
-                () = tokio::time::sleep(RESEND_INTERVAL), if have_to_wait => {}
+                () = self.shared.unsent.notified(), if !needs_resend => {}
+                () = tokio::time::sleep(RESEND_INTERVAL), if needs_resend => {}
             }
         }
     }

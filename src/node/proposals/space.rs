@@ -4,7 +4,7 @@
 //! has its own, so the replicated state must not depend on them, except for the alarm.
 //!
 //! The state machine itself enforces the alarms, at the same entry on every member. The check here only keeps commands
-//! that it would reject out of the log. Commands that are under way when the alarm is raised can still exceed the
+//! that it would reject out of the log. Commands that are in flight when the alarm is raised can still exceed the
 //! limits: at most the calls that may be open (`calls.rs`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quota_stops_what_would_pass_it_and_nothing_that_frees_space() {
+    fn the_quota_refuses_growth_beyond_it_and_allows_freeing_space() {
         let space = Space::default();
         let quota_bytes = put(100).growth_bytes() + 1_000;
         space.used_bytes.store(1_000, Ordering::Relaxed);

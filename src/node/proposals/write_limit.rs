@@ -1,7 +1,7 @@
 //! The limit of writes that are replicated at a time.
 //!
 //! Entries are applied in order, so a renewal or an unlock takes as long as everything that was proposed before it. That
-//! is why only [`CAPACITY`] writes are under way at once, and all others wait here in the order of their arrival.
+//! is why only [`CAPACITY`] writes are in flight at once, and all others wait here in the order of their arrival.
 //! Commands that renew or release something do not wait:
 //!
 //! ```text
@@ -24,15 +24,15 @@ use crate::mutant;
 use crate::node::{Failure, Node, locked};
 use crate::types::{KeyRange, LeaseId};
 
-/// What may be under way at once: 1,024 small writes, or 8 MiB. It is enough to keep disk and network busy, and takes
+/// The limit of writes in flight: 1,024 small writes, or 8 MiB. It is enough to keep disk and network busy, and takes
 /// a tenth of a second on a slow machine.
 const CAPACITY: u32 = 1024;
 /// Each write counts one, and one more for this many bytes.
-const BYTES_A_UNIT: u64 = 8 << 10;
+const BYTES_PER_UNIT: u64 = 8 << 10;
 
 /// Writes that may wait, and their bytes. At either limit, further ones are rejected.
-const MOST_WAITING: usize = 100_000;
-const MOST_WAITING_BYTES: u64 = 256 << 20;
+const MAX_WAITING: usize = 100_000;
+const MAX_WAITING_BYTES: u64 = 256 << 20;
 
 /// The pace of the queue is measured over at least this time.
 const WINDOW: Duration = Duration::from_millis(250);
@@ -113,7 +113,7 @@ impl Drop for Place<'_> {
 }
 
 impl Node {
-    /// Waits until `command` may be proposed. It counts as under way until the permit is dropped.
+    /// Waits until `command` may be proposed. It counts as in flight until the permit is dropped.
     ///
     /// # Errors
     ///
@@ -123,7 +123,7 @@ impl Node {
         command: &Command,
     ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
         let bytes = command.growth_bytes();
-        let units = u32::try_from(1 + bytes / BYTES_A_UNIT).unwrap_or(CAPACITY).min(CAPACITY);
+        let units = u32::try_from(1 + bytes / BYTES_PER_UNIT).unwrap_or(CAPACITY).min(CAPACITY);
         let limit = &self.proposals.write_limit;
         if let Ok(permit) = limit.capacity.clone().try_acquire_many_owned(units) {
             return Ok(Some(permit));
@@ -146,8 +146,8 @@ impl Node {
         let mut queue = locked(&self.proposals.write_limit.queue);
         let wait = queue.expected_wait();
         if wait > self.limits.call_timeout / 2
-            || queue.calls >= MOST_WAITING
-            || queue.bytes + bytes > MOST_WAITING_BYTES
+            || queue.calls >= MAX_WAITING
+            || queue.bytes + bytes > MAX_WAITING_BYTES
         {
             self.meters().writes_rejected.increment();
             if !std::mem::replace(&mut queue.is_reported, true) {
@@ -171,7 +171,7 @@ impl Node {
             .capacity
             .clone()
             .try_acquire_many_owned(CAPACITY)
-            .expect("nothing is under way")
+            .expect("no write is in flight")
     }
 
     /// How many writes wait to be proposed.
@@ -180,7 +180,7 @@ impl Node {
     }
 }
 
-/// Whether `command` waits while too much is under way. Commands that keep or release something do not, because other
+/// Whether `command` waits while too much is in flight. Commands that keep or release something do not, because other
 /// clients depend on them. Deletes do, unless the key has a lease: then it is probably a lock or a registration.
 fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
     // A holder that has lost its connection joins again.

@@ -86,9 +86,9 @@ impl Node {
             if waiting.is_empty() {
                 continue;
             }
-            let begun = self.clock.monotonic();
+            let started_at = self.clock.monotonic();
             let result = self.with_timeout(self.round()).await;
-            if self.clock.monotonic().saturating_sub(begun) >= SLOW_ROUND {
+            if self.clock.monotonic().saturating_sub(started_at) >= SLOW_ROUND {
                 self.meters().slow_reads.increment();
             }
             match result {

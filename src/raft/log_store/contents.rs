@@ -299,8 +299,8 @@ impl Contents {
         if let Some(purged) = self.meta.purged.filter(|purged| purged.index >= index) {
             return (purged.index == index).then_some(purged.leader_id.term);
         }
-        let is_there = (self.first..self.first + self.slots.len() as u64).contains(&index);
-        self.terms.of(index).filter(|_| is_there)
+        let is_present = (self.first..self.first + self.slots.len() as u64).contains(&index);
+        self.terms.of(index).filter(|_| is_present)
     }
 
     /// The last entry that is older than the newest segment and the `kept` segments before it.

@@ -235,8 +235,10 @@ impl LogStore {
     ) -> Option<(LogId, LogId)> {
         let found = self.inner.shared.read(|state| {
             let meta = state.contents.meta();
-            let is_over = meta.vote.is_some_and(|vote| vote.leader_id.term > term);
-            let Some(committed) = meta.committed.filter(|_| !is_over) else { return Ok(None) };
+            let term_has_ended = meta.vote.is_some_and(|vote| vote.leader_id.term > term);
+            let Some(committed) = meta.committed.filter(|_| !term_has_ended) else {
+                return Ok(None);
+            };
             let mut ids = ids.into_iter().take_while(|id| id.index <= committed.index);
             Ok(ids.find_map(|other| {
                 let own = state.contents.term(other.index)?;
@@ -289,7 +291,7 @@ impl LogStore {
         let located = found.located;
         let fetched = match self.inner.running {
             Running::Inline(_) | Running::Task { .. } => read::fetch(&located, &files),
-            Running::Thread(_) => off_the_runtime(move || read::fetch(&located, &files)).await?,
+            Running::Thread(_) => run_blocking(move || read::fetch(&located, &files)).await?,
         };
         match fetched {
             Ok(mut entries) => {
@@ -424,7 +426,7 @@ fn finish(mut writer: Writer, shared: &Shared) -> io::Result<()> {
 /// Runs `read` on one of tokio's blocking threads. Few reads need it: only those for members that are behind
 /// miss the cache, and they are large.
 #[allow(clippy::disallowed_methods, reason = "blocks on the disk; a simulation reads inline")]
-async fn off_the_runtime<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(read).await.map_err(io::Error::other)

@@ -175,10 +175,10 @@ impl Shared {
     }
 
     /// Reads the state, unless the log has stopped.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> io::Result<T>) -> io::Result<T> {
+    pub fn read<T>(&self, inspect_fn: impl FnOnce(&State) -> io::Result<T>) -> io::Result<T> {
         let state = self.lock();
         state.check()?;
-        look(&state)
+        inspect_fn(&state)
     }
 
     /// For the writer: waits for the next batch. `None` when the log is closed and the queue is empty.

@@ -441,7 +441,7 @@ mod tests {
 
     /// The checksum protects against damage, not against records of another release.
     #[test]
-    fn a_payload_of_another_form_is_refused_or_understood() {
+    fn malformed_payloads_do_not_panic() {
         let payload = |record: &Record| encode(record).split_off(HEADER_BYTES);
         let valid: Vec<Vec<u8>> = records().iter().map(payload).collect();
         let mut understood = 0;
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_invalid_at_another_place() {
+    fn a_record_is_invalid_at_another_position() {
         let bytes = encode(&Record::Seal);
         assert!(Frame::parse(&bytes, Place { offset: 4097, ..PLACE }).is_none());
         assert!(Frame::parse(&bytes, Place { segment: 4, ..PLACE }).is_none());

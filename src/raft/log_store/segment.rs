@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_good_of_another_release_or_damaged() {
+    fn valid_foreign_and_damaged_headers_are_distinguished() {
         let header = ID.header(4096);
         assert_eq!(Header::parse(&header), Header::Good { id: ID, length: 4096 });
         for version in [1, 3] {

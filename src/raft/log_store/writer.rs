@@ -172,7 +172,7 @@ impl Writer {
         shared.written(self.placed.drain(..), permits);
         let mut finished = if purged { self.remove_purged(shared) } else { Ok(()) };
         if finished.is_ok() && shared.is_idle() {
-            finished = self.note_synced();
+            finished = self.record_synced();
         }
         if let Err(error) = finished {
             shared.fail(&error);
@@ -182,7 +182,7 @@ impl Writer {
     /// Writes a seal after the last acknowledged batch if no other batch is waiting. Does not wait for the
     /// disk. As soon as the seal reaches the disk, damage to the batch can be distinguished from a torn
     /// write. If only the process dies, this works at once.
-    fn note_synced(&mut self) -> io::Result<()> {
+    fn record_synced(&mut self) -> io::Result<()> {
         let seal = Encoded::seal();
         let fits = self.tail.end + seal.len() as u64 <= self.tail.capacity;
         if self.sealed || !fits {
@@ -318,7 +318,7 @@ impl Writer {
         let needed = (segment::HEADER_BYTES + checkpoint.len() + length) as u64;
         let capacity = self.segment_bytes.max(needed);
         let segment = Segment::draft(self.vfs.as_ref(), &self.dir, id, capacity)
-            .map_err(|e| about(&self.dir.join(id.draft_name()), "create", e))?;
+            .map_err(|e| with_context(&self.dir.join(id.draft_name()), "create", e))?;
         self.tail.segments.push_back(segment);
         self.tail.end = segment::HEADER_BYTES as u64;
         self.tail.synced = 0;
@@ -330,7 +330,7 @@ impl Writer {
         let segment = self.tail.segments.back().expect(HAS_SEGMENT);
         segment
             .publish(self.vfs.as_ref(), &self.dir)
-            .map_err(|e| about(&segment.path, "publish", e))
+            .map_err(|e| with_context(&segment.path, "publish", e))
     }
 
     /// Passes the buffer to the file system.
@@ -342,13 +342,16 @@ impl Writer {
         let mut buffer = std::mem::take(&mut self.buffer);
         if self.tail.end > self.tail.zeroed {
             let left = usize::try_from(self.tail.capacity - self.tail.end).unwrap_or(usize::MAX);
-            let worth = if buffer.len() < LARGE_BATCH_BYTES { ZEROS_AHEAD_BYTES } else { 0 };
-            let zeros = left.min(worth);
+            let zeros_ahead = if buffer.len() < LARGE_BATCH_BYTES { ZEROS_AHEAD_BYTES } else { 0 };
+            let zeros = left.min(zeros_ahead);
             buffer.resize(buffer.len() + zeros, 0);
             self.tail.zeroed = self.tail.end + zeros as u64;
         }
         let segment = self.last_segment();
-        segment.file.write_at(offset, &buffer).map_err(|e| about(&segment.path, "write", e))?;
+        segment
+            .file
+            .write_at(offset, &buffer)
+            .map_err(|e| with_context(&segment.path, "write", e))?;
         self.buffer = buffer;
         self.buffer.clear();
         // Do not keep the memory of a single huge record.
@@ -366,7 +369,7 @@ impl Writer {
         self.work.begin(bytes);
         let segment = self.last_segment();
         if !mutant::is("log-unsynced") {
-            segment.file.sync().map_err(|e| about(&segment.path, "sync", e))?;
+            segment.file.sync().map_err(|e| with_context(&segment.path, "sync", e))?;
         }
         if let Some(took) = self.work.time() {
             self.note(bytes, took);
@@ -388,10 +391,10 @@ impl Writer {
                 break;
             }
             let removed = self.vfs.remove_file(&oldest.path);
-            removed.map_err(|e| about(&oldest.path, "remove", e))?;
+            removed.map_err(|e| with_context(&oldest.path, "remove", e))?;
             // Remove them one by one, oldest first. A power cut must not restore an older segment without its
             // successor.
-            self.vfs.sync_dir(&self.dir).map_err(|e| about(&self.dir, "sync", e))?;
+            self.vfs.sync_dir(&self.dir).map_err(|e| with_context(&self.dir, "sync", e))?;
             shared.remove_file(oldest.id.sequence);
             self.tail.segments.pop_front();
         }
@@ -404,7 +407,7 @@ impl Writer {
 }
 
 /// Adds the file, the failed operation and the remedy to an error.
-fn about(path: &Path, what: &str, error: io::Error) -> io::Error {
+fn with_context(path: &Path, what: &str, error: io::Error) -> io::Error {
     let remedy = remedy(error.kind());
     io::Error::new(error.kind(), format!("{}: cannot {what}: {error}; {remedy}", path.display()))
 }

@@ -301,9 +301,9 @@ async fn a_partial_snapshot_is_kept_for_a_while_and_only_for_the_same_image_and_
     // No more data arrives.
     let began = Instant::now();
     assert_eq!(next_leader.refusal().await.code(), Code::DeadlineExceeded);
-    assert_eq!(began.elapsed().as_secs(), STALL.as_secs());
+    assert_eq!(began.elapsed().as_secs(), STALL_TIMEOUT.as_secs());
     assert_eq!(staged(), 1);
-    tokio::time::sleep(KEPT_FOR + Duration::from_secs(1)).await;
+    tokio::time::sleep(PARTIAL_RETENTION + Duration::from_secs(1)).await;
     assert_eq!(staged(), 0, "the partial snapshot has expired");
 }
 
@@ -326,7 +326,7 @@ fn parts_and_answers_are_the_golden_ones() {
 }
 
 #[test]
-fn a_part_or_an_answer_of_another_form_is_refused_or_decoded() {
+fn malformed_parts_and_responses_do_not_panic() {
     let vote = Vote::new_committed(3, 1);
     let leader_id = CommittedLeaderIdOf::<Raft>::new(1);
     let last_log_id = Some(LogId { leader_id, index: 9 });

@@ -54,7 +54,7 @@ const CANCEL: u32 = 8;
 
 /// The longest payload that is held back: HTTP/2's default, and the server announces no other. The library
 /// ends a connection with a longer frame.
-const LONGEST_PAYLOAD_BYTES: usize = 16 << 10;
+const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
 /// A stream whose reader gets HTTP/2 calls with a valid `:authority` or none. Writes pass unchanged.
 pub struct AnyAuthority<S> {
@@ -65,7 +65,7 @@ pub struct AnyAuthority<S> {
     /// The payload of a HEADERS frame that arrived in parts.
     held: Option<Held>,
     /// The time of the first read.
-    begun: Option<Instant>,
+    first_read_at: Option<Instant>,
     round_trip: RoundTrip,
 }
 
@@ -85,7 +85,7 @@ impl<S> AnyAuthority<S> {
             written: Written::default(),
             answers: Answers::default(),
             held: None,
-            begun: None,
+            first_read_at: None,
             round_trip: RoundTrip::default(),
         }
     }
@@ -99,11 +99,11 @@ impl<S> AnyAuthority<S> {
     }
 
     fn measure(&mut self) {
-        if let Some(begun) = self.begun
+        if let Some(first_read_at) = self.first_read_at
             && self.frames.is_acknowledged
             && self.round_trip.measured().is_none()
         {
-            self.round_trip.note(begun.elapsed());
+            self.round_trip.note(first_read_at.elapsed());
         }
     }
 }
@@ -115,7 +115,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.begun.get_or_insert_with(Instant::now);
+        this.first_read_at.get_or_insert_with(Instant::now);
         if this.held.is_none() {
             let before = buffer.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
@@ -214,7 +214,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(Pin::new(&mut this.stream).poll_flush(context))?;
-        if this.answers.are_queued() {
+        if this.answers.has_queued_marks() {
             this.answers.flushed();
         }
         Poll::Ready(Ok(()))
@@ -341,9 +341,7 @@ impl Next {
         match u32::from_be_bytes([0, high, middle, low]) as usize {
             0 => NEXT_HEAD,
             4 if kind == RST_STREAM => Next::Reason(stream_id(stream), [0; 4], 0),
-            length if kind == HEADERS && length <= LONGEST_PAYLOAD_BYTES => {
-                Next::Fields(length, flags)
-            }
+            length if kind == HEADERS && length <= MAX_PAYLOAD_BYTES => Next::Fields(length, flags),
             length => Next::Payload(length),
         }
     }
@@ -465,7 +463,7 @@ fn postpone(block: &mut [u8], authority: Range<usize>) -> bool {
 fn replace(block: &mut [u8], value: &Text) {
     let is_valid = |text: &[u8]| uri::Authority::try_from(text).is_ok();
     let bytes = &mut block[value.bytes.clone()];
-    if value.is_coded {
+    if value.is_huffman {
         // The text becomes plain and is cut to the length of its code, so it takes no more room in the table.
         // Clients use the code only for texts that it makes shorter.
         let text = huffman::decode(bytes);
@@ -473,7 +471,7 @@ fn replace(block: &mut [u8], value: &Text) {
             return;
         };
         bytes.copy_from_slice(&text[..bytes.len()]);
-        block[value.start] &= !CODED;
+        block[value.start] &= !HUFFMAN;
     } else if is_valid(bytes) {
         return;
     }
@@ -556,21 +554,21 @@ impl Name {
 }
 
 /// Set in the first byte of a text in Huffman code.
-const CODED: u8 = 0x80;
+const HUFFMAN: u8 = 0x80;
 
 /// The position of a string literal in a block.
 pub(super) struct Text {
     /// The offset of its length prefix.
     start: usize,
     bytes: Range<usize>,
-    is_coded: bool,
+    is_huffman: bool,
 }
 
 impl Text {
     /// The text itself, or its code if that cannot be read.
     pub(super) fn plain<'a>(&self, block: &'a [u8]) -> Cow<'a, [u8]> {
         let bytes = &block[self.bytes.clone()];
-        let plain = if self.is_coded { huffman::decode(bytes) } else { None };
+        let plain = if self.is_huffman { huffman::decode(bytes) } else { None };
         plain.map_or(Cow::Borrowed(bytes), Cow::Owned)
     }
 
@@ -582,7 +580,7 @@ impl Text {
         (bytes.end <= block.len()).then(|| Text {
             start,
             bytes,
-            is_coded: block[start] & CODED != 0,
+            is_huffman: block[start] & HUFFMAN != 0,
         })
     }
 }
@@ -594,9 +592,9 @@ fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
         *at += 1;
         Some(byte)
     };
-    let most = (1 << bits) - 1;
-    let mut number = next()? & most;
-    if number < most {
+    let max = (1 << bits) - 1;
+    let mut number = next()? & max;
+    if number < max {
         return Some(number);
     }
     // Larger numbers cannot be valid in a frame.

@@ -30,7 +30,7 @@ pub fn decode(code: &[u8]) -> Option<Vec<u8>> {
     // Every symbol has 5 bits or more.
     let mut text = Vec::with_capacity(code.len() * 8 / 5);
     loop {
-        // What is read of the next symbol, the first code of that length, and the symbols with shorter ones.
+        // The bits read of the next symbol, the first code of that length, and the symbols with shorter ones.
         let (mut read, mut first, mut shorter) = (0, 0, 0);
         let mut lengths = SYMBOLS_BY_BITS.iter().enumerate().skip(1);
         let symbol = loop {

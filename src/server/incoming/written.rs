@@ -21,7 +21,7 @@ enum Next {
     Head { head: [u8; HEAD_BYTES], passed: usize, is_first: bool },
     /// A payload that is skipped, with the number of bytes remaining.
     Payload(usize),
-    /// The payload of a HEADERS frame: what has passed of it, and its length.
+    /// The payload of a HEADERS frame: the part seen so far, and its length.
     Fields { stream: u32, payload: Vec<u8>, length: usize },
     /// Not HTTP/2.
     Anything,
@@ -87,7 +87,7 @@ impl Next {
         let [high, middle, low, kind, _, stream @ ..] = *head;
         match u32::from_be_bytes([0, high, middle, low]) as usize {
             0 => NEXT_HEAD,
-            length if kind == HEADERS && answers.are_queued() => {
+            length if kind == HEADERS && answers.has_queued_marks() => {
                 let payload = Vec::with_capacity(length);
                 Next::Fields { stream: stream_id(stream), payload, length }
             }

@@ -145,13 +145,14 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
     let Settings { identity, initial_members: members, .. } = settings(&config);
     let new = NewMember { data_dir, identity, members };
     let rebase = RestoreRebase { bump_revision: 1_000, mark_compacted: true, forget_leases: false };
-    let founded = restore::restore(&path, true, rebase, &new, &mut |_| {}).unwrap().founded;
+    let restored_member =
+        restore::restore(&path, true, rebase, &new, &mut |_| {}).unwrap().restored_member;
     let mut first = None;
     for start in 1..3 {
         let (member, _faults) = bootstrap::start(&settings(&config), world()).await.unwrap();
         within("a leader", member.node.recovered()).await.unwrap();
-        assert_eq!(member.node.identity().cluster_id, founded.cluster_id);
-        assert_ne!(founded.cluster_id, config.cluster_id());
+        assert_eq!(member.node.identity().cluster_id, restored_member.cluster_id);
+        assert_ne!(restored_member.cluster_id, config.cluster_id());
         assert!(
             member.node.applied_index() > index,
             "leases refer to indexes, so they must continue"

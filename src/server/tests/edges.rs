@@ -141,7 +141,7 @@ impl SlowLink {
 
 /// Forwards all bytes, each after `delay`.
 async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
-    let (sender, mut under_way) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut in_flight) = tokio::sync::mpsc::unbounded_channel();
     let reads = async move {
         let mut buffer = vec![0; 16 << 10];
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
@@ -149,7 +149,7 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duratio
         }
     };
     let writes = async move {
-        while let Some((at, bytes)) = under_way.recv().await {
+        while let Some((at, bytes)) = in_flight.recv().await {
             tokio::time::sleep_until(at).await;
             if to.write_all(&bytes).await.is_err() {
                 return;
@@ -179,7 +179,7 @@ async fn a_caller_with_an_expired_deadline_has_no_lock() {
     let (holder, waiter) = (lease(&near).await, lease(&far).await);
     let hand_over = async |nth: u32| {
         let name = format!("m/{nth}");
-        lock(&near, name.clone(), holder, SOON).await.unwrap();
+        lock(&near, name.clone(), holder, TEST_TIMEOUT).await.unwrap();
         let began = Instant::now();
         let waits = lock(&far, name.clone(), waiter, CALL_TIMEOUT);
         let hands_over = async {
@@ -253,7 +253,7 @@ async fn a_lock_is_free_again_when_its_grant_arrives_after_the_deadline() {
     let calls = LateGrants::new().await;
     futures::future::join_all((0..LateGrants::COUNT).map(|nth| calls.call(nth))).await;
     // This call arrives after the others and their cancellations.
-    calls.lock(LateGrants::COUNT, SOON).await.unwrap();
+    calls.lock(LateGrants::COUNT, TEST_TIMEOUT).await.unwrap();
     assert_eq!(calls.taken().await, 1, "only the last call has a lock");
 }
 
@@ -262,7 +262,7 @@ async fn a_caller_that_repeats_its_call_after_the_deadline_keeps_the_lock() {
     let calls = LateGrants::new().await;
     let call_again = async |nth| {
         calls.call(nth).await;
-        calls.lock(nth, SOON).await.unwrap();
+        calls.lock(nth, TEST_TIMEOUT).await.unwrap();
     };
     futures::future::join_all((0..LateGrants::COUNT).map(call_again)).await;
     assert_eq!(calls.taken().await, LateGrants::COUNT as usize);

@@ -22,7 +22,7 @@ fn campaign(owner: &str, wait_ms: Option<i64>) -> CampaignRequest {
 
 async fn next(stream: &mut Streaming<ObserveResponse>) -> (i64, String) {
     let received =
-        within("a message", stream.message()).await.unwrap().expect("the stream goes on");
+        within("a message", stream.message()).await.unwrap().expect("the stream is open");
     let text = |leader: &observe_response::Leader| {
         format!("{}@{} of {}", leader.value.escape_ascii(), leader.term, leader.owner)
     };

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
-use crate::machine::{Command, LARGEST_VALUE_BYTES, Put, Range, Reply, Txn, TxnOp};
+use crate::machine::{Command, MAX_VALUE_BYTES, Put, Range, Reply, Txn, TxnOp};
 use crate::node::Failure;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::request_op::Request;
@@ -37,7 +37,7 @@ async fn write(member: &Running, success: Vec<TxnOp>) -> Result<Reply, Failure> 
 async fn a_command_that_no_member_could_decode_is_refused() {
     let cluster = cluster(1, &[]).await;
     let range = TxnOp::Range(Range::all(KeyRange::One(Bytes::from_static(b"k"))));
-    let ranges = vec![range; LARGEST_VALUE_BYTES / 70];
+    let ranges = vec![range; MAX_VALUE_BYTES / 70];
     assert_eq!(write(&cluster[0], ranges).await.unwrap_err(), Failure::RequestTooLarge);
     write(&cluster[0], vec![put("k".into())]).await.expect("the member still works");
 }

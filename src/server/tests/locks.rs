@@ -65,7 +65,7 @@ impl Hold {
 
     pub async fn next(&mut self) -> Told {
         let told = within("a message", self.responses.message()).await.unwrap();
-        told.expect("the stream goes on").response.unwrap()
+        told.expect("the stream is open").response.unwrap()
     }
 
     pub async fn granted(&mut self) -> hold_response::Granted {

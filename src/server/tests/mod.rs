@@ -40,7 +40,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::listeners::{Socket, Speaks, listen};
+use super::listeners::{Protocols, Socket, listen};
 use super::*;
 use crate::config::ServerArgs;
 use crate::dial::Dial;
@@ -55,10 +55,12 @@ struct Program {
 }
 
 /// The timeout for everything that a test waits for.
-const SOON: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    let Ok(value) = tokio::time::timeout(SOON, future).await else { panic!("timeout: {what}") };
+    let Ok(value) = tokio::time::timeout(TEST_TIMEOUT, future).await else {
+        panic!("timeout: {what}")
+    };
     value
 }
 
@@ -144,7 +146,7 @@ async fn cluster_of(
 
 /// A listener without TLS.
 fn plain(tcp: TcpListener) -> Listener {
-    Listener { socket: Socket::Tcp(tcp), speaks: Speaks::Plain }
+    Listener { socket: Socket::Tcp(tcp), protocols: Protocols::Plain }
 }
 
 /// Adds a member to the cluster of `member`, with an empty data directory.
@@ -191,7 +193,7 @@ async fn launch(
     let (clients, peers) = (vec![plain(clients)], vec![plain(peers)]);
     let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);
     let mut server = Server::start(&config, &settings(&config), world, ports).await.unwrap();
-    server.clients.get_ready().await.unwrap();
+    server.clients.wait_until_ready().await.unwrap();
     Running { server, endpoint, _data: data }
 }
 

@@ -28,7 +28,7 @@ async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
         propose(command).await.unwrap();
     }
 
-    let under_way = node.occupy_write_limit();
+    let in_flight = node.occupy_write_limit();
     let waiting = [put("c", LEASE), Command::DeleteRange(delete("free"))];
     let waiting = waiting.map(|command| {
         let node = node.clone();
@@ -45,7 +45,7 @@ async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
     propose(Command::LeaseRevoke { id: LEASE }).await.unwrap();
     assert!(waiting.iter().all(|write| !write.is_finished()));
 
-    drop(under_way);
+    drop(in_flight);
     let [put, delete] = waiting;
     // The lease of the put is gone.
     within("an outcome", put).await.unwrap().unwrap_err();

@@ -49,7 +49,7 @@ impl Process {
     async fn end(mut self, data_dir: PathBuf) {
         let runtime = self.0.take().unwrap();
         let ended = blocking(false, move || {
-            runtime.shutdown_timeout(SOON);
+            runtime.shutdown_timeout(TEST_TIMEOUT);
             wait_for_locks(&data_dir);
             Ok(())
         });

@@ -158,7 +158,7 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
         }
     };
     // sled may run `sync` here, which waits for all writes of the machine, such as those of a parallel build.
-    tokio::time::timeout(10 * SOON, reclaimed).await.expect("disk space is reclaimed");
+    tokio::time::timeout(10 * TEST_TIMEOUT, reclaimed).await.expect("disk space is reclaimed");
     let (left, took) = (disk_bytes(), started_at.elapsed());
     println!("of {full} bytes on disk {left} are left after {took:?}");
     assert!(status(&channel).await.db_size <= left as i64);

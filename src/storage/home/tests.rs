@@ -50,10 +50,10 @@ fn staged_replaces_old_only_when_activated(home: &Home) {
 
     let mut staged = home.stage().expect("stage");
     put(staged.engine(), "new").expect("put");
-    let mut next = home.stage().expect("another, begun before this one is in use");
+    let mut next = home.stage().expect("a second staged state");
     drop(home.activate(staged).expect("activate"));
     home.sweep().expect("sweep");
-    put(next.engine(), "under construction still").expect("put");
+    put(next.engine(), "still staged").expect("put");
     drop(next);
     let engine = home.open().expect("open");
     assert_eq!(value(engine.as_ref()), "new");
@@ -93,20 +93,20 @@ fn a_power_cut_at_any_operation_leaves_the_old_state_or_the_new() {
             let vfs = MemVfs::default();
             vfs.cut_power_after(cut);
             let mut acknowledged = "";
-            live(&simulated(&vfs), &mut acknowledged).expect_err("the power went");
+            live(&simulated(&vfs), &mut acknowledged).expect_err("the power was cut");
             let left = vfs.after_power_cut(survival);
             // Cuts the power again during the recovery.
             left.cut_power_after(cut % 7);
             drop(simulated(&left).open());
             let left = left.after_power_cut(survival);
             let context = format!("cut at {cut}, {survival:?}, {acknowledged:?} acknowledged");
-            assert_goes_on(&simulated(&left), acknowledged, &context);
+            assert_still_usable(&simulated(&left), acknowledged, &context);
         }
     }
 }
 
 /// Checks that the state contains at least what was acknowledged and at most what was written.
-fn assert_goes_on(home: &Home, acknowledged: &str, context: &str) {
+fn assert_still_usable(home: &Home, acknowledged: &str, context: &str) {
     let engine = home.open().unwrap_or_else(|error| panic!("{context}: {error}"));
     let allowed: &[&str] = match acknowledged {
         "" => &["", "old"],
@@ -117,7 +117,7 @@ fn assert_goes_on(home: &Home, acknowledged: &str, context: &str) {
     assert!(allowed.contains(&found.as_str()), "{context}: found {found:?}");
     drop(engine);
     assert_eq!(home.directories().expect("list").len(), 1, "{context}");
-    live(home, &mut "").expect("it goes on");
+    live(home, &mut "").expect("the state is usable");
     assert_eq!(value(home.open().expect("open").as_ref()), "new");
 }
 
@@ -132,11 +132,11 @@ fn an_error_at_any_operation_leaves_the_old_state_or_the_new() {
                 let vfs = MemVfs::default();
                 vfs.fail(operation, after, io::ErrorKind::Other);
                 let mut acknowledged = "";
-                // Failing to remove an old directory is no error.
+                // Failing to remove an old directory is not an error.
                 errors += usize::from(live(&simulated(&vfs), &mut acknowledged).is_err());
                 let left = vfs.after_power_cut(survival);
                 let context = format!("{operation:?} {after}, {survival:?}, {acknowledged:?}");
-                assert_goes_on(&simulated(&left), acknowledged, &context);
+                assert_still_usable(&simulated(&left), acknowledged, &context);
             }
         }
     }
@@ -183,7 +183,7 @@ fn a_state_in_another_engines_files_is_migrated_whole_and_once() {
 
     let copy = next.open_copy(&directory.path().join("copy")).expect("a copy");
     assert!(pairs(copy.as_ref()) == written);
-    assert!(pairs(released.open().expect("it stayed as it was").as_ref()) == written);
+    assert!(pairs(released.open().expect("the state is unchanged").as_ref()) == written);
     for _ in 0..2 {
         let engine = next.open().expect("migrated");
         assert!(pairs(engine.as_ref()) == written);
@@ -292,7 +292,7 @@ fn a_power_cut_at_any_operation_of_a_migration_loses_nothing() {
         for survival in [Survival::Nothing, Survival::Everything].into_iter().chain(seeds) {
             let vfs = disk();
             vfs.cut_power_after(cut);
-            home(&vfs).open().err().expect("the power went");
+            home(&vfs).open().err().expect("the power was cut");
             let left = vfs.after_power_cut(survival);
             // Cuts the power again during the recovery.
             left.cut_power_after(cut % 7);
@@ -334,7 +334,7 @@ fn a_state_is_never_removed_because_current_is_missing() {
 }
 
 #[test]
-fn whatever_byte_of_current_changes_the_start_is_refused() {
+fn any_changed_byte_in_current_prevents_the_start() {
     let vfs = MemVfs::default();
     let home = simulated(&vfs);
     put(home.open().expect("open").as_mut(), "kept").expect("put");
@@ -353,5 +353,5 @@ fn whatever_byte_of_current_changes_the_start_is_refused() {
         home.open().err().expect("cut off");
         vfs.tamper(file, |content| content.clone_from(&bytes));
     }
-    assert_eq!(value(home.open().expect("whole again").as_ref()), "kept");
+    assert_eq!(value(home.open().expect("repaired").as_ref()), "kept");
 }

@@ -54,7 +54,7 @@ fn random_batch(random: &mut StdRng, next: &mut i64, alive: &mut Vec<Vec<u8>>) -
 }
 
 #[test]
-fn it_holds_what_a_plain_engine_holds_also_after_reopening() {
+fn contents_match_a_plain_engine_also_after_reopening() {
     for seed in 1..=6 {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut plain, below) = (Memory::new(), Memory::new());
@@ -81,7 +81,7 @@ fn it_holds_what_a_plain_engine_holds_also_after_reopening() {
 }
 
 #[test]
-fn a_scan_ends_when_it_is_told_to() {
+fn a_scan_stops_when_its_visitor_returns_false() {
     let mut packed = Packed::new(Box::new(Memory::new()));
     let mut batch = Batch::default();
     (1..100).for_each(|main| batch.put(key(main), vec![0; 900]));
@@ -100,7 +100,7 @@ fn a_scan_ends_when_it_is_told_to() {
 }
 
 #[test]
-fn many_records_are_few_pairs_and_what_is_gone_takes_no_room() {
+fn records_share_blocks_and_removed_ones_free_their_space() {
     let below = Memory::new();
     let disk = below.disk();
     let mut packed = Packed::new(Box::new(below));
@@ -168,7 +168,7 @@ impl Engine for Stops {
 }
 
 #[test]
-fn wherever_it_is_cut_short_no_record_outlives_one_that_was_to_go_after_it() {
+fn records_are_removed_in_order_wherever_a_crash_occurs() {
     for seed in 1..=3 {
         for batches in 1..60 {
             let mut random = StdRng::seed_from_u64(seed);
@@ -179,26 +179,26 @@ fn wherever_it_is_cut_short_no_record_outlives_one_that_was_to_go_after_it() {
             let (mut before, mut garbage) = (Pairs::new(), Vec::new());
             for _ in 0..40 {
                 let batch = random_batch(&mut random, &mut next, &mut alive);
-                let was_there = |key: &Vec<u8>| before.iter().any(|(found, _)| found == key);
-                garbage = batch.garbage.iter().filter(|key| was_there(key)).cloned().collect();
+                let was_present = |key: &Vec<u8>| before.iter().any(|(found, _)| found == key);
+                garbage = batch.garbage.iter().filter(|key| was_present(key)).cloned().collect();
                 if packed.apply(batch).is_err() {
                     break;
                 }
                 before = pairs(&packed, b"r");
             }
             let found = pairs(&Packed::new(Box::new(Memory::open(&disk))), b"r");
-            let is_there = |key: &Vec<u8>| found.iter().any(|(found, _)| found == key);
+            let is_present = |key: &Vec<u8>| found.iter().any(|(found, _)| found == key);
             // The last batch was applied completely or not at all, and a first part of its garbage was removed.
-            let first_left = garbage.iter().position(is_there).unwrap_or(garbage.len());
-            assert!(garbage[first_left..].iter().all(is_there), "seed {seed}, {batches}");
-            let lost = before.iter().find(|(key, _)| !garbage.contains(key) && !is_there(key));
+            let first_left = garbage.iter().position(is_present).unwrap_or(garbage.len());
+            assert!(garbage[first_left..].iter().all(is_present), "seed {seed}, {batches}");
+            let lost = before.iter().find(|(key, _)| !garbage.contains(key) && !is_present(key));
             assert_eq!(lost, None, "seed {seed}, {batches}");
         }
     }
 }
 
 #[test]
-fn a_record_that_comes_late_and_keys_of_its_own_are_refused() {
+fn out_of_order_records_and_reserved_keys_are_refused() {
     let mut packed = Packed::new(Box::new(Memory::new()));
     let mut put = |key: Vec<u8>| {
         let mut batch = Batch::default();

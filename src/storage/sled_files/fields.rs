@@ -7,7 +7,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use zstd::stream::read::Decoder;
 
 /// The size limit of a key or value. Proposals, which contain both, are much smaller.
-const LONGEST_BYTES: u64 = 128 << 20;
+const MAX_BYTES: u64 = 128 << 20;
 
 /// Reads the fields of one record. Decompresses only as much as is read.
 pub struct Fields<'a>(BufReader<Decoder<'static, BufReader<&'a [u8]>>>);
@@ -32,7 +32,7 @@ impl<'a> Fields<'a> {
         let length = self.number()?;
         let mut bytes = Vec::new();
         // Allocates memory only for bytes that exist, whatever the length field says.
-        self.0.by_ref().take(length.min(LONGEST_BYTES)).read_to_end(&mut bytes)?;
+        self.0.by_ref().take(length.min(MAX_BYTES)).read_to_end(&mut bytes)?;
         if bytes.len() as u64 != length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -1,9 +1,9 @@
 //! A leaf: neighbouring pairs, compressed together in one slot.
 //!
 //! ```text
-//! slot   content, zeros, length of the content (1, 2, 4 or 8 bytes), CRC-32 of all that, turned by 0xaf
+//! slot   content, zeros, length of the content (1, 2, 4 or 8 bytes), CRC-32 of all that, XORed with 0xaf
 //! leaf   lowest key, lowest key of the next leaf if there is one, 0,
-//!        number of pairs, each with key and value, two numbers of no use here
+//!        number of pairs, each with key and value, two unused numbers
 //! ```
 //!
 //! The file `slabs/SIZE` contains all slots of one size.

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! frame     length of the content (6 bytes), the low half of their CRC-32 (2), the content,
-//!           CRC-32 of all that, turned by 0xaf (4)
+//!           CRC-32 of all that, XORed with 0xaf (4)
 //! content   for each leaf that has changed: its id, its tree, its place (0: it is gone), its lowest key
 //! ```
 //!
@@ -25,7 +25,7 @@ const LOG: &str = "log_";
 const SNAPSHOT: &str = "snapshot_";
 
 const FRAME_HEAD_BYTES: usize = 8;
-const FRAME_SUM_BYTES: usize = 4;
+const FRAME_CHECKSUM_BYTES: usize = 4;
 
 /// sled's default tree, the only one that Holdfast has.
 const TREE: u64 = 1;
@@ -42,9 +42,9 @@ impl Files {
         let dir = database.join(DIRECTORY);
         let names = if vfs.exists(&dir)? { vfs.list(&dir)? } else { Vec::new() };
         let ids = |prefix: &str| {
-            let of_kind = names.iter().filter_map(|name| name.strip_prefix(prefix));
+            let suffixes = names.iter().filter_map(|name| name.strip_prefix(prefix));
             let mut ids: Vec<u64> =
-                of_kind.filter_map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
+                suffixes.filter_map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
             ids.sort_unstable();
             ids
         };
@@ -69,23 +69,25 @@ impl Files {
 /// incomplete.
 pub fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let head: [u8; FRAME_HEAD_BYTES] = bytes.get(..FRAME_HEAD_BYTES)?.try_into().ok()?;
-    let sum_of_length = (crc32fast::hash(&head[..6]) as u16).to_le_bytes();
-    if sum_of_length != head[6..] {
+    let length_checksum = (crc32fast::hash(&head[..6]) as u16).to_le_bytes();
+    if length_checksum != head[6..] {
         return None;
     }
     let content = u64::from_le_bytes(head) & 0xffff_ffff_ffff;
-    let summed = usize::try_from(content).ok()?.checked_add(FRAME_HEAD_BYTES)?;
-    let sum = bytes.get(summed..summed.checked_add(FRAME_SUM_BYTES)?)?;
-    let expected = crc32fast::hash(&bytes[..summed]) ^ 0xaf;
-    let is_whole = sum == expected.to_le_bytes();
-    is_whole.then(|| (&bytes[FRAME_HEAD_BYTES..summed], &bytes[summed + FRAME_SUM_BYTES..]))
+    let content_end = usize::try_from(content).ok()?.checked_add(FRAME_HEAD_BYTES)?;
+    let checksum = bytes.get(content_end..content_end.checked_add(FRAME_CHECKSUM_BYTES)?)?;
+    let expected = crc32fast::hash(&bytes[..content_end]) ^ 0xaf;
+    let is_intact = checksum == expected.to_le_bytes();
+    is_intact.then(|| {
+        (&bytes[FRAME_HEAD_BYTES..content_end], &bytes[content_end + FRAME_CHECKSUM_BYTES..])
+    })
 }
 
 /// Returns the location of each leaf by its lowest key.
 ///
 /// # Errors
 ///
-/// `InvalidData` if a file is damaged or missing. An incomplete frame at the end of the last log is no damage:
+/// `InvalidData` if a file is damaged or missing. An incomplete frame at the end of the last log is not damage:
 /// the process ended while writing it.
 pub fn locations(vfs: &dyn Vfs, database: &Path) -> io::Result<BTreeMap<Vec<u8>, Location>> {
     let files = Files::list(vfs, database)?;
@@ -131,10 +133,10 @@ impl Leaves {
     /// a complete frame.
     fn replay(&mut self, path: &Path, bytes: &[u8]) -> io::Result<usize> {
         let mut rest = bytes;
-        while let Some((content, behind)) = split_frame(rest) {
+        while let Some((content, remainder)) = split_frame(rest) {
             let offset = (bytes.len() - rest.len()) as u64;
             self.replay_frame(content).map_err(|error| unreadable(path, offset, &error))?;
-            rest = behind;
+            rest = remainder;
         }
         Ok(rest.len())
     }

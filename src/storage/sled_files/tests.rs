@@ -60,7 +60,7 @@ fn the_files_of_the_first_release_are_read() {
 }
 
 #[test]
-fn there_is_a_size_of_slots_for_each_file_of_sled() {
+fn each_sled_file_has_a_slot_size() {
     let (directory, _) = database(&[1]);
     let names = OsVfs.list(&directory.path().join("slabs")).expect("listed");
     let mut sizes: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
@@ -96,7 +96,7 @@ fn a_leaf_that_is_missing_is_noticed() {
 
 /// Checksums detect damage by the disk. Any other content may be rejected or read, but must not cause a panic.
 #[test]
-fn content_of_another_form_is_refused_without_a_panic() {
+fn malformed_content_is_refused_without_a_panic() {
     let unpack = |packed: &[u8]| zstd::decode_all(packed).expect("what sled has packed");
     let (directory, _) = database(&[3, 40, 0, 7]);
     let files = metadata::Files::list(&OsVfs, directory.path()).expect("listed");

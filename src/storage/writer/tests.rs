@@ -10,14 +10,14 @@ fn batch(pairs: &[(&str, &str)]) -> Batch {
 }
 
 /// Writes two keys that must always be equal.
-fn twins(index: u64) -> Batch {
+fn paired_keys(index: u64) -> Batch {
     let mut batch = Batch::default();
     batch.put("first", index.to_be_bytes());
     batch.put("second", index.to_be_bytes());
     batch
 }
 
-fn twins_on(disk: &Disk) -> u64 {
+fn paired_keys_on(disk: &Disk) -> u64 {
     let engine = Memory::open(disk);
     let number = |key: &[u8]| {
         let value = engine.get(key).unwrap();
@@ -27,7 +27,7 @@ fn twins_on(disk: &Disk) -> u64 {
     number(b"first")
 }
 
-fn never_by_itself() -> WriterOptions {
+fn no_automatic_flush() -> WriterOptions {
     WriterOptions { flush_interval: Duration::from_secs(3600), ..WriterOptions::default() }
 }
 
@@ -94,9 +94,9 @@ fn failing(disk: &Disk, after: impl FnMut(u32) -> io::Result<()> + Send + 'stati
 }
 
 #[tokio::test]
-async fn what_waits_is_merged_in_order() {
+async fn queued_batches_are_merged_in_order() {
     let (engine, gate) = gated();
-    let writer = StateWriter::start(engine, 0, never_by_itself()).unwrap();
+    let writer = StateWriter::start(engine, 0, no_automatic_flush()).unwrap();
     writer.send(1, batch(&[("a", "1")])).await.unwrap();
     assert_eq!(gate.arrived.recv().unwrap(), 1);
     writer.send(2, batch(&[("a", "2"), ("b", "2")])).await.unwrap();
@@ -116,7 +116,7 @@ async fn what_waits_is_merged_in_order() {
 #[tokio::test]
 async fn a_merged_batch_has_a_limit() {
     let (engine, gate) = gated();
-    let options = WriterOptions { merge_bytes: 250, ..never_by_itself() };
+    let options = WriterOptions { merge_bytes: 250, ..no_automatic_flush() };
     let writer = StateWriter::start(engine, 0, options).unwrap();
     for index in 1..=5 {
         writer.send(index, batch(&[("key", "value")])).await.unwrap();
@@ -133,7 +133,7 @@ async fn a_merged_batch_has_a_limit() {
 #[tokio::test]
 async fn a_key_written_after_it_was_garbage_stays() {
     let (engine, gate) = gated();
-    let writer = StateWriter::start(engine, 0, never_by_itself()).unwrap();
+    let writer = StateWriter::start(engine, 0, no_automatic_flush()).unwrap();
     writer.send(1, batch(&[("key", "old")])).await.unwrap();
     gate.arrived.recv().unwrap();
     let garbage = Batch { garbage: vec![b"key".to_vec()], ..Batch::default() };
@@ -149,19 +149,19 @@ async fn the_durable_index_is_never_ahead_of_a_flush() {
     for flush_bytes in [1, 1000, 5000] {
         let memory = Memory::new();
         let disk = memory.disk();
-        let options = WriterOptions { flush_bytes, merge_bytes: 400, ..never_by_itself() };
+        let options = WriterOptions { flush_bytes, merge_bytes: 400, ..no_automatic_flush() };
         let writer = StateWriter::start(Box::new(memory), 0, options).unwrap();
         for index in 1..=100 {
-            writer.send(index, twins(index)).await.unwrap();
+            writer.send(index, paired_keys(index)).await.unwrap();
         }
         let durable = *writer.durable().borrow();
         // Takes the disk away, like a power cut.
-        assert!(twins_on(&disk) >= durable);
+        assert!(paired_keys_on(&disk) >= durable);
     }
 }
 
 #[tokio::test]
-async fn a_lone_change_becomes_durable_without_being_asked() {
+async fn a_single_change_is_flushed_automatically() {
     let memory = Memory::new();
     let disk = memory.disk();
     let options =
@@ -169,15 +169,15 @@ async fn a_lone_change_becomes_durable_without_being_asked() {
     let writer = StateWriter::start(Box::new(memory), 41, options).unwrap();
     let mut durable = writer.durable();
     assert_eq!(*durable.borrow_and_update(), 41);
-    writer.send(42, twins(42)).await.unwrap();
+    writer.send(42, paired_keys(42)).await.unwrap();
     assert_eq!(*durable.wait_for(|index| *index > 41).await.unwrap(), 42);
-    assert_eq!(twins_on(&disk), 42);
+    assert_eq!(paired_keys_on(&disk), 42);
 }
 
 #[tokio::test]
-async fn sending_waits_for_room_and_the_applied_batch_gives_it_back() {
+async fn sending_waits_until_an_applied_batch_frees_capacity() {
     let (engine, gate) = gated();
-    let options = WriterOptions { queue_bytes: 300, merge_bytes: 1, ..never_by_itself() };
+    let options = WriterOptions { queue_bytes: 300, merge_bytes: 1, ..no_automatic_flush() };
     let writer = StateWriter::start(engine, 0, options).unwrap();
     writer.send(1, batch(&[("key", "value")])).await.unwrap();
     writer.send(2, batch(&[("key", "value")])).await.unwrap();
@@ -203,68 +203,68 @@ async fn the_first_error_is_reported_by_every_call_and_nothing_more_is_written()
     for (kind, panicking) in [(io::ErrorKind::Other, true), (io::ErrorKind::StorageFull, false)] {
         let disk = Disk::default();
         let engine = if panicking { failing(&disk, panics) } else { failing(&disk, fails) };
-        let writer = StateWriter::start(engine, 0, never_by_itself()).unwrap();
+        let writer = StateWriter::start(engine, 0, no_automatic_flush()).unwrap();
         let mut fault = writer.fault();
         for index in 1..=2 {
-            writer.send(index, twins(index)).await.unwrap();
+            writer.send(index, paired_keys(index)).await.unwrap();
             writer.flush().await.unwrap();
         }
-        writer.send(3, twins(3)).await.unwrap();
+        writer.send(3, paired_keys(3)).await.unwrap();
         assert_eq!(writer.flush().await.unwrap_err().kind(), kind);
-        let told = fault.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-        assert_eq!(told.kind, kind);
-        assert!(!panicking || told.message.contains("not today"));
-        assert_eq!(writer.send(4, twins(4)).await.unwrap_err().kind(), kind);
+        let reported = fault.wait_for(Option::is_some).await.unwrap().clone().unwrap();
+        assert_eq!(reported.kind, kind);
+        assert!(!panicking || reported.message.contains("not today"));
+        assert_eq!(writer.send(4, paired_keys(4)).await.unwrap_err().kind(), kind);
         assert_eq!(writer.inspect(|_| ()).await.unwrap_err().kind(), kind);
         let other = Box::new(Memory::new());
         assert_eq!(writer.replace(other, 9).await.err().unwrap().kind(), kind);
         assert_eq!(*writer.durable().borrow(), 2);
         assert_eq!(writer.close().await.err().unwrap().kind(), kind);
-        assert_eq!(twins_on(&disk), 2);
+        assert_eq!(paired_keys_on(&disk), 2);
     }
 }
 
 #[tokio::test]
-async fn a_sender_that_waits_for_room_learns_of_the_fault() {
+async fn a_blocked_sender_receives_the_fault() {
     let (mut engine, gate) = gated();
     engine.after = Box::new(|_| Err(io::ErrorKind::StorageFull.into()));
-    let options = WriterOptions { queue_bytes: 100, ..never_by_itself() };
+    let options = WriterOptions { queue_bytes: 100, ..no_automatic_flush() };
     let writer = StateWriter::start(engine, 0, options).unwrap();
-    writer.send(1, twins(1)).await.unwrap();
+    writer.send(1, paired_keys(1)).await.unwrap();
     let release = async { gate.leave.send(()).unwrap() };
-    let (waited, ()) = tokio::join!(writer.send(2, twins(2)), release);
+    let (waited, ()) = tokio::join!(writer.send(2, paired_keys(2)), release);
     assert_eq!(waited.unwrap_err().kind(), io::ErrorKind::StorageFull);
 }
 
 #[tokio::test]
-async fn an_index_that_goes_back_is_a_fault() {
-    let writer = StateWriter::start(Box::new(Memory::new()), 7, never_by_itself()).unwrap();
-    writer.send(7, twins(7)).await.unwrap();
-    writer.send(6, twins(6)).await.unwrap();
+async fn a_decreasing_index_is_a_fault() {
+    let writer = StateWriter::start(Box::new(Memory::new()), 7, no_automatic_flush()).unwrap();
+    writer.send(7, paired_keys(7)).await.unwrap();
+    writer.send(6, paired_keys(6)).await.unwrap();
     assert_eq!(writer.flush().await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
 }
 
 #[tokio::test]
-async fn a_replacement_takes_what_is_sent_after_it() {
-    let writer = StateWriter::start(Box::new(Memory::new()), 0, never_by_itself()).unwrap();
+async fn later_batches_go_to_the_replacement_engine() {
+    let writer = StateWriter::start(Box::new(Memory::new()), 0, no_automatic_flush()).unwrap();
     writer.send(1, batch(&[("before", "1")])).await.unwrap();
     let mut snapshot = Memory::new();
     let disk = snapshot.disk();
-    snapshot.apply(twins(50)).unwrap();
+    snapshot.apply(paired_keys(50)).unwrap();
     let old = writer.replace(Box::new(snapshot), 50).await.unwrap();
     assert!(old.get(b"before").unwrap().is_some());
     assert_eq!(*writer.durable().borrow(), 50);
-    writer.send(51, twins(51)).await.unwrap();
+    writer.send(51, paired_keys(51)).await.unwrap();
     let new = writer.close().await.unwrap();
     assert_eq!(new.get(b"before").unwrap(), None);
-    assert_eq!(twins_on(&disk), 51);
+    assert_eq!(paired_keys_on(&disk), 51);
 }
 
 #[tokio::test]
 async fn an_inspection_sees_all_that_was_sent_before() {
-    let writer = StateWriter::start(Box::new(Memory::new()), 0, never_by_itself()).unwrap();
+    let writer = StateWriter::start(Box::new(Memory::new()), 0, no_automatic_flush()).unwrap();
     for index in 1..=20_u64 {
-        writer.send(index, twins(index)).await.unwrap();
+        writer.send(index, paired_keys(index)).await.unwrap();
         let seen = writer.inspect(|engine| engine.get(b"first").unwrap()).await.unwrap();
         assert_eq!(seen.unwrap(), index.to_be_bytes());
     }
@@ -275,31 +275,31 @@ async fn an_inspection_sees_all_that_was_sent_before() {
 async fn a_dropped_handle_leaves_nothing_unwritten() {
     let (engine, gate) = gated();
     let disk = engine.memory.disk();
-    let writer = StateWriter::start(engine, 0, never_by_itself()).unwrap();
+    let writer = StateWriter::start(engine, 0, no_automatic_flush()).unwrap();
     let mut durable = writer.durable();
     for index in 1..=3 {
-        writer.send(index, twins(index)).await.unwrap();
+        writer.send(index, paired_keys(index)).await.unwrap();
     }
     drop(writer);
     (0..3).for_each(|_| gate.leave.send(()).unwrap());
     // The sender of the index is dropped when the thread ends.
     while durable.changed().await.is_ok() {}
-    assert_eq!(twins_on(&disk), 3);
+    assert_eq!(paired_keys_on(&disk), 3);
 }
 
 #[tokio::test]
-async fn inline_everything_is_done_when_the_call_returns() {
+async fn an_inline_writer_finishes_before_the_call_returns() {
     let memory = Memory::new();
     let disk = memory.disk();
     let options = WriterOptions { flush_bytes: 500, ..WriterOptions::default() };
     let writer = StateWriter::start_inline(Box::new(memory), 0, options);
     let mut durable = Vec::new();
     for index in 1..=6 {
-        writer.send(index, twins(index)).await.unwrap();
+        writer.send(index, paired_keys(index)).await.unwrap();
         durable.push(*writer.durable().borrow());
     }
     assert_eq!(durable, [0, 0, 3, 3, 3, 6]);
-    writer.send(7, twins(7)).await.unwrap();
+    writer.send(7, paired_keys(7)).await.unwrap();
     writer.close().await.unwrap();
-    assert_eq!(twins_on(&disk), 7);
+    assert_eq!(paired_keys_on(&disk), 7);
 }

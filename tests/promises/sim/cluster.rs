@@ -188,7 +188,7 @@ pub fn run(seed: u64) -> Outcome {
             log_held_bytes: 0,
             purge_interval: Duration::from_millis(rng.random_range(20..200)),
             log_batch_bytes: rng.random_range(4..64) << 10,
-            entries_a_message: rng.random_range(1..10),
+            entries_per_message: rng.random_range(1..10),
             simulated_flush_bytes: rng.random_range(1..64) << 10,
         },
     };

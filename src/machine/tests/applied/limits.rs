@@ -43,12 +43,12 @@ fn token(recorder: &Recorder) -> i64 {
 fn claims(recorder: &mut Recorder) {
     recorder.ok(grant(1, 60));
     let call = |number| Claim::new(String::new(), number);
-    for most in [16, 17] {
-        for number in 1..=most {
+    for max in [16, 17] {
+        for number in 1..=max {
             recorder.ok(claimed("", number, JoinKind::Enqueue(enqueue("n", 1))));
         }
         let create_revision = token(recorder);
-        for number in 1..=most {
+        for number in 1..=max {
             let claim = call(number).on_key(number == 1);
             recorder.ok(Command::Withdraw { key: key("n/1"), create_revision, claim });
         }
@@ -165,7 +165,7 @@ fn values_and_transactions(recorder: &mut Recorder) {
         recorder.ok(Command::Put(put("k", &"w".repeat(bytes))));
     }
     let mut nested = txn(vec![], vec![TxnOp::Put(put("k", "deep"))], vec![]);
-    for _ in 1..DEEPEST_TXN {
+    for _ in 1..MAX_TXN_DEPTH {
         nested = txn(vec![], vec![TxnOp::Txn(nested)], vec![]);
     }
     recorder.ok(Command::Txn(nested));

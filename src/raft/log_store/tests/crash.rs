@@ -51,28 +51,28 @@ enum Step {
 
 impl Step {
     /// A step that raft could request in state `now`.
-    fn random(dice: &mut StdRng, now: &Answers) -> Step {
+    fn random(rng: &mut StdRng, now: &Answers) -> Step {
         let last = now.last;
         let (term, next) = last.map_or((1, 0), |last| (last.leader_id.term, last.index + 1));
-        let pick = |dice: &mut StdRng| {
-            let at = dice.random_range(0..now.entries.len());
+        let pick = |rng: &mut StdRng| {
+            let at = rng.random_range(0..now.entries.len());
             now.entries[at].log_id
         };
-        match dice.random_range(0..20) {
-            0..=1 => Step::Vote(Vote::new(dice.random_range(1..99), dice.random_range(1..4))),
+        match rng.random_range(0..20) {
+            0..=1 => Step::Vote(Vote::new(rng.random_range(1..99), rng.random_range(1..4))),
             2..=4 if last.is_some() => Step::Committed(last.unwrap()),
-            5..=6 if !now.entries.is_empty() => Step::Truncate(Some(pick(dice))),
+            5..=6 if !now.entries.is_empty() => Step::Truncate(Some(pick(rng))),
             7 => Step::Truncate(now.purged),
-            8..=9 if !now.entries.is_empty() => Step::Purge(pick(dice)),
-            10 if dice.random_ratio(1, 4) => Step::Purge(log_id(term, next + 7)),
+            8..=9 if !now.entries.is_empty() => Step::Purge(pick(rng)),
+            10 if rng.random_ratio(1, 4) => Step::Purge(log_id(term, next + 7)),
             _ => {
-                let term = term + u64::from(dice.random_ratio(1, 3));
-                let count = dice.random_range(1..4);
-                let mut length = || match dice.random_range(0..10) {
+                let term = term + u64::from(rng.random_ratio(1, 3));
+                let count = rng.random_range(1..4);
+                let mut length = || match rng.random_range(0..10) {
                     0 => 0,
                     // Longer than a segment.
                     1 => 1500,
-                    _ => dice.random_range(1..200),
+                    _ => rng.random_range(1..200),
                 };
                 Step::Append((next..next + count).map(|i| entry_of(term, i, length())).collect())
             }
@@ -118,9 +118,9 @@ impl Step {
 }
 
 /// Runs `steps` random steps, or fewer if the power is cut.
-fn live(log: &LogStore, history: &mut History, dice: &mut StdRng, steps: usize) -> io::Result<()> {
+fn live(log: &LogStore, history: &mut History, rng: &mut StdRng, steps: usize) -> io::Result<()> {
     for _ in 0..steps {
-        let step = Step::random(dice, history.now());
+        let step = Step::random(rng, history.now());
         step.note(history);
         if step.run(log)? {
             history.acknowledge();
@@ -155,9 +155,9 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_operation() {
             vfs.cut_power_after(operations);
         }
         let mut history = History::new(Answers::default());
-        let mut dice = StdRng::seed_from_u64(7);
+        let mut rng = StdRng::seed_from_u64(7);
         if let Ok(log) = open(&vfs) {
-            let _ = live(&log, &mut history, &mut dice, 60);
+            let _ = live(&log, &mut history, &mut rng, 60);
         }
         (vfs, history)
     };
@@ -180,31 +180,31 @@ fn what_was_acknowledged_survives_a_power_cut_at_any_operation() {
 fn a_log_survives_many_crashes_in_a_row() {
     for seed in 0..300 {
         println!("seed {seed}");
-        let mut dice = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut history = History::new(Answers::default());
         let mut vfs = MemVfs::default();
         for _life in 0..8 {
-            if dice.random_ratio(4, 5) {
+            if rng.random_ratio(4, 5) {
                 // Often during the recovery itself.
-                let bound = if dice.random() { 12 } else { 120 };
-                vfs.cut_power_after(dice.random_range(0..bound));
+                let bound = if rng.random() { 12 } else { 120 };
+                vfs.cut_power_after(rng.random_range(0..bound));
             }
-            if dice.random_ratio(1, 4) {
+            if rng.random_ratio(1, 4) {
                 let faults = [Operation::Sync, Operation::Write, Operation::SyncDir];
-                let fault = faults[dice.random_range(0..faults.len())];
-                vfs.fail(fault, dice.random_range(0..20), io::ErrorKind::Other);
+                let fault = faults[rng.random_range(0..faults.len())];
+                vfs.fail(fault, rng.random_range(0..20), io::ErrorKind::Other);
             }
             if let Ok(log) = reopen(&vfs, &mut history) {
-                let steps = dice.random_range(0..40);
-                let _ = live(&log, &mut history, &mut dice, steps);
-                if dice.random() && log.close().is_ok() {
+                let steps = rng.random_range(0..40);
+                let _ = live(&log, &mut history, &mut rng, steps);
+                if rng.random() && log.close().is_ok() {
                     history.acknowledge();
                 }
             }
-            vfs = match dice.random_range(0..5) {
+            vfs = match rng.random_range(0..5) {
                 0 => vfs.after_power_cut(Survival::Nothing),
                 1..=2 => vfs.after_kill(),
-                _ => vfs.after_power_cut(Survival::Some(dice.random())),
+                _ => vfs.after_power_cut(Survival::Some(rng.random())),
             };
         }
     }

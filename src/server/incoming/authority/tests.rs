@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use super::*;
 use crate::clock::{Entropy, SystemEntropy};
 
-/// A client that sends these pieces, and then either closes the connection or waits for ever. What it is sent
-/// is lost.
+/// A client that sends these pieces, and then either closes the connection or waits for ever. Writes to it
+/// are discarded.
 #[derive(Clone)]
 struct Pieces {
     left: Arc<Mutex<VecDeque<Vec<u8>>>>,
@@ -117,9 +117,9 @@ fn plain(text: &[u8]) -> Vec<u8> {
     [&[u8::try_from(text.len()).unwrap()], text].concat()
 }
 
-fn coded(text: &str) -> Vec<u8> {
+fn huffman_coded(text: &str) -> Vec<u8> {
     let code = huffman::encode(text);
-    [&[CODED | u8::try_from(code.len()).unwrap()], &code[..]].concat()
+    [&[HUFFMAN | u8::try_from(code.len()).unwrap()], &code[..]].concat()
 }
 
 const ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379";
@@ -160,13 +160,13 @@ async fn a_call_is_served_whatever_its_authority() {
 }
 
 #[tokio::test]
-async fn a_coded_authority_becomes_plain_and_as_long_as_its_code() {
+async fn a_huffman_coded_authority_is_replaced_by_plain_text_of_equal_length() {
     for (text, replaced) in
         [(ENDPOINTS, "127.0.0.1-2379-127.0.0"), (INITIALLY, "-initially--127.0.0.1-2379-127.0.0")]
     {
-        let name = [&[0x40], &coded(":authority")[..]].concat();
+        let name = [&[0x40], &huffman_coded(":authority")[..]].concat();
         for name in [&[0x41][..], &name] {
-            let first = [&CALL, name, &coded(text)].concat();
+            let first = [&CALL, name, &huffman_coded(text)].concat();
             let second = [&CALL[..], &[INDEXED | NEWEST as u8]].concat();
             assert_eq!(authorities(&[first, second]).await, [replaced, replaced]);
         }
@@ -176,7 +176,7 @@ async fn a_coded_authority_becomes_plain_and_as_long_as_its_code() {
 #[tokio::test]
 async fn a_valid_authority_stays() {
     for text in ["127.0.0.1:2379", "[::1]:2379", "etcd-0.etcd", "user@host"] {
-        for value in [plain(text.as_bytes()), coded(text)] {
+        for value in [plain(text.as_bytes()), huffman_coded(text)] {
             assert_eq!(authorities(&[[&CALL[..], &[0x41], &value].concat()]).await, [text]);
         }
     }
@@ -185,7 +185,7 @@ async fn a_valid_authority_stays() {
 #[tokio::test]
 async fn a_call_may_have_an_empty_authority_or_none() {
     let spelled = b"\0\x0a:authority\0";
-    for field in [&[][..], &[0x81], &[0x01, 0], &[0x11, CODED], spelled] {
+    for field in [&[][..], &[0x81], &[0x01, 0], &[0x11, HUFFMAN], spelled] {
         for call in [[&CALL, field].concat(), [field, &CALL].concat()] {
             assert_eq!(authorities(&[call.clone(), call]).await, ["", ""], "{field:x?}");
         }
@@ -256,7 +256,7 @@ struct Encoder {
 }
 
 impl Encoder {
-    fn field(&mut self, name: &str, value: &str, is_coded: bool) -> Vec<u8> {
+    fn field(&mut self, name: &str, value: &str, is_huffman: bool) -> Vec<u8> {
         let field = (name.to_owned(), value.to_owned());
         if let Some(at) = self.table.iter().position(|known| *known == field) {
             let index = NEWEST + at;
@@ -270,13 +270,14 @@ impl Encoder {
         while self.table.iter().map(room).sum::<usize>() > 4_096 {
             self.table.pop_back();
         }
-        let text = |text: &str| if is_coded { coded(text) } else { plain(text.as_bytes()) };
+        let text =
+            |text: &str| if is_huffman { huffman_coded(text) } else { plain(text.as_bytes()) };
         [&[INSERTED], &text(name)[..], &text(value)].concat()
     }
 }
 
 #[tokio::test]
-async fn the_library_finds_what_the_client_has_in_its_table() {
+async fn the_dynamic_tables_of_client_and_library_stay_in_sync() {
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
     let mut encoder = Encoder::default();
@@ -285,13 +286,13 @@ async fn the_library_finds_what_the_client_has_in_its_table() {
         let path = format!("/{}", random.random_range(0..20));
         let authority = ["", ENDPOINTS, INITIALLY, "a:1"][random.random_range(0..4)];
         let value = "x".repeat(random.random_range(0..90));
-        // The code makes an empty text no shorter, so no client uses it there.
-        let is_coded = !authority.is_empty() && random.random();
+        // Huffman coding does not shorten an empty string, so no client uses it there.
+        let is_huffman = !authority.is_empty() && random.random();
         calls.push((
             END_HEADERS,
             [
                 encoder.field(":path", &path, random.random()),
-                encoder.field(":authority", authority, is_coded),
+                encoder.field(":authority", authority, is_huffman),
                 vec![0x83, 0x86],
                 encoder.field("k", &value, random.random()),
             ]
@@ -315,7 +316,7 @@ async fn the_library_finds_what_the_client_has_in_its_table() {
 }
 
 #[tokio::test]
-async fn what_is_not_understood_passes() {
+async fn unrecognised_bytes_pass_through() {
     async fn passed(bytes: &[u8], piece: usize) -> Vec<u8> {
         let mut all = Vec::new();
         AnyAuthority::new(Pieces::new(bytes, piece, true)).read_to_end(&mut all).await.unwrap();
@@ -325,7 +326,7 @@ async fn what_is_not_understood_passes() {
     // Cut off in the head of a frame, in a payload, and with a length that the library refuses.
     let cut = connection(&[(END_HEADERS, [&CALL[..], &[0x41], &plain(b"a,b")].concat())]);
     let long =
-        [PREFACE, &frame(HEADERS, END_HEADERS, 1, &vec![0x81; LONGEST_PAYLOAD_BYTES + 1])].concat();
+        [PREFACE, &frame(HEADERS, END_HEADERS, 1, &vec![0x81; MAX_PAYLOAD_BYTES + 1])].concat();
     for bytes in
         [&http1[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rx", &cut[..40], &cut[..cut.len() - 1], &long]
     {

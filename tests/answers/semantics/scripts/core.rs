@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
-use holdfast::api::convert::{self, AlarmAsked};
+use holdfast::api::convert::{self, AlarmOperation};
 use holdfast::api::header::inside_txn;
 use holdfast::api::watch::WatchService;
 use holdfast::machine::{Command, Entry, ExpiredLease, Machine, Origin, Outcome, Position, Reply};
@@ -255,15 +255,15 @@ impl Target for Core {
 
     async fn alarm(&mut self, request: AlarmRequest) -> Answer<AlarmResponse> {
         match convert::alarm(&request)? {
-            AlarmAsked::List(kind) => {
+            AlarmOperation::List(kind) => {
                 let alarms = self.machine.alarms();
                 let alarms = alarms.filter(|alarm| {
                     kind.is_none_or(|kind| convert::alarm_name(alarm.kind) == kind)
                 });
                 Ok(convert::alarm_response(alarms, self.current()))
             }
-            AlarmAsked::Nothing => Ok(convert::alarm_response([], self.current())),
-            AlarmAsked::Change(action) => match self.apply(Command::Alarm(action))? {
+            AlarmOperation::Nothing => Ok(convert::alarm_response([], self.current())),
+            AlarmOperation::Change(action) => match self.apply(Command::Alarm(action))? {
                 (Reply::Alarm(alarm), header) => Ok(convert::alarm_response(alarm, header)),
                 (other, _) => misplaced(other),
             },

@@ -28,18 +28,18 @@ const SLACK: Duration = Duration::from_millis(30);
 /// When a call that arrives now must stop waiting; `None` for a caller without a deadline.
 pub fn wait_until(metadata: &MetadataMap, extensions: &Extensions) -> Option<Instant> {
     let headers: &HeaderMap = metadata.as_ref();
-    let patience = calls::patience(headers.get("grpc-timeout")?.as_bytes())?;
+    let timeout = calls::timeout(headers.get("grpc-timeout")?.as_bytes())?;
     let round_trip = Connection::of(extensions).round_trip.measured().unwrap_or_default();
-    Instant::now().checked_add(patience.saturating_sub(reserve(patience, round_trip)))
+    Instant::now().checked_add(timeout.saturating_sub(reserve(timeout, round_trip)))
 }
 
-/// The time reserved for a grant to reach a caller whose timeout is `patience`. At most three
+/// The time reserved for a grant to reach a caller whose timeout is `timeout`. At most three
 /// quarters of the timeout: a connection that was slow when it was opened may be fast now.
-fn reserve(patience: Duration, round_trip: Duration) -> Duration {
+fn reserve(timeout: Duration, round_trip: Duration) -> Duration {
     if mutant::is("grant-at-the-deadline") {
         return Duration::ZERO;
     }
-    (round_trip + round_trip / 4 + SLACK.min(patience / 4)).min(patience * 3 / 4)
+    (round_trip + round_trip / 4 + SLACK.min(timeout / 4)).min(timeout * 3 / 4)
 }
 
 #[cfg(test)]
@@ -50,7 +50,7 @@ mod tests {
     fn a_grant_has_the_time_to_arrive() {
         let ms = Duration::from_millis;
         assert_eq!(reserve(ms(1_000), ms(50)), Duration::from_micros(92_500));
-        assert_eq!([1_000, 40].map(|patience| reserve(ms(patience), ms(0))), [SLACK, ms(10)]);
+        assert_eq!([1_000, 40].map(|timeout| reserve(ms(timeout), ms(0))), [SLACK, ms(10)]);
         assert_eq!(reserve(ms(100), ms(400)), ms(75));
     }
 }
