@@ -32,6 +32,7 @@ use crate::types::{KeyRange, LeaseId};
 use super::callers;
 use super::connection::Connection;
 use super::deadline;
+use super::large::BlockingPool;
 use super::status::{self, LockRefusal};
 
 use self::convert::{ResponseBuilder, header};
@@ -43,6 +44,8 @@ const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// The default number of locks in one answer of List.
 const LIST_DEFAULT: usize = 100;
 const LIST_MAX: usize = 1_000;
+/// A list with more holders and waiters is encoded on another thread.
+const MAX_INLINE_PLACES: usize = 256;
 /// The maximum of concurrent Hold and Watch streams on one member.
 const MAX_STREAMS: usize = 100_000;
 /// How long a new Hold stream may take to send its first message.
@@ -51,11 +54,12 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct LocksService {
     queues: Queues,
     streams: Arc<AtomicUsize>,
+    pool: BlockingPool,
 }
 
 impl LocksService {
     pub fn new(queues: Queues) -> LocksService {
-        LocksService { queues, streams: Arc::default() }
+        LocksService { queues, streams: Arc::default(), pool: BlockingPool::default() }
     }
 
     fn stream(&self) -> Result<StreamPermit, Status> {
@@ -325,16 +329,21 @@ impl Locks for LocksService {
             Ok(0) | Err(_) => LIST_DEFAULT,
             Ok(limit) => limit.min(LIST_MAX),
         };
-        let after = (!request.after.is_empty()).then_some(&request.after[..]);
-        let listed = locks::list(&self.queues.node, &request.prefix, after, limit).await;
-        let (states, next) = listed.map_err(status::own_api_status)?;
-        unchanged(&self.queues.node, &caller)?;
-        let responses = self.responses();
-        Ok(Response::new(pb::ListResponse {
-            header: responses.header(),
-            locks: states.iter().map(|state| responses.lock(state)).collect(),
-            next: next.unwrap_or_default(),
-        }))
+        let node = self.queues.node.clone();
+        let after = (!request.after.is_empty()).then_some(request.after);
+        let list = locks::list(&node, request.prefix, after, limit).await;
+        let list = list.map_err(status::own_api_status)?;
+        unchanged(&node, &caller)?;
+        let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
+        let response = move || {
+            let responses = ResponseBuilder { node: &node };
+            pb::ListResponse {
+                header: header(&node, list.revision),
+                locks: list.locks.iter().map(|state| responses.lock(state)).collect(),
+                next: list.next.unwrap_or_default(),
+            }
+        };
+        self.pool.answer(places <= MAX_INLINE_PLACES, response).await
     }
 
     async fn get(

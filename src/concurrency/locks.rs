@@ -13,7 +13,7 @@ use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     names_lease, queue_key, queue_name, queue_range,
 };
-use crate::node::{Caller, Failure, Node, QueueFront, QueuePosition};
+use crate::node::{Caller, Failure, LockQuery, Node, QueueFront, QueuePosition};
 use crate::types::{KeyRange, LeaseId, Timestamp};
 use crate::watch::{Delivery, WatchSpec, WatchStream};
 
@@ -62,19 +62,33 @@ pub async fn get(node: &Node, name: &Bytes) -> Result<LockState, Failure> {
     Ok(LockState { now, forced: node.forced_releases(name, None, FORCED_SHOWN), ..state })
 }
 
-/// Locks whose names begin with `prefix` and come after `after`, at most `limit`; and the name to continue
-/// after if there may be more.
+/// A page of locks at `revision`.
+pub struct LockList {
+    pub locks: Vec<LockState>,
+    /// The name to continue after, if there may be more.
+    pub next: Option<Bytes>,
+    pub revision: i64,
+}
+
+/// Locks whose names begin with `prefix` and come after `after`, at most `max_locks`.
 pub async fn list(
     node: &Node,
-    prefix: &[u8],
-    after: Option<&[u8]>,
-    limit: usize,
-) -> Result<(Vec<LockState>, Option<Bytes>), Failure> {
-    let now = node.read_time().await?;
-    // A page is read without yielding, because it must be linearizable.
-    let (names, next) = node.lock_names(prefix, after, limit, QUEUES_CHECKED);
-    let state = |name| LockState { now, ..LockState::read_local(node, name, WAITERS_LISTED) };
-    Ok((names.iter().map(state).collect(), next))
+    prefix: Bytes,
+    after: Option<Bytes>,
+    max_locks: usize,
+) -> Result<LockList, Failure> {
+    let read_at = node.read_time().await?;
+    let (max_queues, max_keys) = (QUEUES_CHECKED, 1 + WAITERS_LISTED);
+    let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
+    let state = |(name, QueueFront { keys: queue, length, now })| LockState {
+        name,
+        queue,
+        length,
+        forced: Vec::new(),
+        now: now.max(read_at),
+    };
+    let locks = page.locks.into_iter().map(state).collect();
+    Ok(LockList { locks, next: page.next, revision: page.revision })
 }
 
 /// How long a call waits for a lock.
@@ -362,13 +376,21 @@ impl LockWatch {
     pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
         let failed = WatchFailure::Failed;
         let begun_at = node.read_time().await.map_err(failed)?;
-        // Read before the scan, so that the watch reports what changes during it.
-        let revision = node.store().revision();
-        let names = match &scope {
-            Scope::Name(name) => vec![name.clone()],
+        let (names, revision) = match &scope {
+            Scope::Name(name) => (vec![name.clone()], node.store().revision()),
             Scope::Prefix(prefix) => {
-                let names = node.scan_lock_names(prefix, LOCKS_WATCHED, 10 * QUEUES_CHECKED).await;
-                names.ok_or(WatchFailure::TooManyLocks(LOCKS_WATCHED))?
+                let query = LockQuery {
+                    prefix: prefix.clone(),
+                    after: None,
+                    max_locks: LOCKS_WATCHED,
+                    max_queues: 10 * QUEUES_CHECKED,
+                    max_keys: 0,
+                };
+                let page = node.lock_page(query).await;
+                if page.next.is_some() {
+                    return Err(WatchFailure::TooManyLocks(LOCKS_WATCHED));
+                }
+                (page.locks.into_keys().collect(), page.revision)
             }
         };
         let mut watch = node.hub().stream(Duration::from_secs(600));

@@ -61,6 +61,7 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
+pub use reads::lock_list::LockQuery;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use upgrade::Support;
 #[cfg(feature = "next-release")]
@@ -191,6 +192,7 @@ pub(crate) struct Shared {
     /// Wakes the lessor, because a lease may end earlier than expected, or this member has become the leader.
     pub lessor: Notify,
     pub waiters: Waiters,
+    lock_lister: reads::lock_list::LockLister,
     pub meters: Arc<Meters>,
     /// As of the newest change applied here.
     pub membership: watch::Sender<Membership>,
@@ -229,6 +231,7 @@ impl Shared {
             unsent: Notify::new(),
             lessor: Notify::new(),
             waiters: Waiters::default(),
+            lock_lister: Default::default(),
             meters,
             membership: watch::Sender::new(state.membership.clone()),
             learner: watch::Sender::new(is_learner(&state.membership, me.0)),

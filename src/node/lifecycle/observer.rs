@@ -21,6 +21,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                     shared.meters.count(reply);
                 }
                 shared.hub.publish(outcome.revision, &outcome.events);
+                shared.lock_lister.on_outcome(&outcome);
                 shared.waiters.on_effects(&outcome.effects, outcome.revision);
                 if outcome.effects.iter().any(|effect| matches!(effect, Effect::LeaseHeld { .. })) {
                     shared.lessor.notify_one();
@@ -29,7 +30,10 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                     Command::Compact { .. } => compacted.notify_one(),
                     // Leases may expire again.
                     Command::Alarm(_) => shared.lessor.notify_one(),
-                    Command::RaiseVersion(_) => shared.on_version(machine),
+                    Command::RaiseVersion(_) => {
+                        shared.on_version(machine);
+                        shared.lock_lister.restart();
+                    }
                     Command::PublishMember { .. } => {
                         shared.incarnation.set_applied(machine.incarnation());
                     }
@@ -57,6 +61,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                 shared.hub.reset();
                 shared.divergence.reset();
                 shared.waiters.on_installed();
+                shared.lock_lister.restart();
                 shared.auth.on_installed(machine);
                 shared.on_version(machine);
                 shared.incarnation.set_applied(machine.incarnation());

@@ -1,7 +1,9 @@
 //! Reads of this member's state.
 //!
 //! - [`read_index`]: the barrier that makes a read linearizable;
+//! - [`lock_list`]: pages of locks;
 //! - [`queries`]: reads of queues, alarms and cluster time. Keys are read from a [`crate::machine::View`].
 
+pub(super) mod lock_list;
 pub(super) mod queries;
 pub(super) mod read_index;

@@ -1,20 +1,16 @@
 //! What the layers above read from the state machine besides keys: queues, alarms and cluster time.
 //!
 //! The applier locks the machine for each command, and by default shares one thread with all calls. So a long
-//! read would delay applies, with or without the lock. Each query here copies a bounded amount under the lock,
-//! and a scan yields between its steps. What one query returns belongs to one state of the machine.
-
-use bytes::Bytes;
+//! read would delay applies, with or without the lock. Each query here copies a bounded amount under the lock.
+//! What one query returns belongs to one state of the machine.
 
 use crate::machine::{
-    Alarm, ForcedRelease, HashKv, QueueKey, Record, ReleaseRequest, View, names_lease, queue_name,
+    Alarm, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest, View, names_lease,
+    queue_name,
 };
 use crate::node::{Failure, Node};
 use crate::raft::snapshot::blocking;
 use crate::types::{LeaseId, Timestamp};
-
-/// The queues that a scan visits before other tasks run.
-const QUEUES_PER_STEP: usize = 64;
 
 /// The beginning of a queue.
 pub struct QueueFront {
@@ -23,6 +19,13 @@ pub struct QueueFront {
     pub length: usize,
     /// Cluster time.
     pub now: Timestamp,
+}
+
+impl QueueFront {
+    pub(super) fn read(machine: &Machine, name: &[u8], limit: usize) -> QueueFront {
+        let (keys, length) = machine.queue(name, limit);
+        QueueFront { keys, length, now: machine.now() }
+    }
 }
 
 /// The position of a fencing token in a queue.
@@ -72,9 +75,7 @@ impl Node {
 
     /// The first `limit` keys of the queue `name`.
     pub fn queue_front(&self, name: &[u8], limit: usize) -> QueueFront {
-        let machine = self.machine();
-        let (keys, length) = machine.queue(name, limit);
-        QueueFront { keys, length, now: machine.now() }
+        QueueFront::read(&self.machine(), name, limit)
     }
 
     pub fn first_in_queue(&self, name: &[u8]) -> Option<QueueKey> {
@@ -125,41 +126,5 @@ impl Node {
         let matches =
             |it: &&ForcedRelease| it.name == name && token.is_none_or(|token| it.token == token);
         self.machine().forced_releases().filter(matches).take(limit).cloned().collect()
-    }
-
-    /// Names of locks that begin with `prefix` and come after `after`, in order, at most `limit`. Visits
-    /// `max_visited` queues at most. If more may match, also returns the name to continue after.
-    pub fn lock_names(
-        &self,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        limit: usize,
-        max_visited: usize,
-    ) -> (Vec<Bytes>, Option<Bytes>) {
-        self.machine().queue_names(prefix, after, limit, max_visited)
-    }
-
-    /// The names of all locks that begin with `prefix`. `None` beyond `limit` locks or `max_visited` queues.
-    ///
-    /// Entries are applied during the scan. It finds each lock that exists for the whole time.
-    pub async fn scan_lock_names(
-        &self,
-        prefix: &[u8],
-        limit: usize,
-        max_visited: usize,
-    ) -> Option<Vec<Bytes>> {
-        let (mut names, mut after) = (Vec::new(), None::<Bytes>);
-        for _ in 0..max_visited.div_ceil(QUEUES_PER_STEP) {
-            let (found, next) =
-                self.lock_names(prefix, after.as_deref(), limit - names.len(), QUEUES_PER_STEP);
-            names.extend(found);
-            match next {
-                None => return Some(names),
-                Some(_) if names.len() == limit => break,
-                Some(next) => after = Some(next),
-            }
-            tokio::task::yield_now().await;
-        }
-        None
     }
 }
