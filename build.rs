@@ -55,6 +55,7 @@ fn share_code(folder: &Path) -> Result<(), Box<dyn Error>> {
         let path = file?.path();
         let text = fs::read_to_string(&path)?;
         let text = text.replace("tonic::server::Grpc::new(", "crate::codec::calls::Server::new(");
+        let text = text.replace("B: Body + ", "B: Body<Data = Bytes> + ");
         let text = text.replace("tonic::client::Grpc<", "crate::codec::calls::Client<");
         fs::write(&path, text.replace("tonic::client::Grpc::", "crate::codec::calls::Client::"))?;
     }

@@ -5,6 +5,7 @@
 //! the generated code.
 
 pub mod calls;
+pub mod unary;
 
 use std::marker::PhantomData;
 
@@ -27,12 +28,25 @@ pub fn buffers() -> BufferSettings {
 pub trait AnyMessage {
     /// Encodes the message into `buffer`, after reserving its encoded length.
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>);
+
+    fn encoded_bytes(&self) -> usize;
+
+    /// Encodes the message at the end of `buffer`.
+    fn append_to(&self, buffer: &mut Vec<u8>);
 }
 
 impl<M: Message> AnyMessage for M {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) {
         buffer.reserve(self.encoded_len());
         self.encode(buffer).expect("the buffer has room for the message");
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn append_to(&self, buffer: &mut Vec<u8>) {
+        self.encode(buffer).expect("a Vec grows as needed");
     }
 }
 

@@ -10,7 +10,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 /// Buffered bytes are written before they exceed this limit.
 const MAX_BYTES: usize = 64 << 10;
@@ -53,14 +52,6 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
             self.buffer = Vec::new();
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: Connected> Connected for CoalescedWrites<S> {
-    type ConnectInfo = S::ConnectInfo;
-
-    fn connect_info(&self) -> S::ConnectInfo {
-        self.connection.connect_info()
     }
 }
 

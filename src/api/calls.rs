@@ -257,7 +257,7 @@ impl Calls {
         let method = &self.methods[at];
         method.started.increment();
         self.clients.count(headers, method.shape);
-        let timeout = headers.get("grpc-timeout").and_then(|value| timeout(value.as_bytes()));
+        let timeout = grpc_timeout(headers);
         let timed = timeout.is_some() || method.request.is_some() || method.seconds.is_some();
         let started_at = if timed { self.clock.monotonic() } else { Duration::ZERO };
         Some(Call { calls: self.clone(), method: at, started_at, timeout, ended: false })
@@ -453,6 +453,11 @@ impl Frames {
 /// The status code in the headers or trailers of a call.
 pub fn code_of(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|value| Code::from_bytes(value.as_bytes()))
+}
+
+/// The time that the client allows for a call with these `headers`.
+pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    timeout(headers.get("grpc-timeout")?.as_bytes())
 }
 
 /// Parses a timeout header: digits and a unit.

@@ -1,6 +1,6 @@
 //! Information about the connection of a call: the client's address, and whether the connection is still open.
 //!
-//! The server wraps each accepted stream in [`Tracked`], and tonic attaches a [`Connection`] to every call on
+//! The server wraps each accepted stream in [`Tracked`], and attaches a [`Connection`] to every call on
 //! it. The connection counts as closed when the stream is dropped, for whatever reason. The transport's
 //! keep-alive detects clients that have disappeared.
 
@@ -14,7 +14,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tonic::transport::server::Connected;
 
 use super::answers::Answers;
 
@@ -102,12 +101,8 @@ impl<S> Tracked<S> {
     pub fn holding(self, place: OwnedSemaphorePermit) -> Tracked<S> {
         Tracked { _place: Some(place), ..self }
     }
-}
 
-impl<S> Connected for Tracked<S> {
-    type ConnectInfo = Connection;
-
-    fn connect_info(&self) -> Connection {
+    pub fn connection(&self) -> Connection {
         self.connection.clone()
     }
 }
@@ -164,7 +159,7 @@ mod tests {
         let client = client.unwrap();
         let tracked = Tracked::new(accepted.unwrap().0);
         let mut extensions = http::Extensions::new();
-        extensions.insert(tracked.connect_info());
+        extensions.insert(tracked.connection());
         let connection = Connection::of(&extensions);
         assert_eq!(connection.peer_text(), client.local_addr().unwrap().to_string());
         let mut life = connection.life.unwrap();

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use http::{Extensions, HeaderMap};
+use http::Extensions;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -27,8 +27,7 @@ const SLACK: Duration = Duration::from_millis(30);
 
 /// When a call that arrives now must stop waiting; `None` for a caller without a deadline.
 pub fn wait_until(metadata: &MetadataMap, extensions: &Extensions) -> Option<Instant> {
-    let headers: &HeaderMap = metadata.as_ref();
-    let timeout = calls::timeout(headers.get("grpc-timeout")?.as_bytes())?;
+    let timeout = calls::grpc_timeout(metadata.as_ref())?;
     let round_trip = Connection::of(extensions).round_trip.measured().unwrap_or_default();
     Instant::now().checked_add(timeout.saturating_sub(reserve(timeout, round_trip)))
 }

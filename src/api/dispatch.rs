@@ -107,6 +107,12 @@ pub enum ResponseBody {
     Http(axum::body::Body),
 }
 
+impl Default for ResponseBody {
+    fn default() -> ResponseBody {
+        ResponseBody::Http(axum::body::Body::empty())
+    }
+}
+
 impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = StdError;

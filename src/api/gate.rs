@@ -276,7 +276,7 @@ where
                         Poll::Ready(response) => {
                             large::insert_encoded(translate_error(response, service, path.as_ref()))
                         }
-                        // tonic has its own timer for the client's deadline, with another error text. But it
+                        // The server has a timer for the client's deadline, with another error text. But it
                         // polls this future first when the deadline has passed.
                         Poll::Pending if call.as_ref().is_some_and(Call::is_late) => {
                             Status::from(Failure::TimedOut).into_http()

@@ -9,19 +9,16 @@
 //! encoding and the check of their cost run here.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut, Bytes};
-use http_body::Frame;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::status::{self, Refusal};
+use crate::codec::unary::UnaryBody;
 use crate::machine::{Page, Pages, Record, Rejection, TxnOpReply, TxnReply, View};
 use crate::node::Failure;
 use crate::raft::snapshot::blocking;
@@ -34,9 +31,6 @@ const PAGE_STEPS: usize = 6_000;
 /// How much is encoded on the runtime. Each pair counts as some additional bytes for its overhead.
 const MAX_INLINE_BYTES: usize = 1 << 20;
 const PAIR_BYTES: usize = 512;
-
-/// The size of a message's prefix: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
 
 /// A limited number of threads for expensive work. Further work waits as long as its caller does.
 #[derive(Clone)]
@@ -60,7 +54,6 @@ impl BlockingPool {
     /// # Errors
     ///
     /// [`Refusal::RequestTooLarge`] if `read` needs more than `max`.
-    /// [`Refusal::RequestTooLarge`] when `max` are too few.
     pub async fn read<Q: Send + 'static, R: Send + 'static>(
         &self,
         mut view: View,
@@ -101,7 +94,8 @@ impl BlockingPool {
         if inline {
             return Ok(Response::new(make()));
         }
-        let encoded = self.run(move |_| encode(&make())).await??;
+        let encoded = self.run(move |_| UnaryBody::encode(&make(), usize::MAX)).await?;
+        let encoded = encoded.map_err(status::too_large_to_send)?;
         let mut response = Response::new(M::default());
         response.extensions_mut().insert(encoded);
         Ok(response)
@@ -167,54 +161,11 @@ fn remaining_budget_after_txn(room: usize, reply: &TxnReply) -> Option<usize> {
     })
 }
 
-/// An encoded message with its prefix.
-#[derive(Clone)]
-struct Encoded(Bytes);
-
-fn encode(message: &impl Message) -> Result<Encoded, Status> {
-    let length = message.encoded_len();
-    let prefix = u32::try_from(length).map_err(|_| status::too_large_to_send(length))?;
-    let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
-    encoded.put_u8(0);
-    encoded.put_u32(prefix);
-    message.encode(&mut encoded).expect("a Vec grows as needed");
-    Ok(Encoded(encoded.into()))
-}
-
 /// Inserts the message that [`BlockingPool::answer`] has encoded into `response`, if there is one.
 pub fn insert_encoded(mut response: http::Response<Body>) -> http::Response<Body> {
-    match response.extensions_mut().remove::<Encoded>() {
-        Some(Encoded(message)) => {
-            response.map(|rest| Body::new(EncodedBody { message: Some(message), rest }))
-        }
+    match response.extensions_mut().remove::<UnaryBody>() {
+        Some(body) => response.map(|_| Body::new(body)),
         None => response,
-    }
-}
-
-/// An encoded message, followed by the trailers of `rest`.
-struct EncodedBody {
-    message: Option<Bytes>,
-    rest: Body,
-}
-
-impl http_body::Body for EncodedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        if let Some(message) = this.message.take() {
-            return Poll::Ready(Some(Ok(Frame::data(message))));
-        }
-        loop {
-            let frame = ready!(Pin::new(&mut this.rest).poll_frame(context));
-            if !matches!(&frame, Some(Ok(frame)) if frame.is_data()) {
-                return Poll::Ready(frame);
-            }
-        }
     }
 }
 
@@ -222,6 +173,7 @@ impl http_body::Body for EncodedBody {
 mod tests {
     use std::time::Duration;
 
+    use bytes::Bytes;
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     use super::*;

@@ -76,6 +76,7 @@ use crate::pb::v3lockpb::lock_server::LockServer;
 
 use self::call_turns::CallTurns;
 use self::calls::Calls;
+pub use self::calls::grpc_timeout;
 use self::cors::Origins;
 use self::dispatch::{Dispatch, GatedCall, Services};
 use self::gate::{Gate, GateState};

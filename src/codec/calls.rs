@@ -8,15 +8,15 @@
 //! frames -> tonic -> Bytes -> request -> service -> response -> Box<dyn AnyMessage> -> tonic -> frames
 //! ```
 //!
-//! Streams use tonic's generic code.
+//! The server answers the most common form of a call without tonic ([`unary`]). Streams use tonic's generic code.
 
 use std::marker::PhantomData;
 
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
-use http::Uri;
 use http::uri::PathAndQuery;
+use http::{Uri, header};
 use http_body::Body as HttpBody;
 use prost::Message;
 use tonic::body::Body;
@@ -28,7 +28,12 @@ use tonic::codegen::{EnabledCompressionEncodings, StdError};
 use tonic::server::{ServerStreamingService, StreamingService, UnaryService};
 use tonic::{Request, Response, Status};
 
+use super::unary::{self, UnaryBody};
 use super::{AnyMessage, LeanCodec, buffers};
+
+const ENCODING: header::HeaderName = header::HeaderName::from_static("grpc-encoding");
+/// tonic's limit for a request to a service that sets none.
+const DEFAULT_DECODED_BYTES: usize = 4 << 20;
 
 type Outgoing = Box<dyn AnyMessage + Send + Sync>;
 
@@ -142,7 +147,7 @@ where
     where
         S: UnaryService<U, Response = T> + Send + 'static,
         S::Future: Send + 'static,
-        B: HttpBody + Send + 'static,
+        B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError> + Send,
     {
         let call = move |request: Request<Bytes>| {
@@ -156,7 +161,7 @@ where
                 .map(|response| Ok(response?.map(|message| Box::new(message) as Outgoing)))
                 .boxed()
         };
-        answer(self.limits, Call(Box::new(call)), request)
+        answer(self.limits, Call(Box::new(call)), request.map(Body::new))
     }
 
     pub async fn server_streaming<S, B>(
@@ -188,12 +193,39 @@ where
     }
 }
 
-async fn answer<B>(limits: Limits, call: Call, request: http::Request<B>) -> http::Response<Body>
-where
-    B: HttpBody + Send + 'static,
-    B::Error: Into<StdError> + Send,
-{
-    limits.apply(Untyped).unary(call, request).await
+async fn answer(
+    limits: Limits,
+    mut call: Call,
+    mut request: http::Request<Body>,
+) -> http::Response<Body> {
+    // An unknown encoding is an error even if the message is not compressed.
+    if request.headers().get(ENCODING).is_none_or(|encoding| encoding == "identity") {
+        let max_bytes = limits.decoded_bytes.unwrap_or(DEFAULT_DECODED_BYTES);
+        match unary::read_message(std::mem::take(request.body_mut()), max_bytes).await {
+            Ok(message) => {
+                let response = call.call(Request::from_http(request.map(|_| message))).await;
+                return response
+                    .and_then(|it| encode(it, limits))
+                    .unwrap_or_else(Status::into_http);
+            }
+            Err(body) => *request.body_mut() = body,
+        }
+    }
+    // Boxed to keep the future of the common call small.
+    Box::pin(limits.apply(Untyped).unary(call, request)).await
+}
+
+fn encode(response: Response<Outgoing>, limits: Limits) -> Result<http::Response<Body>, Status> {
+    let (metadata, message, extensions) = response.into_parts();
+    let max_bytes = limits.encoded_bytes.unwrap_or(u32::MAX as usize);
+    let body = UnaryBody::encode(&*message, max_bytes).map_err(|bytes| {
+        Status::out_of_range(format!("the response has {bytes} bytes, the limit is {max_bytes}"))
+    })?;
+    let mut response = http::Response::new(Body::new(body));
+    *response.extensions_mut() = extensions;
+    *response.headers_mut() = metadata.into_headers();
+    response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    Ok(response)
 }
 
 type Answer = BoxFuture<'static, Result<Response<Outgoing>, Status>>;

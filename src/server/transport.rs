@@ -1,21 +1,29 @@
 //! Serves HTTP/1 and HTTP/2 on incoming connections, with the limits for clients or for other members.
+//!
+//! hyper calls the services directly. tonic's server would wrap each call in six layers, and add a `date` header.
 
 use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use http::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::StdError;
-use tonic::transport::server::Server;
 use tower::Service;
 
 use crate::api::connection::Tracked;
+use crate::api::grpc_timeout;
 use crate::config::Config;
 use crate::dial::Stream;
 use crate::gather::CoalescedWrites;
@@ -49,42 +57,52 @@ pub type Incoming<S> = BoxStream<'static, io::Result<Tracked<S>>>;
 
 /// A group of listeners that have the same limits and stop together. Dropping it closes the listeners.
 pub struct Transport {
-    builder: Server,
+    builder: Builder<TokioExecutor>,
     listeners: JoinSet<()>,
     closing: CancellationToken,
 }
 
 impl Transport {
     pub fn for_clients(config: &Config) -> Transport {
-        Transport::new(
-            Server::builder()
-                .max_concurrent_streams(config.max_concurrent_streams)
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .http2_keepalive_interval(config.keepalive_interval)
-                .http2_keepalive_timeout(Some(config.keepalive_timeout)),
-        )
+        let mut transport = Transport::new();
+        transport
+            .builder
+            .http2()
+            .max_concurrent_streams(config.max_concurrent_streams)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .keep_alive_interval(config.keepalive_interval)
+            .keep_alive_timeout(config.keepalive_timeout);
+        transport
     }
 
     pub fn for_peers() -> Transport {
-        Transport::new(
-            Server::builder()
-                .max_concurrent_streams(PEER_STREAMS)
-                .initial_stream_window_size(PEER_STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(PEER_CONNECTION_WINDOW_BYTES)
-                .http2_keepalive_interval(Some(PEER_KEEP_ALIVE_INTERVAL))
-                .http2_keepalive_timeout(Some(PEER_KEEP_ALIVE_TIMEOUT)),
-        )
+        let mut transport = Transport::new();
+        transport
+            .builder
+            .http2()
+            .max_concurrent_streams(PEER_STREAMS)
+            .initial_stream_window_size(PEER_STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(PEER_CONNECTION_WINDOW_BYTES)
+            .keep_alive_interval(PEER_KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(PEER_KEEP_ALIVE_TIMEOUT);
+        transport
     }
 
-    fn new(builder: Server) -> Transport {
-        let builder = builder
-            .http2_max_pending_accept_reset_streams(Some(PENDING_CANCELLED_CALLS))
-            .accept_http1(true);
+    fn new() -> Transport {
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder.http1().timer(TokioTimer::new());
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_pending_accept_reset_streams(PENDING_CANCELLED_CALLS)
+            // This limit counts over the whole life of a connection, which would end with its watches and locks.
+            .max_local_error_reset_streams(None);
         Transport { builder, listeners: JoinSet::new(), closing: CancellationToken::new() }
     }
 
-    /// Serves `services` on each of the `listeners`, in the background.
+    /// Serves `services` on each of the `listeners`, in the background. They must always be ready.
     pub fn serve<S, T, B>(&mut self, listeners: Vec<Incoming<S>>, services: &T)
     where
         S: Stream + 'static,
@@ -92,18 +110,30 @@ impl Transport {
             + Clone
             + Send
             + 'static,
-        T::Future: Send,
-        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+        T::Future: Send + Unpin,
+        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + 'static,
     {
-        for incoming in listeners {
-            let incoming = incoming.map_ok(CoalescedWrites::new);
-            let (server, services) = (self.builder.clone(), services.clone());
-            let closing = self.closing.clone().cancelled_owned();
+        for mut incoming in listeners {
+            let (builder, services) = (self.builder.clone(), services.clone());
+            let closing = self.closing.child_token();
             self.listeners.spawn(async move {
-                let served = server.serve_with_incoming_shutdown(services, incoming, closing).await;
-                if let Err(error) = served {
-                    tracing::error!(%error, "a listener failed; this member accepts no more connections on its address");
+                // Connections begin to close also if this task is aborted.
+                let close_connections = closing.clone().drop_guard();
+                let connections = TaskTracker::new();
+                while let Some(Some(accepted)) = closing.run_until_cancelled(incoming.next()).await
+                {
+                    match accepted {
+                        Ok(stream) => {
+                            let (builder, services) = (builder.clone(), services.clone());
+                            let closing = closing.child_token();
+                            connections.spawn(serve_connection(builder, stream, services, closing));
+                        }
+                        Err(error) => tracing::debug!(%error, "cannot accept a connection"),
+                    }
                 }
+                drop((incoming, close_connections));
+                connections.close();
+                connections.wait().await;
             });
         }
     }
@@ -122,5 +152,48 @@ impl Transport {
     /// Closes the listeners without waiting for calls.
     pub async fn abort(&mut self) {
         self.listeners.shutdown().await;
+    }
+}
+
+/// Serves one connection until it ends. After `closing` it accepts no more calls.
+async fn serve_connection<S, T, B>(
+    builder: Builder<TokioExecutor>,
+    stream: Tracked<S>,
+    services: T,
+    closing: CancellationToken,
+) where
+    S: Stream + 'static,
+    T: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone,
+    T::Future: Send + Unpin + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + 'static,
+{
+    let connection = stream.connection();
+    let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(connection.clone());
+        let timeout = grpc_timeout(request.headers());
+        let mut response = services.clone().call(request.map(Body::new));
+        // Set after the call has begun, so that it does not expire before the service's own deadline.
+        let mut deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
+        std::future::poll_fn(move |context| {
+            // The service goes first, so that it can report the deadline in its own words.
+            match (response.poll_unpin(context), &mut deadline) {
+                (Poll::Pending, Some(deadline)) => deadline
+                    .poll_unpin(context)
+                    .map(|()| Ok(Status::cancelled("Timeout expired").into_http())),
+                (polled, _) => polled,
+            }
+        })
+    });
+    let stream = TokioIo::new(CoalescedWrites::new(stream));
+    let mut serving = pin!(builder.serve_connection(stream, service));
+    let served = match closing.run_until_cancelled(&mut serving).await {
+        Some(served) => served,
+        None => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = served {
+        tracing::debug!(%error, "a connection has failed");
     }
 }
