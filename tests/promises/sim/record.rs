@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use holdfast_rules::membership::roles;
+use holdfast_rules::membership::{self, Assumptions};
 use holdfast_rules::watches::{self, Event, Interest, Note, Witness};
 use holdfast_rules::{Call, Change, History, Request, Response};
 
@@ -113,7 +113,10 @@ impl Record {
         if let Some(violation) = holdfast_rules::check(&history, &timeline).1.first() {
             return Err(violation.to_string());
         }
-        roles::check(&calls, &(0..founders).map(member::peer_url).collect::<Vec<_>>())?;
+        let founders: Vec<String> = (0..founders).map(member::peer_url).collect();
+        let assumptions =
+            Assumptions { permanent_voters: &founders, learners_start: true, final_lists: 0 };
+        membership::check(&calls, assumptions).map_err(|mut found| found.swap_remove(0))?;
         self.check_watches(&witness, &timeline)
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_client_tests::addresses::Addresses;
 use holdfast_client_tests::program::command;
-use holdfast_rules::membership::sequence::MAX_LEARNERS;
+use holdfast_rules::membership::MAX_LEARNERS;
 use tokio::time::Instant;
 
 use crate::cell::{Fault, Setup, Workload};

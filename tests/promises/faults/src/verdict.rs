@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_client_tests::moment::since_origin;
 use holdfast_client_tests::{holders, load, watchers};
-use holdfast_rules::membership::sequence;
+use holdfast_rules::membership::{self, Assumptions};
 use holdfast_rules::transactions::check_balances;
 use holdfast_rules::{Call, History, Limits, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
@@ -422,7 +422,12 @@ impl Judge<'_> {
 
     fn member(&mut self, calls: &[Call]) {
         self.keys(calls, member::PREFIX);
-        match sequence::check(calls, self.setup.members) {
+        let assumptions = Assumptions {
+            permanent_voters: &[],
+            learners_start: false,
+            final_lists: self.setup.members,
+        };
+        match membership::check(calls, assumptions) {
             Ok(summary) => {
                 let least = summary.adds.min(summary.updates).min(summary.removals);
                 if least < MIN_CHANGES {

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use holdfast_rules::membership::roles;
-use holdfast_rules::membership::sequence::{
-    NOT_FOUND, NOT_IN_SYNC, Refusal, Summary, TAKEN, TOO_MANY, check,
+use holdfast_rules::membership::{
+    Assumptions, NOT_FOUND, NOT_IN_SYNC, Refusal, Summary, TAKEN, TOO_MANY, check,
 };
 use holdfast_rules::{Call, Member, Request, Response};
 
@@ -83,7 +82,13 @@ fn good() -> Vec<Call> {
 }
 
 fn checked(calls: &[Call]) -> Result<Summary, Vec<String>> {
-    check(calls, 3)
+    check(calls, Assumptions { permanent_voters: &[], learners_start: false, final_lists: 3 })
+}
+
+/// Whether `calls` are correct in a cluster whose learners start and whose founders stay.
+fn passes_with_started_learners(calls: &[Call]) -> bool {
+    let permanent_voters = &[1, 2, 3].map(|n| format!("http://v{n}:1"));
+    check(calls, Assumptions { permanent_voters, learners_start: true, final_lists: 0 }).is_ok()
 }
 
 /// The good record, with the call that began at this second replaced.
@@ -133,9 +138,9 @@ fn an_acknowledged_change_is_listed_until_it_is_undone() {
 
 #[test]
 fn a_refused_call_has_no_effect() {
-    finds(&with(16, LINEARIZABLE, listing(&[learner(7, &["f"])])), "refused yet done");
+    finds(&with(16, LINEARIZABLE, listing(&[learner(7, &["f"])])), "refused yet applied");
     let another = [learner(7, &["b"]), learner(9, &["e"])];
-    finds(&and(&[call(25, SERIALIZABLE, listing(&another))]), "refused yet done");
+    finds(&and(&[call(25, SERIALIZABLE, listing(&another))]), "refused yet applied");
     finds(&and(&[call(50, LINEARIZABLE, listing(&[learner(9, &["z"])]))]), "no client requested");
 }
 
@@ -253,7 +258,7 @@ fn refusals_have_a_reason_and_its_text() {
     finds(&with(20, taken, refused(TOO_MANY)), "not refused as taken");
     finds(
         &with(34, Request::RemoveMember { id: 99 }, listing(&[])),
-        "63 was reupdated but never listed",
+        "63 was removed but never listed",
     );
 }
 
@@ -269,7 +274,6 @@ fn all_final_lists_agree() {
 
 #[test]
 fn lists_show_the_role_that_a_member_has_at_that_time() {
-    let founders = [1, 2, 3].map(|n| format!("http://v{n}:1"));
     let as_learner = [learner(7, &["a"])];
     let as_voter = [Member { learner: false, ..learner(7, &["a"]) }];
     let accepts = |second, response| {
@@ -279,7 +283,7 @@ fn lists_show_the_role_that_a_member_has_at_that_time() {
             call(30, Request::RemoveMember { id: 7 }, listing(&[])),
             call(second, LINEARIZABLE, response),
         ];
-        roles::check(&calls, &founders).is_ok()
+        passes_with_started_learners(&calls)
     };
     let states: [(u64, &[Member]); 3] = [(15, &as_learner), (25, &as_voter), (35, &[])];
     for (second, expected) in states {
@@ -292,4 +296,34 @@ fn lists_show_the_role_that_a_member_has_at_that_time() {
         }
     }
     assert!(!accepts(35, Response::Members { list: list(&[])[1..].to_vec() }));
+}
+
+#[test]
+fn a_promotion_with_an_unknown_outcome_is_never_undone() {
+    let member = |is_learner| [Member { learner: is_learner, ..learner(7, &["a"]) }];
+    let accepts = |first, then| {
+        passes_with_started_learners(&[
+            call(10, add("a"), Response::Added { id: 7, list: list(&member(true)) }),
+            call(20, Request::PromoteMember { id: 7 }, Response::Unknown),
+            call(30, LINEARIZABLE, listing(&member(first))),
+            call(40, LINEARIZABLE, listing(&member(then))),
+        ])
+    };
+    assert!(accepts(true, true) && accepts(true, false) && accepts(false, false));
+    assert!(!accepts(false, true));
+}
+
+#[test]
+fn each_member_at_a_reused_url_needs_its_own_add() {
+    let lifetime = |id: u64| {
+        [
+            call(10 * id, add("a"), Response::Unknown),
+            call(10 * id + 2, LINEARIZABLE, listing(&[learner(id, &["a"])])),
+            call(10 * id + 4, Request::RemoveMember { id }, listing(&[])),
+        ]
+    };
+    let mut calls = [lifetime(7), lifetime(8)].concat();
+    assert!(passes_with_started_learners(&calls));
+    calls.remove(3);
+    assert!(!passes_with_started_learners(&calls));
 }

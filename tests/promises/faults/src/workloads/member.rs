@@ -12,7 +12,7 @@ use etcd_client::{Client, Error, MemberAddOptions};
 use holdfast_client_tests::addresses::{Addresses, connect};
 use holdfast_client_tests::moment::now;
 use holdfast_client_tests::wire::{self, Wire};
-use holdfast_rules::membership::sequence::{MAX_LEARNERS, NOT_FOUND};
+use holdfast_rules::membership::{MAX_LEARNERS, NOT_FOUND};
 use holdfast_rules::{Call, Member, Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -1,8 +1,8 @@
-//! Derives from the calls when each member was added, was assigned URLs, and was removed.
+//! Derives from the calls when each member was added, assigned URLs, promoted and removed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::sequence::{Findings, NOT_FOUND, micros};
+use super::{Findings, NOT_FOUND, micros};
 use crate::{Call, Member, Outcome, Request, Response};
 
 /// The bound of a change that did not happen, or whose time is unknown.
@@ -19,10 +19,12 @@ pub struct Assignment<'a> {
 /// One member from its addition to its removal.
 #[derive(Debug)]
 pub struct Lifetime<'a> {
-    /// Clients add learners; only the nemesis adds voters.
+    /// Its role when it was added. Clients add learners; only the nemesis adds voters.
     pub is_learner: bool,
     /// In chronological order, never empty.
     pub assigned: Vec<Assignment<'a>>,
+    /// The interval in which the learner was promoted; `None` if it cannot have been.
+    pub promoted: Option<(u64, u64)>,
     /// The interval in which the member was removed.
     pub removed: (u64, u64),
 }
@@ -37,10 +39,10 @@ pub struct Lifetimes<'a> {
 impl<'a> Lifetimes<'a> {
     pub fn of(calls: &'a [Call], found: &mut Findings) -> Lifetimes<'a> {
         let mut lifetimes = Lifetimes::default();
-        lifetimes.acknowledged(calls, found);
-        let seen = lifetimes.listed(calls, found);
-        lifetimes.updated(calls, &seen, found);
-        lifetimes.removed(calls, found);
+        lifetimes.add_acknowledged(calls, found);
+        let seen = lifetimes.add_listed(calls, found);
+        lifetimes.add_updates(calls, &seen, found);
+        lifetimes.add_removals(calls, found);
         lifetimes
     }
 
@@ -51,11 +53,12 @@ impl<'a> Lifetimes<'a> {
 
     fn begin(&mut self, id: u64, is_learner: bool, assigned: Assignment<'a>, removed: (u64, u64)) {
         self.positions.insert((id, assigned.urls), 0);
-        self.by_id.insert(id, Lifetime { is_learner, assigned: vec![assigned], removed });
+        self.by_id
+            .insert(id, Lifetime { is_learner, assigned: vec![assigned], promoted: None, removed });
     }
 
     /// Learners whose adds were acknowledged.
-    fn acknowledged(&mut self, calls: &'a [Call], found: &mut Findings) {
+    fn add_acknowledged(&mut self, calls: &'a [Call], found: &mut Findings) {
         for call in calls {
             let (Request::AddLearner { urls, .. }, Response::Added { id, .. }) =
                 (&call.request, &call.response)
@@ -72,15 +75,17 @@ impl<'a> Lifetimes<'a> {
     }
 
     /// Adds the members that appear only in lists. Returns all listed pairs of id and URLs.
-    fn listed(&mut self, calls: &'a [Call], found: &mut Findings) -> HashSet<(u64, &'a [String])> {
-        let mut requested: HashMap<&[String], (&Call, Option<u64>)> = HashMap::new();
+    fn add_listed(
+        &mut self,
+        calls: &'a [Call],
+        found: &mut Findings,
+    ) -> HashSet<(u64, &'a [String])> {
+        let mut requested: HashMap<&[String], Vec<&Call>> = HashMap::new();
         for call in calls {
             if let Request::AddLearner { urls, .. } | Request::UpdateMember { urls, .. } =
                 &call.request
             {
-                let id =
-                    if let Response::Added { id, .. } = call.response { Some(id) } else { None };
-                requested.insert(urls, (call, id));
+                requested.entry(urls).or_default().push(call);
             }
         }
         // Voters may be replaced, but their URLs never change.
@@ -102,15 +107,16 @@ impl<'a> Lifetimes<'a> {
         seen
     }
 
-    /// Checks that a listed member is a voter, or that a call requested its URLs for this id.
+    /// Checks that a listed member is a voter, or that a call requested its URLs for this id. An add with an
+    /// unknown outcome explains only one member, and is then taken out of `requested`.
     fn explain(
         &mut self,
         member: &'a Member,
-        requested: Option<&mut (&'a Call, Option<u64>)>,
+        requested: Option<&mut Vec<&'a Call>>,
         voters: &HashSet<&'a [String]>,
     ) -> Result<(), String> {
         let (id, urls) = (member.id, member.urls.as_slice());
-        let Some((call, got)) = requested else {
+        let Some(calls) = requested else {
             if !voters.contains(urls) {
                 return Err(format!("no client requested {urls:?}"));
             }
@@ -120,31 +126,60 @@ impl<'a> Lifetimes<'a> {
             self.begin(id, false, Assignment { urls, earliest: 0, latest: NEVER }, (0, NEVER));
             return Ok(());
         };
-        if call.outcome() == Outcome::Refused {
-            return Err(format!("refused yet done: {call}"));
-        }
-        match call.request {
-            Request::UpdateMember { id: other, .. } if other != id => {
-                Err(format!("it has the URLs of {other:x}: {urls:?}"))
+        let names_member = |call: &&Call| match (&call.request, &call.response) {
+            (Request::UpdateMember { id: named, .. }, _)
+            | (_, Response::Added { id: named, .. }) => {
+                *named == id && call.outcome() != Outcome::Refused
             }
-            Request::UpdateMember { .. } => Ok(()),
-            _ => match got.replace(id) {
-                Some(other) if other != id => {
-                    Err(format!("added twice, also as {other:x}: {call}"))
+            _ => false,
+        };
+        if calls.iter().any(names_member) {
+            return Ok(());
+        }
+        let is_unknown_add = |call: &Call| {
+            matches!(call.request, Request::AddLearner { .. }) && call.outcome() == Outcome::Unknown
+        };
+        let mut adds: Vec<usize> =
+            (0..calls.len()).filter(|at| is_unknown_add(calls[*at])).collect();
+        adds.sort_by_key(|at| calls[*at].began);
+        let (Some(&first), Some(&last)) = (adds.first(), adds.last()) else {
+            return Err(match calls.last() {
+                Some(call) if call.outcome() == Outcome::Refused => {
+                    format!("refused yet applied: {call}")
                 }
-                Some(_) => Ok(()),
-                None if self.by_id.contains_key(&id) => Err("it was added before".to_owned()),
-                None => {
-                    let assigned = Assignment { urls, earliest: micros(call.began), latest: NEVER };
-                    self.begin(id, true, assigned, (NEVER, NEVER));
-                    Ok(())
+                Some(Call { request: Request::UpdateMember { id: other, .. }, .. }) => {
+                    format!("it has the URLs of {other:x}: {urls:?}")
                 }
-            },
+                _ => format!("{urls:?} was added twice by one call"),
+            });
+        };
+        if self.by_id.contains_key(&id) {
+            return Err("it was added before".to_owned());
+        }
+        // Any of these adds may have made any such member, so the first one stays as the bound for all.
+        let earliest = micros(calls[first].began);
+        calls.remove(last);
+        self.begin(id, true, Assignment { urls, earliest, latest: NEVER }, (NEVER, NEVER));
+        Ok(())
+    }
+
+    /// Bounds each promotion by its first request and its first acknowledgement.
+    pub fn add_promotions(&mut self, calls: &[Call]) {
+        for call in calls.iter().filter(|call| call.outcome() != Outcome::Refused) {
+            let Request::PromoteMember { id } = call.request else { continue };
+            let Some(learner) = self.by_id.get_mut(&id).filter(|it| it.is_learner) else {
+                continue;
+            };
+            let (earliest, latest) = learner.promoted.get_or_insert((NEVER, NEVER));
+            *earliest = micros(call.began).min(*earliest);
+            if call.outcome() == Outcome::Done {
+                *latest = micros(call.ended).min(*latest);
+            }
         }
     }
 
     /// Adds the updates that were acknowledged or appear in a list.
-    fn updated(
+    fn add_updates(
         &mut self,
         calls: &'a [Call],
         seen: &HashSet<(u64, &'a [String])>,
@@ -172,7 +207,7 @@ impl<'a> Lifetimes<'a> {
     }
 
     /// Bounds each removal by the calls that requested or observed it.
-    fn removed(&mut self, calls: &'a [Call], found: &mut Findings) {
+    fn add_removals(&mut self, calls: &'a [Call], found: &mut Findings) {
         let mut done = HashSet::new();
         for call in calls {
             let (Request::RemoveMember { id }
@@ -184,7 +219,7 @@ impl<'a> Lifetimes<'a> {
             let removes = matches!(call.request, Request::RemoveMember { .. });
             let Some(lifetime) = self.by_id.get_mut(&id) else {
                 if removes && call.outcome() == Outcome::Done {
-                    found.add(format!("{id:x} was reupdated but never listed"), call);
+                    found.add(format!("{id:x} was removed but never listed"), call);
                 }
                 continue;
             };

@@ -1,4 +1,4 @@
-//! One sequence of membership changes explains all responses.
+//! Orders the membership changes and the lists.
 //!
 //! Every change and every list takes effect at one moment: during its call, or for a serializable list at any time
 //! before the response. A list that shows a member with some URLs lies between their assignment and the member's
@@ -6,110 +6,28 @@
 //! usually decide which; the few undecided cases are not checked.
 
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
 
 use super::lifetimes::Lifetimes;
 use super::order::{Conflict, Order};
+use super::{Findings, MAX_LEARNERS, NOT_FOUND, NOT_IN_SYNC, TAKEN, TOO_MANY, micros};
 use crate::{Call, Member, Outcome, Request, Response};
-
-/// The `--max-learners` that the cluster must run with.
-pub const MAX_LEARNERS: usize = 2;
-
-/// A gRPC code and its message.
-pub type Refusal = (i32, &'static str);
-
-pub const NOT_FOUND: Refusal = (5, "etcdserver: member not found");
-pub const TAKEN: Refusal = (9, "etcdserver: Peer URLs already exists");
-pub const TOO_MANY: Refusal = (9, "etcdserver: too many learner members in cluster");
-pub const NOT_IN_SYNC: Refusal =
-    (9, "etcdserver: can only promote a learner member which is in sync with leader");
-
-#[derive(Debug, Default, Clone, Copy)]
-pub struct Summary {
-    pub adds: usize,
-    pub updates: usize,
-    pub removals: usize,
-    pub refused: usize,
-    pub unknown: usize,
-    pub linearizable: usize,
-    pub serializable: usize,
-    pub puts: usize,
-    /// All learners and voters that ever existed.
-    pub members: usize,
-    /// Pairs of a member and a linearizable list that may lie either before or after its lifetime.
-    pub undecided: usize,
-}
-
-/// Distinct violations, each with the first call that shows it.
-#[derive(Debug, Default)]
-pub(super) struct Findings {
-    known: HashSet<String>,
-    messages: Vec<String>,
-}
-
-impl Findings {
-    pub fn add(&mut self, problem: String, call: &Call) {
-        if !self.known.contains(&problem) {
-            self.messages.push(format!("{problem}: {call}"));
-            self.known.insert(problem);
-        }
-    }
-}
-
-/// Checks the calls to a cluster with `members` voters.
-///
-/// # Errors
-///
-/// All violations.
-pub fn check(calls: &[Call], members: usize) -> Result<Summary, Vec<String>> {
-    let mut found = Findings::default();
-    for call in calls {
-        if let Some(problem) = call.list().and_then(check_list) {
-            found.add(problem, call);
-        }
-    }
-    let lifetimes = Lifetimes::of(calls, &mut found);
-    let mut summary = count(calls);
-    summary.members += lifetimes.by_id.len();
-    // Unexplained members cannot be ordered.
-    if found.messages.is_empty() {
-        let mut timeline = Timeline::of(calls, &lifetimes, &mut found);
-        match timeline.settle() {
-            Ok(()) => timeline.refusals(&mut found),
-            Err(conflict) => found.messages.push(conflict),
-        }
-        summary.undecided += timeline.linearizable_undecided();
-    }
-    check_final_lists(calls, members, &mut found);
-    if found.messages.is_empty() { Ok(summary) } else { Err(found.messages) }
-}
-
-/// Checks one list by itself.
-fn check_list(list: &[Member]) -> Option<String> {
-    if let Err(problem) = super::check_unique(list) {
-        return Some(problem);
-    }
-    if let Some(member) = list.iter().find(|member| member.learner && member.started) {
-        return Some(format!("learner {:x} has started", member.id));
-    }
-    let learners = list.iter().filter(|member| member.learner).count();
-    (learners > MAX_LEARNERS).then(|| format!("{learners} learners, {MAX_LEARNERS} are allowed"))
-}
 
 /// The event that a moment represents.
 enum Subject<'a> {
     Assignment(u64, &'a [String]),
+    Promotion(u64),
     Removal(u64),
     Call(&'a Call),
 }
 
-/// The moments of a member's URL assignments and of its removal.
+/// The moments of a member's URL assignments, promotion and removal.
 struct Moments {
     assigned: Vec<usize>,
+    promoted: Option<usize>,
     removed: usize,
 }
 
-struct Timeline<'a> {
+pub(super) struct Timeline<'a> {
     calls: &'a [Call],
     lifetimes: &'a Lifetimes<'a>,
     order: Order,
@@ -120,7 +38,11 @@ struct Timeline<'a> {
 }
 
 impl<'a> Timeline<'a> {
-    fn of(calls: &'a [Call], lifetimes: &'a Lifetimes<'a>, found: &mut Findings) -> Timeline<'a> {
+    pub(super) fn of(
+        calls: &'a [Call],
+        lifetimes: &'a Lifetimes<'a>,
+        found: &mut Findings,
+    ) -> Timeline<'a> {
         let mut timeline = Timeline {
             calls,
             lifetimes,
@@ -143,7 +65,10 @@ impl<'a> Timeline<'a> {
             for pair in [&assigned[..], &[removed]].concat().windows(2) {
                 timeline.order.before(pair[0], pair[1]);
             }
-            timeline.moments.insert(*id, Moments { assigned, removed });
+            let promoted = lifetime.promoted.map(|(earliest, latest)| {
+                timeline.moment(Subject::Promotion(*id), earliest, latest)
+            });
+            timeline.moments.insert(*id, Moments { assigned, promoted, removed });
         }
         for call in calls {
             match (call.list(), &call.response) {
@@ -162,6 +87,10 @@ impl<'a> Timeline<'a> {
         self.order.moment(earliest, latest)
     }
 
+    fn promotion(&self, id: u64) -> Option<usize> {
+        self.moments.get(&id)?.promoted
+    }
+
     fn list(&mut self, call: &'a Call, list: &[Member], found: &mut Findings) {
         let began = if call.is_serializable() { 0 } else { micros(call.began) };
         let moment = self.moment(Subject::Call(call), began, micros(call.ended));
@@ -174,11 +103,14 @@ impl<'a> Timeline<'a> {
                 found.add(format!("{id:x} was not given {urls:?}"), call);
                 continue;
             };
-            if lifetime.is_learner != *learner {
-                let problem = if lifetime.is_learner { "promoted" } else { "no voter any more" };
-                found.add(format!("{id:x} is {problem}"), call);
+            let Moments { assigned, promoted, removed } = &self.moments[id];
+            match (*promoted, *learner) {
+                (Some(promoted), true) => self.order.before(moment, promoted),
+                (Some(promoted), false) => self.order.before(promoted, moment),
+                (None, _) if *learner == lifetime.is_learner => {}
+                (None, true) => found.add(format!("{id:x} is no longer a voter"), call),
+                (None, false) => found.add(format!("{id:x} votes but was not promoted"), call),
             }
-            let Moments { assigned, removed } = &self.moments[id];
             self.order.before(assigned[position], moment);
             self.order.before(moment, *assigned.get(position + 1).unwrap_or(removed));
         }
@@ -188,6 +120,7 @@ impl<'a> Timeline<'a> {
             (Request::UpdateMember { id, urls }, _) => {
                 lifetimes.position(*id, urls).map(|position| self.moments[id].assigned[position])
             }
+            (Request::PromoteMember { id }, _) => self.promotion(*id),
             (Request::RemoveMember { id }, _) => Some(self.moments[id].removed),
             _ => None,
         };
@@ -206,7 +139,7 @@ impl<'a> Timeline<'a> {
     /// A promotion that is refused as not in sync proves that the learner existed.
     fn refused_promotion(&mut self, call: &'a Call) {
         let Request::PromoteMember { id } = call.request else { return };
-        if let Some(Moments { assigned, removed }) = self.moments.get(&id) {
+        if let Some(Moments { assigned, removed, .. }) = self.moments.get(&id) {
             let (assigned, removed) = (assigned[0], *removed);
             let moment = self.moment(Subject::Call(call), micros(call.began), micros(call.ended));
             self.order.before(assigned, moment);
@@ -215,13 +148,13 @@ impl<'a> Timeline<'a> {
     }
 
     /// Narrows all moments, and places each list before or after the lifetimes of the members that it omits.
-    fn settle(&mut self) -> Result<(), String> {
+    pub(super) fn settle(&mut self) -> Result<(), String> {
         loop {
             self.order.narrow().map_err(|conflict| self.explain(&conflict))?;
             let mut left = Vec::new();
             let mut decided = false;
             for (list, id) in std::mem::take(&mut self.undecided) {
-                let Moments { assigned, removed } = &self.moments[&id];
+                let Moments { assigned, removed, .. } = &self.moments[&id];
                 let (added, removed) = (assigned[0], *removed);
                 let (from, to) = (self.order.earliest(list), self.order.latest(list));
                 if to < self.order.earliest(added) || from > self.order.latest(removed) {
@@ -249,7 +182,7 @@ impl<'a> Timeline<'a> {
         }
     }
 
-    fn linearizable_undecided(&self) -> usize {
+    pub(super) fn linearizable_undecided(&self) -> usize {
         let linearizable = |(list, _): &&(usize, u64)| match self.of[*list] {
             Subject::Call(call) => !call.is_serializable(),
             _ => false,
@@ -260,6 +193,7 @@ impl<'a> Timeline<'a> {
     fn explain(&self, conflict: &Conflict) -> String {
         let describe = |moment: &usize| match &self.of[*moment] {
             Subject::Assignment(id, urls) => format!("{id:x} gets {urls:?}"),
+            Subject::Promotion(id) => format!("{id:x} is promoted"),
             Subject::Removal(id) => match self.lifetimes.by_id[id].removed {
                 (requested, known) if requested > known => {
                     format!("{id:x} is removed before any request")
@@ -284,7 +218,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Checks that each refusal has a reason, and that invalid changes were refused.
-    fn refusals(&self, found: &mut Findings) {
+    pub(super) fn refusals(&self, found: &mut Findings) {
         for call in self.calls {
             let refused = match &call.response {
                 Response::Rejected { code, text } => Some((*code, text.as_str())),
@@ -324,7 +258,7 @@ impl<'a> Timeline<'a> {
             (Request::PromoteMember { id }, Some(NOT_IN_SYNC)) if self.moments.contains_key(id) => {
                 Ok(())
             }
-            (Request::PromoteMember { .. }, None) => {
+            (Request::PromoteMember { id }, None) if self.promotion(*id).is_none() => {
                 Err("a learner that never started is promoted")
             }
             (
@@ -333,7 +267,7 @@ impl<'a> Timeline<'a> {
                 | Request::RemoveMember { id },
                 Some(NOT_FOUND),
             ) => match self.moments.get(id) {
-                Some(Moments { assigned, removed })
+                Some(Moments { assigned, removed, .. })
                     if self.order.latest(assigned[0]) <= began
                         && self.order.earliest(*removed) >= ended =>
                 {
@@ -345,49 +279,4 @@ impl<'a> Timeline<'a> {
             (_, Some(_)) => Err("refused for no reason"),
         }
     }
-}
-
-/// Checks that all members return the same final list.
-fn check_final_lists(calls: &[Call], members: usize, found: &mut Findings) {
-    let mut lists: HashMap<usize, (&Call, Vec<&Member>)> = HashMap::new();
-    for call in calls.iter().filter(|call| call.request == Request::FinalMembers) {
-        if let (Some(member), Some(list)) = (call.member, call.list()) {
-            let mut list: Vec<&Member> = list.iter().collect();
-            list.sort_unstable_by_key(|member| member.id);
-            lists.insert(member, (call, list));
-        }
-    }
-    for member in 0..members {
-        match (lists.get(&member), lists.get(&0)) {
-            (Some((call, list)), Some((_, first))) if list != first => {
-                found.add(format!("the final list of member 0 is {first:?}"), call);
-            }
-            (Some(_), _) => {}
-            (None, _) => found.messages.push(format!("member {member} returned no final list")),
-        }
-    }
-}
-
-fn count(calls: &[Call]) -> Summary {
-    let mut summary = Summary::default();
-    for call in calls {
-        let count = match (&call.request, call.outcome()) {
-            (_, Outcome::Refused) => &mut summary.refused,
-            (_, Outcome::Unknown) => &mut summary.unknown,
-            (Request::AddLearner { .. }, _) => &mut summary.adds,
-            (Request::UpdateMember { .. } | Request::PromoteMember { .. }, _) => {
-                &mut summary.updates
-            }
-            (Request::RemoveMember { .. }, _) => &mut summary.removals,
-            (Request::ListMembers { linearizable: true }, _) => &mut summary.linearizable,
-            (Request::ListMembers { .. } | Request::FinalMembers, _) => &mut summary.serializable,
-            _ => &mut summary.puts,
-        };
-        *count += 1;
-    }
-    summary
-}
-
-pub(super) fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
