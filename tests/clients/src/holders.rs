@@ -17,6 +17,7 @@ use etcd_client::{
     Client, Compare, CompareOp, Error, EventType, GetOptions, LeaderKey, ProclaimOptions,
     PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchOptions,
 };
+use holdfast_rules::agreement::check_history;
 use holdfast_rules::{
     Call, Change, History, Limits, Request, Response, Summary, Violation, Wait, WallClock, queue_of,
 };
@@ -39,6 +40,10 @@ pub const PREFIX: &str = "h/";
 pub const QUEUES: &str = "h/q/";
 /// The holders of `NAME` make fenced writes to `h/g/NAME`.
 const FENCED: &str = "h/g/";
+
+/// Two election timeouts, plus one second. A wake-up takes milliseconds, but a busy machine can delay it.
+pub const LIMITS: Limits =
+    Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The TTL in seconds of leases that are never renewed and must outlast the run. [`renewing`] has short leases.
 const TTL: i64 = 600;
@@ -273,7 +278,6 @@ impl Crowd {
         mut self,
         cluster: &Addresses,
         faults: Vec<(Instant, Instant)>,
-        limits: Limits,
     ) -> Recorded {
         let run = self.run.clone();
         let calls = self.stop().await;
@@ -289,12 +293,16 @@ impl Crowd {
         let changes = std::mem::take(&mut *run.changes.lock().expect("not poisoned"));
         for member in 0..cluster.size() {
             let theirs = witness(&mut cluster.client(member).await, PREFIX, last).await;
-            assert!(changes == theirs, "member {member} reports another history than the witness");
+            check_history(member, &theirs, &changes).expect("all members agree");
         }
         let seen = std::mem::take(&mut *run.seen.lock().expect("not poisoned"));
         let faults =
             faults.into_iter().map(|(from, to)| (since_origin(from), since_origin(to))).collect();
-        Recorded { calls, changes, clock: WallClock { end: seen[&last], seen, faults, limits } }
+        Recorded {
+            calls,
+            changes,
+            clock: WallClock { end: seen[&last], seen, faults, limits: LIMITS },
+        }
     }
 }
 

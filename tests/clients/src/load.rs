@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use holdfast_rules::agreement::check_history;
 use holdfast_rules::transactions::{Summary, amount, check_counter};
 use holdfast_rules::{Call, Change, History, Request, Response, Violation};
 use tokio::task::JoinHandle;
@@ -255,7 +256,7 @@ impl Load {
         for member in 1..cluster.size() {
             let mut other = cluster.client(member).await;
             let theirs = witness(&mut other, PREFIX, last).await;
-            assert!(history == theirs, "members 0 and {member} report different histories");
+            check_history(member, &theirs, &history).expect("all members agree");
         }
         let calls = self.recorder.calls.lock().expect("not poisoned");
         let (summary, violations) = check(&calls, &history);

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use holdfast_rules::agreement::check_history;
 use holdfast_rules::watches::{Interest, Note, Record, Summary, Witness};
 use holdfast_rules::{Call, History, Request, Response};
 use rand::rngs::StdRng;
@@ -90,8 +91,8 @@ impl Recorded {
     pub fn check(&self) -> Result<Summary, String> {
         let events: Vec<_> = self.witnesses.iter().map(Record::events).collect();
         let witness = Witness::new(&events[0]).map_err(|violation| violation.to_string())?;
-        if let Some(member) = events.iter().position(|theirs| *theirs != events[0]) {
-            return Err(format!("members 0 and {member} report different histories"));
+        for (member, reported) in events.iter().enumerate().skip(1) {
+            check_history(member, reported, &events[0])?;
         }
         let changes: Vec<_> = events[0].iter().map(|event| event.change.clone()).collect();
         let history = History::new(&self.puts, &changes).with_untracked(|change| change.deleted);

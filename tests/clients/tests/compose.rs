@@ -10,12 +10,9 @@ use holdfast_client_tests::check::{SOON, eventually, report, within};
 use holdfast_client_tests::compose::{Compose, Fault};
 use holdfast_client_tests::holders::{Crowd, METHODS};
 use holdfast_client_tests::load::Load;
-use holdfast_rules::{Limits, Rule};
+use holdfast_rules::Rule;
 
 const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
-
-/// As in `lock_histories.rs`.
-const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The server's request timeout with default flags: 5 s plus two election timeouts.
 const OPEN_CALLS: Duration = Duration::from_secs(7);
@@ -94,7 +91,7 @@ async fn locks_and_elections_keep_their_promises_while_containers_fail() {
             crowd.grants(goal).await;
         }
     }
-    let history = crowd.finish(&compose.addresses, faults, LIMITS).await;
+    let history = crowd.finish(&compose.addresses, faults).await;
     let (summary, mut broken) = history.check();
     // A disconnected member does not notice that a client has cancelled. It may apply the request after it
     // reconnects, and the key then stays until its lease ends.

@@ -13,10 +13,7 @@ use std::time::{Duration, Instant};
 use holdfast_client_tests::check::{report, spread};
 use holdfast_client_tests::holders::{Crowd, METHODS};
 use holdfast_client_tests::{Cluster, target_is_etcd};
-use holdfast_rules::{Limits, Rule};
-
-/// Two election timeouts, plus one second. A wake-up takes milliseconds, but a busy machine can delay it.
-const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
+use holdfast_rules::Rule;
 
 /// The known defects of etcd: it elects candidates whose lease has ended, does not notify such waiters, leaves keys
 /// of cancelled calls, and deletes keys of retried calls.
@@ -57,7 +54,7 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     crowd.grants(goal).await;
     let took = began.elapsed();
     let run = crowd.run.clone();
-    let history = crowd.finish(&cluster, faults, LIMITS).await;
+    let history = crowd.finish(&cluster, faults).await;
     let (summary, broken) = history.check();
 
     let swept = run.swept.load(Ordering::Relaxed);

@@ -19,7 +19,6 @@ use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
 use holdfast_client_tests::program::{next_release, program, released};
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
-use holdfast_rules::Limits;
 use serde_json::Value;
 use tokio::task::block_in_place;
 
@@ -37,9 +36,6 @@ const CLIENTS: usize = 16;
 const NAMES: usize = 4;
 /// Clients that are programs of the released version.
 const COMMANDS: usize = 2;
-
-/// As in `lock_histories.rs`.
-const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The timeout of a command that does not wait for a lock.
 const COMMAND: Duration = Duration::from_secs(60);
@@ -195,7 +191,7 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
 
     let summary = load.finish(cluster).await;
     report(&format!("{summary:?}"));
-    let history = crowd.finish(cluster, replaced, LIMITS).await;
+    let history = crowd.finish(cluster, replaced).await;
     let (summary, broken) = history.check();
     assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
     assert!(

@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use holdfast_client_tests::moment;
+use holdfast_rules::agreement::KvHash;
 use holdfast_rules::watches::Record;
 use holdfast_rules::{Call, Change, Outcome, Request};
 use serde::de::DeserializeOwned;
@@ -172,22 +173,16 @@ pub enum What {
     /// `None` for no answer.
     Hashes {
         revision: i64,
-        hashes: Vec<Option<(u32, i64)>>,
+        hashes: Vec<Option<KvHash>>,
     },
     /// The faults are over and the clients stop.
     Over,
 }
 
 /// Whether all members returned a hash with the same compaction revision. Other hashes differ legitimately.
-pub fn comparable(hashes: &[Option<(u32, i64)>]) -> bool {
-    let compacted = |hash: &Option<(u32, i64)>| hash.map(|(_, compacted)| compacted);
+pub fn comparable(hashes: &[Option<KvHash>]) -> bool {
+    let compacted = |hash: &Option<KvHash>| hash.map(|(_, compacted)| compacted);
     hashes.iter().all(|hash| hash.is_some() && compacted(hash) == compacted(&hashes[0]))
-}
-
-/// Whether two members have different hashes with the same compaction revision.
-pub fn apart(hashes: &[Option<(u32, i64)>]) -> bool {
-    let witnessed: Vec<(u32, i64)> = hashes.iter().copied().flatten().collect();
-    witnessed.iter().any(|a| witnessed.iter().any(|b| a.1 == b.1 && a.0 != b.0))
 }
 
 /// The nemesis log, written as events happen.

@@ -3,25 +3,23 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use holdfast_client_tests::moment::since_origin;
 use holdfast_client_tests::{holders, load, watchers};
+use holdfast_rules::agreement::hashes_diverge;
 use holdfast_rules::membership::{self, Assumptions};
 use holdfast_rules::transactions::check_balances;
-use holdfast_rules::{Call, History, Limits, Outcome, Summary, Violation, WallClock};
+use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup, Workload};
-use crate::record::{Deed, Line, What, apart, calls, changes, comparable, faults, millis, seen};
+use crate::record::{Deed, Line, What, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Use, growth, uses};
 use crate::workloads::{lease, member, txn};
 
 /// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";
-
-/// Two election timeouts, plus one second.
-const LIMITS: Limits = Limits { wake_up: Duration::from_secs(3), clean_up: Duration::from_secs(3) };
 
 /// The promise is two seconds; the rest is for a machine that is busy with the run itself.
 const CAUGHT_UP_MS: u64 = 8000;
@@ -234,7 +232,7 @@ impl Judge<'_> {
                     seconds(deed.at)
                 )),
                 What::Hashes { revision, hashes } => {
-                    if apart(hashes) {
+                    if hashes_diverge(hashes.iter().flatten().copied()) {
                         self.violations
                             .push(format!("members differ at revision {revision}: {hashes:?}"));
                     } else if !comparable(hashes) {
@@ -342,7 +340,7 @@ impl Judge<'_> {
         WallClock {
             seen: seen(self.lines),
             faults: faults.map(|(_, from, to)| (since_origin(from), since_origin(to))).collect(),
-            limits: LIMITS,
+            limits: holders::LIMITS,
             end: since_origin(self.deeds.last().expect("the setup is recorded").at),
         }
     }

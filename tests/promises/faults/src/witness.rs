@@ -12,6 +12,7 @@ use holdfast_client_tests::addresses::Addresses;
 use holdfast_client_tests::wire::Wire;
 use holdfast_client_tests::{history, moment};
 use holdfast_rules::Change;
+use holdfast_rules::revisions::check_no_gaps;
 use holdfast_rules::watches::Interest;
 use serde::{Deserialize, Serialize};
 
@@ -108,15 +109,8 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
     let mut lines = Vec::new();
     let revisions: std::collections::BTreeSet<i64> =
         witnessed.iter().flat_map(|t| t.range(..=last).map(|(revision, _)| *revision)).collect();
-    // The store begins at revision 1, with nothing in it.
-    let mut before = 1;
-    for revision in revisions.iter().copied().chain([last + 1]) {
-        if revision > before + 1 {
-            let what =
-                format!("no member reports the revisions after {before} and before {revision}");
-            lines.push(Line::Failed { what });
-        }
-        before = revision;
+    if let Err(gap) = check_no_gaps(revisions.iter().copied().chain([last + 1])) {
+        lines.push(Line::Failed { what: gap.to_string() });
     }
     for revision in revisions {
         let mut reports: Vec<Option<(Vec<Change>, u64)>> =

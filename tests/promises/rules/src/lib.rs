@@ -5,6 +5,7 @@
 //!
 //! | module | promise |
 //! | --- | --- |
+//! | [`agreement`] | all members report the same history |
 //! | [`revisions`] | revisions form one sequence that respects real time, and reads match it |
 //! | [`transactions`] | a write is applied at most once, atomically, and only if its compares hold |
 //! | [`locks`] | one holder at a time, in queue order, until it releases the lock or its lease ends |
@@ -18,6 +19,7 @@
 //! Responses carry revisions, so the safety rules are exact and need no search. The rules about time take their
 //! deadlines from an [`Environment`]. All times are durations since the start of the run.
 
+pub mod agreement;
 mod call;
 pub mod elections;
 mod environment;

@@ -16,11 +16,13 @@ pub(crate) fn check(history: &History, found: &mut Vec<Violation>) {
 }
 
 /// Checks that a witness of the whole key space has every revision, in order.
-pub fn check_no_gaps(changes: &[Change]) -> Result<(), Violation> {
+pub fn check_no_gaps(revisions: impl IntoIterator<Item = i64>) -> Result<(), Violation> {
     // An empty store is at revision 1.
-    for (expected, group) in (2..).zip(changes.chunk_by(|a, b| a.revision == b.revision)) {
-        if group[0].revision != expected {
-            return Err(Rule::Sequence.violated(format!("expected revision {expected}: {group:?}")));
+    for (expected, found) in (2..).zip(revisions) {
+        if found != expected {
+            return Err(
+                Rule::Sequence.violated(format!("expected revision {expected}, found {found}"))
+            );
         }
     }
     Ok(())

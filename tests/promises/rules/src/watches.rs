@@ -118,7 +118,8 @@ impl Witness {
     ///
     /// If a revision is missing or repeated, or a change does not follow from the previous state of its key.
     pub fn from_changes(changes: &[Change]) -> Result<Witness, Violation> {
-        revisions::check_no_gaps(changes)?;
+        let groups = changes.chunk_by(|a, b| a.revision == b.revision);
+        revisions::check_no_gaps(groups.map(|group| group[0].revision))?;
         revisions::check_sequence(changes)?;
         let mut revisions: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
         let mut latest: HashMap<&str, &Change> = HashMap::new();

@@ -1,5 +1,6 @@
 //! Tests of the rules: a correct history passes, and each defect injected into it is found.
 
+mod agreement;
 mod keys;
 mod leases;
 mod locks;

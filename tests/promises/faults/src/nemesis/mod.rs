@@ -32,6 +32,7 @@ mod upgrade;
 
 use std::time::Duration;
 
+use holdfast_rules::agreement::{KvHash, hashes_diverge};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -43,7 +44,7 @@ use crate::cell::{Fault, Setup};
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::net::Net;
-use crate::record::{Deeds, What, apart, comparable, millis};
+use crate::record::{Deeds, What, comparable, millis};
 use crate::witness::Witnesses;
 
 /// How long a fault lasts at least, in milliseconds.
@@ -363,14 +364,14 @@ impl<'a> Nemesis<'a> {
         loop {
             let (revision, hashes) = self.ask_for_hashes().await;
             let late = tokio::time::Instant::now() > deadline;
-            if comparable(&hashes) || apart(&hashes) || late {
+            if comparable(&hashes) || hashes_diverge(hashes.iter().flatten().copied()) || late {
                 return self.deeds.note(What::Hashes { revision, hashes });
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    async fn ask_for_hashes(&self) -> (i64, Vec<Option<(u32, i64)>>) {
+    async fn ask_for_hashes(&self) -> (i64, Vec<Option<KvHash>>) {
         let read = self.members.client(0).await;
         let mut read = read.kv_client();
         let Ok(Ok(answer)) = tokio::time::timeout(RECOVERY / 10, read.get("hash", None)).await
