@@ -90,8 +90,8 @@ impl Cluster {
         let mut cluster = Cluster { members: Vec::new(), _dir: dir };
         for (n, (client, peer)) in (1..).zip(ports) {
             let name = format!("m{n}");
-            let client_url = format!("http://127.0.0.1:{}", client.number());
-            let peer_url = format!("http://127.0.0.1:{}", peer.number());
+            let client_url = client.url();
+            let peer_url = peer.url();
             let folder = cluster._dir.path();
             let log = folder.join(format!("{name}.log"));
             let output = File::create(&log).expect("a log can be made");

@@ -138,7 +138,7 @@ async fn tls_mistakes_get_a_hint() {
     let port = Port::reserve();
     let at = format!("127.0.0.1:{}", port.number());
     let (url, peer) = (format!("https://{at}"), Port::reserve());
-    let peer = format!("http://127.0.0.1:{}", peer.number());
+    let peer = peer.url();
     let dir = TempDir::new().expect("a folder");
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));

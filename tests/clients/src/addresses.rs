@@ -42,6 +42,11 @@ impl Addresses {
         self.urls[member].clone()
     }
 
+    /// The client URLs of all members.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.urls.clone()
+    }
+
     /// A client that talks to this member and no other.
     pub async fn client(&self, member: usize) -> Client {
         connect(&self.urls[member]).await
@@ -67,14 +72,25 @@ impl Addresses {
         tokio::time::timeout(Duration::from_secs(1), read).await.unwrap_or(false)
     }
 
-    /// The value of a metric without labels, as a member shows it.
-    pub async fn metric(&self, member: usize, name: &str) -> Option<f64> {
+    /// The Raft term of a member, which must respond.
+    pub async fn term(&self, member: usize) -> u64 {
+        self.client(member).await.status().await.expect("a status").raft_term()
+    }
+
+    /// A member's response to `GET /metrics`.
+    pub async fn metrics(&self, member: usize) -> Option<String> {
         let address = self.urls[member].strip_prefix("http://").expect("plain HTTP");
         let mut stream = TcpStream::connect(address).await.ok()?;
-        let ask = b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+        let ask = b"GET /metrics HTTP/1.0\r\nhost: x\r\nconnection: close\r\n\r\n";
         stream.write_all(ask).await.ok()?;
         let mut page = String::new();
         stream.read_to_string(&mut page).await.ok()?;
+        Some(page)
+    }
+
+    /// The value of a member's metric without labels.
+    pub async fn metric(&self, member: usize, name: &str) -> Option<f64> {
+        let page = self.metrics(member).await?;
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
         line.trim().parse().ok()
     }

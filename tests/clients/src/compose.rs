@@ -43,8 +43,7 @@ impl Compose {
     pub async fn up() -> Compose {
         let context = context();
         let ports: Vec<Port> = MEMBERS.iter().map(|_| Port::reserve()).collect();
-        let url = |port: &Port| format!("http://127.0.0.1:{}", port.number());
-        let addresses = Addresses::new(ports.iter().map(url).collect());
+        let addresses = Addresses::new(ports.iter().map(Port::url).collect());
         let project = format!("holdfast-test-{}", ports[0].number());
         let compose = Compose { addresses, project, context, ports };
         compose.compose(&["up", "--detach", "--build"]);

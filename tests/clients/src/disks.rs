@@ -5,9 +5,8 @@
 //! takes root and loop mounts: where there are none, [`Disk::available`] says so and why.
 
 use std::cell::Cell;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::OnceLock;
 
 use rustix::ioctl::{Setter, ioctl};
@@ -15,6 +14,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use crate::check::{SOON, eventually_now, report};
 use crate::process::Cluster;
+use crate::shell::run;
 
 /// The size of a disk: enough for any member. The file is sparse, so only written data takes space.
 const DISK_MIB: u64 = 1024;
@@ -208,22 +208,6 @@ fn own_mounts() -> Result<(), String> {
     Ok(())
 }
 
-/// Runs a program to completion. The error contains its standard error.
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    match output {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            Err(format!("{program}: {said}"))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(format!("{program} is not installed"))
-        }
-        Err(error) => Err(format!("{program}: {error}")),
-    }
-}
-
 /// A cluster whose members have a disk each.
 #[derive(Debug)]
 pub struct Machines {
@@ -239,12 +223,7 @@ impl Machines {
         let cluster = Cluster::prepare(size, &[]);
         let disks = (0..size).map(|member| Disk::new(&cluster.data_dir(member))).collect();
         let mut machines = Machines { cluster, disks, cuts: 0, losses: 0 };
-        for member in 0..size {
-            machines.cluster.spawn(member);
-        }
-        for member in 0..size {
-            machines.cluster.serving(member).await;
-        }
+        machines.cluster.start_all().await;
         machines
     }
 

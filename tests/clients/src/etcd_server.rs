@@ -30,8 +30,7 @@ impl Etcd {
     /// If a program does not run, or the snapshot is refused.
     pub fn start(program: &Path, dir: &Path, restored_from: &[&str]) -> Etcd {
         let ports = [Port::reserve(), Port::reserve()];
-        let url = |port: &Port| format!("http://127.0.0.1:{}", port.number());
-        let (client, peer) = (url(&ports[0]), url(&ports[1]));
+        let (client, peer) = (ports[0].url(), ports[1].url());
         let data = dir.join("etcd-data");
         let member = [
             "--data-dir".to_owned(),

@@ -40,7 +40,7 @@ impl Etcdctl {
 
     /// For all members of a cluster.
     pub fn all(cluster: &Cluster) -> Etcdctl {
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         Etcdctl { endpoints: endpoints.join(",") }
     }
 
@@ -172,12 +172,6 @@ impl Running {
         if let Ok(line) = self.lines.recv_timeout(time) {
             panic!("expected silence, got {line:?}");
         }
-    }
-
-    /// Writes `text` to its standard input and closes it.
-    pub fn finish_input(&mut self, text: &str) {
-        let mut stdin = self.stdin.take().expect("the input is closed once");
-        stdin.write_all(text.as_bytes()).expect("it reads its input");
     }
 
     /// Sends SIGINT, as a user's Ctrl-C does, and gives its exit code.

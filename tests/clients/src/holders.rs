@@ -213,7 +213,7 @@ impl Crowd {
     ) -> Crowd {
         // Fixes the origin before the first call or fault begins.
         moment::origin();
-        let endpoints = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let run = Arc::new(Run {
             endpoints,
             names,

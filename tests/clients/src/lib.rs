@@ -11,6 +11,7 @@
 //! target. No test is skipped.
 
 pub mod addresses;
+pub mod calls;
 pub mod certificates;
 pub mod check;
 pub mod compose;
@@ -30,6 +31,8 @@ pub mod program;
 pub mod raw;
 pub mod recording;
 pub mod remains;
+pub mod shell;
+pub mod variables;
 pub mod watchers;
 pub mod wire;
 

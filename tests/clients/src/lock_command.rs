@@ -20,7 +20,7 @@ pub struct LockCommand {
 impl LockCommand {
     /// Runs `program` with these arguments, such as `lock NAME`, against all members.
     pub fn start(program: &Path, cluster: &Addresses, arguments: &[&str]) -> LockCommand {
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let mut child = command(program)
             .args(arguments)
             .args(["--endpoints", &endpoints.join(",")])

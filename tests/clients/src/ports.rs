@@ -61,6 +61,11 @@ impl Port {
         self.number
     }
 
+    /// The HTTP URL of the port.
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.number)
+    }
+
     fn try_reserve(number: u16) -> Option<Port> {
         let dir = std::env::temp_dir().join("holdfast-test-ports");
         std::fs::create_dir_all(&dir).expect("the temporary directory is writable");

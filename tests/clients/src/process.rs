@@ -4,7 +4,6 @@
 //! and writes what it prints to a file there. A test that fails gets the end of each of these files
 //! printed; one that passes leaves nothing behind.
 
-use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read;
@@ -74,6 +73,13 @@ impl Cluster {
         Cluster::start_with(size, &[]).await
     }
 
+    /// Starts a cluster of one member, and returns it with a client.
+    pub async fn single() -> (Cluster, etcd_client::Client) {
+        let cluster = Cluster::start(1).await;
+        let client = cluster.client(0).await;
+        (cluster, client)
+    }
+
     /// As [`Cluster::start`], with further flags for each member.
     pub async fn start_with(size: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(size, flags);
@@ -111,8 +117,8 @@ impl Cluster {
             .zip(ports)
             .map(|(name, (client, peer))| {
                 let data = dir.path().join(&name);
-                let client_url = format!("http://127.0.0.1:{}", client.number());
-                let peer_url = format!("http://127.0.0.1:{}", peer.number());
+                let client_url = client.url();
+                let peer_url = peer.url();
                 let mut arguments = Vec::new();
                 for (flag, value) in [
                     ("name", name.as_str()),
@@ -133,7 +139,7 @@ impl Cluster {
                 Member { name, program, client, peer, arguments, environment, log, child: None }
             })
             .collect();
-        let url = |member: &Member| format!("http://127.0.0.1:{}", member.client.number());
+        let url = |member: &Member| member.client.url();
         let addresses = Addresses::new(members.iter().map(url).collect());
         let watchdog = Watchdog::start();
         Cluster { addresses, members, dir, watchdog, _places: places }
@@ -144,8 +150,8 @@ impl Cluster {
     pub fn prepare_another(&mut self, flags: &[&str]) -> usize {
         let name = format!("m{}", self.members.len() + 1);
         let (client, peer) = (Port::reserve(), Port::reserve());
-        let client_url = format!("http://127.0.0.1:{}", client.number());
-        let peer_url = format!("http://127.0.0.1:{}", peer.number());
+        let client_url = client.url();
+        let peer_url = peer.url();
         let data = self.dir.path().join(&name);
         let mut arguments = Vec::new();
         for (flag, value) in [
@@ -393,15 +399,7 @@ impl Cluster {
         let pid = Pid::from_child(&child);
         self.watchdog.release(&child);
         kill_process(pid, Signal::TERM).expect("a child can be signalled");
-        let exited = tokio::time::timeout(limit, async {
-            loop {
-                if let Some(status) = child.try_wait().expect("a child can be waited for") {
-                    return status;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        let exited = tokio::time::timeout(limit, wait_for(&mut child)).await;
         match exited {
             Ok(status) => exit_of(status),
             Err(_) => {
@@ -420,15 +418,9 @@ impl Cluster {
     fn print_logs(&self) {
         for member in &self.members {
             let text = std::fs::read_to_string(&member.log).unwrap_or_default();
-            let mut end: VecDeque<&str> = VecDeque::new();
-            for line in text.lines() {
-                if end.len() == LOG_LINES {
-                    end.pop_front();
-                }
-                end.push_back(line);
-            }
+            let lines: Vec<&str> = text.lines().collect();
             eprintln!("--- the end of what {} printed:", member.name);
-            for line in end {
+            for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
                 eprintln!("{line}");
             }
         }
@@ -490,21 +482,22 @@ pub async fn run_program_to_end(
     };
     let stdout = drain(Box::new(child.stdout.take().expect("piped")));
     let stderr = drain(Box::new(child.stderr.take().expect("piped")));
-    let ended = tokio::time::timeout(limit, async {
-        loop {
-            if let Some(status) = child.try_wait().expect("a child can be waited for") {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let ended = tokio::time::timeout(limit, wait_for(&mut child)).await;
     if ended.is_err() {
         child.kill().expect("a child can be killed");
         child.wait().expect("a child can be waited for");
     }
     let (stdout, stderr) = (stdout.join().expect("no panic"), stderr.join().expect("no panic"));
     ended.ok().map(|status| Finished { exit: exit_of(status), stdout, stderr })
+}
+
+async fn wait_for(child: &mut Child) -> std::process::ExitStatus {
+    loop {
+        if let Some(status) = child.try_wait().expect("a child can be waited for") {
+            return status;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 fn exit_of(status: std::process::ExitStatus) -> Exit {

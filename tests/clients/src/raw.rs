@@ -10,12 +10,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
-/// Only the fields that tests look at; a decoder passes over the others.
-#[derive(Clone, PartialEq, Message)]
-pub struct Header {
-    #[prost(int64, tag = "3")]
-    pub revision: i64,
-}
+use crate::wire::Header;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct LockRequest {
@@ -43,24 +38,6 @@ pub struct UnlockRequest {
 pub struct UnlockResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct PutRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    pub value: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct RangeRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-    #[prost(int32, tag = "5")]
-    pub sort_order: i32,
-    #[prost(int32, tag = "6")]
-    pub sort_target: i32,
 }
 
 /// Any response of which only success matters.

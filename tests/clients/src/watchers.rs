@@ -238,7 +238,7 @@ impl Run {
         let behind = cluster.size() + READERS;
         Arc::new(Run {
             seed,
-            endpoints: (0..cluster.size()).map(|m| cluster.endpoint(m)).collect(),
+            endpoints: cluster.endpoints(),
             next_value: AtomicU64::new(0),
             writes: Mutex::default(),
             stop_writing: AtomicBool::new(false),

@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use holdfast_client_tests::check::{Code, SOON, eventually, report, spread, within};
-use holdfast_client_tests::crowd::{Others, SERVED, many, size};
+use holdfast_client_tests::crowd::{Others, SERVED, many};
 use holdfast_client_tests::memory::{Growth, MIB, Resident};
 use holdfast_client_tests::raw::{self, KeepAliveRequest, KeepAliveResponse, RawConnection};
+use holdfast_client_tests::variables::size;
 use holdfast_client_tests::wire::{
     self, CompareVersion, DELETE, KeyValue, Op, RangeRequest, RequestOp, TxnRequest, WatchCall,
     WatchCancel, WatchCreate, WatchUnion, Wire,

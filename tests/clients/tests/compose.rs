@@ -10,6 +10,7 @@ use holdfast_client_tests::check::{SOON, eventually, report, within};
 use holdfast_client_tests::compose::{Compose, Fault};
 use holdfast_client_tests::holders::{Crowd, METHODS};
 use holdfast_client_tests::load::Load;
+use holdfast_client_tests::variables::seed;
 use holdfast_rules::Rule;
 
 const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
@@ -74,7 +75,7 @@ async fn registers_keep_their_history_while_containers_fail() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Docker and a static binary"]
 async fn locks_and_elections_keep_their_promises_while_containers_fail() {
-    let seed = rand::random();
+    let seed = seed();
     let compose = Compose::up().await;
     let crowd = Crowd::start(&compose.addresses, 24, 6, METHODS, seed);
     let (mut faults, mut kinds) = (Vec::new(), Vec::new());

@@ -18,6 +18,7 @@ use etcd_client::{Client, GetOptions, Txn, TxnOp};
 use holdfast_client_tests::check::report;
 use holdfast_client_tests::recording::{self, Operation, Recorded, now};
 use holdfast_client_tests::remains::{Disk, Survival};
+use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::{Cluster, Etcdctl, Exit, target_is_etcd};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -98,10 +99,7 @@ fn survival(dice: &mut StdRng) -> Survival {
 }
 
 fn dice() -> StdRng {
-    let seed = match std::env::var("SEED") {
-        Ok(seed) => seed.parse().expect("SEED is a number"),
-        Err(_) => rand::random::<u64>(),
-    };
+    let seed = seed();
     report(&format!("cuts and what survives them: SEED={seed}"));
     StdRng::seed_from_u64(seed)
 }

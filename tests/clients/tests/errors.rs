@@ -13,6 +13,7 @@ use holdfast_client_tests::check::{Code, SOON, refused, silent};
 use holdfast_client_tests::raw::{
     self, AnyResponse, KeepAliveRequest, KeepAliveResponse, RawConnection,
 };
+use holdfast_client_tests::wire::RangeRequest;
 use holdfast_client_tests::{Cluster, status_of, target_is_etcd, within};
 use prost::Message;
 
@@ -28,12 +29,6 @@ const NOT_ELECTED: &str = "election: not leader";
 /// A lease that was never granted.
 const UNKNOWN_LEASE: i64 = 0x1234_5678;
 
-async fn one_member() -> (Cluster, Client) {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client(0).await;
-    (cluster, client)
-}
-
 /// The store's revision, which a refused request must leave as it was.
 async fn revision(client: &mut Client) -> i64 {
     let answer = client.get("x", None).await.expect("a range");
@@ -42,7 +37,7 @@ async fn revision(client: &mut Client) -> i64 {
 
 #[tokio::test]
 async fn put() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let before = revision(&mut client).await;
     let options = PutOptions::new;
     refused(client.put("", "v", None).await, Code::InvalidArgument, NO_KEY);
@@ -68,7 +63,7 @@ async fn put() {
 
 #[tokio::test]
 async fn range_and_delete() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     refused(client.get("", None).await, Code::InvalidArgument, NO_KEY);
     let ranged = GetOptions::new().with_range("z");
     refused(client.get("", Some(ranged)).await, Code::InvalidArgument, NO_KEY);
@@ -89,8 +84,12 @@ async fn range_and_delete() {
 
     // etcd 3.5.30 treats an unknown order as NONE, and crashes on an unknown sort target.
     let channel = raw::channel(&cluster.endpoint(0)).await;
-    let range =
-        |sort_order, sort_target| raw::RangeRequest { key: b"k".to_vec(), sort_order, sort_target };
+    let range = |sort_order, sort_target| RangeRequest {
+        key: "k".into(),
+        sort_order,
+        sort_target,
+        ..Default::default()
+    };
     let call = async |request| {
         raw::unary::<_, AnyResponse>(&channel, "/etcdserverpb.KV/Range", request).await
     };
@@ -107,7 +106,7 @@ async fn range_and_delete() {
 
 #[tokio::test]
 async fn transaction() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     client.put("k", "v", None).await.expect("a put");
     let before = revision(&mut client).await;
     let put = |key: &str| TxnOp::put(key, "v", None);
@@ -182,7 +181,7 @@ async fn transaction() {
 
 #[tokio::test]
 async fn compaction() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     for value in ["1", "2", "3"] {
         client.put("k", value, None).await.expect("a put");
     }
@@ -212,7 +211,7 @@ async fn compaction() {
 
 #[tokio::test]
 async fn watch_creation() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let cases = [
         (WatchOptions::new().with_range("a"), "mvcc: watcher range is empty"),
         (WatchOptions::new().with_start_revision(-1), COMPACTED),
@@ -241,7 +240,7 @@ async fn watch_creation() {
 
 #[tokio::test]
 async fn lease() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     let answer = client.lease_grant(9_000_000_001, None).await;
     refused(answer, Code::OutOfRange, "etcdserver: too large lease TTL");
     let own = LeaseGrantOptions::new().with_id(77);
@@ -280,7 +279,7 @@ async fn lease() {
 
 #[tokio::test]
 async fn lock() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let options = LockOptions::new().with_lease(UNKNOWN_LEASE);
     refused(client.lock("name", Some(options)).await, Code::Unknown, NO_LEASE);
     refused(client.unlock("").await, Code::Unknown, NO_KEY);
@@ -298,7 +297,7 @@ async fn lock() {
 
 #[tokio::test]
 async fn a_lock_past_its_deadline_leaves_no_key() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     let (first, second) = (client.lease_grant(60, None).await, client.lease_grant(60, None).await);
     let (first, second) = (first.expect("a lease").id(), second.expect("a lease").id());
     client.lock("name", Some(LockOptions::new().with_lease(first))).await.expect("the lock");
@@ -325,7 +324,7 @@ async fn a_lock_past_its_deadline_leaves_no_key() {
 
 #[tokio::test]
 async fn election() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     refused(client.campaign("job", "v", UNKNOWN_LEASE).await, Code::Unknown, NO_LEASE);
     refused(client.leader("job").await, Code::Unknown, "election: no leader");
     let no_field = "\"leader\" field must be provided";
@@ -368,7 +367,7 @@ async fn election() {
 
 #[tokio::test]
 async fn unknown_services_and_methods() {
-    let (cluster, _client) = one_member().await;
+    let (cluster, _client) = Cluster::single().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let cases = [
         ("/etcdserverpb.KV/Nothing", "unknown method Nothing for service etcdserverpb.KV"),

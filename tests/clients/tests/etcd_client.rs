@@ -7,36 +7,21 @@ use etcd_client::{
     LockOptions, ProclaimOptions, PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp,
     TxnOpResponse, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
 };
-use holdfast_client_tests::check::{SOON, eventually, silent};
+use holdfast_client_tests::calls::{grant_lease, keys, wait_for_queue};
+use holdfast_client_tests::check::{SOON, silent};
 use holdfast_client_tests::{Cluster, within};
 
 /// How long a test waits to show that something does not happen.
 const A_WHILE: Duration = Duration::from_millis(300);
-
-async fn one_member() -> (Cluster, Client) {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client(0).await;
-    (cluster, client)
-}
 
 async fn put(client: &mut Client, key: &str, value: &str) -> i64 {
     let answer = client.put(key, value, None).await.expect("a put");
     answer.header().expect("a header").revision()
 }
 
-async fn keys(client: &mut Client, prefix: &str) -> Vec<String> {
-    let options = GetOptions::new().with_prefix().with_keys_only();
-    let answer = client.get(prefix, Some(options)).await.expect("a range");
-    answer.kvs().iter().map(|kv| kv.key_str().expect("text").to_owned()).collect()
-}
-
-async fn lease(client: &mut Client, ttl: i64) -> i64 {
-    client.lease_grant(ttl, None).await.expect("a lease").id()
-}
-
 #[tokio::test]
 async fn a_pair_carries_its_history() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let first = put(&mut client, "k", "a").await;
     let options = PutOptions::new().with_prev_key();
     let answer = client.put("k", "b", Some(options)).await.expect("a put");
@@ -62,7 +47,7 @@ async fn a_pair_carries_its_history() {
 
 #[tokio::test]
 async fn ranges_are_limited_sorted_and_filtered() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let mut revisions = Vec::new();
     for (key, value) in [("r/c", "2"), ("r/a", "3"), ("r/b", "1"), ("s", "0")] {
         revisions.push(put(&mut client, key, value).await);
@@ -90,7 +75,7 @@ async fn ranges_are_limited_sorted_and_filtered() {
 
 #[tokio::test]
 async fn a_transaction_takes_one_branch_in_one_revision() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "t/a", "1").await;
     let inner = Txn::new()
         .when([Compare::version("t/new", CompareOp::Equal, 0)])
@@ -132,7 +117,7 @@ async fn a_transaction_takes_one_branch_in_one_revision() {
 
 #[tokio::test]
 async fn a_lease_takes_its_keys_along_in_one_revision() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let granted = client.lease_grant(60, None).await.expect("a lease");
     assert!(granted.id() > 0 && granted.ttl() == 60);
     let id = granted.id();
@@ -140,7 +125,7 @@ async fn a_lease_takes_its_keys_along_in_one_revision() {
         let options = PutOptions::new().with_lease(id);
         client.put(key, "v", Some(options)).await.expect("a put");
     }
-    let other = lease(&mut client, 60).await;
+    let other = grant_lease(&mut client, 60).await;
     let options = PutOptions::new().with_lease(other);
     client.put("l/moved", "v", Some(options)).await.expect("a put");
     let before = put(&mut client, "l/detached", "v").await;
@@ -170,7 +155,7 @@ async fn a_lease_takes_its_keys_along_in_one_revision() {
 
 #[tokio::test]
 async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let kept = client.lease_grant(1, None).await.expect("a lease");
     let left_alone = client.lease_grant(1, None).await.expect("a lease").id();
     assert_eq!(kept.ttl(), 2, "raised to the smallest TTL");
@@ -238,7 +223,7 @@ async fn events(watch: &mut WatchStream, revisions: usize) -> Vec<Vec<Seen>> {
 
 #[tokio::test]
 async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "w/a", "1").await;
     put(&mut client, "w/a", "2").await;
     put(&mut client, "x", "not watched").await;
@@ -279,7 +264,7 @@ async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
 
 #[tokio::test]
 async fn filters_keep_puts_or_deletes_away() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "f", "1").await;
     client.delete("f", None).await.expect("a delete");
     put(&mut client, "f", "2").await;
@@ -297,7 +282,7 @@ async fn filters_keep_puts_or_deletes_away() {
 
 #[tokio::test]
 async fn progress_is_reported_when_asked_and_never_overtakes_events() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let mut watch = client.watch("p", None).await.expect("a watch");
     assert!(answer(&mut watch).await.created());
     put(&mut client, "p", "1").await;
@@ -323,7 +308,7 @@ async fn progress_is_reported_when_asked_and_never_overtakes_events() {
 
 #[tokio::test]
 async fn a_transaction_reaches_a_watch_in_one_answer() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let options = WatchOptions::new().with_prefix();
     let mut watch = client.watch("m/", Some(options)).await.expect("a watch");
     assert!(answer(&mut watch).await.created());
@@ -344,8 +329,8 @@ async fn locked(client: &mut Client, name: &str, lease: i64) -> (String, i64) {
 
 #[tokio::test]
 async fn a_lock_is_one_key_bound_to_its_lease() {
-    let (_cluster, mut client) = one_member().await;
-    let id = lease(&mut client, 60).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let id = grant_lease(&mut client, 60).await;
     let (key, revision) = locked(&mut client, "jobs", id).await;
     assert_eq!(key, format!("jobs/{id:x}"));
     let kv = client.get(key.as_str(), None).await.expect("a range").take_kvs().remove(0);
@@ -361,13 +346,13 @@ async fn a_lock_is_one_key_bound_to_its_lease() {
 
 #[tokio::test]
 async fn a_lock_passes_in_the_order_of_asking() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client, 60).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 60).await;
     let (mut held, _) = locked(&mut client, "fifo", holder).await;
     let (granted, mut grants) = tokio::sync::mpsc::unbounded_channel();
     for waiter in 0..5 {
         let (mut waiting, granted) = (client.clone(), granted.clone());
-        let id = lease(&mut client, 60).await;
+        let id = grant_lease(&mut client, 60).await;
         tokio::spawn(async move {
             let (key, revision) = locked(&mut waiting, "fifo", id).await;
             granted.send((waiter, key, revision)).expect("the test listens");
@@ -389,10 +374,10 @@ async fn a_lock_passes_in_the_order_of_asking() {
 
 #[tokio::test]
 async fn a_waiting_lock_that_is_cancelled_leaves_no_key() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client, 60).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 60).await;
     let (held, _) = locked(&mut client, "quit", holder).await;
-    let (first, second) = (lease(&mut client, 60).await, lease(&mut client, 60).await);
+    let (first, second) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let spawn = |id| {
         let mut client = client.clone();
         tokio::spawn(async move { locked(&mut client, "quit", id).await })
@@ -410,20 +395,12 @@ async fn a_waiting_lock_that_is_cancelled_leaves_no_key() {
     assert_eq!(key, format!("quit/{second:x}"));
 }
 
-async fn wait_for_queue(client: &Client, prefix: &str, length: usize) {
-    eventually(SOON, &format!("{length} keys under {prefix}"), || {
-        let mut client = client.clone();
-        async move { (keys(&mut client, prefix).await.len() == length).then_some(()) }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn a_lock_is_free_when_its_holders_lease_ends() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client, 2).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 2).await;
     locked(&mut client, "dies", holder).await;
-    let next = lease(&mut client, 60).await;
+    let next = grant_lease(&mut client, 60).await;
     let began = std::time::Instant::now();
     let waits = locked(&mut client, "dies", next);
     let (key, _) = within(SOON, "the next holder", waits).await;
@@ -433,8 +410,8 @@ async fn a_lock_is_free_when_its_holders_lease_ends() {
 
 #[tokio::test]
 async fn an_election_has_one_leader_at_a_time() {
-    let (_cluster, mut client) = one_member().await;
-    let (alice, bob) = (lease(&mut client, 60).await, lease(&mut client, 60).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (alice, bob) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let won = client.campaign("job", "alice", alice).await.expect("elected");
     let leader = won.leader().expect("a leader key").clone();
     assert_eq!(leader.name(), b"job");
@@ -476,8 +453,8 @@ async fn an_election_has_one_leader_at_a_time() {
 
 #[tokio::test]
 async fn a_candidate_that_gives_up_leaves_no_key() {
-    let (_cluster, mut client) = one_member().await;
-    let (alice, bob) = (lease(&mut client, 60).await, lease(&mut client, 60).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (alice, bob) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     client.campaign("give", "alice", alice).await.expect("elected");
     let mut candidate = client.clone();
     let waits = tokio::spawn(async move { candidate.campaign("give", "bob", bob).await });

@@ -28,7 +28,7 @@ impl Asking {
     fn of(cluster: &Cluster) -> Asking {
         let members = (0..cluster.size()).map(|m| Etcdctl::member(cluster, m)).collect();
         let (all, dir) = (Etcdctl::all(cluster), cluster.dir().to_owned());
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         Asking { members, all, endpoints: endpoints.join(","), turn: Cell::new(0), dir }
     }
 

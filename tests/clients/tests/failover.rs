@@ -9,10 +9,6 @@ use holdfast_client_tests::{Cluster, target_is_etcd, within};
 /// Writes before each fault.
 const WRITES: usize = 100;
 
-async fn term(cluster: &Cluster, member: usize) -> u64 {
-    cluster.client(member).await.status().await.expect("a status").raft_term()
-}
-
 /// The kernel closes a dead leader's connections, so no member has to wait for a timeout. Both
 /// followers notice at the same time, and one of them becomes leader.
 #[tokio::test]
@@ -33,13 +29,13 @@ async fn a_killed_leader_is_succeeded_before_any_timeout() {
         load.flows(WRITES).await;
         let leader = cluster.leader().await;
         let others = cluster.others(leader);
-        let before = term(&cluster, others[0]).await;
+        let before = cluster.term(others[0]).await;
         let at_kill = Instant::now();
         cluster.kill(leader);
         let killed = Instant::now();
         let time = load.time_to_next_write(&cluster, &others, killed);
         times.push(within(TIMEOUT, "a write without the old leader", time).await);
-        assert!(term(&cluster, others[0]).await > before, "the kill changed nothing");
+        assert!(cluster.term(others[0]).await > before, "the kill changed nothing");
         load.flows(WRITES).await;
         hung.push(load.longest_open_at(&others, at_kill));
         cluster.restart(leader).await;
@@ -60,14 +56,14 @@ async fn a_paused_leader_is_replaced_only_after_a_timeout() {
     load.flows(WRITES).await;
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
-    let before = term(&cluster, others[0]).await;
+    let before = cluster.term(others[0]).await;
     cluster.pause(leader);
     let stopped = Instant::now();
     let time = load.time_to_next_write(&cluster, &others, stopped);
     let time = within(AFTER_ELECTION, "a write without the old leader", time).await;
     report(&format!("leader stopped, time to the next acknowledged write: {time:?}"));
     assert!(time > PATIENCE, "succeeded after {time:?}");
-    assert!(term(&cluster, others[0]).await > before, "the old leader has gone on");
+    assert!(cluster.term(others[0]).await > before, "the old leader has gone on");
     cluster.resume(leader);
     cluster.serving(leader).await;
     load.flows(WRITES).await;

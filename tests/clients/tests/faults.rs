@@ -5,12 +5,13 @@
 
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, GetOptions, LockOptions, ProclaimOptions, PutOptions};
+use etcd_client::{Client, LockOptions, ProclaimOptions, PutOptions};
 use holdfast_client_tests::addresses::connect;
+use holdfast_client_tests::calls::{grant_lease, keys, wait_for_queue};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, report, silent, spread};
-use holdfast_client_tests::crowd::size;
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::process::Exit;
+use holdfast_client_tests::variables::size;
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
 
 /// Much longer than promised; it only distinguishes slow from broken on a busy machine.
@@ -19,34 +20,9 @@ const SERVICE_IS_BACK: Duration = Duration::from_secs(10);
 /// Writes between two kills. With fewer, the run would not have tested anything.
 const WRITES_PER_ROUND: usize = 100;
 
-async fn term(client: &mut Client) -> u64 {
-    client.status().await.expect("a status").raft_term()
-}
-
-async fn lease(client: &mut Client) -> i64 {
-    client.lease_grant(120, None).await.expect("a lease").id()
-}
-
-async fn queue(client: &mut Client, prefix: &str) -> Vec<String> {
-    let options = GetOptions::new().with_prefix().with_keys_only();
-    let answer = client.get(prefix, Some(options)).await.expect("a range");
-    answer.kvs().iter().map(|kv| kv.key_str().expect("text").to_owned()).collect()
-}
-
-async fn wait_for_queue(client: &Client, prefix: &str, length: usize) {
-    eventually(SOON, &format!("{length} keys under {prefix}"), || {
-        let mut client = client.clone();
-        async move { (queue(&mut client, prefix).await.len() == length).then_some(()) }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
-    let kills: usize = match std::env::var("FAULT_KILLS") {
-        Ok(number) => number.parse().expect("FAULT_KILLS is a number"),
-        Err(_) => 20,
-    };
+    let kills = size("FAULT_KILLS", 20);
     let mut cluster = Cluster::start(3).await;
     let mut load = Load::start(&cluster);
     let mut times = Vec::new();
@@ -55,12 +31,12 @@ async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
         load.flows(WRITES_PER_ROUND).await;
         let leader = cluster.leader().await;
         let others = cluster.others(leader);
-        let before = term(&mut cluster.client(others[0]).await).await;
+        let before = cluster.term(others[0]).await;
         cluster.kill(leader);
         let killed = Instant::now();
         let time = load.time_to_next_write(&cluster, &others, killed);
         let time = within(AFTER_ELECTION, "a write without the old leader", time).await;
-        let after = term(&mut cluster.client(others[0]).await).await;
+        let after = cluster.term(others[0]).await;
         assert!(after > before, "the kill changed nothing: term {before}, then {after}");
         assert!(time < SERVICE_IS_BACK, "no write for {time:?}");
         times.push(time);
@@ -112,12 +88,12 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
             let options = LockOptions::new().with_lease(lease);
             client.lock(name.as_str(), Some(options)).await
         };
-        let holder = lease(&mut client).await;
+        let holder = grant_lease(&mut client, 120).await;
         let mut held = lock(&mut client, holder).await.expect("a free lock").key().to_vec();
         let (granted, mut grants) = tokio::sync::mpsc::unbounded_channel();
         for waiter in 0..WAITERS {
             let mut asked = cluster.client(followers[waiter % 2]).await;
-            let id = lease(&mut asked).await;
+            let id = grant_lease(&mut asked, 120).await;
             let (granted, name) = (granted.clone(), name.clone());
             tokio::spawn(async move {
                 let options = LockOptions::new().with_lease(id);
@@ -158,15 +134,15 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
     let waiters = kills + 2;
     let mut cluster = Cluster::start(3).await;
     cluster.may_live(Duration::from_secs(60 + 10 * kills as u64));
-    let endpoints: Vec<String> = (0..3).map(|member| cluster.endpoint(member)).collect();
+    let endpoints = cluster.endpoints();
     let mut client = cluster.client(0).await;
-    let holder = lease(&mut client).await;
+    let holder = grant_lease(&mut client, 120).await;
     let options = LockOptions::new().with_lease(holder);
     let mut held = client.lock("many", Some(options)).await.expect("the lock").key().to_vec();
     let (reported, mut grants) = tokio::sync::mpsc::unbounded_channel();
     let (failed, mut failures) = tokio::sync::mpsc::unbounded_channel();
     for waiter in 0..waiters {
-        let id = lease(&mut client).await;
+        let id = grant_lease(&mut client, 120).await;
         let (reported, failed, endpoints) = (reported.clone(), failed.clone(), endpoints.clone());
         tokio::spawn(async move {
             for member in (waiter..).map(|n| n % 3) {
@@ -212,7 +188,7 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
         order.push(waiter);
     }
     client.unlock(held).await.expect("unlocked");
-    assert_eq!(queue(&mut client, "many/").await, [""; 0]);
+    assert_eq!(keys(&mut client, "many/").await, [""; 0]);
     drop((reported, failed));
     assert_eq!(grants.recv().await, None, "each was granted once");
     if target_is_etcd() {
@@ -229,7 +205,7 @@ async fn an_observer_on_a_follower_outlives_the_leader() {
     let followers = cluster.others(leader);
     let mut candidate = cluster.client(followers[0]).await;
     let mut observer = cluster.client(followers[1]).await;
-    let id = lease(&mut candidate).await;
+    let id = grant_lease(&mut candidate, 120).await;
     let won = candidate.campaign("job", "first", id).await.expect("elected");
     let key = won.leader().expect("a leader key").clone();
     let mut stream = observer.observe("job").await.expect("a stream");
@@ -262,7 +238,7 @@ async fn an_observer_on_a_follower_outlives_the_leader() {
 async fn killing_everything_at_once_keeps_writes_leases_and_locks() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0).await;
-    let id = lease(&mut client).await;
+    let id = grant_lease(&mut client, 120).await;
     for key in ["kept/a", "kept/b"] {
         let options = PutOptions::new().with_lease(id);
         client.put(key, "v", Some(options)).await.expect("a put");
@@ -293,7 +269,7 @@ async fn killing_everything_at_once_keeps_writes_leases_and_locks() {
     attached.sort();
     assert_eq!(attached, [held.clone(), b"kept/a".to_vec(), b"kept/b".to_vec()]);
     let mut contender = cluster.client(2).await;
-    let other = lease(&mut contender).await;
+    let other = grant_lease(&mut contender, 120).await;
     let waits = tokio::spawn(async move {
         contender.lock("crash", Some(LockOptions::new().with_lease(other))).await
     });
@@ -303,7 +279,7 @@ async fn killing_everything_at_once_keeps_writes_leases_and_locks() {
     let granted = within(SOON, "the contender's turn", waits).await.expect("no panic");
     assert_eq!(granted.expect("granted").key(), format!("crash/{other:x}").as_bytes());
     client.lease_revoke(id).await.expect("a revoke");
-    assert_eq!(queue(&mut client, "kept/").await, [""; 0]);
+    assert_eq!(keys(&mut client, "kept/").await, [""; 0]);
 }
 
 #[tokio::test]
@@ -338,8 +314,7 @@ async fn a_briefly_paused_leader_leaves_no_write_waiting() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for round in 0..5 {
-        let pause = signal(cluster.pid(leader), "STOP");
-        assert!(pause, "the leader can be paused");
+        cluster.pause(leader);
         let mut writes = tokio::task::JoinSet::new();
         for member in 0..cluster.size() {
             let mut client = cluster.client(member).await;
@@ -352,7 +327,7 @@ async fn a_briefly_paused_leader_leaves_no_write_waiting() {
         }
         // Long enough for the lease, too short for an election.
         tokio::time::sleep(Duration::from_millis(750)).await;
-        assert!(signal(cluster.pid(leader), "CONT"), "the leader resumes");
+        cluster.resume(leader);
         let all = async {
             while let Some(done) = writes.join_next().await {
                 done.expect("no panic").expect("a put");
@@ -371,7 +346,7 @@ async fn a_member_far_behind_catches_up_by_a_snapshot() {
     let leader = cluster.leader().await;
     let away = cluster.others(leader)[0];
     let mut client = cluster.client(leader).await;
-    let id = lease(&mut client).await;
+    let id = grant_lease(&mut client, 120).await;
     let leased = PutOptions::new().with_lease(id);
     client.put("leased", "v", Some(leased)).await.expect("a put");
     cluster.kill(away);
@@ -402,11 +377,4 @@ async fn a_member_far_behind_catches_up_by_a_snapshot() {
         async move { behind.get("leased", None).await.ok()?.kvs().is_empty().then_some(()) }
     })
     .await;
-}
-
-/// Sends `kill -NAME` to a process of the test's own.
-fn signal(pid: u32, name: &str) -> bool {
-    let mut kill = std::process::Command::new("kill");
-    let status = kill.args([format!("-{name}"), pid.to_string()]).status();
-    status.is_ok_and(|status| status.success())
 }

@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, GetOptions, LockOptions, PutOptions, ResignOptions};
+use etcd_client::{Client, LockOptions, PutOptions, ResignOptions};
+use holdfast_client_tests::calls::{grant_lease, wait_for_queue};
 use holdfast_client_tests::check::{Code, SOON, eventually, refused, report, silent, status_of};
 use holdfast_client_tests::raw::{
     self, AnyResponse, LockRequest, LockResponse, UnlockRequest, UnlockResponse,
@@ -14,41 +15,19 @@ use holdfast_client_tests::{Cluster, target_is_etcd, within};
 
 const A_WHILE: Duration = Duration::from_millis(500);
 
-async fn one_member() -> (Cluster, Client) {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client(0).await;
-    (cluster, client)
-}
-
-async fn lease(client: &mut Client) -> i64 {
-    client.lease_grant(60, None).await.expect("a lease").id()
-}
-
 async fn lock(mut client: Client, name: &str, lease: i64) -> Result<Vec<u8>, etcd_client::Error> {
     let options = LockOptions::new().with_lease(lease);
     Ok(client.lock(name, Some(options)).await?.key().to_vec())
 }
 
-async fn queued(client: &Client, prefix: &str, length: i64) {
-    eventually(SOON, &format!("{length} keys under {prefix}"), || {
-        let mut client = client.clone();
-        let options = GetOptions::new().with_prefix().with_count_only();
-        async move {
-            let answer = client.get(prefix, Some(options)).await.expect("a range");
-            (answer.count() == length).then_some(())
-        }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn a_candidate_without_a_lease_is_never_elected() {
-    let (_cluster, mut client) = one_member().await;
-    let (alice, bob) = (lease(&mut client).await, lease(&mut client).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (alice, bob) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let won = client.campaign("job", "alice", alice).await.expect("elected");
     let mut candidate = client.clone();
     let mut waits = tokio::spawn(async move { candidate.campaign("job", "bob", bob).await });
-    queued(&client, "job/", 2).await;
+    wait_for_queue(&client, "job/", 2).await;
     client.lease_revoke(bob).await.expect("a revoke");
     if target_is_etcd() {
         silent(A_WHILE, "etcd lets it wait", &mut waits).await;
@@ -65,12 +44,12 @@ async fn a_candidate_without_a_lease_is_never_elected() {
 
 #[tokio::test]
 async fn a_waiter_fails_at_once_when_its_lease_ends() {
-    let (_cluster, mut client) = one_member().await;
-    let (holder, waiter) = (lease(&mut client).await, lease(&mut client).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (holder, waiter) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let held = lock(client.clone(), "m", holder).await.expect("the lock");
     let waiting = client.clone();
     let mut waits = tokio::spawn(async move { lock(waiting, "m", waiter).await });
-    queued(&client, "m/", 2).await;
+    wait_for_queue(&client, "m/", 2).await;
     client.lease_revoke(waiter).await.expect("a revoke");
     if target_is_etcd() {
         silent(A_WHILE, "etcd lets it wait", &mut waits).await;
@@ -82,7 +61,7 @@ async fn a_waiter_fails_at_once_when_its_lease_ends() {
 
 #[tokio::test]
 async fn a_lock_without_a_lease_reports_the_one_it_got() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let request = LockRequest { name: b"m".to_vec(), lease: 0 };
     let path = "/v3lockpb.Lock/Lock";
@@ -104,15 +83,15 @@ async fn a_lock_without_a_lease_reports_the_one_it_got() {
 
 #[tokio::test]
 async fn a_waiter_that_goes_away_takes_its_server_made_lease_along() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 60).await;
     lock(client.clone(), "m", holder).await.expect("the lock");
     let waiting = client.clone();
     let waits = tokio::spawn(async move { lock(waiting, "m", 0).await });
-    queued(&client, "m/", 2).await;
+    wait_for_queue(&client, "m/", 2).await;
     assert_eq!(client.leases().await.expect("an answer").leases().len(), 2);
     waits.abort();
-    queued(&client, "m/", 1).await;
+    wait_for_queue(&client, "m/", 1).await;
     if target_is_etcd() {
         assert_eq!(client.leases().await.expect("an answer").leases().len(), 2);
     } else {
@@ -130,7 +109,7 @@ async fn a_waiter_that_goes_away_takes_its_server_made_lease_along() {
 
 #[tokio::test]
 async fn unlock_takes_only_locks_away() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let unlock = async |key: &str| {
         let request = UnlockRequest { key: key.as_bytes().to_vec() };
@@ -138,7 +117,7 @@ async fn unlock_takes_only_locks_away() {
         let answer = raw::unary::<_, UnlockResponse>(&channel, path, request).await;
         raw::metadata(&answer.expect("never an error"), "holdfast-released")
     };
-    let id = lease(&mut client).await;
+    let id = grant_lease(&mut client, 60).await;
     let foreign = format!("config/{:x}", id + 1);
     let attached = Some(PutOptions::new().with_lease(id));
     client.put("config/settings", "precious", None).await.expect("a put");
@@ -158,8 +137,8 @@ async fn unlock_takes_only_locks_away() {
 
 #[tokio::test]
 async fn a_lock_does_not_wait_for_the_locks_below_its_name() {
-    let (_cluster, mut client) = one_member().await;
-    let (below, above) = (lease(&mut client).await, lease(&mut client).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (below, above) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let held = lock(client.clone(), "jobs/1", below).await.expect("the lock");
     let asking = client.clone();
     let mut waits = tokio::spawn(async move { lock(asking, "jobs", above).await });
@@ -197,7 +176,7 @@ async fn what_remained_is_what_remains(mut client: Client, id: i64, left: i64) {
 
 #[tokio::test]
 async fn a_leases_remaining_time_survives_a_restart() {
-    let (mut cluster, mut client) = one_member().await;
+    let (mut cluster, mut client) = Cluster::single().await;
     let (id, left) = partly_used_lease(&mut client).await;
     cluster.kill(0);
     cluster.restart(0).await;
@@ -221,11 +200,11 @@ async fn a_leases_remaining_time_survives_the_leader() {
 /// [`a_server_made_lease_lives_as_long_as_it_is_needed`].
 #[tokio::test]
 async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 60).await;
     let held = lock(client.clone(), "m", holder).await.expect("the lock");
     let waits = tokio::spawn(lock(client.clone(), "m", 0));
-    queued(&client, "m/", 2).await;
+    wait_for_queue(&client, "m/", 2).await;
     let other = eventually(SOON, "seconds of the waiter's lease have passed", || {
         let mut client = client.clone();
         async move {
@@ -265,7 +244,7 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     let held = lock(client.clone(), "m", holder).await.expect("the lock");
     let asked = Instant::now();
     let waits = tokio::spawn(lock(client.clone(), "m", 0));
-    queued(&client, "m/", 2).await;
+    wait_for_queue(&client, "m/", 2).await;
     // Uses another connection, so that it can be closed.
     let unattended = lock(cluster.client(0).await, "gone", 0).await.expect("the lock");
     let attended = cluster.client(0).await;
@@ -293,7 +272,7 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
 
 #[tokio::test]
 async fn a_candidacy_without_a_lease_reports_the_one_it_got() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     // Name and lease have the same tags in both requests.
     let request = LockRequest { name: b"job".to_vec(), lease: 0 };
@@ -314,15 +293,15 @@ async fn a_candidacy_without_a_lease_reports_the_one_it_got() {
 /// The same on both: holds are counted in our own service only, and there only if they are named.
 #[tokio::test]
 async fn a_lock_taken_twice_with_one_lease_is_released_once() {
-    let (_cluster, mut client) = one_member().await;
-    let (twice, next) = (lease(&mut client).await, lease(&mut client).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (twice, next) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let token = async |key: &[u8]| {
         client.clone().get(key, None).await.expect("a range").kvs()[0].create_revision()
     };
     let first = lock(client.clone(), "m", twice).await.expect("the lock");
     let its = token(&first).await;
     let waits = tokio::spawn(lock(client.clone(), "m", next));
-    queued(&client, "m/", 2).await;
+    wait_for_queue(&client, "m/", 2).await;
     let again = lock(client.clone(), "m", twice).await.expect("the lock");
     assert_eq!((&again, token(&again).await), (&first, its), "its place in the queue is its own");
     client.clone().unlock(again).await.expect("unlocked");
@@ -342,7 +321,7 @@ struct OwnProclaimRequest {
 
 #[tokio::test]
 async fn our_own_services_have_a_code_for_each_refusal() {
-    let (cluster, mut client) = one_member().await;
+    let (cluster, mut client) = Cluster::single().await;
     // On etcd's service both have etcd's one code for everything.
     let key = etcd_client::LeaderKey::new().with_name("job").with_key("job/1267").with_rev(7);
     let options = etcd_client::ProclaimOptions::new().with_leader(key);
@@ -373,7 +352,7 @@ async fn our_own_services_have_a_code_for_each_refusal() {
 
 #[tokio::test]
 async fn the_codes_of_a_lock_and_a_plain_call_differ_as_in_etcd() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let text = "etcdserver: requested lease not found".to_owned();
     let locked = lock(client.clone(), "m", 4711).await;
     assert_eq!(status_of(locked), (Code::Unknown, text.clone()));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, LockOptions};
 use holdfast_client_tests::Cluster;
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, report, spread, within};
-use holdfast_client_tests::crowd::size;
+use holdfast_client_tests::variables::size;
 
 /// The TTL of the holder that dies.
 const LEASE: Duration = Duration::from_secs(5);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_client_tests::check::{report, spread};
 use holdfast_client_tests::holders::{Crowd, METHODS};
+use holdfast_client_tests::variables::{seed, size};
 use holdfast_client_tests::{Cluster, target_is_etcd};
 use holdfast_rules::Rule;
 
@@ -19,22 +20,11 @@ use holdfast_rules::Rule;
 /// of cancelled calls, and deletes keys of retried calls.
 const ETCD_DEFECTS: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
 
-fn number(variable: &str, default: u64) -> u64 {
-    match std::env::var(variable) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable} is a number")),
-        Err(_) => default,
-    }
-}
-
-fn size(variable: &str, default: usize) -> usize {
-    usize::try_from(number(variable, default as u64)).expect("a size")
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
     let (clients, names) = (size("LOCK_CLIENTS", 30), size("LOCK_NAMES", 8));
     let (goal, kills) = (size("LOCK_GRANTS", 2000), size("LOCK_KILLS", 2));
-    let seed = number("SEED", rand::random());
+    let seed = seed();
     report(&format!("locks under faults: SEED={seed}"));
     let mut cluster = Cluster::start(3).await;
     let crowd = Crowd::start(&cluster, clients, names, METHODS, seed);

@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_client_tests::check::{SOON, report, within};
 use holdfast_client_tests::raw::{RAW_CALL, RawConnection, grpc_frame};
+use holdfast_client_tests::variables::seed;
+use holdfast_client_tests::wire::PutRequest;
 use holdfast_client_tests::{Cluster, target_is_etcd};
 use prost::Message;
 use rand::rngs::StdRng;
@@ -177,10 +179,7 @@ async fn frames_by_hand_on_the_peer_port() {
 
 #[tokio::test]
 async fn random_bytes_on_both_ports() {
-    let seed = match std::env::var("SEED") {
-        Ok(seed) => seed.parse().expect("SEED is a number"),
-        Err(_) => rand::random::<u64>(),
-    };
+    let seed = seed();
     report(&format!("random bytes: SEED={seed}"));
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(1).await;
@@ -236,7 +235,7 @@ async fn an_undecodable_message_is_an_internal_error_and_the_connection_stays() 
             assert_eq!(status.code, INTERNAL, "{name} at {path}: {status:?}");
         }
     }
-    let put = holdfast_client_tests::raw::PutRequest { key: b"k".to_vec(), value: b"v".to_vec() };
+    let put = PutRequest { key: "k".into(), value: "v".into(), lease: 0 };
     let call = connection.call(PUT, grpc_frame(&put.encode_to_vec()));
     let status = within(RAW_CALL, "a good put", call).await.expect("an answer");
     assert_eq!(status.code, 0, "the connection stays: {status:?}");
@@ -247,7 +246,7 @@ async fn an_undecodable_message_is_an_internal_error_and_the_connection_stays() 
 async fn a_message_above_the_limit_is_refused_by_its_size() {
     let mut cluster = Cluster::start(1).await;
     let value = vec![b'v'; 3 << 20];
-    let put = holdfast_client_tests::raw::PutRequest { key: b"k".to_vec(), value };
+    let put = PutRequest { key: "k".into(), value: value.into(), lease: 0 };
     let message = put.encode_to_vec();
     let size = message.len();
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
@@ -270,7 +269,7 @@ async fn a_message_above_the_limit_is_refused_by_its_size() {
 async fn frames_that_are_not_grpc_are_refused() {
     let mut cluster = Cluster::start(1).await;
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
-    let put = holdfast_client_tests::raw::PutRequest { key: b"k".to_vec(), value: b"v".to_vec() };
+    let put = PutRequest { key: "k".into(), value: "v".into(), lease: 0 };
     let good = grpc_frame(&put.encode_to_vec());
     let mut flagged = good.to_vec();
     flagged[0] = 1;

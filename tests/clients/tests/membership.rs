@@ -480,19 +480,9 @@ async fn a_removed_member_ends_stays_away_and_disturbs_no_other() {
     let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL).await;
     refuses(finished, "add it first");
     // Its metrics are removed too.
-    let page = metrics(&cluster, leader).await;
-    assert!(!page.contains(&format!("\"{gone_id:x}\"")), "{page}");
-}
-
-async fn metrics(cluster: &Cluster, member: usize) -> String {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let mut stream =
-        tokio::net::TcpStream::connect(("127.0.0.1", cluster.client_port(member))).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: h\r\n\r\n").await.unwrap();
-    let mut page = String::new();
-    within(SOON, "the page", stream.read_to_string(&mut page)).await.unwrap();
+    let page = within(SOON, "the metrics", cluster.metrics(leader)).await.expect("metrics");
     assert!(page.contains("etcd_network_peer_sent_bytes_total"), "{page}");
-    page
+    assert!(!page.contains(&format!("\"{gone_id:x}\"")), "{page}");
 }
 
 /// Asserts a refusal to start whose last line contains `reason`.
@@ -560,7 +550,7 @@ async fn a_member_moves_to_another_url() {
     load.flows(50).await;
     cluster.kill(moves);
     let spare = holdfast_client_tests::ports::Port::reserve();
-    let url = format!("http://127.0.0.1:{}", spare.number());
+    let url = spare.url();
     let mut client = cluster.client(cluster.others(moves)[0]).await;
     client.member_update(moved_id, [url.clone()]).await.expect("updated");
     cluster.set_flag(moves, "--listen-peer-urls", &url);

@@ -143,9 +143,7 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
 
 /// Starts one member, and waits until it saves snapshots in etcd's format.
 async fn member_at_latest_version() -> Cluster {
-    let mut cluster = Cluster::prepare(1, &[]);
-    cluster.spawn(0);
-    cluster.serving(0).await;
+    let cluster = Cluster::start(1).await;
     let file = cluster.dir().join("probe.db").display().to_string();
     eventually(LIMIT, "a snapshot in etcd's format", || async {
         Etcdctl::member(&cluster, 0).ok(&["snapshot", "save", &file]);

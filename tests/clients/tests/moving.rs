@@ -54,18 +54,16 @@ fn start_at(cluster: &mut Cluster, member: usize, url: &str) {
 async fn a_member_announces_its_new_address_itself_before_or_after_it_restarts_there() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (ports, url) = ([Port::reserve(), Port::reserve()], |port: &Port| {
-        format!("http://127.0.0.1:{}", port.number())
-    });
+    let ports = [Port::reserve(), Port::reserve()];
     let moves = cluster.others(leader)[0];
-    announce(&cluster, moves, &url(&ports[0])).await;
+    announce(&cluster, moves, &ports[0].url()).await;
     writes(&cluster, moves).await;
     cluster.terminate(moves, AFTER_ELECTION).await;
-    start_at(&mut cluster, moves, &url(&ports[0]));
+    start_at(&mut cluster, moves, &ports[0].url());
     cluster.restart(moves).await;
 
     cluster.terminate(moves, AFTER_ELECTION).await;
-    start_at(&mut cluster, moves, &url(&ports[1]));
+    start_at(&mut cluster, moves, &ports[1].url());
     cluster.spawn(moves);
     // It serves without a leader after a while.
     eventually(AFTER_ELECTION, "it answers", || async {
@@ -73,7 +71,7 @@ async fn a_member_announces_its_new_address_itself_before_or_after_it_restarts_t
         tokio::time::timeout(Duration::from_secs(1), status).await.ok().flatten().map(drop)
     })
     .await;
-    announce(&cluster, moves, &url(&ports[1])).await;
+    announce(&cluster, moves, &ports[1].url()).await;
     cluster.serving(moves).await;
     // It counts: without it there would be no quorum.
     cluster.kill(cluster.others(moves)[0]);

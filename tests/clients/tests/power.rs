@@ -13,6 +13,7 @@ use holdfast_client_tests::check::{AFTER_ELECTION, Code, SOON, eventually, repor
 use holdfast_client_tests::disks::{Disk, Machines};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::process::run_to_end;
+use holdfast_client_tests::variables::size;
 use holdfast_client_tests::{Cluster, Exit, status_of, target_is_etcd};
 
 /// Writes between two faults. With fewer, the run would not have tested anything.
@@ -28,13 +29,6 @@ fn left_out() -> bool {
     !Disk::available() || target_is_etcd()
 }
 
-fn times(variable: &str, default: usize) -> usize {
-    match std::env::var(variable) {
-        Ok(number) => number.parse().unwrap_or_else(|_| panic!("{variable} is a number")),
-        Err(_) => default,
-    }
-}
-
 #[tokio::test]
 async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
     if left_out() {
@@ -43,7 +37,7 @@ async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     let mut serving = Vec::new();
-    for round in 0..times("POWER_CUTS_ONE", 8) {
+    for round in 0..size("POWER_CUTS_ONE", 8) {
         machines.cluster.may_live(Duration::from_secs(120));
         load.flows(WRITES_PER_ROUND).await;
         // The leader every other time, else each member in turn.
@@ -69,7 +63,7 @@ async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     let mut serving = Vec::new();
-    for _ in 0..times("POWER_CUTS_ALL", 4) {
+    for _ in 0..size("POWER_CUTS_ALL", 4) {
         machines.cluster.may_live(Duration::from_secs(120));
         load.flows(WRITES_PER_ROUND).await;
         machines.cut_power(&[0, 1, 2]);

@@ -4,15 +4,13 @@
 //! stops one of them. That takes root; where it does not work, the test says so and passes.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use etcd_client::GetOptions;
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
 use holdfast_client_tests::load::Load;
+use holdfast_client_tests::shell::run;
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 const DISK_BYTES: u64 = 1 << 30;
 const WRITES: usize = 100;
@@ -24,14 +22,6 @@ const SERVICE_IS_BACK: Duration = Duration::from_secs(5);
 struct Disk {
     mount: PathBuf,
     frozen: bool,
-}
-
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).output().map_err(|e| e.to_string())?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 impl Disk {
@@ -74,14 +64,6 @@ fn unavailable() -> Option<String> {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let tried = Disk::make(&dir.path().join("disk")).and_then(|mut disk| disk.freeze());
     tried.err()
-}
-
-async fn metrics(port: u16) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("connected");
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.expect("asked");
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await.expect("an answer");
-    page
 }
 
 #[tokio::test]
@@ -131,7 +113,7 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let found = within(SOON, "a serializable read", read).await.expect("a range");
     assert!(found.count() > 0);
     if !target_is_etcd() {
-        let page = within(SOON, "the metrics", metrics(cluster.client_port(leader))).await;
+        let page = within(SOON, "the metrics", cluster.metrics(leader)).await.expect("metrics");
         assert!(page.contains("\nholdfast_disk_stalled 1\n"), "{page}");
     }
 

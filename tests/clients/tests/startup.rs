@@ -58,8 +58,7 @@ async fn writes(client: &mut Client) {
 
 /// A member with other ports but all else as it was given to the first.
 fn twin(cluster: &Cluster, ports: &[Port; 2], changes: &[(&str, &str)]) -> Vec<String> {
-    let url = |port: &Port| format!("http://127.0.0.1:{}", port.number());
-    let (client, peer) = (url(&ports[0]), url(&ports[1]));
+    let (client, peer) = (ports[0].url(), ports[1].url());
     let initial = format!("m1={peer}");
     let mut all = vec![
         ("--listen-client-urls", client.as_str()),

@@ -159,7 +159,7 @@ struct Run {
 impl Run {
     fn new(cluster: &Cluster) -> Run {
         Run {
-            endpoints: (0..cluster.size()).map(|member| cluster.endpoint(member)).collect(),
+            endpoints: cluster.endpoints(),
             phases: (0..cluster.size()).map(|_| Phase::default()).collect(),
             rounds: AtomicU64::new(1),
             heard: (0..OWN_CLIENTS).map(|_| AtomicU64::new(0)).collect(),

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{LockOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
-use holdfast_client_tests::crowd::seed;
 use holdfast_client_tests::holders::{Crowd, HEX_METHODS};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
 use holdfast_client_tests::program::{next_release, program, released};
+use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
 use serde_json::Value;
@@ -95,7 +95,7 @@ async fn replace_next(
 
 /// The output of `holdfast version` for all members.
 async fn version(cluster: &Cluster) -> Finished {
-    let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+    let endpoints = cluster.endpoints();
     run(program(), cluster, &["version", "--endpoints", &endpoints.join(",")]).await
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_client_tests::Cluster;
 use holdfast_client_tests::check::{SOON, report};
-use holdfast_client_tests::crowd::seed;
+use holdfast_client_tests::variables::{seed, size};
 use holdfast_client_tests::watchers::{READERS, Watchers};
 
 const MEMBERS: usize = 3;
@@ -24,10 +24,7 @@ const CAUGHT_UP: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_keep_all_nine_guarantees_while_members_die() {
-    let rounds: usize = match std::env::var("WATCH_ROUNDS") {
-        Ok(number) => number.parse().expect("WATCH_ROUNDS is a number"),
-        Err(_) => 1,
-    };
+    let rounds = size("WATCH_ROUNDS", 1);
     let seed = seed();
     report(&format!("watches under faults: SEED={seed}"));
     let mut cluster = Cluster::start(MEMBERS).await;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use etcd_client::{GetOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, refused, silent};
 use holdfast_client_tests::raw::{
-    self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest, PutRequest, RangeRequest,
+    self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest,
 };
+use holdfast_client_tests::wire::{self, PutRequest, RangeRequest, WatchCreate, WatchRequest};
 use holdfast_client_tests::{Cluster, within};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
@@ -19,15 +20,8 @@ const OBSERVE: &str = "/v3electionpb.Election/Observe";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// `WatchRequest { create_request: WatchCreateRequest { key: "a" } }` as bytes of field 1.
-#[derive(Clone, PartialEq, prost::Message)]
-struct WatchA {
-    #[prost(bytes = "vec", tag = "1")]
-    create: Vec<u8>,
-}
-
-fn watch_a() -> WatchA {
-    WatchA { create: b"\x0a\x01a".to_vec() }
+fn watch_a() -> WatchRequest {
+    wire::create(WatchCreate { key: "a".into(), ..WatchCreate::default() })
 }
 
 fn requiring_leader<T>(message: T) -> Request<T> {
@@ -153,11 +147,11 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     silent(Duration::from_secs(1), "nothing was asked", patient.keep_alive.message()).await;
 
     // New calls fail at once.
-    let put = PutRequest { key: b"a".to_vec(), value: b"1".to_vec() };
+    let put = PutRequest { key: "a".into(), value: "1".into(), lease: 0 };
     let put =
         raw::unary_with::<_, AnyResponse>(&channel, "/etcdserverpb.KV/Put", requiring_leader(put));
     no_leader(within(SOON, "a put", put).await);
-    let range = RangeRequest { key: b"a".to_vec(), ..RangeRequest::default() };
+    let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
     let range = raw::unary_with::<_, AnyResponse>(
         &channel,
         "/etcdserverpb.KV/Range",

@@ -161,18 +161,23 @@ struct Run {
     logs_seen: Cell<Duration>,
 }
 
-pub fn run(seed: u64) -> Outcome {
-    let mut rng = StdRng::seed_from_u64(seed);
+/// The simulator settings that all scenarios share.
+pub fn simulator(seed: u64, tick: Duration) -> turmoil::Builder {
     let mut builder = turmoil::Builder::new();
     builder
-        .rng_seed(rng.random())
-        .tick_duration(TICK)
+        .rng_seed(seed)
+        .tick_duration(tick)
         .simulation_duration(Duration::from_secs(3_600))
         .min_message_latency(Duration::from_micros(200))
         .max_message_latency(LATENCY)
         .tcp_capacity(65_536)
         .enable_random_order();
-    let mut sim = builder.build();
+    builder
+}
+
+pub fn run(seed: u64) -> Outcome {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut sim = simulator(rng.random(), TICK).build();
     let record = Rc::new(Record::default());
     // With a short log, lagging members need snapshots.
     let often = rng.random_ratio(2, 3);
@@ -431,13 +436,8 @@ impl Run {
         let found = last.clone();
         self.client(sim, "last", move |mut client| async move {
             while *found.borrow() == 0 {
-                let value = client.unique();
-                let request = workloads::put_request("last", &value, 0);
-                let channel = client.channel();
-                let mut kv = holdfast::pb::etcdserverpb::kv_client::KvClient::new(channel);
-                let put = async { Ok(client::done(kv.put(request).await?.into_inner().header)) };
-                let recorded = Request::Put { key: "last".to_owned(), value, lease: 0 };
-                *found.borrow_mut() = client.call(recorded, put).await.revision().unwrap_or(0);
+                let put = workloads::put(&mut client, "last".to_owned(), 0).await;
+                *found.borrow_mut() = put.revision().unwrap_or(0);
             }
         });
         self.wait(sim, "a last write", CONVERGENCE, || *last.borrow() > 0)?;

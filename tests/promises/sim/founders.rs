@@ -26,7 +26,7 @@ use rand::{Rng, SeedableRng};
 use turmoil::Sim;
 
 use crate::client::{self, connect};
-use crate::cluster::{LATENCY, Outcome};
+use crate::cluster::{Outcome, simulator};
 use crate::member::{self, Shape, Start};
 use crate::record::Record;
 use crate::{determinism, workloads};
@@ -66,15 +66,7 @@ struct Run<'a> {
 
 pub fn run(seed: u64) -> Outcome {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut builder = turmoil::Builder::new();
-    builder
-        .rng_seed(rng.random())
-        .tick_duration(TICK)
-        .simulation_duration(Duration::from_secs(3_600))
-        .min_message_latency(Duration::from_micros(200))
-        .max_message_latency(LATENCY)
-        .tcp_capacity(65_536)
-        .enable_random_order();
+    let builder = simulator(rng.random(), TICK);
     let members = if rng.random_ratio(1, 4) { 5 } else { 3 };
     let shape = Shape { members, strict: true, snapshot_count: 10_000, sizes: Sizes::default() };
     let machines = (0..members).map(|number| Machine {
@@ -282,8 +274,7 @@ impl Run<'_> {
                     Ok(Ok(answer)) => answer.into_inner().kvs,
                     _ => Vec::new(),
                 };
-                let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-                found.borrow_mut().push(keys.iter().map(|pair| text(&pair.key)).collect());
+                found.borrow_mut().push(keys.iter().map(|pair| client::text(&pair.key)).collect());
             }
             Ok(())
         });

@@ -8,9 +8,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use holdfast_client_tests::disks;
+use holdfast_client_tests::shell::run;
 use rustix::fs::{FallocateFlags, fallocate};
-
-use crate::shell::run;
 
 /// How often [`Disk::sync_time`] syncs.
 const SYNCS: u32 = 2;

@@ -19,7 +19,7 @@ const INSIDE: &str = "HOLDFAST_FAULTS_INSIDE";
 /// If that fails, for example without root.
 pub fn enter(binary: &Path) -> Result<(), String> {
     if std::env::var_os(INSIDE).is_some() {
-        return crate::shell::run("ip", &["link", "set", "lo", "up"]).map(|_| ());
+        return holdfast_client_tests::shell::run("ip", &["link", "set", "lo", "up"]).map(|_| ());
     }
     if !rustix::process::geteuid().is_root() {
         return Err("namespaces, mounts and packet filters need root".to_owned());

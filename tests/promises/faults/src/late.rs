@@ -17,12 +17,11 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use holdfast_client_tests::shell::run;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
-
-use crate::shell::run;
 
 /// The device, in the network namespace of the run.
 pub const DEVICE: &str = "late";

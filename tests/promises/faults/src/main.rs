@@ -31,7 +31,6 @@ mod report;
 mod resources;
 mod rotation;
 mod run;
-mod shell;
 mod soak;
 mod verdict;
 mod witness;

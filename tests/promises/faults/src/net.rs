@@ -10,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use holdfast_client_tests::shell::{run, run_with_input};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::late::{self, Relay};
-use crate::shell::{run, run_with_input};
 
 /// The timeout for a new namespace to appear.
 const NAMESPACE: Duration = Duration::from_secs(5);

@@ -86,7 +86,7 @@ async fn campaign(
         let range = RangeRequest { key: leader.key.clone(), ..RangeRequest::default() };
         let found = KvClient::new(channel).range(range).await?.into_inner();
         let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == leader.rev);
-        let key = String::from_utf8_lossy(&leader.key).into_owned();
+        let key = text(&leader.key);
         let token = Some(leader.rev);
         elected = Some(leader);
         // Its lease may have ended meanwhile.
@@ -107,7 +107,7 @@ async fn campaign(
 
 async fn proclaim(client: &mut Client, leader: &LeaderKey) {
     let value = client.unique();
-    let owner = String::from_utf8_lossy(&leader.key).into_owned();
+    let owner = text(&leader.key);
     let request =
         ProclaimRequest { leader: Some(leader.clone()), value: Bytes::from(value.clone()) };
     let mut elections = ElectionClient::new(client.channel());
@@ -117,7 +117,7 @@ async fn proclaim(client: &mut Client, leader: &LeaderKey) {
 }
 
 async fn resign(client: &mut Client, leader: LeaderKey) -> bool {
-    let key = String::from_utf8_lossy(&leader.key).into_owned();
+    let key = text(&leader.key);
     let request = ResignRequest { leader: Some(leader) };
     let mut elections = ElectionClient::new(client.channel());
     let call = async { Ok(done(elections.resign(request).await?.into_inner().header)) };

@@ -20,7 +20,7 @@ pub async fn kv(mut client: Client) {
     while !client.is_over() {
         let key = format!("kv/{}", client.rng.random_range(0..KEYS));
         match client.rng.random_range(0..10) {
-            0..4 => put(&mut client, key).await,
+            0..4 => drop(put(&mut client, key, 0).await),
             4 | 5 => swap(&mut client, key).await,
             6 => put_both(&mut client).await,
             7 => drop(read(&mut client, key, true).await),
@@ -51,21 +51,22 @@ pub async fn bulk(mut client: Client, until: Duration) {
     while now() < until && !client.is_over() {
         let key = format!("bulk/{}", client.rng.random_range(0..KEYS));
         let value = client.unique() + &"-".repeat(BULK_BYTES);
-        put_value(&mut client, key, value).await;
+        put_value(&mut client, key, value, 0).await;
         client.pause(Duration::from_millis(10)).await;
     }
 }
 
-pub async fn put(client: &mut Client, key: String) {
+/// Puts a unique value. `lease` is 0 for a key without a lease.
+pub async fn put(client: &mut Client, key: String, lease: i64) -> Response {
     let value = client.unique();
-    put_value(client, key, value).await;
+    put_value(client, key, value, lease).await
 }
 
-async fn put_value(client: &mut Client, key: String, value: String) {
-    let request = put_request(&key, &value, 0);
+async fn put_value(client: &mut Client, key: String, value: String, lease: i64) -> Response {
+    let request = put_request(&key, &value, lease);
     let mut kv = KvClient::new(client.channel());
-    let recorded = Request::Put { key, value, lease: 0 };
-    client.call(recorded, async { Ok(done(kv.put(request).await?.into_inner().header)) }).await;
+    let recorded = Request::Put { key, value, lease };
+    client.call(recorded, async { Ok(done(kv.put(request).await?.into_inner().header)) }).await
 }
 
 async fn put_both(client: &mut Client) {

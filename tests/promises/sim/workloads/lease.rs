@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use futures::stream;
-use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use holdfast_rules::{Request, Response};
 use rand::Rng;
 use tonic::Status;
 
-use super::kv::put_request;
-use crate::client::{Client, done, now};
+use super::kv::put;
+use crate::client::{Client, now};
 
 const LATE_RENEWAL_TTL_SECONDS: i64 = 2;
 /// The maximum commit latency without faults.
@@ -65,12 +64,7 @@ pub async fn grant(client: &mut Client, ttl_seconds: i64) -> Option<i64> {
 }
 
 async fn attach(client: &mut Client, lease: i64) {
-    let key = format!("lease/{lease:x}");
-    let value = client.unique();
-    let request = put_request(&key, &value, lease);
-    let mut kv = KvClient::new(client.channel());
-    let call = async { Ok(done(kv.put(request).await?.into_inner().header)) };
-    client.call(Request::Put { key, value, lease }, call).await;
+    put(client, format!("lease/{lease:x}"), lease).await;
 }
 
 /// Renews once on a new stream, and returns whether the lease exists.

@@ -12,7 +12,7 @@ mod witness;
 
 pub use compact::compact;
 pub use election::{candidates, lead_alone, observers};
-pub use kv::{bulk, kv, put_request, read_around};
+pub use kv::{bulk, kv, put, put_request, read_around};
 pub use lease::{leases, renew_late};
 pub use lock::{locks, take_free_lock};
 pub use membership::{change_members, list_members};

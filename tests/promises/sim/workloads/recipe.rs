@@ -12,7 +12,7 @@ use holdfast::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 
-use super::kv::put_request;
+use super::kv::put;
 use super::lease::grant;
 use super::lock::{NAME, fenced_put, token};
 use crate::client::{Client, done, reply};
@@ -33,7 +33,7 @@ pub async fn recipes(mut client: Client) {
             true => format!("{NAME}/{lease}"),
             false => format!("{NAME}/{lease:x}"),
         };
-        enter(&mut client, &key, lease).await;
+        put(&mut client, key.clone(), lease).await;
         for _ in 0..POLLS {
             if is_first(&mut client, &key).await {
                 if let Some(token) = token(&mut client, &key).await {
@@ -57,14 +57,6 @@ async fn version(client: &mut Client) -> u32 {
     let mut upgrade = UpgradeClient::new(client.channel());
     let support = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
     support.await.ok().and_then(Result::ok).map_or(0, |answer| answer.into_inner().cluster_version)
-}
-
-async fn enter(client: &mut Client, key: &str, lease: i64) {
-    let value = client.unique();
-    let request = put_request(key, &value, lease);
-    let mut kv = KvClient::new(client.channel());
-    let call = async { Ok(done(kv.put(request).await?.into_inner().header)) };
-    client.call(Request::Put { key: key.to_owned(), value, lease }, call).await;
 }
 
 /// Whether `key` is the oldest below the lock's name.

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client_tests::shell::run;
 use rand::Rng;
 
 use super::{Injected, Nemesis, Undo};
 use crate::members::Members;
-use crate::shell::run;
 
 const LIBRARIES: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",

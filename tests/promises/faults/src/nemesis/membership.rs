@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
+use holdfast_client_tests::shell::run;
+use holdfast_rules::Member;
 use rand::Rng;
 use tokio::time::Instant;
 
 use super::{Injected, Nemesis, Undo};
 use crate::members::name;
-use crate::shell::run;
+use crate::workloads::member::members_of;
 
 /// The timeout for a change. A cluster accepts one once its members have been connected for five
 /// seconds, and needs an election first if the leader was killed.
@@ -94,7 +96,7 @@ impl Nemesis<'_> {
                     break listed;
                 }
             };
-            let urls = |list: &[Listed]| -> Vec<String> {
+            let urls = |list: &[Member]| -> Vec<String> {
                 list.iter().flat_map(|member| member.urls.clone()).collect()
             };
             if urls(&now) == urls(&expected) {
@@ -106,7 +108,7 @@ impl Nemesis<'_> {
 
     /// Formats `listed` for `--initial-cluster`, with placeholder names for members that have not
     /// started.
-    fn named(&self, listed: &[Listed]) -> String {
+    fn named(&self, listed: &[Member]) -> String {
         let ours = (0..self.members.size()).map(|m| (name(m), self.members.peer_url(m)));
         let mut named: Vec<(String, String)> = ours.collect();
         for (n, member) in listed.iter().enumerate() {
@@ -124,7 +126,7 @@ impl Nemesis<'_> {
         let url = self.members.peer_url(target);
         let members = self.listed(target).await.ok_or("the new member does not tell")?;
         match members.iter().find(|m| m.urls.contains(&url)) {
-            Some(new) if new.id != old && new.votes => {
+            Some(new) if new.id != old && !new.learner => {
                 Ok(format!("member {target} was {old:x} and is {:x}", new.id))
             }
             found => Err(format!("in the place of member {target}, {old:x}, is {found:?}")),
@@ -137,23 +139,9 @@ impl Nemesis<'_> {
     }
 
     /// The member list, as `asked` reports it.
-    async fn listed(&self, asked: usize) -> Option<Vec<Listed>> {
+    async fn listed(&self, asked: usize) -> Option<Vec<Member>> {
         let list = async { self.members.client(asked).await.member_list().await.ok() };
         let list = tokio::time::timeout(PATIENCE, list).await.ok()??;
-        let listed = list.members().iter().map(|member| Listed {
-            id: member.id(),
-            urls: member.peer_urls().to_vec(),
-            started: !member.name().is_empty(),
-            votes: !member.is_learner(),
-        });
-        Some(listed.collect())
+        Some(members_of(list.members()))
     }
-}
-
-#[derive(Debug)]
-struct Listed {
-    id: u64,
-    urls: Vec<String>,
-    started: bool,
-    votes: bool,
 }

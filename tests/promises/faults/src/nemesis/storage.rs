@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use holdfast_client_tests::addresses::connect;
 use holdfast_client_tests::program::target_is_etcd;
+use holdfast_client_tests::shell::run;
 use holdfast_client_tests::wire::Wire;
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -13,7 +14,6 @@ use rustix::process::Signal;
 
 use super::{Injected, Nemesis, RECOVERY, Undo};
 use crate::record::What;
-use crate::shell::run;
 
 /// The write limit of a slow disk.
 const WRITES_A_SECOND: u32 = 20;

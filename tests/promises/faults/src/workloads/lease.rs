@@ -31,7 +31,7 @@ struct Run {
 
 impl Clients {
     pub fn start(cluster: &Addresses, seed: u64) -> Clients {
-        let endpoints = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let run =
             Arc::new(Run { endpoints, calls: Mutex::default(), stop: AtomicBool::new(false) });
         let mut clients = JoinSet::new();

@@ -52,7 +52,7 @@ struct Run {
 
 impl Clients {
     pub fn start(cluster: &Addresses, seed: u64) -> Clients {
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let run = Arc::new(Run {
             endpoints,
             calls: Mutex::default(),
@@ -353,7 +353,7 @@ fn listed(member: wire::Member) -> Member {
     Member { id, urls, learner, started: !name.is_empty() }
 }
 
-fn members_of(members: &[etcd_client::Member]) -> Vec<Member> {
+pub fn members_of(members: &[etcd_client::Member]) -> Vec<Member> {
     let listed = members.iter().map(|member| {
         let mut urls = member.peer_urls().to_vec();
         urls.sort_unstable();

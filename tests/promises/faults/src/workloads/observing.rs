@@ -33,7 +33,7 @@ pub struct Observers {
 impl Observers {
     pub fn start(cluster: &Addresses, names: usize) -> Observers {
         let seen: Arc<Mutex<Vec<Call>>> = Arc::default();
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let tasks = (0..names).map(|name| {
             let (seen, endpoints) = (seen.clone(), endpoints.clone());
             tokio::spawn(async move { observe(name, &endpoints, &seen).await })
