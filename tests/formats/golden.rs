@@ -398,7 +398,7 @@ fn stored_pairs_of_each_table() {
 
 /// What cluster version 1 stores beside a queue key, and of a release by another client.
 #[test]
-fn labels_of_places() {
+fn metadata_of_queue_keys() {
     let (mut machine, mut engine) = (Machine::new(), Memory::new());
     let named = |name| later_commands().into_iter().find(|(known, _)| *known == name);
     let of = |name| named(name).expect("a command of that name").1;
@@ -474,23 +474,23 @@ fn sent<T: Serialize + DeserializeOwned>(name: &str, message: &T) -> (String, Ve
 #[test]
 fn messages_between_members() {
     let last = Some(log_id(1, 4));
-    let (leads, stands) = (Vote::new_committed(1, 2), Vote::new(2, 1));
+    let (leader, candidate) = (Vote::new_committed(1, 2), Vote::new(2, 1));
     let append = AppendEntriesRequest::<Raft> {
-        vote: leads,
+        vote: leader,
         prev_log_id: last,
         entries: log_entries(),
         leader_commit: Some(log_id(1, 3)),
     };
     let stored = StoredMembershipOf::<Raft>::new(Some(log_id(1, 0)), membership());
-    let vote = VoteRequest::<Raft>::new(stands, last);
-    let for_succession = VoteRequest { leadership_transfer: true, ..vote.clone() };
+    let vote = VoteRequest::<Raft>::new(candidate, last);
+    let for_failover = VoteRequest { leadership_transfer: true, ..vote.clone() };
     let appended: [(&str, StreamAppendResult<Raft>); 4] = [
         ("appended", Ok(last)),
         ("appended-nothing", Ok(None)),
         ("append-conflict", Err(StreamAppendError::Conflict(log_id(1, 4)))),
-        ("append-higher-vote", Err(StreamAppendError::HigherVote(stands))),
+        ("append-higher-vote", Err(StreamAppendError::HigherVote(candidate))),
     ];
-    let vote_changed = TransferLeaderError::VoteChanged { expected: leads, actual: stands };
+    let vote_changed = TransferLeaderError::VoteChanged { expected: leader, actual: candidate };
     let not_flushed = TransferLeaderError::LogNotFlushed { expected: last, actual: None };
     let transferred: [(&str, TransferLeaderResponse<Raft>); 3] = [
         ("transferred", Ok(())),
@@ -498,11 +498,11 @@ fn messages_between_members() {
         ("transfer-not-flushed", Err(not_flushed)),
     ];
     let append = wire::AppendRequest::from(&append);
-    let transfer = TransferLeaderRequest::<Raft>::new(leads, 3, last);
+    let transfer = TransferLeaderRequest::<Raft>::new(leader, 3, last);
     let meta = SnapshotMeta { last_log_id: last, last_membership: stored.clone() };
     let state = RaftState { applied: last, membership: stored };
-    let granted = VoteResponse::<Raft>::new(stands, last, true);
-    let refused = VoteResponse::<Raft>::new(leads, None, false);
+    let granted = VoteResponse::<Raft>::new(candidate, last, true);
+    let refused = VoteResponse::<Raft>::new(leader, None, false);
     let mut written = vec![
         sent("append", &append),
         sent("vote", &wire::VoteRequest::from(&vote)),
@@ -511,7 +511,7 @@ fn messages_between_members() {
         sent("raft-state", &wire::RaftState::from(&state)),
         sent("known", &MemberId(0x1122)),
         sent("yes", &true),
-        sent("pre-vote-for-succession", &wire::VoteRequest::from(&for_succession)),
+        sent("pre-vote-for-succession", &wire::VoteRequest::from(&for_failover)),
         sent("vote-granted", &wire::VoteResponse::from(granted)),
         sent("vote-refused", &wire::VoteResponse::from(refused)),
         sent("leads-term", &300_u64),
@@ -530,7 +530,7 @@ fn messages_between_members() {
 }
 
 #[test]
-fn waits_for_a_turn_that_the_leader_is_asked_for() {
+fn lock_waits_forwarded_to_the_leader() {
     let place = Place { key: bytes("lock/7"), create_revision: 9, index: 300 };
     let written = vec![
         sent("place", &place),

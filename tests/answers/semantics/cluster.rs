@@ -23,7 +23,7 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
 
 /// The polling interval for a member that does not serve yet.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How much of each member's output a failing test prints.
 const LOG_LINES: usize = 30;
@@ -82,11 +82,11 @@ impl Cluster {
         let dir = TempDir::with_prefix("holdfast-semantics-").expect("a folder can be made");
         let ports: Vec<(Port, Port)> =
             (0..members).map(|_| (Port::reserve(), Port::reserve())).collect();
-        let everyone: Vec<String> = (1..)
+        let initial_cluster: Vec<String> = (1..)
             .zip(&ports)
             .map(|(n, (_, peer))| format!("m{n}=http://127.0.0.1:{}", peer.number()))
             .collect();
-        let everyone = everyone.join(",");
+        let initial_cluster = initial_cluster.join(",");
         let mut cluster = Cluster { members: Vec::new(), _dir: dir };
         for (n, (client, peer)) in (1..).zip(ports) {
             let name = format!("m{n}");
@@ -109,7 +109,7 @@ impl Cluster {
                 .arg(format!("--advertise-client-urls={client_url}"))
                 .arg(format!("--listen-peer-urls={peer_url}"))
                 .arg(format!("--initial-advertise-peer-urls={peer_url}"))
-                .arg(format!("--initial-cluster={everyone}"))
+                .arg(format!("--initial-cluster={initial_cluster}"))
                 .arg(format!("--initial-cluster-token={}", folder.display()))
                 .args(flags)
                 .current_dir(folder)
@@ -158,7 +158,7 @@ impl Cluster {
                 let ended = member.child.try_wait().expect("a child can be looked at");
                 assert!(ended.is_none(), "{} ended at its start: {ended:?}", member.name);
                 assert!(Instant::now() < deadline, "{} does not serve", member.name);
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 /// Turns authentication on. Beside root there is alice, whose password is `alice-secret`: she may read
 /// and write whatever begins with `jobs`.
-pub async fn guard(channel: &Channel) {
+pub async fn enable_auth(channel: &Channel) {
     let mut auth = AuthClient::new(channel.clone());
     let role = "worker".to_owned();
     auth.role_add(AuthRoleAddRequest { name: role.clone() }).await.expect("a new role");

@@ -7,7 +7,7 @@ mod accounts;
 #[path = "../../answers/semantics/cluster.rs"]
 #[allow(dead_code)]
 mod cluster;
-mod habits;
+mod conventions;
 // Shared with the client tests, so that the two never take each other's ports.
 #[path = "../src/ports.rs"]
 #[allow(dead_code)]
@@ -81,7 +81,7 @@ struct Running {
 }
 
 impl Running {
-    fn begin(endpoints: &str, arguments: &[&str]) -> Running {
+    fn spawn(endpoints: &str, arguments: &[&str]) -> Running {
         let mut command = holdfast(endpoints, arguments);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the program runs");
@@ -95,12 +95,12 @@ impl Running {
         line.await.expect("it prints or ends").expect("it is text")
     }
 
-    async fn says(&mut self, expected: &str) {
+    async fn expect_line(&mut self, expected: &str) {
         assert_eq!(self.line().await.as_deref(), Some(expected));
     }
 
     /// Lets a command end that reads from its standard input.
-    async fn let_go(&mut self) {
+    async fn unblock(&mut self) {
         let mut stdin = self.child.stdin.take().expect("it is piped");
         stdin.write_all(b"go\n").await.expect("it reads");
     }
@@ -129,10 +129,10 @@ async fn revoke(channel: &Channel, key: &str) {
 }
 
 /// Prints its key, then TERM when it receives SIGTERM. Exits by itself if the test does not end it.
-const TELLS_TERM: &str = "trap 'echo TERM; exit 5' TERM; echo $ETCD_LOCK_KEY; \
+const PRINTS_TERM: &str = "trap 'echo TERM; exit 5' TERM; echo $ETCD_LOCK_KEY; \
     for i in $(seq 600); do sleep 0.05; done";
 /// Ignores SIGTERM.
-const STUBBORN: &str = "trap '' TERM; echo $ETCD_LOCK_KEY; \
+const IGNORES_TERM: &str = "trap '' TERM; echo $ETCD_LOCK_KEY; \
     for i in $(seq 600); do sleep 0.05; done";
 const WAITS: &str = "echo $ETCD_LOCK_KEY; read -r line; echo done";
 
@@ -174,7 +174,7 @@ async fn a_failed_try_reports_the_holder_and_the_next_waiter_gets_the_lock() {
             &["elect", "jobs", "w", "--wait", "300ms", "--", "true"],
         ),
     ] {
-        let mut holding = Running::begin(&at, first);
+        let mut holding = Running::spawn(&at, first);
         let key = holding.line().await.expect("it says that it runs");
         let output = run(&at, second).await;
         assert_eq!(code(&output), Some(75));
@@ -183,11 +183,11 @@ async fn a_failed_try_reports_the_holder_and_the_next_waiter_gets_the_lock() {
         assert!(text.contains("me") || text.contains(&key), "{text}");
 
         let waiting = ["lock", "jobs", "--wait", "20s", "--", "echo", "mine"];
-        let mut waiting = Running::begin(&at, &waiting);
-        holding.let_go().await;
-        holding.says("done").await;
+        let mut waiting = Running::spawn(&at, &waiting);
+        holding.unblock().await;
+        holding.expect_line("done").await;
         assert_eq!(holding.code().await, Some(0));
-        waiting.says("mine").await;
+        waiting.expect_line("mine").await;
         assert_eq!(waiting.code().await, Some(0));
     }
 }
@@ -196,14 +196,14 @@ async fn a_failed_try_reports_the_holder_and_the_next_waiter_gets_the_lock() {
 async fn a_command_gets_sigterm_when_its_lease_is_revoked() {
     let (cluster, at) = member().await;
     for arguments in [
-        &["lock", "jobs", "--", "sh", "-c", TELLS_TERM][..],
-        &["elect", "jobs", "v", "--", "sh", "-c", TELLS_TERM],
+        &["lock", "jobs", "--", "sh", "-c", PRINTS_TERM][..],
+        &["elect", "jobs", "v", "--", "sh", "-c", PRINTS_TERM],
     ] {
-        let mut running = Running::begin(&at, arguments);
+        let mut running = Running::spawn(&at, arguments);
         let key = running.line().await.expect("it says that it runs");
         let begun = Instant::now();
         revoke(&cluster.channel(0), &key).await;
-        running.says("TERM").await;
+        running.expect_line("TERM").await;
         assert!(begun.elapsed() < Duration::from_secs(5), "told at once, not after the TTL");
         assert_eq!(running.code().await, Some(74));
     }
@@ -213,8 +213,8 @@ async fn a_command_gets_sigterm_when_its_lease_is_revoked() {
 async fn a_command_that_ignores_sigterm_is_killed_after_the_grace_period() {
     let (cluster, at) = member().await;
     for options in [&["--grace", "300ms"][..], &["--on-lost", "kill", "--grace", "1h"]] {
-        let arguments = [&["lock", "jobs"], options, &["--", "sh", "-c", STUBBORN]].concat();
-        let mut running = Running::begin(&at, &arguments);
+        let arguments = [&["lock", "jobs"], options, &["--", "sh", "-c", IGNORES_TERM]].concat();
+        let mut running = Running::spawn(&at, &arguments);
         let key = running.line().await.expect("it says that it runs");
         revoke(&cluster.channel(0), &key).await;
         // Nothing of the group keeps the pipe open.
@@ -229,10 +229,10 @@ async fn a_command_that_ignores_sigterm_is_killed_after_the_grace_period() {
 async fn a_command_that_ignores_sigterm_does_not_outlive_a_revoked_lease() {
     let (cluster, at) = member().await;
     for arguments in [
-        &["lock", "jobs", "--ttl", "3s", "--grace", "1h", "--", "sh", "-c", STUBBORN][..],
-        &["elect", "jobs", "v", "--ttl", "3s", "--grace", "1h", "--", "sh", "-c", STUBBORN],
+        &["lock", "jobs", "--ttl", "3s", "--grace", "1h", "--", "sh", "-c", IGNORES_TERM][..],
+        &["elect", "jobs", "v", "--ttl", "3s", "--grace", "1h", "--", "sh", "-c", IGNORES_TERM],
     ] {
-        let mut running = Running::begin(&at, arguments);
+        let mut running = Running::spawn(&at, arguments);
         let key = running.line().await.expect("it says that it runs");
         let begun = Instant::now();
         revoke(&cluster.channel(0), &key).await;
@@ -246,10 +246,10 @@ async fn a_command_that_ignores_sigterm_does_not_outlive_a_revoked_lease() {
 #[tokio::test]
 async fn signals_are_passed_on_to_the_command() {
     let (_cluster, at) = member().await;
-    let mut running = Running::begin(&at, &["lock", "jobs", "--", "sh", "-c", TELLS_TERM]);
+    let mut running = Running::spawn(&at, &["lock", "jobs", "--", "sh", "-c", PRINTS_TERM]);
     running.line().await.expect("it says that it runs");
     terminate(&running.child);
-    running.says("TERM").await;
+    running.expect_line("TERM").await;
     assert_eq!(running.code().await, Some(5));
     let next = run(&at, &["lock", "jobs", "--try", "--", "true"]).await;
     assert_eq!(code(&next), Some(0));
@@ -258,7 +258,7 @@ async fn signals_are_passed_on_to_the_command() {
 #[tokio::test]
 async fn without_a_command_the_lock_is_held_until_a_signal() {
     let (_cluster, at) = member().await;
-    let mut running = Running::begin(&at, &["lock", "jobs"]);
+    let mut running = Running::spawn(&at, &["lock", "jobs"]);
     let key = running.line().await.expect("the key");
     assert!(key.starts_with("jobs/"), "{key}");
     let fence = running.line().await.expect("the fence");
@@ -275,7 +275,7 @@ async fn without_a_command_the_lock_is_held_until_a_signal() {
 async fn without_a_command_the_exit_code_reports_the_end_of_the_lease() {
     let (cluster, at) = member().await;
     for arguments in [&["lock", "jobs"][..], &["elect", "jobs", "v"]] {
-        let mut running = Running::begin(&at, arguments);
+        let mut running = Running::spawn(&at, arguments);
         let key = running.line().await.expect("the key");
         revoke(&cluster.channel(0), &key).await;
         assert_eq!(running.code().await, Some(74));
@@ -283,9 +283,9 @@ async fn without_a_command_the_exit_code_reports_the_end_of_the_lease() {
 }
 
 #[tokio::test]
-async fn a_cluster_out_of_reach_has_a_code_of_its_own() {
-    let nobody = (Port::reserve(), Port::reserve());
-    let at = format!("127.0.0.1:{},127.0.0.1:{}", nobody.0.number(), nobody.1.number());
+async fn an_unreachable_cluster_has_its_own_exit_code() {
+    let unused = (Port::reserve(), Port::reserve());
+    let at = format!("127.0.0.1:{},127.0.0.1:{}", unused.0.number(), unused.1.number());
     for arguments in [
         &["lock", "jobs", "--try", "--", "true"][..],
         &["lock", "jobs", "--wait", "500ms", "--", "true"],
@@ -329,15 +329,15 @@ async fn a_waiter_whose_lease_ends_queues_again() {
     for arguments in
         [&["lock", "jobs", "--", "echo", "mine"][..], &["elect", "jobs", "v", "--", "echo", "mine"]]
     {
-        let mut holding = Running::begin(&at, &["lock", "jobs", "--", "sh", "-c", WAITS]);
-        let mut places = vec![Bytes::from(holding.line().await.expect("it says that it runs"))];
-        let mut waiting = Running::begin(&at, arguments);
-        places.push(queued(&channel, "jobs", &places).await);
-        revoke(&channel, std::str::from_utf8(&places[1]).expect("it is text")).await;
-        queued(&channel, "jobs", &places).await;
-        holding.let_go().await;
-        holding.says("done").await;
-        waiting.says("mine").await;
+        let mut holding = Running::spawn(&at, &["lock", "jobs", "--", "sh", "-c", WAITS]);
+        let mut keys = vec![Bytes::from(holding.line().await.expect("it says that it runs"))];
+        let mut waiting = Running::spawn(&at, arguments);
+        keys.push(queued(&channel, "jobs", &keys).await);
+        revoke(&channel, std::str::from_utf8(&keys[1]).expect("it is text")).await;
+        queued(&channel, "jobs", &keys).await;
+        holding.unblock().await;
+        holding.expect_line("done").await;
+        waiting.expect_line("mine").await;
         assert_eq!((holding.code().await, waiting.code().await), (Some(0), Some(0)));
     }
 }
@@ -350,15 +350,15 @@ async fn a_waiter_keeps_its_place_when_its_member_dies() {
     let mut cluster = Cluster::start(Program::Holdfast, 3, &[]).await;
     let at = [0, 1].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
     let channel = cluster.channel(1);
-    let mut holding = Running::begin(&at[1], &["lock", "jobs", "--", "sh", "-c", WAITS]);
+    let mut holding = Running::spawn(&at[1], &["lock", "jobs", "--", "sh", "-c", WAITS]);
     let mut keys = vec![Bytes::from(holding.line().await.expect("it says that it runs"))];
-    let mut first = Running::begin(&at.join(","), &["lock", "jobs", "--", "sh", "-c", WAITS]);
+    let mut first = Running::spawn(&at.join(","), &["lock", "jobs", "--", "sh", "-c", WAITS]);
     keys.push(queued(&channel, "jobs", &keys).await);
-    let mut second = Running::begin(&at[1], &["lock", "jobs", "--", "echo", "second"]);
+    let mut second = Running::spawn(&at[1], &["lock", "jobs", "--", "echo", "second"]);
     keys.push(queued(&channel, "jobs", &keys).await);
     cluster.kill(0);
-    holding.let_go().await;
-    holding.says("done").await;
+    holding.unblock().await;
+    holding.expect_line("done").await;
     assert_eq!(
         first.line().await.map(Bytes::from).as_ref(),
         Some(&keys[1]),
@@ -366,9 +366,9 @@ async fn a_waiter_keeps_its_place_when_its_member_dies() {
     );
     let shown = lock(&channel, "jobs").await;
     assert_eq!((shown.waiting, &shown.waiters[0].key), (1, &keys[2]), "no key is left behind");
-    first.let_go().await;
-    first.says("done").await;
-    second.says("second").await;
+    first.unblock().await;
+    first.expect_line("done").await;
+    second.expect_line("second").await;
     assert_eq!((first.code().await, second.code().await), (Some(0), Some(0)));
     assert!(lock(&channel, "jobs").await.holder.is_none());
 }
@@ -377,10 +377,10 @@ async fn a_waiter_keeps_its_place_when_its_member_dies() {
 async fn a_waiter_reports_an_unreachable_cluster() {
     let (cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
-        let mut holding = Running::begin(&at, &["lock", name, "--", "sh", "-c", WAITS]);
+        let mut holding = Running::spawn(&at, &["lock", name, "--", "sh", "-c", WAITS]);
         let key = Bytes::from(holding.line().await.expect("it says that it runs"));
         let proxy = Proxy::start(&at).await;
-        let waiting = Running::begin(&proxy.address(), arguments);
+        let waiting = Running::spawn(&proxy.address(), arguments);
         queued(&cluster.channel(0), name, &[key]).await;
         proxy.silence();
         assert_eq!(waiting.code().await, Some(76));
@@ -398,10 +398,10 @@ async fn a_lock_is_given_up_through_another_member_when_one_is_silent() {
     let endpoints = format!("{},{at}", proxy.address());
     // The TTL is so long that only the release can end the lock, or detect the silent member.
     let arguments = ["lock", "jobs", "--ttl", "1h", "--", "sh", "-c", WAITS];
-    let mut running = Running::begin(&endpoints, &arguments);
+    let mut running = Running::spawn(&endpoints, &arguments);
     running.line().await.expect("it says that it runs");
     proxy.silence();
-    running.let_go().await;
+    running.unblock().await;
     assert_eq!(running.code().await, Some(0));
     let next = run(&at, &["lock", "jobs", "--try", "--", "true"]).await;
     assert_eq!(code(&next), Some(0));
@@ -413,13 +413,13 @@ async fn a_lock_outlives_the_endpoint_it_was_taken_through() {
     let outlives = async |arguments: &[&str]| {
         let proxy = Proxy::start(&at).await;
         let endpoints = format!("{},{at}", proxy.address());
-        let mut running = Running::begin(&endpoints, arguments);
+        let mut running = Running::spawn(&endpoints, arguments);
         running.line().await.expect("it says that it runs");
         proxy.silence();
         // Longer than the lease would last without a renewal.
         tokio::time::sleep(Duration::from_secs(8)).await;
-        running.let_go().await;
-        running.says("done").await;
+        running.unblock().await;
+        running.expect_line("done").await;
         assert_eq!(running.code().await, Some(0));
     };
     tokio::join!(
@@ -429,26 +429,26 @@ async fn a_lock_outlives_the_endpoint_it_was_taken_through() {
 }
 
 #[tokio::test]
-async fn a_command_ends_before_the_lease_of_one_that_is_cut_off() {
+async fn a_partitioned_holder_ends_its_command_before_its_lease_expires() {
     let (_cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let proxy = Proxy::start(&at).await;
-        let mut running = Running::begin(&proxy.address(), arguments);
+        let mut running = Running::spawn(&proxy.address(), arguments);
         running.line().await.expect("it says that it runs");
         proxy.silence();
         // The next in the queue begins when the lease has ended, and not before the other's end.
-        let mut next = Running::begin(&at, &["lock", name, "--", "echo", "mine"]);
+        let mut next = Running::spawn(&at, &["lock", name, "--", "echo", "mine"]);
         tokio::select! {
             line = running.line() => assert_eq!(line.as_deref(), Some("TERM")),
             line = next.line() => panic!("two hold the lock: {line:?}"),
         }
-        next.says("mine").await;
+        next.expect_line("mine").await;
         assert_eq!(running.code().await, Some(74));
         assert_eq!(next.code().await, Some(0));
     };
     tokio::join!(
-        ends("a", &["lock", "a", "--ttl", "6s", "--", "sh", "-c", TELLS_TERM]),
-        ends("b", &["elect", "b", "v", "--ttl", "6s", "--", "sh", "-c", TELLS_TERM]),
+        ends("a", &["lock", "a", "--ttl", "6s", "--", "sh", "-c", PRINTS_TERM]),
+        ends("b", &["elect", "b", "v", "--ttl", "6s", "--", "sh", "-c", PRINTS_TERM]),
     );
 }
 
@@ -458,11 +458,11 @@ async fn a_command_ends_before_the_lease_of_one_that_is_cut_off() {
 async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
     let (_cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
-        let mut running = Running::begin(&at, arguments);
+        let mut running = Running::spawn(&at, arguments);
         running.line().await.expect("it says that it runs");
         signal(&running.child, Signal::STOP);
-        let mut next = Running::begin(&at, &["lock", name, "--", "echo", "mine"]);
-        next.says("mine").await;
+        let mut next = Running::spawn(&at, &["lock", name, "--", "echo", "mine"]);
+        next.expect_line("mine").await;
         signal(&running.child, Signal::CONT);
         // The command gets SIGTERM if the member's message is read first. If the clock is read
         // first, no time is left for that, and the command is killed at once.
@@ -472,8 +472,8 @@ async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
         assert_eq!(next.code().await, Some(0));
     };
     tokio::join!(
-        ends("a", &["lock", "a", "--ttl", "3s", "--", "sh", "-c", TELLS_TERM]),
-        ends("b", &["elect", "b", "v", "--ttl", "3s", "--", "sh", "-c", TELLS_TERM]),
+        ends("a", &["lock", "a", "--ttl", "3s", "--", "sh", "-c", PRINTS_TERM]),
+        ends("b", &["elect", "b", "v", "--ttl", "3s", "--", "sh", "-c", PRINTS_TERM]),
     );
 }
 
@@ -481,8 +481,8 @@ async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
 async fn locks_are_listed_shown_watched_and_taken_by_force() {
     let (cluster, at) = member().await;
     let channel = cluster.channel(0);
-    let begin = ["lock", "jobs/a", "--owner", "me", "--", "sh", "-c", TELLS_TERM];
-    let mut running = Running::begin(&at, &begin);
+    let begin = ["lock", "jobs/a", "--owner", "me", "--", "sh", "-c", PRINTS_TERM];
+    let mut running = Running::spawn(&at, &begin);
     let key = running.line().await.expect("it says that it runs");
     if is_etcd() {
         return check_locks_on_etcd(&at, running, &key).await;
@@ -503,14 +503,14 @@ async fn locks_are_listed_shown_watched_and_taken_by_force() {
         assert_eq!(shown["holder"]["token"].to_string(), token);
     }
 
-    let mut watching = Running::begin(&at, &["locks", "watch", "jobs/a", "--json"]);
+    let mut watching = Running::spawn(&at, &["locks", "watch", "jobs/a", "--json"]);
     let first = watching.line().await.expect("the present state");
     assert!(first.contains("\"me\""), "{first}");
     let release = ["locks", "release", "jobs/a", "--token", &token, "--reason", "test"];
     let released = run(&at, &release).await;
     assert_eq!(code(&released), Some(0));
     assert_eq!(String::from_utf8_lossy(&released.stdout), "taken from me\n");
-    running.says("TERM").await;
+    running.expect_line("TERM").await;
     assert_eq!(running.code().await, Some(74));
     let then = watching.line().await.expect("what has changed");
     assert!(then.contains("\"holder\":null"), "{then}");
@@ -533,42 +533,43 @@ async fn check_locks_on_etcd(at: &str, mut running: Running, key: &str) {
         assert_eq!((row[0], row[1]), ("jobs/a", "(inferred)"), "{text}");
         assert!(key.ends_with(row[3]), "{text}");
         assert!(row[4].ends_with('s'), "the lease has seconds left: {text}");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(said.contains("inferred from keys"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(stderr.contains("inferred from keys"), "{stderr}");
     }
     let release = ["locks", "release", "jobs/a", "--token", "1", "--reason", "test"];
     let output = run(at, &release).await;
     assert_eq!(code(&output), Some(1));
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(said.contains("is not available"), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(stderr.contains("is not available"), "{stderr}");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
 
-    let mut watching = Running::begin(at, &["locks", "watch", "jobs/a", "--json"]);
+    let mut watching = Running::spawn(at, &["locks", "watch", "jobs/a", "--json"]);
     let first = watching.line().await.expect("the present state");
     assert!(first.contains(key), "{first}");
     terminate(&running.child);
-    running.says("TERM").await;
+    running.expect_line("TERM").await;
     let then = watching.line().await.expect("what has changed");
     assert!(then.contains("\"holder\":null"), "{then}");
 }
 
 #[tokio::test]
-async fn commands_log_in_and_keep_the_password_to_themselves() {
+async fn commands_log_in_and_do_not_leak_the_password() {
     let (cluster, at) = member_with(&["--bcrypt-cost=4"]).await;
-    accounts::guard(&cluster.channel(0)).await;
-    let said = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
-    for place in [&["lock", "jobs"][..], &["elect", "jobs", "v"]] {
+    accounts::enable_auth(&cluster.channel(0)).await;
+    let stderr = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
+    for subcommand in [&["lock", "jobs"][..], &["elect", "jobs", "v"]] {
         let command = ["--", "sh", "-c", "env; echo done"];
-        let nobody = run(&at, &[place, &command].concat()).await;
-        assert_eq!(code(&nobody), Some(1));
-        assert!(said(&nobody).contains("user name is empty"), "{}", said(&nobody));
-        assert!(said(&nobody).contains("--user"), "{}", said(&nobody));
-        let wrong = run(&at, &[place, &["--user=alice:wrong-secret"], &command].concat()).await;
+        let anonymous = run(&at, &[subcommand, &command].concat()).await;
+        assert_eq!(code(&anonymous), Some(1));
+        assert!(stderr(&anonymous).contains("user name is empty"), "{}", stderr(&anonymous));
+        assert!(stderr(&anonymous).contains("--user"), "{}", stderr(&anonymous));
+        let wrong =
+            run(&at, &[subcommand, &["--user=alice:wrong-secret"], &command].concat()).await;
         assert_eq!(code(&wrong), Some(1));
-        assert!(said(&wrong).contains("authentication failed"), "{}", said(&wrong));
-        assert!(!said(&wrong).contains("secret"), "{}", said(&wrong));
+        assert!(stderr(&wrong).contains("authentication failed"), "{}", stderr(&wrong));
+        assert!(!stderr(&wrong).contains("secret"), "{}", stderr(&wrong));
 
-        let mut command = holdfast(&at, &[place, &command].concat());
+        let mut command = holdfast(&at, &[subcommand, &command].concat());
         command.env("ETCDCTL_USER", "alice").env("ETCDCTL_PASSWORD", "alice-secret");
         let output = tokio::time::timeout(LIMIT, command.output()).await.expect("it ends");
         let output = output.expect("the program runs");
@@ -584,25 +585,25 @@ async fn commands_log_in_and_keep_the_password_to_themselves() {
 }
 
 #[tokio::test]
-async fn a_login_that_has_run_out_is_made_again() {
+async fn an_expired_token_is_renewed() {
     let (cluster, at) = member_with(&["--bcrypt-cost=4", "--auth-token-ttl=1"]).await;
-    accounts::guard(&cluster.channel(0)).await;
+    accounts::enable_auth(&cluster.channel(0)).await;
     let user = "--user=alice:alice-secret";
-    let outlives = async |place: &[&str]| {
+    let outlives = async |subcommand: &[&str]| {
         let proxy = Proxy::start(&at).await;
         let endpoints = format!("{},{at}", proxy.address());
         let command = ["--ttl=6s", user, "--", "sh", "-c", WAITS];
-        let mut running = Running::begin(&endpoints, &[place, &command].concat());
+        let mut running = Running::spawn(&endpoints, &[subcommand, &command].concat());
         running.line().await.expect("it says that it runs");
         // Nothing uses the token meanwhile.
         tokio::time::sleep(Duration::from_secs(2)).await;
         proxy.silence();
         // Longer than the lease would last without a renewal.
         tokio::time::sleep(Duration::from_secs(8)).await;
-        running.let_go().await;
-        running.says("done").await;
+        running.unblock().await;
+        running.expect_line("done").await;
         assert_eq!(running.code().await, Some(0));
-        let next = run(&at, &["lock", place[1], "--try", user, "--", "true"]).await;
+        let next = run(&at, &["lock", subcommand[1], "--try", user, "--", "true"]).await;
         assert_eq!(code(&next), Some(0), "the lock was released, which requires a login");
     };
     tokio::join!(outlives(&["lock", "jobs/a"]), outlives(&["elect", "jobs/b", "v"]));

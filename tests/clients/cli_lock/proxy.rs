@@ -16,11 +16,11 @@ impl Proxy {
     pub async fn start(target: &str) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("it has an address");
-        let (silent, told) = watch::channel(false);
+        let (silent, silenced) = watch::channel(false);
         let target = target.to_owned();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(pass(client, target.clone(), told.clone()));
+                tokio::spawn(pass(client, target.clone(), silenced.clone()));
             }
         });
         Proxy { address, silent }
@@ -55,8 +55,8 @@ async fn copy(
         let read = tokio::select! {
             biased;
             // When the proxy is gone, so are the connections.
-            told = async { silent.wait_for(|silent| *silent).await.is_ok() } => {
-                if told {
+            silenced = async { silent.wait_for(|silent| *silent).await.is_ok() } => {
+                if silenced {
                     std::future::pending::<()>().await;
                 }
                 return;

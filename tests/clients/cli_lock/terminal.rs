@@ -19,7 +19,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn begin(mut command: Command) -> Terminal {
+    fn spawn(mut command: Command) -> Terminal {
         let (mut ours, mut theirs) = (0, 0);
         let (name, termios, size) = (null_mut(), null_mut(), null_mut());
         // SAFETY: `openpty` writes two new descriptors, which we then own.
@@ -51,7 +51,7 @@ impl Terminal {
         Terminal { child, keyboard: ours, screen }
     }
 
-    fn types(&mut self, text: &[u8]) {
+    fn type_keys(&mut self, text: &[u8]) {
         self.keyboard.write_all(text).expect("it is open");
     }
 
@@ -76,7 +76,7 @@ impl Terminal {
     /// Presses Ctrl-C until the program ends. A shell that is about to start a command may lose the first one.
     async fn interrupt(mut self) -> Option<i32> {
         for _ in 0..LIMIT.as_secs() {
-            self.types(&[3]);
+            self.type_keys(&[3]);
             if let Some(code) = self.code_within(Duration::from_secs(1)).await {
                 return code;
             }
@@ -92,16 +92,16 @@ impl Terminal {
 }
 
 #[tokio::test]
-async fn a_command_that_asks_is_answered_and_cannot_be_suspended() {
+async fn a_command_reads_the_terminal_and_cannot_be_suspended() {
     let (_cluster, at) = member().await;
     let asks = "echo who; read -r name; echo hello $name; read -r name; echo bye $name; exit 7";
-    let mut terminal = Terminal::begin(holdfast(&at, &["lock", "a", "--", "sh", "-c", asks]));
+    let mut terminal = Terminal::spawn(holdfast(&at, &["lock", "a", "--", "sh", "-c", asks]));
     terminal.shows("who").await;
-    terminal.types(b"alice\n");
+    terminal.type_keys(b"alice\n");
     terminal.shows("hello alice").await;
     const CTRL_Z: &[u8] = &[0x1a];
-    terminal.types(CTRL_Z);
-    terminal.types(b"bob\n");
+    terminal.type_keys(CTRL_Z);
+    terminal.type_keys(b"bob\n");
     terminal.shows("bye bob").await;
     assert_eq!(terminal.code().await, Some(7));
 }
@@ -110,8 +110,8 @@ async fn a_command_that_asks_is_answered_and_cannot_be_suspended() {
 async fn ctrl_c_ends_a_command_whether_or_not_it_has_read() {
     let (_cluster, at) = member().await;
     for script in ["echo runs; sleep 30", "read -r line; echo runs; sleep 30"] {
-        let mut terminal = Terminal::begin(holdfast(&at, &["lock", "a", "--", "sh", "-c", script]));
-        terminal.types(b"line\n");
+        let mut terminal = Terminal::spawn(holdfast(&at, &["lock", "a", "--", "sh", "-c", script]));
+        terminal.type_keys(b"line\n");
         terminal.shows("runs").await;
         assert_eq!(terminal.interrupt().await, Some(128 + libc::SIGINT), "{script}");
     }
@@ -121,12 +121,12 @@ async fn ctrl_c_ends_a_command_whether_or_not_it_has_read() {
 async fn a_waiter_prints_the_holder() {
     let (_cluster, at) = member().await;
     let begin = ["lock", "jobs", "--owner", "me", "--", "sh", "-c", WAITS];
-    let mut holding = Running::begin(&at, &begin);
+    let mut holding = Running::spawn(&at, &begin);
     let key = holding.line().await.expect("it says that it runs");
-    let mut waiting = Terminal::begin(holdfast(&at, &["lock", "jobs", "--", "echo", "mine"]));
+    let mut waiting = Terminal::spawn(holdfast(&at, &["lock", "jobs", "--", "echo", "mine"]));
     let holder = if crate::is_etcd() { format!("key {key}") } else { "me for ".to_owned() };
     waiting.shows(&format!("waiting for jobs: held by {holder}")).await;
-    holding.let_go().await;
+    holding.unblock().await;
     waiting.shows("mine").await;
     assert_eq!(waiting.code().await, Some(0));
 }

@@ -14,7 +14,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use member::{HOLDFAST, Place};
+use member::{Fixture, HOLDFAST};
 
 /// A member's own URLs, without TLS.
 const URLS: &str = "--listen-client-urls http://127.0.0.1:CLIENT --advertise-client-urls http://127.0.0.1:CLIENT \
@@ -26,14 +26,14 @@ const PLAIN: &str = "--endpoints http://127.0.0.1:CLIENT";
 /// The arguments, the files to prepare, and how clients reach the member.
 struct Deployment {
     line: &'static str,
-    prepare: fn(&Place),
-    reached: &'static str,
+    prepare: fn(&Fixture),
+    client_flags: &'static str,
     /// Whether etcd 3.5 starts with it.
     in_etcd: bool,
 }
 
 /// As Ansible's templates write it.
-const SWITCHES: &str = "name: 'node1'
+const CONFIG_FILE: &str = "name: 'node1'
 data-dir: DIR/data
 wal-dir:
 listen-client-urls: http://127.0.0.1:CLIENT
@@ -59,23 +59,23 @@ const DEPLOYMENTS: [Deployment; 9] = [
         line: "-advertise-client-urls=http://127.0.0.1:CLIENT -listen-client-urls http://127.0.0.1:CLIENT \
                --data-dir DIR/etcd -listen-peer-urls http://127.0.0.1:PEER",
         prepare: |_| {},
-        reached: PLAIN,
+        client_flags: PLAIN,
         in_etcd: true,
     },
     Deployment {
         line: "--config-file DIR/etcd.yml",
-        prepare: |place| place.write("etcd.yml", place.fill(SWITCHES).as_bytes()),
-        reached: PLAIN,
+        prepare: |fixture| fixture.write("etcd.yml", fixture.expand(CONFIG_FILE).as_bytes()),
+        client_flags: PLAIN,
         in_etcd: true,
     },
     // Saved by a Windows editor.
     Deployment {
         line: "--config-file DIR/etcd.yml",
-        prepare: |place| {
-            let text = format!("\u{feff}{}", place.fill(SWITCHES).replace('\n', "\r\n"));
-            place.write("etcd.yml", text.as_bytes());
+        prepare: |fixture| {
+            let text = format!("\u{feff}{}", fixture.expand(CONFIG_FILE).replace('\n', "\r\n"));
+            fixture.write("etcd.yml", text.as_bytes());
         },
-        reached: PLAIN,
+        client_flags: PLAIN,
         in_etcd: true,
     },
     // One certificate for the server, its clients and the authority of both.
@@ -83,8 +83,8 @@ const DEPLOYMENTS: [Deployment; 9] = [
         line: "--data-dir DIR/data --listen-peer-urls http://127.0.0.1:PEER --listen-client-urls \
                https://127.0.0.1:CLIENT --advertise-client-urls https://127.0.0.1:CLIENT --client-cert-auth \
                --cert-file DIR/crt --key-file DIR/key --trusted-ca-file DIR/crt",
-        prepare: |place| place.openssl(SELF_SIGNED),
-        reached: "--endpoints https://127.0.0.1:CLIENT --cacert DIR/crt --cert DIR/crt --key DIR/key",
+        prepare: |fixture| fixture.openssl(SELF_SIGNED),
+        client_flags: "--endpoints https://127.0.0.1:CLIENT --cacert DIR/crt --cert DIR/crt --key DIR/key",
         in_etcd: true,
     },
     // Both kinds of URLs on one port, and a certificate that the member makes.
@@ -92,14 +92,14 @@ const DEPLOYMENTS: [Deployment; 9] = [
         line: "--auto-tls --data-dir DIR/data --listen-peer-urls http://127.0.0.1:PEER --listen-client-urls \
                http://127.0.0.1:CLIENT,https://127.0.0.1:CLIENT --advertise-client-urls https://127.0.0.1:CLIENT",
         prepare: |_| {},
-        reached: "--endpoints http://127.0.0.1:CLIENT,https://127.0.0.1:CLIENT --insecure-skip-tls-verify",
+        client_flags: "--endpoints http://127.0.0.1:CLIENT,https://127.0.0.1:CLIENT --insecure-skip-tls-verify",
         in_etcd: true,
     },
     Deployment {
         line: "--auto-tls --data-dir DIR/data --listen-peer-urls http://127.0.0.1:PEER --listen-client-urls \
                https://127.0.0.1:CLIENT --advertise-client-urls https://127.0.0.1:CLIENT",
         prepare: |_| {},
-        reached: "--endpoints https://127.0.0.1:CLIENT --cacert DIR/data/fixtures/client/cert.pem",
+        client_flags: "--endpoints https://127.0.0.1:CLIENT --cacert DIR/data/fixtures/client/cert.pem",
         in_etcd: true,
     },
     // Certificates that members make, between them.
@@ -109,7 +109,7 @@ const DEPLOYMENTS: [Deployment; 9] = [
                default=https://127.0.0.1:PEER --listen-client-urls http://127.0.0.1:CLIENT \
                --advertise-client-urls http://127.0.0.1:CLIENT",
         prepare: |_| {},
-        reached: PLAIN,
+        client_flags: PLAIN,
         in_etcd: true,
     },
     // The log on another disk, lines in a file, no syncs.
@@ -118,7 +118,7 @@ const DEPLOYMENTS: [Deployment; 9] = [
                --unsafe-no-fsync --listen-peer-urls http://127.0.0.1:PEER --listen-client-urls \
                http://127.0.0.1:CLIENT --advertise-client-urls http://127.0.0.1:CLIENT",
         prepare: |_| {},
-        reached: PLAIN,
+        client_flags: PLAIN,
         in_etcd: true,
     },
     // As the API server's own tests start it.
@@ -126,7 +126,7 @@ const DEPLOYMENTS: [Deployment; 9] = [
         line: "--data-dir DIR/data --listen-client-urls http://127.0.0.1:CLIENT,unix://DIR/sock \
                --advertise-client-urls unix://DIR/sock --listen-peer-urls http://127.0.0.1:0",
         prepare: |_| {},
-        reached: PLAIN,
+        client_flags: PLAIN,
         in_etcd: false,
     },
 ];
@@ -136,18 +136,22 @@ fn etcd() -> Option<PathBuf> {
 }
 
 #[test]
-fn what_starts_etcd_starts_holdfast() {
+fn configurations_of_etcd_start_holdfast() {
     for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
         let is_etcd = program != Path::new(HOLDFAST);
-        for Deployment { line, prepare, reached, in_etcd } in DEPLOYMENTS {
+        for Deployment { line, prepare, client_flags, in_etcd } in DEPLOYMENTS {
             if is_etcd && !in_etcd {
                 continue;
             }
-            let place = Place::new();
-            prepare(&place);
+            let fixture = Fixture::new();
+            prepare(&fixture);
             for start in ["first", "second"] {
-                let member = place.start(&program, line);
-                assert!(place.is_served(reached), "{start}: {program:?} {line}: {}", member.log());
+                let member = fixture.start(&program, line);
+                assert!(
+                    fixture.is_served(client_flags),
+                    "{start}: {program:?} {line}: {}",
+                    member.log()
+                );
                 member.stop();
             }
         }
@@ -156,17 +160,17 @@ fn what_starts_etcd_starts_holdfast() {
 
 #[test]
 fn a_command_for_etcds_image_runs_a_member() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let _member =
-        place.start(Path::new(HOLDFAST), &format!("/usr/local/bin/etcd -data-dir DIR/d {URLS}"));
-    assert!(place.is_served(PLAIN));
-    let version = place.holdfast("etcd --version");
+        fixture.start(Path::new(HOLDFAST), &format!("/usr/local/bin/etcd -data-dir DIR/d {URLS}"));
+    assert!(fixture.is_served(PLAIN));
+    let version = fixture.holdfast("etcd --version");
     assert!(version.stdout.starts_with(b"etcd Version: 3."), "{version:?}");
     // Its health check.
-    let link = place.path("etcdctl");
+    let link = fixture.path("etcdctl");
     std::os::unix::fs::symlink(HOLDFAST, &link).unwrap();
     let etcdctl = |line: &str| {
-        let line = place.fill(line);
+        let line = fixture.expand(line);
         std::process::Command::new(&link).args(line.split_whitespace()).output().unwrap()
     };
     let healthy = etcdctl("--endpoints=127.0.0.1:CLIENT endpoint health");
@@ -177,7 +181,7 @@ fn a_command_for_etcds_image_runs_a_member() {
 
 #[test]
 fn clients_on_the_same_machine_may_use_a_socket_and_http_may_have_a_port_of_its_own() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let http = ports::Port::reserve();
     let line = format!(
         "--data-dir DIR/data --listen-client-urls http://127.0.0.1:CLIENT --advertise-client-urls \
@@ -185,10 +189,10 @@ fn clients_on_the_same_machine_may_use_a_socket_and_http_may_have_a_port_of_its_
          unix://DIR/sock,http://127.0.0.1:{} --host-whitelist localhost",
         http.number()
     );
-    let member = place.start(Path::new(HOLDFAST), &line);
-    assert!(place.is_served(PLAIN), "{}", member.log());
+    let member = fixture.start(Path::new(HOLDFAST), &line);
+    assert!(fixture.is_served(PLAIN), "{}", member.log());
     let get = |host: &str| {
-        let mut socket = UnixStream::connect(place.path("sock")).unwrap();
+        let mut socket = UnixStream::connect(fixture.path("sock")).unwrap();
         write!(socket, "GET /version HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")
             .unwrap();
         let mut answer = String::new();
@@ -197,16 +201,16 @@ fn clients_on_the_same_machine_may_use_a_socket_and_http_may_have_a_port_of_its_
     };
     assert!(get("localhost:2379").contains("etcdserver"));
     assert!(get("evil.example").starts_with("HTTP/1.1 421"));
-    let at_client_port = place.post("/v3/kv/range", "", "{}");
+    let at_client_port = fixture.post("/v3/kv/range", "", "{}");
     assert!(at_client_port.starts_with("HTTP/1.1 404"), "{at_client_port}");
     member.stop();
-    assert!(!place.path("sock").exists());
+    assert!(!fixture.path("sock").exists());
 }
 
 /// In a network of its own, where no other machine can reach the member.
 #[test]
 fn every_interface_includes_ipv6() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let script = "ip link set lo up || exit 9
         PROGRAM --data-dir DIR/data --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls \
             http://127.0.0.1:2379 2> DIR/stderr & member=$!
@@ -217,7 +221,7 @@ fn every_interface_includes_ipv6() {
         served=$?; kill $member; wait $member; exit $served";
     let run = |script: &str| {
         let mut command = std::process::Command::new("unshare");
-        let script = place.fill(script).replace("PROGRAM", HOLDFAST);
+        let script = fixture.expand(script).replace("PROGRAM", HOLDFAST);
         command.args(["--user", "--map-root-user", "--net", "sh", "-c", &script]);
         command.status().is_ok_and(|status| status.success())
     };
@@ -225,39 +229,39 @@ fn every_interface_includes_ipv6() {
         eprintln!("not tested: this system allows no network namespaces, or has no `ip`");
         return;
     }
-    assert!(run(script), "{:?}", std::fs::read_to_string(place.path("stderr")));
+    assert!(run(script), "{:?}", std::fs::read_to_string(fixture.path("stderr")));
 }
 
-/// Asserts that the start fails with exit code 2 and that the last log line contains `said`.
+/// Asserts that the start fails with exit code 2 and that the last log line contains `message`.
 #[track_caller]
-fn refuses(place: &Place, line: &str, said: &str) {
-    let (code, last) = place.start(Path::new(HOLDFAST), line).refusal();
-    assert!(code == Some(2) && last.contains(&place.fill(said)), "{line}: {code:?} {last}");
+fn refuses(fixture: &Fixture, line: &str, message: &str) {
+    let (code, last) = fixture.start(Path::new(HOLDFAST), line).refusal();
+    assert!(code == Some(2) && last.contains(&fixture.expand(message)), "{line}: {code:?} {last}");
 }
 
 #[test]
 fn no_empty_cluster_begins_where_etcd_has_its_data() {
-    let place = Place::new();
-    std::fs::create_dir_all(place.path("data/member/snap")).unwrap();
-    place.write("data/member/snap/db", b"keys");
+    let fixture = Fixture::new();
+    std::fs::create_dir_all(fixture.path("data/member/snap")).unwrap();
+    fixture.write("data/member/snap/db", b"keys");
     let import = "holdfast import DIR/data/member/snap/db --data-dir DIR/data.holdfast";
-    refuses(&place, &format!("--data-dir DIR/data {URLS}"), import);
+    refuses(&fixture, &format!("--data-dir DIR/data {URLS}"), import);
     // Neither had a --data-dir.
-    std::fs::rename(place.path("data"), place.path("default.etcd")).unwrap();
+    std::fs::rename(fixture.path("data"), fixture.path("default.etcd")).unwrap();
     refuses(
-        &place,
+        &fixture,
         URLS,
         "holdfast import default.etcd/member/snap/db --data-dir default.holdfast",
     );
-    assert!(!place.path("default.holdfast").exists());
+    assert!(!fixture.path("default.holdfast").exists());
 }
 
 #[test]
 fn a_member_with_data_ignores_the_initial_flags() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let first = format!("--data-dir DIR/data {URLS}");
-    let member = place.start(Path::new(HOLDFAST), &first);
-    assert!(place.is_served(PLAIN), "{}", member.log());
+    let member = fixture.start(Path::new(HOLDFAST), &first);
+    assert!(fixture.is_served(PLAIN), "{}", member.log());
     member.stop();
     for changed in [
         "--initial-cluster-state existing",
@@ -267,32 +271,32 @@ fn a_member_with_data_ignores_the_initial_flags() {
     ] {
         for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
             if program != Path::new(HOLDFAST) {
-                let member = place.start(&program, &format!("--data-dir DIR/of-etcd {URLS}"));
-                assert!(place.is_served(PLAIN));
+                let member = fixture.start(&program, &format!("--data-dir DIR/of-etcd {URLS}"));
+                assert!(fixture.is_served(PLAIN));
                 member.stop();
             }
             let data = if program == Path::new(HOLDFAST) { "data" } else { "of-etcd" };
             let line = format!("--data-dir DIR/{data} {URLS} {changed}");
-            let member = place.start(&program, &line);
-            assert!(place.is_served(PLAIN), "{program:?} {changed}: {}", member.log());
+            let member = fixture.start(&program, &line);
+            assert!(fixture.is_served(PLAIN), "{program:?} {changed}: {}", member.log());
             member.stop();
         }
     }
     refuses(
-        &place,
+        &fixture,
         &format!("--data-dir DIR/new {URLS} --initial-cluster other=http://10.0.0.9:2380"),
         "--initial-cluster does not list this member",
     );
-    assert!(!place.path("new").exists());
+    assert!(!fixture.path("new").exists());
 }
 
 #[test]
 fn an_unusable_tls_file_is_reported_with_a_remedy() {
-    let place = Place::new();
-    place.openssl("req -newkey rsa:2048 -nodes -keyout v1.key -out v1.csr -subj /CN=old");
-    place.openssl(SELF_SIGNED);
-    place.openssl("x509 -req -in v1.csr -signkey v1.key -days 9 -out v1.crt");
-    place.openssl("req -x509 -newkey rsa:1024 -nodes -keyout short.key -out short.crt -days 9 -subj /CN=short");
+    let fixture = Fixture::new();
+    fixture.openssl("req -newkey rsa:2048 -nodes -keyout v1.key -out v1.csr -subj /CN=old");
+    fixture.openssl(SELF_SIGNED);
+    fixture.openssl("x509 -req -in v1.csr -signkey v1.key -days 9 -out v1.crt");
+    fixture.openssl("req -x509 -newkey rsa:1024 -nodes -keyout short.key -out short.crt -days 9 -subj /CN=short");
     let line = |name: &str| {
         format!(
             "--data-dir DIR/data --listen-client-urls https://127.0.0.1:CLIENT --advertise-client-urls \
@@ -301,43 +305,43 @@ fn an_unusable_tls_file_is_reported_with_a_remedy() {
         )
     };
     refuses(
-        &place,
+        &fixture,
         &line("short"),
         "DIR/short.crt: its RSA key has less than 2048 bits; make another one with",
     );
     // Some releases of openssl add an extension, and with it comes version 3.
     let text = std::process::Command::new("openssl")
         .args(["x509", "-noout", "-text", "-in"])
-        .arg(place.path("v1.crt"))
+        .arg(fixture.path("v1.crt"))
         .output()
         .unwrap();
     if String::from_utf8_lossy(&text.stdout).contains("Version: 1") {
-        refuses(&place, &line("v1"), "DIR/v1.crt: it is of X.509 version 1; sign it again");
+        refuses(&fixture, &line("v1"), "DIR/v1.crt: it is of X.509 version 1; sign it again");
     }
 }
 
 #[test]
 fn force_new_cluster_makes_one_cluster_from_the_last_member() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let line = format!("--data-dir DIR/data {URLS}");
-    let member = place.start(Path::new(HOLDFAST), &line);
-    assert!(place.is_served(PLAIN), "{}", member.log());
-    let put = place.post("/v3/kv/put", "", r#"{"key": "YQ==", "value": "Yg=="}"#);
+    let member = fixture.start(Path::new(HOLDFAST), &line);
+    assert!(fixture.is_served(PLAIN), "{}", member.log());
+    let put = fixture.post("/v3/kv/put", "", r#"{"key": "YQ==", "value": "Yg=="}"#);
     assert!(put.starts_with("HTTP/1.1 200"), "{put}");
     // One more, which never runs.
     let add = r#"{"peerURLs": ["http://127.0.0.1:1"], "isLearner": true}"#;
-    let added = place.post("/v3/cluster/member/add", "", add);
+    let added = fixture.post("/v3/cluster/member/add", "", add);
     assert!(added.starts_with("HTTP/1.1 200"), "{added}");
     member.stop();
     let forced = format!("{line} --force-new-cluster");
     let mut clusters = Vec::new();
     for start in ["made a new cluster of this member", "--force-new-cluster has no effect"] {
-        let member = place.start(Path::new(HOLDFAST), &forced);
-        assert!(place.is_served(PLAIN), "{}", member.log());
+        let member = fixture.start(Path::new(HOLDFAST), &forced);
+        assert!(fixture.is_served(PLAIN), "{}", member.log());
         assert!(member.log().contains(start), "{start}: {}", member.log());
-        let found = place.post("/v3/kv/range", "", r#"{"key": "YQ=="}"#);
+        let found = fixture.post("/v3/kv/range", "", r#"{"key": "YQ=="}"#);
         assert!(found.contains(r#""value":"Yg==""#), "{found}");
-        let members = place.post("/v3/cluster/member/list", "", "{}");
+        let members = fixture.post("/v3/cluster/member/list", "", "{}");
         assert_eq!(members.matches("peerURLs").count(), 1, "{members}");
         let id = members.split(r#""cluster_id":""#).nth(1).unwrap();
         clusters.push(id.split('"').next().unwrap().to_owned());
@@ -346,60 +350,62 @@ fn force_new_cluster_makes_one_cluster_from_the_last_member() {
     assert_eq!(clusters[0], clusters[1]);
 }
 
-/// Logs in as root on `place`, and returns the token.
-fn log_in(place: &Place) -> String {
-    let answer = place.post("/v3/auth/authenticate", "", r#"{"name": "root", "password": "p"}"#);
+/// Logs in as root on `fixture`, and returns the token.
+fn log_in(fixture: &Fixture) -> String {
+    let answer = fixture.post("/v3/auth/authenticate", "", r#"{"name": "root", "password": "p"}"#);
     let token = answer.split(r#""token":""#).nth(1).unwrap_or_else(|| panic!("{answer}"));
     token.split('"').next().unwrap().to_owned()
 }
 
 #[test]
-fn a_signed_token_is_good_wherever_the_key_is() {
-    let place = Place::new();
-    place.openssl("genrsa -out rsa.key 2048");
-    place.openssl("rsa -in rsa.key -pubout -out rsa.pub");
+fn a_jwt_is_valid_on_every_server_with_its_key() {
+    let fixture = Fixture::new();
+    fixture.openssl("genrsa -out rsa.key 2048");
+    fixture.openssl("rsa -in rsa.key -pubout -out rsa.pub");
     let auth =
         "--auth-token jwt,sign-method=RS256,pub-key=DIR/rsa.pub,priv-key=DIR/rsa.key,ttl=10m";
     let mut tokens = Vec::new();
     for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
         let data = if program == Path::new(HOLDFAST) { "own" } else { "of-etcd" };
         let line = format!("--data-dir DIR/{data} {URLS} {auth}");
-        let member = place.start(&program, &line);
-        assert!(place.is_served(PLAIN), "{program:?}: {}", member.log());
+        let member = fixture.start(&program, &line);
+        assert!(fixture.is_served(PLAIN), "{program:?}: {}", member.log());
         for (path, json) in [
             ("/v3/auth/user/add", r#"{"name": "root", "password": "p"}"#),
             ("/v3/auth/role/add", r#"{"name": "root"}"#),
             ("/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#),
             ("/v3/auth/enable", "{}"),
         ] {
-            let answer = place.post(path, "", json);
+            let answer = fixture.post(path, "", json);
             assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
         }
-        tokens.push(log_in(&place));
+        tokens.push(log_in(&fixture));
         member.stop();
     }
     // Signed tokens survive a restart, unlike simple ones; so do those that the other program
     // issued.
-    let member = place.start(Path::new(HOLDFAST), &format!("--data-dir DIR/own {URLS} {auth}"));
-    assert!(place.is_served(PLAIN), "{}", member.log());
+    let member = fixture.start(Path::new(HOLDFAST), &format!("--data-dir DIR/own {URLS} {auth}"));
+    assert!(fixture.is_served(PLAIN), "{}", member.log());
     for token in &tokens {
-        let users = place.post("/v3/auth/user/list", token, "{}");
+        let users = fixture.post("/v3/auth/user/list", token, "{}");
         assert!(users.starts_with("HTTP/1.1 200") && users.contains("root"), "{users}");
     }
-    let forged = place.post("/v3/auth/user/list", &format!("{}x", tokens[0]), "{}");
+    let forged = fixture.post("/v3/auth/user/list", &format!("{}x", tokens[0]), "{}");
     assert!(forged.contains("invalid auth token"), "{forged}");
     // Any change of users makes earlier tokens void.
-    let added = place.post("/v3/auth/role/add", &tokens[0], r#"{"name": "r"}"#);
+    let added = fixture.post("/v3/auth/role/add", &tokens[0], r#"{"name": "r"}"#);
     assert!(added.starts_with("HTTP/1.1 200"), "{added}");
-    let late = place.post("/v3/auth/user/list", &tokens[0], "{}");
+    let late = fixture.post("/v3/auth/user/list", &tokens[0], "{}");
     assert!(late.contains("revision of auth store is old"), "{late}");
-    assert!(place.post("/v3/auth/user/list", &log_in(&place), "{}").starts_with("HTTP/1.1 200"));
+    assert!(
+        fixture.post("/v3/auth/user/list", &log_in(&fixture), "{}").starts_with("HTTP/1.1 200")
+    );
 }
 
 /// All members share one self-signed certificate, and another cluster is their discovery service.
 #[test]
-fn members_that_are_listed_elsewhere_share_one_certificate() {
-    let registry = Place::new();
+fn members_bootstrap_by_discovery_with_a_shared_certificate() {
+    let registry = Fixture::new();
     let member = registry.start(Path::new(HOLDFAST), &format!("--data-dir DIR/data {URLS}"));
     assert!(registry.is_served(PLAIN), "{}", member.log());
     // /_etcd/registry/t/_config/size: 3
@@ -407,9 +413,9 @@ fn members_that_are_listed_elsewhere_share_one_certificate() {
     let put = registry.post("/v3/kv/put", "", size);
     assert!(put.starts_with("HTTP/1.1 200"), "{put}");
 
-    let places = [(); 3].map(|()| Place::new());
-    places[0].openssl(SELF_SIGNED);
-    let shared = places[0].folder.path().display().to_string();
+    let fixtures = [(); 3].map(|()| Fixture::new());
+    fixtures[0].openssl(SELF_SIGNED);
+    let shared = fixtures[0].folder.path().display().to_string();
     let files = format!(
         "--peer-cert-file {shared}/crt --peer-key-file {shared}/key --peer-trusted-ca-file {shared}/crt \
          --peer-client-cert-auth"
@@ -423,24 +429,24 @@ fn members_that_are_listed_elsewhere_share_one_certificate() {
             registry.client_port()
         )
     };
-    let start = |name: &str, place: &Place| place.start(Path::new(HOLDFAST), &line(name));
+    let start = |name: &str, fixture: &Fixture| fixture.start(Path::new(HOLDFAST), &line(name));
     // Two are listed and stopped. The third has the whole list then, and is stopped before the cluster begins.
-    for (name, place) in [("b", &places[1]), ("c", &places[2])] {
-        let member = start(name, place);
-        member.logs("waiting for the other members to be listed");
+    for (name, fixture) in [("b", &fixtures[1]), ("c", &fixtures[2])] {
+        let member = start(name, fixture);
+        member.wait_for_log("waiting for the other members to be listed");
         member.stop();
     }
-    let first = start("a", &places[0]);
-    first.logs("starting with this data directory");
-    first.appears("data/member.json");
+    let first = start("a", &fixtures[0]);
+    first.wait_for_log("starting with this data directory");
+    first.wait_for_file("data/member.json");
     first.stop();
-    let members = [start("a", &places[0]), start("b", &places[1]), start("c", &places[2])];
-    for (place, member) in places.iter().zip(&members) {
-        assert!(place.is_served(PLAIN), "{}", member.log());
+    let members = [start("a", &fixtures[0]), start("b", &fixtures[1]), start("c", &fixtures[2])];
+    for (fixture, member) in fixtures.iter().zip(&members) {
+        assert!(fixture.is_served(PLAIN), "{}", member.log());
     }
-    let listed = places[0].post("/v3/cluster/member/list", "", "{}");
+    let listed = fixtures[0].post("/v3/cluster/member/list", "", "{}");
     assert_eq!(listed.matches("peerURLs").count(), 3, "{listed}");
-    let late = Place::new();
+    let late = Fixture::new();
     let (code, last) = start("d", &late).refusal();
     assert!(code == Some(2) && last.contains("the cluster of 3 members is full"), "{last}");
 }

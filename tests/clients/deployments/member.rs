@@ -17,15 +17,15 @@ const LIMIT: Duration = Duration::from_secs(30);
 pub const HOLDFAST: &str = env!("CARGO_BIN_EXE_holdfast");
 
 /// A folder for one deployment, with ports of its own. In texts `DIR`, `CLIENT` and `PEER` stand for them.
-pub struct Place {
+pub struct Fixture {
     pub folder: TempDir,
     ports: [Port; 2],
 }
 
-impl Place {
-    pub fn new() -> Place {
+impl Fixture {
+    pub fn new() -> Fixture {
         let folder = TempDir::new().expect("a folder");
-        Place { folder, ports: [Port::reserve(), Port::reserve()] }
+        Fixture { folder, ports: [Port::reserve(), Port::reserve()] }
     }
 
     pub fn client_port(&self) -> u16 {
@@ -40,7 +40,7 @@ impl Place {
         self.folder.path().join(name)
     }
 
-    pub fn fill(&self, text: &str) -> String {
+    pub fn expand(&self, text: &str) -> String {
         text.replace("DIR", &self.folder.path().to_string_lossy())
             .replace("CLIENT", &self.client_port().to_string())
             .replace("PEER", &self.peer_port().to_string())
@@ -62,7 +62,7 @@ impl Place {
 
     /// Starts `program` with the words of `line`.
     pub fn start(&self, program: &Path, line: &str) -> Member {
-        let line = self.fill(line);
+        let line = self.expand(line);
         let log = std::fs::File::create(self.path("stderr")).expect("a file");
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
@@ -94,7 +94,7 @@ impl Place {
     }
 
     pub fn holdfast(&self, line: &str) -> Output {
-        let line = self.fill(line);
+        let line = self.expand(line);
         let output = Command::new(HOLDFAST).args(line.split_whitespace()).output();
         output.expect("the program runs")
     }
@@ -130,18 +130,18 @@ impl Member {
     }
 
     /// Waits for a line with this text.
-    pub fn logs(&self, text: &str) {
+    pub fn wait_for_log(&self, text: &str) {
         self.eventually(text, || self.log().contains(text));
     }
 
     /// Waits for this file in the folder of the deployment.
-    pub fn appears(&self, name: &str) {
+    pub fn wait_for_file(&self, name: &str) {
         self.eventually(name, || self.log.with_file_name(name).exists());
     }
 
-    fn eventually(&self, what: &str, is_so: impl Fn() -> bool) {
+    fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
         let until = Instant::now() + LIMIT;
-        while !is_so() {
+        while !condition() {
             assert!(Instant::now() < until, "{what}: {}", self.log());
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -52,7 +52,11 @@ where
 }
 
 /// As [`eventually`], for a test that is not asynchronous.
-pub fn eventually_now<T>(limit: Duration, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+pub fn eventually_blocking<T>(
+    limit: Duration,
+    what: &str,
+    mut attempt: impl FnMut() -> Option<T>,
+) -> T {
     let deadline = Instant::now() + limit;
     loop {
         if let Some(value) = attempt() {
@@ -68,7 +72,7 @@ pub fn eventually_now<T>(limit: Duration, what: &str, mut attempt: impl FnMut() 
 /// # Panics
 ///
 /// If it completes.
-pub async fn silent<F: Future>(time: Duration, what: &str, future: F)
+pub async fn assert_pending<F: Future>(time: Duration, what: &str, future: F)
 where
     F::Output: Debug,
 {
@@ -101,7 +105,7 @@ pub fn refused<T: Debug>(result: Result<T, etcd_client::Error>, code: Code, mess
 /// # Panics
 ///
 /// If there are none.
-pub fn spread(times: &[Duration]) -> String {
+pub fn min_median_max(times: &[Duration]) -> String {
     let mut times = times.to_vec();
     times.sort_unstable();
     let middle = times[times.len() / 2];

@@ -48,13 +48,13 @@ impl Compose {
         let compose = Compose { addresses, project, context, ports };
         compose.compose(&["up", "--detach", "--build"]);
         for member in 0..MEMBERS.len() {
-            compose.serving(member).await;
+            compose.wait_until_serving(member).await;
         }
         compose
     }
 
     /// Waits until a member answers a linearizable read.
-    pub async fn serving(&self, member: usize) {
+    pub async fn wait_until_serving(&self, member: usize) {
         let what = format!("{} serves", MEMBERS[member]);
         eventually(AFTER_ELECTION + SOON, &what, || async move {
             self.addresses.serves(member).await.then_some(())
@@ -99,7 +99,7 @@ impl Compose {
         self.compose(&["down"]);
         self.compose(&["up", "--detach"]);
         for member in 0..MEMBERS.len() {
-            self.serving(member).await;
+            self.wait_until_serving(member).await;
         }
     }
 
@@ -185,7 +185,7 @@ fn docker(arguments: &[&str]) -> String {
 /// If it fails.
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?} failed, {}: {said}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?} failed, {}: {stderr}", output.status);
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

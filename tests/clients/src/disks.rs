@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 use rustix::ioctl::{Setter, ioctl};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use crate::check::{SOON, eventually_now, report};
+use crate::check::{SOON, eventually_blocking, report};
 use crate::process::Cluster;
 use crate::shell::run;
 
@@ -59,7 +59,7 @@ impl Disk {
     }
 
     fn make(mount: &Path) -> Result<Disk, String> {
-        own_mounts()?;
+        unshare_mounts()?;
         let image = mount.with_extension("img");
         let file = std::fs::File::create(&image).map_err(|e| e.to_string())?;
         file.set_len(DISK_MIB << 20).map_err(|e| e.to_string())?;
@@ -97,7 +97,7 @@ impl Disk {
     pub fn restore_power(&mut self) -> bool {
         self.unmount();
         self.mount().expect("the disk can be mounted");
-        has_lost(&self.mount)
+        lost_unsynced_write(&self.mount)
     }
 
     /// The kernel's answer to a broken disk: from now on it is read-only.
@@ -141,12 +141,12 @@ impl Disk {
     fn unmount(&mut self) {
         let mount = self.mount.to_string_lossy().into_owned();
         // A child of a killed member may still be between fork and exec.
-        eventually_now(SOON, "the disk is not in use", || run("umount", &[&mount]).ok());
+        eventually_blocking(SOON, "the disk is not in use", || run("umount", &[&mount]).ok());
         self.mounted = false;
         // While anything still holds it, in whichever mount namespace, mounting it again would give
         // the dead file system back.
         let image = self.image.to_string_lossy().into_owned();
-        eventually_now(SOON, "the loop device is released", || {
+        eventually_blocking(SOON, "the loop device is released", || {
             let output = Command::new("losetup").args(["-j", &image]).output().ok()?;
             (output.status.success() && output.stdout.is_empty()).then_some(())
         });
@@ -168,7 +168,7 @@ impl Drop for Disk {
 }
 
 /// Shuts down the ext4 file system at `mount`: unsynced data is lost, and every later operation
-/// fails. Writes a canary file for [`has_lost`] first.
+/// fails. Writes a canary file for [`lost_unsynced_write`] first.
 ///
 /// # Errors
 ///
@@ -187,13 +187,13 @@ pub fn shut_down(mount: &Path) -> Result<(), String> {
 
 /// Whether [`shut_down`] lost an unsynced write; call it after mounting again. Usually it did, but
 /// another process's sync may have made the write durable.
-pub fn has_lost(mount: &Path) -> bool {
+pub fn lost_unsynced_write(mount: &Path) -> bool {
     std::fs::remove_file(mount.join(CANARY)).is_err()
 }
 
 /// Gives this thread and its children a private mount namespace. Otherwise a namespace that another
 /// process creates would copy our mounts, and keep a file system alive after we unmount it.
-fn own_mounts() -> Result<(), String> {
+fn unshare_mounts() -> Result<(), String> {
     thread_local! {
         static DONE: Cell<bool> = const { Cell::new(false) };
     }

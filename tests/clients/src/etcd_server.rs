@@ -59,7 +59,7 @@ impl Etcd {
     }
 
     /// Waits until etcd answers, even if only to demand authentication.
-    pub async fn serving(&self) {
+    pub async fn wait_until_serving(&self) {
         let ready = || async {
             match connect(&self.endpoint).await.get("x", None).await {
                 Err(Error::GRpcStatus(status)) => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use etcd_client::{Client, EventType, KeyValue, LeaderResponse, WatchOptions, WatchResponse};
-use holdfast_rules::watches::{Event, Interest};
+use holdfast_rules::watches::{Event, WatchSpec};
 use holdfast_rules::{Change, Pair, Response};
 
 use crate::check::within;
@@ -82,21 +82,20 @@ pub fn leader(response: &LeaderResponse) -> Option<Response> {
     })
 }
 
-/// The request that creates a watch of `interest`.
+/// The request that creates a watch of `spec`.
 pub fn watch_request(
-    interest: &Interest,
+    spec: &WatchSpec,
     watch_id: i64,
     start_revision: i64,
     fragment: bool,
 ) -> wire::WatchRequest {
-    let filters =
-        [interest.no_put.then_some(wire::NO_PUT), interest.no_delete.then_some(wire::NO_DELETE)];
+    let filters = [spec.no_put.then_some(wire::NO_PUT), spec.no_delete.then_some(wire::NO_DELETE)];
     wire::create(wire::WatchCreate {
-        key: interest.key.clone().into(),
-        range_end: interest.range_end.clone().into(),
+        key: spec.key.clone().into(),
+        range_end: spec.range_end.clone().into(),
         start_revision,
         filters: filters.into_iter().flatten().collect(),
-        prev_kv: interest.prev_kv,
+        prev_kv: spec.prev_kv,
         watch_id,
         fragment,
     })

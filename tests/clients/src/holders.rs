@@ -29,8 +29,8 @@ use tonic::transport::Channel;
 use crate::addresses::{Addresses, connect};
 use crate::check::eventually;
 use crate::history::{self, witness};
-use crate::moment::{self, since_origin};
 use crate::raw::{self, LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use crate::timestamp::{self, since_origin};
 
 pub use self::renewing::keep_alive;
 
@@ -154,14 +154,14 @@ enum Interruption {
 
 /// One client's connections to one member, closed when the last clone is dropped.
 #[derive(Clone)]
-struct Link {
+struct Connection {
     channel: Channel,
     client: Client,
 }
 
-impl Link {
-    async fn to(endpoint: &str) -> Link {
-        Link { channel: raw::lazy_channel(endpoint), client: connect(endpoint).await }
+impl Connection {
+    async fn to(endpoint: &str) -> Connection {
+        Connection { channel: raw::lazy_channel(endpoint), client: connect(endpoint).await }
     }
 }
 
@@ -182,37 +182,37 @@ impl Hold {
     }
 }
 
-/// A running crowd: see [`Crowd::start`].
-pub struct Crowd {
+/// A running crowd: see [`LockClients::start`].
+pub struct LockClients {
     pub run: Arc<Run>,
     clients: JoinSet<()>,
-    observer: Option<tokio::task::JoinHandle<()>>,
+    witness: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Crowd {
-    /// Starts `clients` clients on `names` locks, and a witness for [`Crowd::finish`].
+impl LockClients {
+    /// Starts `clients` clients on `names` locks, and a witness for [`LockClients::finish`].
     pub fn start(
         cluster: &Addresses,
         clients: usize,
         names: usize,
         methods: &'static [Method],
         seed: u64,
-    ) -> Crowd {
-        let mut crowd = Crowd::unobserved(cluster, clients, names, methods, seed);
-        crowd.observer = Some(tokio::spawn(crowd.run.clone().observe()));
-        crowd
+    ) -> LockClients {
+        let mut lock_clients = LockClients::without_witness(cluster, clients, names, methods, seed);
+        lock_clients.witness = Some(tokio::spawn(lock_clients.run.clone().run_witness()));
+        lock_clients
     }
 
-    /// Like [`Crowd::start`] without a witness; end it with [`Crowd::stop`].
-    pub fn unobserved(
+    /// Like [`LockClients::start`] without a witness; end it with [`LockClients::stop`].
+    pub fn without_witness(
         cluster: &Addresses,
         clients: usize,
         names: usize,
         methods: &'static [Method],
         seed: u64,
-    ) -> Crowd {
+    ) -> LockClients {
         // Fixes the origin before the first call or fault begins.
-        moment::origin();
+        timestamp::origin();
         let endpoints = cluster.endpoints();
         let run = Arc::new(Run {
             endpoints,
@@ -236,10 +236,10 @@ impl Crowd {
             tasks.spawn(run.clone().renew_and_hold(client));
         }
         for observer in 0..OBSERVERS {
-            tasks.spawn(run.clone().follow(observer));
+            tasks.spawn(run.clone().observe_leaders(observer));
         }
         tasks.spawn(run.clone().sweep());
-        Crowd { run, clients: tasks, observer: None }
+        LockClients { run, clients: tasks, witness: None }
     }
 
     /// Waits for a total of `goal` grants.
@@ -247,7 +247,7 @@ impl Crowd {
     /// # Panics
     ///
     /// If a minute passes without a grant.
-    pub async fn grants(&self, goal: usize) {
+    pub async fn wait_for_grants(&self, goal: usize) {
         loop {
             let before = self.run.granted.load(Ordering::Relaxed);
             if before >= goal {
@@ -269,7 +269,7 @@ impl Crowd {
         std::mem::take(&mut *self.run.calls.lock().expect("not poisoned"))
     }
 
-    /// Like [`Crowd::stop`], but returns the whole record. The crowd must have a witness.
+    /// Like [`LockClients::stop`], but returns the whole record. The crowd must have a witness.
     ///
     /// # Panics
     ///
@@ -289,11 +289,11 @@ impl Crowd {
             changes.last().is_some_and(|c| c.revision >= last).then_some(())
         })
         .await;
-        self.observer.expect("it was observed").abort();
+        self.witness.expect("it was observed").abort();
         let changes = std::mem::take(&mut *run.changes.lock().expect("not poisoned"));
         for member in 0..cluster.size() {
-            let theirs = witness(&mut cluster.client(member).await, PREFIX, last).await;
-            check_history(member, &theirs, &changes).expect("all members agree");
+            let reported = witness(&mut cluster.client(member).await, PREFIX, last).await;
+            check_history(member, &reported, &changes).expect("all members agree");
         }
         let seen = std::mem::take(&mut *run.seen.lock().expect("not poisoned"));
         let faults =
@@ -306,7 +306,7 @@ impl Crowd {
     }
 }
 
-/// The record of one run of a [`Crowd`].
+/// The record of one run of a [`LockClients`].
 #[derive(Debug, Clone)]
 pub struct Recorded {
     pub calls: Vec<Call>,
@@ -329,13 +329,13 @@ impl Run {
         self.stop.load(Ordering::Relaxed)
     }
 
-    async fn link(&self, random: &mut StdRng) -> Link {
-        Link::to(&self.endpoints[random.random_range(0..self.endpoints.len())]).await
+    async fn connect(&self, random: &mut StdRng) -> Connection {
+        Connection::to(&self.endpoints[random.random_range(0..self.endpoints.len())]).await
     }
 
     /// Returns `manner`, or the hexadecimal recipe while the cluster ignores decimal keys. Even a new cluster
     /// starts at version 0.
-    async fn supported(&self, method: Method, link: &Link) -> Method {
+    async fn supported(&self, method: Method, link: &Connection) -> Method {
         if method != Method::DecimalRecipe || self.supports_decimal.load(Ordering::Relaxed) {
             return method;
         }
@@ -351,10 +351,10 @@ impl Run {
     }
 
     /// Observes the leaders of random elections on random members.
-    async fn follow(self: Arc<Self>, observer: u64) {
+    async fn observe_leaders(self: Arc<Self>, observer: u64) {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_sub(1 + observer));
         while !self.stopped() {
-            let mut link = self.link(&mut random).await;
+            let mut link = self.connect(&mut random).await;
             let name = random.random_range(0..self.names).to_string();
             let stream = random.random();
             let until = Instant::now() + Duration::from_millis(random.random_range(200..4_000));
@@ -382,7 +382,7 @@ impl Run {
     }
 
     /// Records the witness, from any member that is up.
-    async fn observe(self: Arc<Self>) {
+    async fn run_witness(self: Arc<Self>) {
         let mut member = 0;
         loop {
             let from = 1 + self.changes.lock().expect("no panic").last().map_or(0, |c| c.revision);
@@ -390,7 +390,7 @@ impl Run {
             let options = WatchOptions::new().with_prefix().with_start_revision(from);
             if let Ok(mut stream) = client.watch(PREFIX, Some(options)).await {
                 while let Ok(Some(answer)) = stream.message().await {
-                    let now = moment::now();
+                    let now = timestamp::now();
                     let changes: Vec<Change> = history::changes(&answer).collect();
                     let seen = changes.iter().map(|change| (change.revision, now));
                     self.seen.lock().expect("no panic").extend(seen);
@@ -410,7 +410,7 @@ impl Run {
         let mut stopped = None;
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
-            let mut link = self.link(&mut random).await;
+            let mut link = self.connect(&mut random).await;
             let options =
                 GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
             let Ok(Ok(answer)) =
@@ -459,12 +459,12 @@ impl Run {
     }
 
     fn push(&self, request: Request, response: Response, began: Instant) {
-        let (began, ended) = (since_origin(began), moment::now());
+        let (began, ended) = (since_origin(began), timestamp::now());
         let call = Call { member: None, request, response, began, ended };
         self.calls.lock().expect("not poisoned").push(call);
     }
 
-    async fn revoke(&self, link: &mut Link, lease: i64) -> bool {
+    async fn revoke(&self, link: &mut Connection, lease: i64) -> bool {
         let response = self.record(Request::Revoke { lease }, async {
             let answer = link.client.lease_revoke(lease).await.ok()?;
             Some(Response::Done { revision: answer.header()?.revision() })
@@ -475,7 +475,7 @@ impl Run {
     /// Retries revoking a lease until it no longer exists.
     async fn ensure_revoked(&self, random: &mut StdRng, lease: i64) {
         loop {
-            let mut link = self.link(random).await;
+            let mut link = self.connect(random).await;
             if self.revoke(&mut link, lease).await {
                 return;
             }
@@ -491,24 +491,24 @@ impl Run {
     async fn run_client(self: Arc<Self>, client: usize) {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_add(1 + client as u64));
         let method = self.methods[client % self.methods.len()];
-        let mut link = self.link(&mut random).await;
-        let mut own = None;
+        let mut link = self.connect(&mut random).await;
+        let mut own_lease = None;
         // The lock to retry after a cancellation.
         let mut again = None;
-        let mut reapers = JoinSet::new();
+        let mut clean_ups = JoinSet::new();
         while !self.stopped() {
             let method = self.supported(method, &link).await;
-            let lease = match (method, own) {
+            let lease = match (method, own_lease) {
                 (Method::LockWithoutLease, _) => 0,
                 (_, Some(lease)) => lease,
                 (_, None) => {
                     let granted = link.client.lease_grant(TTL, None);
                     let Ok(Ok(granted)) = tokio::time::timeout(TIMEOUT, granted).await else {
                         tokio::time::sleep(PAUSE_AFTER_ERROR).await;
-                        link = self.link(&mut random).await;
+                        link = self.connect(&mut random).await;
                         continue;
                     };
-                    *own.insert(granted.id())
+                    *own_lease.insert(granted.id())
                 }
             };
             let any = random.random_range(0..self.names).to_string();
@@ -524,7 +524,7 @@ impl Run {
             };
             let delay = Duration::from_millis(random.random_range(1..60));
             let (response, began) = self
-                .enter(&mut link, method, &name, lease, (interruption, delay), &mut random)
+                .request_lock(&mut link, method, &name, lease, (interruption, delay), &mut random)
                 .await;
             let key = (lease != 0).then(|| method.key(&format!("{QUEUES}{name}"), lease));
             // The server does not clean up after a cancelled recipe.
@@ -553,40 +553,40 @@ impl Run {
                     // Retry with the same lease, on this member or another, as after a timeout.
                     again = Some(name);
                     if random.random_bool(0.5) {
-                        link = self.link(&mut random).await;
+                        link = self.connect(&mut random).await;
                     }
                     true
                 }
                 Response::Cancelled if !method.is_recipe() && lease != 0 => {
-                    own = None;
+                    own_lease = None;
                     let key = key.expect("it has a lease");
                     let (run, seed) = (self.clone(), random.random());
-                    reapers.spawn(async move { run.reap(seed, key, lease).await });
+                    clean_ups.spawn(async move { run.clean_up_cancelled(seed, key, lease).await });
                     true
                 }
                 _ => false,
             };
             if interruption == Interruption::EndLease {
-                own = None;
+                own_lease = None;
             }
             if !kept {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
-                if let Some(lease) = own.take() {
+                if let Some(lease) = own_lease.take() {
                     self.ensure_revoked(&mut random, lease).await;
                 }
-                link = self.link(&mut random).await;
+                link = self.connect(&mut random).await;
             }
         }
-        while reapers.join_next().await.is_some() {}
-        if let Some(lease) = own {
+        while clean_ups.join_next().await.is_some() {}
+        if let Some(lease) = own_lease {
             self.ensure_revoked(&mut random, lease).await;
         }
     }
 
     /// Requests the lock, and applies the interruption after the delay.
-    async fn enter(
+    async fn request_lock(
         self: &Arc<Self>,
-        link: &mut Link,
+        link: &mut Connection,
         method: Method,
         name: &str,
         lease: i64,
@@ -594,10 +594,10 @@ impl Run {
         random: &mut StdRng,
     ) -> (Response, Instant) {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
-        let (queue, asking) = (format!("{QUEUES}{name}"), link.clone());
+        let (queue, connection) = (format!("{QUEUES}{name}"), link.clone());
         let began = Instant::now();
         let mut call = tokio::spawn(async move {
-            let call = acquire(asking, method, queue, lease, value);
+            let call = acquire(connection, method, queue, lease, value);
             tokio::time::timeout(ACQUIRE_TIMEOUT, call).await.ok().flatten()
         });
         if interruption != Interruption::None
@@ -613,7 +613,7 @@ impl Run {
             Interruption::Cancel | Interruption::Disconnect => {
                 call.abort();
                 if interruption == Interruption::Disconnect {
-                    *link = self.link(random).await;
+                    *link = self.connect(random).await;
                 }
                 let done = call.await;
                 // The response may have arrived just before the abort.
@@ -626,11 +626,11 @@ impl Run {
 
     /// Cleans up after a cancellation. The server must delete the key unless the grant crossed the cancellation, so
     /// the lease is revoked only once the key is deleted, granted or overdue.
-    async fn reap(&self, seed: u64, key: String, lease: i64) {
+    async fn clean_up_cancelled(&self, seed: u64, key: String, lease: i64) {
         let mut random = StdRng::seed_from_u64(seed);
         let since = Instant::now();
         let queue = key[..=key.rfind('/').expect("a queue key")].to_owned();
-        let mut link = self.link(&mut random).await;
+        let mut link = self.connect(&mut random).await;
         let options =
             GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
         while since.elapsed() < ORPHAN_AFTER {
@@ -642,7 +642,7 @@ impl Run {
                     break;
                 }
             } else {
-                link = self.link(&mut random).await;
+                link = self.connect(&mut random).await;
             }
             tokio::time::sleep(4 * PAUSE_AFTER_ERROR).await;
         }
@@ -652,7 +652,7 @@ impl Run {
     /// Uses and releases the lock. Returns whether the lease can be reused.
     async fn hold(
         &self,
-        link: &mut Link,
+        link: &mut Connection,
         method: Method,
         name: &str,
         key: String,
@@ -660,7 +660,9 @@ impl Run {
         random: &mut StdRng,
     ) -> bool {
         let since = Instant::now();
-        let Some(hold) = self.held(link, method, name, key, token).await else { return false };
+        let Some(hold) = self.build_hold(link, method, name, key, token).await else {
+            return false;
+        };
         if random.random_bool(0.6) {
             self.write(link, &hold).await;
         }
@@ -668,7 +670,7 @@ impl Run {
             self.proclaim(link, &hold).await;
         }
         if random.random_bool(0.2) {
-            self.ask_leader(link, name).await;
+            self.read_leader(link, name).await;
         }
         if method == Method::Lock && random.random_bool(0.05) {
             // A second call with the same lease must return the same key and token.
@@ -684,12 +686,12 @@ impl Run {
             };
             self.push(request, again.unwrap_or(Response::Unknown), began);
         }
-        self.worked(&hold, since);
+        self.record_work(&hold, since);
         let ends = random.random_bool(0.04);
         let left = if ends {
             self.revoke(link, hold.lease).await
         } else {
-            self.leave(link, method, &hold).await
+            self.release(link, method, &hold).await
         };
         if random.random_bool(0.1) {
             // Write as a holder that has not noticed the end of its hold.
@@ -702,9 +704,9 @@ impl Run {
     }
 
     /// Builds the hold, and reads the token if the grant did not carry it.
-    async fn held(
+    async fn build_hold(
         &self,
-        link: &mut Link,
+        link: &mut Connection,
         method: Method,
         name: &str,
         key: String,
@@ -721,11 +723,11 @@ impl Run {
     }
 
     /// Records that the client assumed it held the lock from `since` until now.
-    fn worked(&self, hold: &Hold, since: Instant) {
+    fn record_work(&self, hold: &Hold, since: Instant) {
         self.push(Request::Work { key: hold.key.clone() }, Response::Unknown, since);
     }
 
-    async fn write(&self, link: &mut Link, hold: &Hold) {
+    async fn write(&self, link: &mut Connection, hold: &Hold) {
         let text = format!("{} {}", hold.token, self.next.fetch_add(1, Ordering::Relaxed));
         let key = format!("{FENCED}{}", hold.name);
         let put = TxnOp::put(key.as_str(), text.as_str(), None);
@@ -739,7 +741,7 @@ impl Run {
         .await;
     }
 
-    async fn proclaim(&self, link: &mut Link, hold: &Hold) {
+    async fn proclaim(&self, link: &mut Connection, hold: &Hold) {
         let value = format!("leader {}", self.next.fetch_add(1, Ordering::Relaxed));
         let options = ProclaimOptions::new().with_leader(hold.leader_key());
         let (key, token) = (hold.key.clone(), hold.token);
@@ -750,7 +752,7 @@ impl Run {
         .await;
     }
 
-    async fn ask_leader(&self, link: &mut Link, name: &str) {
+    async fn read_leader(&self, link: &mut Connection, name: &str) {
         self.record(Request::Leader { name: format!("{QUEUES}{name}") }, async {
             let answer = link.client.leader(format!("{QUEUES}{name}")).await.ok()?;
             history::leader(&answer)
@@ -758,7 +760,7 @@ impl Run {
         .await;
     }
 
-    async fn leave(&self, link: &mut Link, method: Method, hold: &Hold) -> bool {
+    async fn release(&self, link: &mut Connection, method: Method, hold: &Hold) -> bool {
         let response = self.record(Request::Release { key: hold.key.clone() }, async {
             let revision = match method {
                 Method::Lock | Method::LockWithoutLease => {
@@ -784,7 +786,7 @@ impl Run {
 
 /// Asks for a lock and waits for it; `None` for any error.
 async fn acquire(
-    mut link: Link,
+    mut link: Connection,
     method: Method,
     queue: String,
     lease: i64,

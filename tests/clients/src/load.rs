@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use crate::addresses::{Addresses, connect};
 use crate::check::eventually;
 use crate::history::{pair, witness};
-use crate::moment::{self, since_origin};
+use crate::timestamp::{self, since_origin};
 
 /// The prefix of all keys of the load.
 pub const PREFIX: &str = "load/";
@@ -47,17 +47,17 @@ struct Recorder {
     next: AtomicU64,
     stop: AtomicBool,
     reads: Reads,
-    pace: Option<Pace>,
+    pace: Option<RateLimiter>,
 }
 
 /// A rate limit that all workers share.
 #[derive(Debug)]
-struct Pace {
+struct RateLimiter {
     interval: Duration,
     next: Mutex<Instant>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Waits until it is time for another call.
     async fn wait(&self) {
         let at = {
@@ -93,8 +93,8 @@ impl Load {
     /// Like [`Load::start_reading`], with a limit on the total calls per second.
     pub fn start_paced(cluster: &Addresses, reads: Reads, per_second: Option<u32>) -> Load {
         // Fixes the origin before the caller takes any time that it passes back.
-        moment::origin();
-        let pace = per_second.map(|calls| Pace {
+        timestamp::origin();
+        let pace = per_second.map(|calls| RateLimiter {
             interval: Duration::from_secs(1) / calls.max(1),
             next: Mutex::new(Instant::now()),
         });
@@ -112,12 +112,12 @@ impl Load {
         for worker in 0..2 {
             let (recorder, endpoint) = (self.recorder.clone(), endpoint.clone());
             self.workers.push(tokio::spawn(async move {
-                recorder.keep_putting(member, &endpoint, &format!("m{member}w{worker}")).await;
+                recorder.run_puts(member, &endpoint, &format!("m{member}w{worker}")).await;
             }));
         }
         let (recorder, counter) = (self.recorder.clone(), member % 2);
         self.workers.push(tokio::spawn(async move {
-            recorder.keep_counting(member, &endpoint, &counter_key(counter)).await;
+            recorder.run_increments(member, &endpoint, &counter_key(counter)).await;
         }));
     }
 
@@ -128,7 +128,7 @@ impl Load {
     }
 
     /// Waits until `more` further writes have been acknowledged.
-    pub async fn flows(&self, more: usize) {
+    pub async fn wait_for_writes(&self, more: usize) {
         let wanted = self.acknowledged() + more;
         eventually(Duration::from_secs(30), &format!("{more} more writes"), || async {
             (self.acknowledged() >= wanted).then_some(())
@@ -213,11 +213,11 @@ impl Load {
         let calls = self.recorder.calls.lock().expect("not poisoned");
         let at = since_origin(at);
         let open = |call: &Call| call.began <= at && call.ended >= at;
-        let rests = calls
+        let remaining = calls
             .iter()
             .filter(|call| call.member.is_some_and(|m| members.contains(&m)) && open(call))
             .map(|call| call.ended - at);
-        rests.max().unwrap_or_default()
+        remaining.max().unwrap_or_default()
     }
 
     /// Stops the load and returns its calls.
@@ -255,8 +255,8 @@ impl Load {
         let history = witness(&mut client, PREFIX, last).await;
         for member in 1..cluster.size() {
             let mut other = cluster.client(member).await;
-            let theirs = witness(&mut other, PREFIX, last).await;
-            check_history(member, &theirs, &history).expect("all members agree");
+            let reported = witness(&mut other, PREFIX, last).await;
+            check_history(member, &reported, &history).expect("all members agree");
         }
         let calls = self.recorder.calls.lock().expect("not poisoned");
         let (summary, violations) = check(&calls, &history);
@@ -280,7 +280,7 @@ pub fn check(calls: &[Call], changes: &[Change]) -> (Summary, Vec<Violation>) {
 }
 
 impl Recorder {
-    async fn keep_putting(&self, member: usize, endpoint: &str, worker: &str) {
+    async fn run_puts(&self, member: usize, endpoint: &str, worker: &str) {
         let mut client = connect(endpoint).await;
         let mut turn = 0;
         while !self.stop.load(Ordering::Relaxed) {
@@ -291,7 +291,7 @@ impl Recorder {
         }
     }
 
-    async fn keep_counting(&self, member: usize, endpoint: &str, key: &str) {
+    async fn run_increments(&self, member: usize, endpoint: &str, key: &str) {
         let mut client = connect(endpoint).await;
         while !self.stop.load(Ordering::Relaxed) {
             let done = match self.read(member, &mut client, key).await {
@@ -359,9 +359,9 @@ impl Recorder {
         if let Some(pace) = &self.pace {
             pace.wait().await;
         }
-        let began = moment::now();
+        let began = timestamp::now();
         let response = tokio::time::timeout(TIMEOUT, call).await.ok().flatten();
-        let ended = moment::now();
+        let ended = timestamp::now();
         let recorded = response.clone().unwrap_or(Response::Unknown);
         let call = Call { member: Some(member), request, response: recorded, began, ended };
         self.calls.lock().expect("not poisoned").push(call);

@@ -42,14 +42,14 @@ impl LockCommand {
     }
 
     /// Whether the command has not ended yet.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("a child can be waited for").is_none()
     }
 
     /// Sends SIGTERM, waits for the command, and returns its exit code: 0 if it held the lock until
     /// then.
     pub fn release(mut self) -> Option<i32> {
-        if self.runs() {
+        if self.is_running() {
             kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it can be signalled");
         }
         self.child.wait().expect("a child can be waited for").code()

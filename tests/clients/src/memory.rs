@@ -6,9 +6,9 @@ use std::path::PathBuf;
 /// A mebibyte.
 pub const MIB: u64 = 1 << 20;
 
-/// The resident memory of a process since [`Resident::watch`].
+/// The resident memory of a process since [`MemoryMonitor::watch`].
 #[derive(Debug)]
-pub struct Resident {
+pub struct MemoryMonitor {
     pid: u32,
     before_bytes: u64,
 }
@@ -21,21 +21,21 @@ pub struct Growth {
     pub peak_bytes: u64,
 }
 
-impl Resident {
+impl MemoryMonitor {
     /// Takes the process's peak so far as the baseline, and resets the peak. Its current size would
     /// be a poor baseline: it may just have returned memory that it needs again.
     ///
     /// # Panics
     ///
     /// If there is no such process, or it is not of our own user.
-    pub fn watch(pid: u32) -> Resident {
+    pub fn watch(pid: u32) -> MemoryMonitor {
         let before_bytes = field(pid, "VmHWM:");
         // 5 sets the peak to what is resident now.
         std::fs::write(file(pid, "clear_refs"), "5").expect("the peak can be reset");
-        Resident { pid, before_bytes }
+        MemoryMonitor { pid, before_bytes }
     }
 
-    /// The memory use since [`Resident::watch`].
+    /// The memory use since [`MemoryMonitor::watch`].
     pub fn growth(&self) -> Growth {
         Growth {
             before_bytes: self.before_bytes,
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_peak_is_seen_after_the_memory_was_given_back() {
-        let resident = Resident::watch(std::process::id());
+        let resident = MemoryMonitor::watch(std::process::id());
         let block = vec![1_u8; 256 * 1024 * 1024];
         assert_eq!(std::hint::black_box(&block)[1 << 20], 1);
         drop(block);

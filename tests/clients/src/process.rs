@@ -22,18 +22,18 @@ use crate::addresses::Addresses;
 use crate::check::{AFTER_ELECTION, SOON, within};
 use crate::ports::Port;
 use crate::program::{command, program};
-use crate::recording;
+use crate::strace;
 
 /// How many members may run at once in one test process. More would make elections late on a
 /// machine of two cores, which is not what these tests look for.
-const MEMBERS_AT_ONCE: usize = 4;
+const MAX_RUNNING_MEMBERS: usize = 4;
 
 /// How much of each member's output a failing test prints.
 const LOG_LINES: usize = 30;
 
 /// How long a cluster may live before its members are killed, so that a call without a deadline of
-/// its own fails instead of hanging. See [`Cluster::may_live`].
-const LIFE: Duration = Duration::from_secs(120);
+/// its own fails instead of hanging. See [`Cluster::extend_deadline`].
+const MAX_LIFETIME: Duration = Duration::from_secs(120);
 
 /// How a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Cluster {
     members: Vec<Member>,
     dir: TempDir,
     watchdog: Watchdog,
-    _places: Places,
+    _permit: MemberPermit,
 }
 
 #[derive(Debug)]
@@ -93,13 +93,13 @@ impl Cluster {
             self.spawn(member);
         }
         for member in 0..self.size() {
-            self.serving(member).await;
+            self.wait_until_serving(member).await;
         }
     }
 
     /// Chooses ports, directories and flags, and starts nothing.
     pub fn prepare(size: usize, flags: &[&str]) -> Cluster {
-        let places = Places::take(size);
+        let permit = MemberPermit::take(size);
         let dir =
             TempDir::with_prefix("holdfast-test-").expect("a temporary directory can be made");
         let names: Vec<String> = (1..=size).map(|n| format!("m{n}")).collect();
@@ -142,11 +142,11 @@ impl Cluster {
         let url = |member: &Member| member.client.url();
         let addresses = Addresses::new(members.iter().map(url).collect());
         let watchdog = Watchdog::start();
-        Cluster { addresses, members, dir, watchdog, _places: places }
+        Cluster { addresses, members, dir, watchdog, _permit: permit }
     }
 
     /// Chooses ports and a directory for one more member, and starts nothing.
-    /// [`Cluster::introduce`] sets its name and initial cluster.
+    /// [`Cluster::set_environment`] sets its name and initial cluster.
     pub fn prepare_another(&mut self, flags: &[&str]) -> usize {
         let name = format!("m{}", self.members.len() + 1);
         let (client, peer) = (Port::reserve(), Port::reserve());
@@ -179,7 +179,7 @@ impl Cluster {
     }
 
     /// Starts `member` with these variables from now on, such as `etcdctl member add` prints.
-    pub fn introduce(&mut self, member: usize, variables: Vec<(String, String)>) {
+    pub fn set_environment(&mut self, member: usize, variables: Vec<(String, String)>) {
         self.members[member].environment = variables;
     }
 
@@ -206,10 +206,10 @@ impl Cluster {
     }
 
     /// Waits until a member's process exits by itself, and returns its status.
-    pub async fn ended(&mut self, member: usize, limit: Duration) -> Exit {
+    pub async fn wait_for_exit(&mut self, member: usize, limit: Duration) -> Exit {
         let what = format!("{} ends by itself", self.members[member].name);
         within(limit, &what, async {
-            while self.runs(member) {
+            while self.is_running(member) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
@@ -219,13 +219,13 @@ impl Cluster {
     }
 
     /// What a member has printed so far.
-    pub fn printed(&self, member: usize) -> String {
+    pub fn log(&self, member: usize) -> String {
         std::fs::read_to_string(&self.members[member].log).unwrap_or_default()
     }
 
     /// Lets the cluster live this long from now, for a test that takes longer than two minutes.
-    pub fn may_live(&self, time: Duration) {
-        self.watchdog.put_off(time);
+    pub fn extend_deadline(&self, time: Duration) {
+        self.watchdog.postpone(time);
     }
 
     /// The port that a member serves clients on.
@@ -276,7 +276,7 @@ impl Cluster {
     }
 
     /// Whether a member's process is running.
-    pub fn runs(&mut self, member: usize) -> bool {
+    pub fn is_running(&mut self, member: usize) -> bool {
         let Some(child) = self.members[member].child.as_mut() else { return false };
         let runs = child.try_wait().expect("a child can be waited for").is_none();
         if !runs {
@@ -299,7 +299,7 @@ impl Cluster {
 
     /// As [`Cluster::spawn`], and records in `file` what it does to files.
     pub fn spawn_recorded(&mut self, member: usize, file: &Path) {
-        self.spawn_by(recording::command(file), member);
+        self.spawn_by(strace::command(file), member);
     }
 
     fn spawn_by(&mut self, mut command: Command, member: usize) {
@@ -325,17 +325,17 @@ impl Cluster {
     /// # Panics
     ///
     /// If its process ends instead, or it takes too long.
-    pub async fn serving(&mut self, member: usize) {
-        let serves = self.serves_or_ends(member).await;
+    pub async fn wait_until_serving(&mut self, member: usize) {
+        let serves = self.serves_or_exits(member).await;
         assert!(serves, "{} ended at start", self.members[member].name);
     }
 
-    /// As [`Cluster::serving`], but returns false if the process exits instead.
-    pub async fn serves_or_ends(&mut self, member: usize) -> bool {
+    /// As [`Cluster::wait_until_serving`], but returns false if the process exits instead.
+    pub async fn serves_or_exits(&mut self, member: usize) -> bool {
         let what = format!("{} serves linearizable reads", self.members[member].name);
         let serves = within(AFTER_ELECTION + SOON, &what, async {
             loop {
-                if !self.runs(member) {
+                if !self.is_running(member) {
                     return false;
                 }
                 if self.serves(member).await {
@@ -375,7 +375,7 @@ impl Cluster {
     /// Starts a killed member again on its data, and waits until it serves.
     pub async fn restart(&mut self, member: usize) {
         self.spawn(member);
-        self.serving(member).await;
+        self.wait_until_serving(member).await;
     }
 
     /// Pauses a member with SIGSTOP.
@@ -411,7 +411,7 @@ impl Cluster {
 
     /// The member that leads, once all running members agree on one that runs.
     pub async fn leader(&mut self) -> usize {
-        let running: Vec<usize> = (0..self.size()).filter(|m| self.runs(*m)).collect();
+        let running: Vec<usize> = (0..self.size()).filter(|m| self.is_running(*m)).collect();
         self.addresses.leader_among(&running).await
     }
 
@@ -512,16 +512,16 @@ fn exit_of(status: std::process::ExitStatus) -> Exit {
 #[derive(Debug)]
 struct Watchdog {
     guarded: Arc<Mutex<Vec<Pid>>>,
-    put_off: Sender<Duration>,
+    postpone: Sender<Duration>,
 }
 
 impl Watchdog {
     fn start() -> Watchdog {
         let guarded = Arc::new(Mutex::new(Vec::new()));
-        let (put_off, times) = channel::<Duration>();
+        let (postpone, times) = channel::<Duration>();
         let watched: Arc<Mutex<Vec<Pid>>> = guarded.clone();
         std::thread::spawn(move || {
-            let mut left = LIFE;
+            let mut left = MAX_LIFETIME;
             loop {
                 match times.recv_timeout(left) {
                     Ok(time) => left = time,
@@ -535,7 +535,7 @@ impl Watchdog {
                 kill_process(pid, Signal::KILL).expect("a child can be signalled");
             }
         });
-        Watchdog { guarded, put_off }
+        Watchdog { guarded, postpone }
     }
 
     fn guard(&self, pid: Pid) {
@@ -548,34 +548,34 @@ impl Watchdog {
         self.guarded.lock().expect("listing does not panic").retain(|p| *p != pid);
     }
 
-    fn put_off(&self, time: Duration) {
+    fn postpone(&self, time: Duration) {
         // The send fails if the watchdog has already fired.
-        let _ = self.put_off.send(time);
+        let _ = self.postpone.send(time);
     }
 }
 
 /// A permit to run some members, returned on drop.
 #[derive(Debug)]
-struct Places(usize);
+struct MemberPermit(usize);
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static FREED: Condvar = Condvar::new();
 
-impl Places {
+impl MemberPermit {
     /// Waits until `wanted` more members may run, or until none runs at all.
     ///
     /// This blocks the thread: each test has one of its own.
-    fn take(wanted: usize) -> Places {
+    fn take(wanted: usize) -> MemberPermit {
         let running = RUNNING.lock().expect("counting does not panic");
         let mut running = FREED
-            .wait_while(running, |running| *running > 0 && *running + wanted > MEMBERS_AT_ONCE)
+            .wait_while(running, |running| *running > 0 && *running + wanted > MAX_RUNNING_MEMBERS)
             .expect("counting does not panic");
         *running += wanted;
-        Places(wanted)
+        MemberPermit(wanted)
     }
 }
 
-impl Drop for Places {
+impl Drop for MemberPermit {
     fn drop(&mut self) {
         *RUNNING.lock().expect("counting does not panic") -= self.0;
         FREED.notify_all();

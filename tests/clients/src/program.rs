@@ -120,8 +120,8 @@ pub fn target_is_etcd() -> bool {
     })
 }
 
-fn existing(path: PathBuf, complaint: &str) -> PathBuf {
-    assert!(path.is_file(), "{complaint}: {}", path.display());
+fn existing(path: PathBuf, message: &str) -> PathBuf {
+    assert!(path.is_file(), "{message}: {}", path.display());
     // Tests run programs in directories of their own.
     path.canonicalize().expect("a file that exists has a real path")
 }

@@ -70,7 +70,7 @@ pub async fn channel(endpoint: &str) -> Channel {
 /// # Errors
 ///
 /// If the member does not listen.
-pub async fn narrow_channel(endpoint: &str, bytes: u32) -> Result<Channel, Status> {
+pub async fn channel_with_window(endpoint: &str, bytes: u32) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
     let endpoint = endpoint.initial_stream_window_size(bytes).initial_connection_window_size(bytes);
     endpoint.connect().await.map_err(|e| Status::unavailable(e.to_string()))
@@ -372,7 +372,7 @@ pub fn grpc_frame(message: &[u8]) -> Bytes {
 }
 
 /// How long a raw call may take before the test fails.
-pub const RAW_CALL: Duration = Duration::from_secs(20);
+pub const RAW_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {

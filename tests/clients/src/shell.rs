@@ -28,8 +28,8 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
     drop(stdin);
     let output = child.wait_with_output().map_err(|e| format!("{}: {e}", what()))?;
     if !output.status.success() {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{}: {}: {}", what(), output.status, complaint.trim()));
+        let message = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{}: {}: {}", what(), output.status, message.trim()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use holdfast_rules::agreement::check_history;
-use holdfast_rules::watches::{Interest, Note, Record, Summary, Witness};
+use holdfast_rules::watches::{Record, Step, Summary, WatchSpec, Witness};
 use holdfast_rules::{Call, History, Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -21,10 +21,10 @@ use tonic::Status;
 use crate::addresses::Addresses;
 use crate::check::{AFTER_ELECTION, SOON, eventually, within};
 use crate::history::{self, text};
-use crate::moment;
+use crate::timestamp;
 use crate::wire::{
     self, DeleteRangeRequest, Op, RequestOp, TxnRequest, WatchCall, WatchProgress, WatchRequest,
-    WatchUnion, Wire,
+    WatchUnion, WireClient,
 };
 
 const WRITERS_PER_MEMBER: usize = 2;
@@ -34,7 +34,7 @@ pub const READERS: usize = 10;
 
 /// The number of keys inside and outside the watched prefix.
 const KEYS: usize = 12;
-const KEYS_BESIDE: usize = 4;
+const UNWATCHED_KEYS: usize = 4;
 
 /// Some values are large, so that readers that pause fall behind and must catch up.
 const LARGE_EVERY: u64 = 8;
@@ -102,7 +102,7 @@ impl Recorded {
         let mut total = Summary::default();
         for record in self.witnesses.iter().chain(&self.readers) {
             let summary = record.check(&witness, self.last);
-            total += summary.map_err(|found| format!("{:?}: {found}", record.interest))?;
+            total += summary.map_err(|found| format!("{:?}: {found}", record.spec))?;
         }
         Ok(total)
     }
@@ -117,14 +117,14 @@ impl Watchers {
         let witnesses = (0..members).map(witness).collect();
         let mut readers = JoinSet::new();
         let mut random = run.random(700);
-        for place in 0..READERS {
+        for index in 0..READERS {
             let watches = random.random_range(1..4);
-            let interests = (0..watches).map(|_| interest(&mut random)).collect();
-            let client = 100 + place as u64;
-            readers.spawn(Reader::new(&run, client, Some(members + place), interests).read());
+            let specs = (0..watches).map(|_| spec(&mut random)).collect();
+            let client = 100 + index as u64;
+            readers.spawn(Reader::new(&run, client, Some(members + index), specs).read());
         }
-        let interests = vec![Interest::everything(), interest(&mut random)];
-        readers.spawn(Reader::new(&run, 99, None, interests).sleep_and_read());
+        let specs = vec![WatchSpec::everything(), spec(&mut random)];
+        readers.spawn(Reader::new(&run, 99, None, specs).sleep_and_read());
         let compactor = tokio::spawn(run.clone().compact());
         let mut writers = JoinSet::new();
         for client in 0..members * WRITERS_PER_MEMBER {
@@ -139,7 +139,7 @@ impl Watchers {
     }
 
     /// Waits until the history is longer by `more` revisions.
-    pub async fn flows(&self, more: i64) {
+    pub async fn wait_for_revisions(&self, more: i64) {
         let wanted = self.newest() + more;
         eventually(Duration::from_secs(60), &format!("{more} more revisions"), || async {
             (self.newest() >= wanted).then_some(())
@@ -267,18 +267,18 @@ impl Run {
     ) -> Result<i64, Status> {
         let index = {
             let puts = &mut self.writes.lock().expect("not poisoned").puts;
-            let (began, ended) = (moment::now(), Duration::MAX);
+            let (began, ended) = (timestamp::now(), Duration::MAX);
             puts.push(Call { member: None, request, response: Response::Unknown, began, ended });
             puts.len() - 1
         };
         let revision = call.await?;
         self.newest.fetch_max(revision, Ordering::Relaxed);
         let call = &mut self.writes.lock().expect("not poisoned").puts[index];
-        (call.response, call.ended) = (Response::Done { revision }, moment::now());
+        (call.response, call.ended) = (Response::Done { revision }, timestamp::now());
         Ok(revision)
     }
 
-    async fn put(&self, wire: &Wire, key: Bytes, lease: i64) -> Result<i64, Status> {
+    async fn put(&self, wire: &WireClient, key: Bytes, lease: i64) -> Result<i64, Status> {
         let value = self.new_value();
         let request = Request::Put { key: text(&key), value: text(&name_in(&value)), lease };
         self.record(request, wire.put_leased(key, value, lease)).await
@@ -286,13 +286,17 @@ impl Run {
 
     async fn write(self: Arc<Run>, member: usize, client: u64) {
         let mut random = self.random(client);
-        let wire = Wire::lazy(&self.endpoints[member]);
+        let wire = WireClient::lazy(&self.endpoints[member]);
         while !self.stop_writing.load(Ordering::Relaxed) {
             // The witness shows the outcome of a call that times out.
-            let began = moment::now();
+            let began = timestamp::now();
             let done = tokio::time::timeout(TIMEOUT, self.write_once(&wire, &mut random)).await;
-            let call =
-                WriteCall { member, began, ended: moment::now(), done: matches!(done, Ok(Ok(()))) };
+            let call = WriteCall {
+                member,
+                began,
+                ended: timestamp::now(),
+                done: matches!(done, Ok(Ok(()))),
+            };
             self.writes.lock().expect("not poisoned").calls.push(call);
             let pause = match done {
                 Ok(Ok(())) => random.random_range(WRITER_PAUSE_MS),
@@ -302,7 +306,7 @@ impl Run {
         }
     }
 
-    async fn write_once(&self, wire: &Wire, random: &mut StdRng) -> Result<(), Status> {
+    async fn write_once(&self, wire: &WireClient, random: &mut StdRng) -> Result<(), Status> {
         match random.random_range(0..100) {
             0..45 => {
                 self.put(wire, any_key(random), 0).await?;
@@ -322,7 +326,7 @@ impl Run {
     }
 
     /// Several puts and deletes of distinct keys in one transaction.
-    async fn write_many(&self, wire: &Wire, random: &mut StdRng) -> Result<(), Status> {
+    async fn write_many(&self, wire: &WireClient, random: &mut StdRng) -> Result<(), Status> {
         let mut ops = Vec::new();
         let mut puts = Vec::new();
         let mut used = HashSet::new();
@@ -347,7 +351,7 @@ impl Run {
     }
 
     /// Some keys on a lease, which is revoked or left to run out.
-    async fn write_leased(&self, wire: &Wire, random: &mut StdRng) -> Result<(), Status> {
+    async fn write_leased(&self, wire: &WireClient, random: &mut StdRng) -> Result<(), Status> {
         let lease = wire.lease_grant(2, 0).await?.id;
         for _ in 0..random.random_range(1..4) {
             self.put(wire, any_key(random), lease).await?;
@@ -361,7 +365,7 @@ impl Run {
     /// Compacts up to what the slowest reader has seen, again and again, on any member.
     async fn compact(self: Arc<Run>) {
         let mut random = self.random(900);
-        let wires: Vec<Wire> = self.endpoints.iter().map(|e| Wire::lazy(e)).collect();
+        let wires: Vec<WireClient> = self.endpoints.iter().map(|e| WireClient::lazy(e)).collect();
         while self.last.load(Ordering::Relaxed) == 0 {
             tokio::time::sleep(COMPACT_EVERY).await;
             let behind = self.seen.iter().map(|s| s.load(Ordering::Relaxed)).min();
@@ -408,30 +412,30 @@ fn key(n: usize) -> Bytes {
 }
 
 fn any_key(random: &mut StdRng) -> Bytes {
-    match random.random_range(0..KEYS + KEYS_BESIDE) {
+    match random.random_range(0..KEYS + UNWATCHED_KEYS) {
         n if n < KEYS => key(n),
         n => format!("other/{n}").into(),
     }
 }
 
 /// A random key range and options.
-fn interest(random: &mut StdRng) -> Interest {
-    let all = Interest { key: "k/".into(), range_end: "k0".into(), ..Interest::default() };
+fn spec(random: &mut StdRng) -> WatchSpec {
+    let all = WatchSpec { key: "k/".into(), range_end: "k0".into(), ..WatchSpec::default() };
     let key = |n| text(&key(n));
     let prev_kv = random.random_bool(0.5);
     let from = random.random_range(0..KEYS - 1);
     let to = random.random_range(from + 1..KEYS);
     match random.random_range(0..7) {
-        0 => Interest { prev_kv, ..all },
-        1 => Interest { key: key(from), prev_kv, ..Interest::default() },
-        2 => Interest { key: key(from), range_end: key(to), prev_kv, ..Interest::default() },
-        3 => Interest { no_put: true, prev_kv, ..all },
-        4 => Interest { no_delete: true, prev_kv, ..all },
+        0 => WatchSpec { prev_kv, ..all },
+        1 => WatchSpec { key: key(from), prev_kv, ..WatchSpec::default() },
+        2 => WatchSpec { key: key(from), range_end: key(to), prev_kv, ..WatchSpec::default() },
+        3 => WatchSpec { no_put: true, prev_kv, ..all },
+        4 => WatchSpec { no_delete: true, prev_kv, ..all },
         5 => {
             let range_end = "\0".to_owned();
-            Interest { key: key(from), range_end, prev_kv, ..Interest::default() }
+            WatchSpec { key: key(from), range_end, prev_kv, ..WatchSpec::default() }
         }
-        _ => Interest::everything(),
+        _ => WatchSpec::everything(),
     }
 }
 
@@ -445,7 +449,7 @@ struct Reader {
     /// The highest start revision of the watches on the stream.
     ahead: i64,
     /// The index in [`Run::seen`]; `None` for the sleeper, which compaction does not wait for.
-    place: Option<usize>,
+    index: Option<usize>,
     /// Whether the reader pauses and disconnects at random.
     erratic: bool,
 }
@@ -457,15 +461,15 @@ struct Watch {
 }
 
 impl Reader {
-    fn new(run: &Arc<Run>, client: u64, place: Option<usize>, interests: Vec<Interest>) -> Reader {
-        let watch = |interest| Watch { record: Record::new(interest), next: 1 };
+    fn new(run: &Arc<Run>, client: u64, index: Option<usize>, specs: Vec<WatchSpec>) -> Reader {
+        let watch = |spec| Watch { record: Record::new(spec), next: 1 };
         Reader {
             run: run.clone(),
             random: run.random(client),
             members: (0..run.endpoints.len()).collect(),
-            watches: interests.into_iter().map(watch).collect(),
+            watches: specs.into_iter().map(watch).collect(),
             ahead: 0,
-            place,
+            index,
             erratic: true,
         }
     }
@@ -473,7 +477,7 @@ impl Reader {
     /// A reader of all keys on one member, which never pauses or disconnects.
     fn witness(run: &Arc<Run>, member: usize) -> Reader {
         let client = 800 + member as u64;
-        let mut reader = Reader::new(run, client, Some(member), vec![Interest::everything()]);
+        let mut reader = Reader::new(run, client, Some(member), vec![WatchSpec::everything()]);
         reader.members = vec![member];
         reader.erratic = false;
         reader
@@ -502,7 +506,7 @@ impl Reader {
                 false => usize::MAX,
             };
             // If the member is down, try another one.
-            if self.turn(member, answers).await.is_err() {
+            if self.read_stream(member, answers).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
@@ -510,7 +514,7 @@ impl Reader {
     }
 
     /// Opens a stream on this member and reads `answers` responses, or up to the final revision.
-    async fn turn(&mut self, member: usize, answers: usize) -> Result<(), Status> {
+    async fn read_stream(&mut self, member: usize, answers: usize) -> Result<(), Status> {
         let mut call = self.open(member).await?;
         let mut progress = tokio::time::interval(PROGRESS_EVERY);
         for _ in 0..answers {
@@ -537,7 +541,7 @@ impl Reader {
                         if ahead || self.run.give_up.load(Ordering::Relaxed) {
                             return Ok(());
                         }
-                        call.ask(WatchUnion::Progress(WatchProgress {}));
+                        call.send(WatchUnion::Progress(WatchProgress {}));
                     }
                 }
             }
@@ -552,7 +556,7 @@ impl Reader {
         let fragment = self.random.random_bool(0.3);
         let create = |(id, watch): (usize, &Watch)| -> WatchRequest {
             let id = i64::try_from(id).expect("few") + 1;
-            history::watch_request(&watch.record.interest, id, watch.next, fragment)
+            history::watch_request(&watch.record.spec, id, watch.next, fragment)
         };
         // Progress covers a whole stream and is withheld until all its watches have started. A watch beyond the
         // final revision would block it for the others.
@@ -563,10 +567,11 @@ impl Reader {
         self.ahead = 0;
         for watch in self.watches.iter_mut().filter(|watch| wants(watch)) {
             self.ahead = self.ahead.max(watch.next);
-            watch.record.notes.push(Note::Began { from: watch.next });
+            watch.record.steps.push(Step::Began { from: watch.next });
         }
         let endpoint = &self.run.endpoints[member];
-        let call = async { Wire::narrow(endpoint, WINDOW_BYTES).await?.watch(requests).await };
+        let call =
+            async { WireClient::with_window(endpoint, WINDOW_BYTES).await?.watch(requests).await };
         let call = tokio::time::timeout(TIMEOUT, call).await;
         call.unwrap_or_else(|_| Err(Status::deadline_exceeded("no stream")))
     }
@@ -579,7 +584,7 @@ impl Reader {
         if answer.watch_id == -1 && !answer.created {
             assert!(!answer.canceled && answer.events.is_empty(), "{answer:?}");
             for watch in &mut self.watches {
-                watch.record.notes.push(Note::Progress { revision });
+                watch.record.steps.push(Step::Progress { revision });
                 watch.next = watch.next.max(revision + 1);
             }
         } else {
@@ -591,11 +596,11 @@ impl Reader {
                 let revision = answer.compact_revision;
                 assert!(revision > 0, "cancelled without a reason to know: {answer:?}");
                 assert!(
-                    self.place.is_none(),
+                    self.index.is_none(),
                     "cancelled although it is ahead of compaction: {answer:?}"
                 );
                 assert!(revision <= compacted, "not asked for yet: {answer:?}");
-                watch.record.notes.push(Note::Compacted { revision });
+                watch.record.steps.push(Step::Compacted { revision });
                 watch.next = revision;
             } else {
                 let (mut events, fragment) = (std::mem::take(&mut answer.events), answer.fragment);
@@ -611,11 +616,11 @@ impl Reader {
                     watch.next = watch.next.max(last + 1);
                 }
                 let events = history::events(&events);
-                watch.record.notes.push(Note::Events { events, fragment, compacted });
+                watch.record.steps.push(Step::Events { events, fragment, compacted });
             }
         }
-        if let Some(place) = self.place {
-            self.run.seen[place].store(self.next() - 1, Ordering::Relaxed);
+        if let Some(index) = self.index {
+            self.run.seen[index].store(self.next() - 1, Ordering::Relaxed);
         }
         answer.canceled
     }
@@ -625,7 +630,7 @@ impl Reader {
         while !self.done() {
             let member = self.random.random_range(0..self.members.len());
             let answers = self.random.random_range(1..30);
-            if self.turn(member, answers).await.is_err() {
+            if self.read_stream(member, answers).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
             }
@@ -643,7 +648,7 @@ impl Reader {
 
 /// Waits until no lease is left, and returns the final revision and its time.
 async fn settle(run: &Run) -> (i64, Instant) {
-    let wire = Wire::lazy(&run.endpoints[0]);
+    let wire = WireClient::lazy(&run.endpoints[0]);
     let (wire, mut before) = (&wire, 0);
     eventually(AFTER_ELECTION, "all leases end", || async {
         wire.leases().await.ok()?.is_empty().then_some(())

@@ -162,7 +162,7 @@ pub struct TxnRequest {
 
 /// The answer to any write; of its content only the number of a transaction's answers is kept.
 #[derive(Clone, PartialEq, Message)]
-pub struct Written {
+pub struct WriteResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
 }
@@ -352,28 +352,28 @@ pub fn create(create: WatchCreate) -> WatchRequest {
 
 /// Calls over one connection.
 #[derive(Debug, Clone)]
-pub struct Wire {
+pub struct WireClient {
     channel: Channel,
 }
 
-impl Wire {
+impl WireClient {
     /// Connects to one member.
-    pub async fn connect(endpoint: &str) -> Wire {
-        Wire { channel: raw::channel(endpoint).await }
+    pub async fn connect(endpoint: &str) -> WireClient {
+        WireClient { channel: raw::channel(endpoint).await }
     }
 
-    /// As [`Wire::connect`], for a client that buffers at most `bytes` of unread data.
+    /// As [`WireClient::connect`], for a client that buffers at most `bytes` of unread data.
     ///
     /// # Errors
     ///
     /// If the member does not listen.
-    pub async fn narrow(endpoint: &str, bytes: u32) -> Result<Wire, Status> {
-        Ok(Wire { channel: raw::narrow_channel(endpoint, bytes).await? })
+    pub async fn with_window(endpoint: &str, bytes: u32) -> Result<WireClient, Status> {
+        Ok(WireClient { channel: raw::channel_with_window(endpoint, bytes).await? })
     }
 
-    /// As [`Wire::connect`], made when first used: the member may be down.
-    pub fn lazy(endpoint: &str) -> Wire {
-        Wire { channel: raw::lazy_channel(endpoint) }
+    /// As [`WireClient::connect`], made when first used: the member may be down.
+    pub fn lazy(endpoint: &str) -> WireClient {
+        WireClient { channel: raw::lazy_channel(endpoint) }
     }
 
     /// The connection, for other calls.
@@ -386,7 +386,7 @@ impl Wire {
         self.put_leased(key, value, 0).await
     }
 
-    /// As [`Wire::put`], attached to a lease.
+    /// As [`WireClient::put`], attached to a lease.
     pub async fn put_leased(
         &self,
         key: impl Into<Bytes>,
@@ -471,7 +471,7 @@ impl Wire {
     }
 
     async fn write<Q: Message + 'static>(&self, path: &str, request: Q) -> Result<i64, Status> {
-        let answer: Written = self.call(path, request).await?;
+        let answer: WriteResponse = self.call(path, request).await?;
         Ok(answer.header.map_or(0, |h| h.revision))
     }
 
@@ -493,7 +493,7 @@ pub struct WatchCall {
 
 impl WatchCall {
     /// Sends a request. If the stream has ended, the next read reports that.
-    pub fn ask(&self, union: WatchUnion) {
+    pub fn send(&self, union: WatchUnion) {
         // A stream that has ended takes nothing more.
         let _ = self.requests.send(WatchRequest { union: Some(union) });
     }

@@ -8,12 +8,12 @@ use etcd_client::{
     Client, ConnectOptions, GetOptions, LockOptions, Permission, PutOptions,
     RoleRevokePermissionOptions, Txn, TxnOp, WatchOptions,
 };
-use holdfast_client_tests::check::{Code, SOON, eventually, refused, silent};
+use holdfast_client_tests::check::{Code, SOON, assert_pending, eventually, refused};
 use holdfast_client_tests::etcdctl::Output;
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd, within};
 
 /// How long a test waits to show that something does not happen.
-const A_WHILE: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 /// Cheap hashes, so that the tests spend no time on them.
 const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
@@ -26,7 +26,7 @@ async fn as_user(cluster: &Cluster, member: usize, name: &str) -> Client {
 
 /// A cluster with authentication and two users: root, and alice, who may read and write under
 /// `app/`.
-async fn guarded(size: usize) -> Cluster {
+async fn cluster_with_auth(size: usize) -> Cluster {
     let cluster = Cluster::start_with(size, &FLAGS).await;
     let mut client = cluster.client(0).await;
     for name in ["root", "alice"] {
@@ -41,19 +41,19 @@ async fn guarded(size: usize) -> Cluster {
     cluster
 }
 
-fn said(output: &Output) -> (Option<i32>, &str, &str) {
+fn summarize(output: &Output) -> (Option<i32>, &str, &str) {
     (output.code, output.stdout.trim(), output.stderr.lines().last().unwrap_or_default())
 }
 
 /// The text that `etcdctl` prints of a refusal, in whichever of its forms.
 fn refusal(output: &Output) -> &str {
-    let (code, _, last) = said(output);
+    let (code, _, last) = summarize(output);
     assert_ne!(code, Some(0), "{output:?}");
     last.strip_prefix("Error: ").unwrap_or(last)
 }
 
 #[tokio::test]
-async fn an_operator_sets_it_up_with_etcdctl() {
+async fn etcdctl_sets_up_authentication() {
     let cluster = Cluster::start_with(1, &FLAGS).await;
     let etcdctl = Etcdctl::member(&cluster, 0);
     let run = |line: &str| etcdctl.run(&line.split(' ').collect::<Vec<_>>());
@@ -111,8 +111,8 @@ async fn an_operator_sets_it_up_with_etcdctl() {
 }
 
 #[tokio::test]
-async fn a_library_logs_in_and_keeps_to_its_rights_on_every_member() {
-    let cluster = guarded(3).await;
+async fn permissions_are_enforced_on_every_member() {
+    let cluster = cluster_with_auth(3).await;
     let mut root = as_user(&cluster, 0, "root").await;
     root.put("other", "1", None).await.expect("root may");
     let denied = |result| refused(result, Code::PermissionDenied, "etcdserver: permission denied");
@@ -133,8 +133,8 @@ async fn a_library_logs_in_and_keeps_to_its_rights_on_every_member() {
         denied(alice.put("app/k", "v", Some(on_it)).await.map(drop));
         denied(alice.lease_revoke(lease).await.map(drop));
         denied(alice.user_list().await.map(drop));
-        let nobody = cluster.client(member).await.put("app/k", "v", None).await;
-        refused(nobody, Code::InvalidArgument, "etcdserver: user name is empty");
+        let anonymous = cluster.client(member).await.put("app/k", "v", None).await;
+        refused(anonymous, Code::InvalidArgument, "etcdserver: user name is empty");
         // A watch that is cancelled at its creation may be reported as an error.
         let watch = alice.watch("other", Some(WatchOptions::new())).await;
         let reason = match watch {
@@ -149,8 +149,8 @@ async fn a_library_logs_in_and_keeps_to_its_rights_on_every_member() {
 }
 
 #[tokio::test]
-async fn a_login_ends_with_the_password_and_rights_change_at_once() {
-    let cluster = guarded(1).await;
+async fn password_and_permission_changes_take_effect_at_once() {
+    let cluster = cluster_with_auth(1).await;
     let mut root = as_user(&cluster, 0, "root").await;
     let mut alice = as_user(&cluster, 0, "alice").await;
     let more = Permission::read("more");
@@ -169,12 +169,12 @@ async fn a_login_ends_with_the_password_and_rights_change_at_once() {
 
 #[tokio::test]
 async fn users_and_their_rights_survive_members_that_are_killed() {
-    let mut cluster = guarded(1).await;
+    let mut cluster = cluster_with_auth(1).await;
     let before = as_user(&cluster, 0, "root").await.user_list().await.expect("a list");
     cluster.kill(0);
     cluster.restart(0).await;
-    let nobody = cluster.client(0).await.put("app/k", "v", None).await;
-    refused(nobody, Code::InvalidArgument, "etcdserver: user name is empty");
+    let anonymous = cluster.client(0).await.put("app/k", "v", None).await;
+    refused(anonymous, Code::InvalidArgument, "etcdserver: user name is empty");
     let mut alice = as_user(&cluster, 0, "alice").await;
     alice.put("app/k", "v", None).await.expect("a put");
     let denied = alice.put("other", "v", None).await;
@@ -190,8 +190,8 @@ async fn users_and_their_rights_survive_members_that_are_killed() {
 
 /// etcd deletes the key in the caller's name, but with a call that has no token.
 #[tokio::test]
-async fn the_queue_key_of_a_caller_that_went_away_goes_with_auth_on_too() {
-    let cluster = guarded(1).await;
+async fn a_cancelled_lock_leaves_no_key_with_auth_enabled() {
+    let cluster = cluster_with_auth(1).await;
     let mut root = as_user(&cluster, 0, "root").await;
     let alice = as_user(&cluster, 0, "alice").await;
     root.lock("app/m", None).await.expect("the lock");
@@ -217,7 +217,7 @@ async fn the_queue_key_of_a_caller_that_went_away_goes_with_auth_on_too() {
         async move { (count.await == 0).then_some(()) }
     });
     if target_is_etcd() {
-        silent(A_WHILE, "etcd leaves the key to its lease", gone).await;
+        assert_pending(QUIET_PERIOD, "etcd leaves the key to its lease", gone).await;
     } else {
         gone.await;
     }

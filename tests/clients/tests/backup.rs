@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, LockOptions, PutOptions, WatchOptions};
 use holdfast_client_tests::addresses::connect;
-use holdfast_client_tests::check::{SOON, silent};
+use holdfast_client_tests::check::{SOON, assert_pending};
 use holdfast_client_tests::etcd_server::{Etcd, fill};
 use holdfast_client_tests::process::{Exit, Finished, run_to_end};
 use holdfast_client_tests::program::{command, etcd, program};
@@ -24,12 +24,12 @@ use serde_json::Value;
 const BUMP: i64 = 1_000_000_000;
 
 /// A restore writes and syncs a few files.
-const RESTORE: Duration = Duration::from_secs(60);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const LOCK_TTL_SECONDS: i64 = 600;
 
 /// Runs `holdfast COMMAND FILE` with the flags of a member, and more.
-async fn make(
+async fn run_for_member(
     cluster: &Cluster,
     member: usize,
     what: &str,
@@ -39,7 +39,7 @@ async fn make(
     let mut arguments = vec![what.to_owned(), file.display().to_string()];
     arguments.extend(cluster.identity(member));
     arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
-    run_to_end(cluster.dir(), &arguments, RESTORE).await.expect("it ends")
+    run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("it ends")
 }
 
 #[track_caller]
@@ -51,7 +51,7 @@ fn succeeded(finished: &Finished) {
 async fn status(dir: &Path, file: &Path) -> Value {
     let arguments = ["snapshot", "status", "-w", "json"].map(str::to_owned);
     let arguments = [arguments.as_slice(), &[file.display().to_string()]].concat();
-    let finished = run_to_end(dir, &arguments, RESTORE).await.expect("it ends");
+    let finished = run_to_end(dir, &arguments, RESTORE_TIMEOUT).await.expect("it ends");
     succeeded(&finished);
     serde_json::from_str(&finished.stdout).expect("JSON")
 }
@@ -84,7 +84,7 @@ async fn load(mut client: Client, stop: Arc<AtomicBool>) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_continues_from_the_saved_state() {
     let mut cluster = Cluster::start(3).await;
-    cluster.may_live(Duration::from_secs(240));
+    cluster.extend_deadline(Duration::from_secs(240));
     let all = Etcdctl::all(&cluster);
     let mut client = cluster.client(0).await;
     for n in 0..3_000 {
@@ -118,17 +118,17 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
         return;
     }
 
-    let told = status(cluster.dir(), &file).await;
-    let saved_at = told["revision"].as_i64().expect("a revision");
+    let saved = status(cluster.dir(), &file).await;
+    let saved_at = saved["revision"].as_i64().expect("a revision");
     assert!(saved_at < revision(&all), "writes went on");
     let at = format!("--rev={saved_at}");
     let before = pairs(&all, &[&at]);
     assert_eq!(
-        told["totalKey"].as_u64().expect("a number") as usize,
+        saved["totalKey"].as_u64().expect("a number") as usize,
         before.as_array().expect("pairs").len()
     );
     let hashes = Etcdctl::member(&cluster, 2).json(&["endpoint", "hashkv", &at]);
-    assert_eq!(hashes[0]["HashKV"]["hash"], told["hash"], "{hashes}");
+    assert_eq!(hashes[0]["HashKV"]["hash"], saved["hash"], "{hashes}");
     let old_id = cluster_id(&all);
 
     cluster.kill_all();
@@ -136,7 +136,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
         fs::remove_dir_all(cluster.data_dir(member)).expect("a folder");
     }
     // A restored member and one that was not restored do not form a cluster.
-    succeeded(&make(&cluster, 0, "restore", &file, &[]).await);
+    succeeded(&run_for_member(&cluster, 0, "restore", &file, &[]).await);
     cluster.spawn(0);
     cluster.spawn(1);
     let served = async {
@@ -148,15 +148,15 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    silent(Duration::from_secs(4), "a member alone serves nobody", served).await;
+    assert_pending(Duration::from_secs(4), "a member alone serves nobody", served).await;
     cluster.kill(1);
     fs::remove_dir_all(cluster.data_dir(1)).expect("a folder");
-    succeeded(&make(&cluster, 1, "restore", &file, &[]).await);
-    succeeded(&make(&cluster, 2, "restore", &file, &[]).await);
+    succeeded(&run_for_member(&cluster, 1, "restore", &file, &[]).await);
+    succeeded(&run_for_member(&cluster, 2, "restore", &file, &[]).await);
     cluster.spawn(1);
     cluster.spawn(2);
     for member in 0..3 {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
 
     // Later than any revision of another cluster that was restored from this file.
@@ -187,7 +187,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
     let left = client.lease_time_to_live(lock_lease, None).await.expect("the lease");
     assert!(left.ttl() > LOCK_TTL_SECONDS - 120, "{left:?}");
     let mut waiting = cluster.client(1).await;
-    silent(Duration::from_secs(1), "the lock is held", waiting.lock("held", None)).await;
+    assert_pending(Duration::from_secs(1), "the lock is held", waiting.lock("held", None)).await;
     client.lease_revoke(lock_lease).await.expect("revoked");
     within(SOON, "the lock", waiting.lock("held", None)).await.expect("the lock");
 
@@ -197,12 +197,12 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
     fs::rename(cluster.data_dir(2), &aside).expect("a folder");
     cluster.spawn(2);
     eventually(SOON, "it has found the restored members", || async {
-        cluster.printed(2).contains("a member of another cluster").then_some(())
+        cluster.log(2).contains("a member of another cluster").then_some(())
     })
     .await;
     cluster.kill(2);
     fs::remove_dir_all(cluster.data_dir(2)).expect("a folder");
-    succeeded(&make(&cluster, 2, "restore", &file, &[]).await);
+    succeeded(&run_for_member(&cluster, 2, "restore", &file, &[]).await);
     let arguments = cluster.arguments(2).to_vec();
     let again = run_to_end(cluster.dir(), &arguments, SOON).await.expect("it ends");
     assert_eq!(again.exit, Exit::Code(2), "{again:?}");
@@ -227,7 +227,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
     for member in 0..3 {
         cluster.spawn(member);
     }
-    cluster.serving(0).await;
+    cluster.wait_until_serving(0).await;
     all.ok(&["get", "after"]);
     let again = cluster.dir().join("again");
     Etcdctl::member(&cluster, 0).ok(&["snapshot", "save", &again.display().to_string()]);
@@ -245,7 +245,7 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
     let file = cluster.dir().join("saved");
     etcdctl.ok(&["snapshot", "save", &file.display().to_string()]);
 
-    let in_use = make(&cluster, 0, "restore", &file, &[]).await;
+    let in_use = run_for_member(&cluster, 0, "restore", &file, &[]).await;
     assert_eq!(in_use.exit, Exit::Code(1));
     assert!(in_use.stderr.contains("is not empty"), "{in_use:?}");
     cluster.kill_all();
@@ -258,24 +258,24 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
     fs::write(&damaged, &bytes).expect("a file");
     let text = cluster.dir().join("text");
     fs::write(&text, "some text").expect("a file");
-    for (what, file, said) in [
+    for (what, file, message) in [
         ("restore", &damaged, "not what the hash at the end says"),
         ("restore", &cluster.dir().join("absent"), "No such file"),
         ("import", &text, "neither a snapshot of Holdfast or etcd nor a member's db"),
     ] {
-        let refused = make(&cluster, 0, what, file, &[]).await;
+        let refused = run_for_member(&cluster, 0, what, file, &[]).await;
         assert_eq!(refused.exit, Exit::Code(1), "{refused:?}");
-        assert!(refused.stderr.contains(said), "{refused:?}");
+        assert!(refused.stderr.contains(message), "{refused:?}");
         assert!(!cluster.data_dir(0).exists(), "{what} {}", file.display());
     }
-    let wrong = make(&cluster, 0, "restore", &file, &["--bump-revision", "-1"]).await;
+    let wrong = run_for_member(&cluster, 0, "restore", &file, &["--bump-revision", "-1"]).await;
     assert_eq!(wrong.exit, Exit::Code(2), "{wrong:?}");
 
     // The history stays readable on request.
     let more = ["--bump-revision=0", "--mark-compacted=false"];
-    succeeded(&make(&cluster, 0, "restore", &file, &more).await);
+    succeeded(&run_for_member(&cluster, 0, "restore", &file, &more).await);
     cluster.spawn(0);
-    cluster.serving(0).await;
+    cluster.wait_until_serving(0).await;
     assert_eq!(revision(&etcdctl), 2);
     assert_eq!(etcdctl.ok(&["get", "a", "--rev=2", "--print-value-only"]), "1\n");
 }
@@ -287,7 +287,7 @@ async fn a_killed_save_or_restore_is_repeated() {
         return;
     }
     let mut cluster = Cluster::start(1).await;
-    cluster.may_live(Duration::from_secs(240));
+    cluster.extend_deadline(Duration::from_secs(240));
     let mut client = cluster.client(0).await;
     for n in 0..40 {
         client.put(format!("large/{n}"), vec![b'x'; 1 << 20], None).await.expect("a put");
@@ -308,7 +308,7 @@ async fn a_killed_save_or_restore_is_repeated() {
             break;
         }
     }
-    succeeded(&run_to_end(cluster.dir(), &save, RESTORE).await.expect("it ends"));
+    succeeded(&run_to_end(cluster.dir(), &save, RESTORE_TIMEOUT).await.expect("it ends"));
     assert!(!unfinished.exists());
 
     let data = cluster.data_dir(0);
@@ -328,12 +328,12 @@ async fn a_killed_save_or_restore_is_repeated() {
             fs::remove_dir_all(&data).expect("a folder");
         }
     }
-    succeeded(&run_to_end(cluster.dir(), &restore, RESTORE).await.expect("it ends"));
+    succeeded(&run_to_end(cluster.dir(), &restore, RESTORE_TIMEOUT).await.expect("it ends"));
     cluster.spawn(0);
-    cluster.serving(0).await;
+    cluster.wait_until_serving(0).await;
     let compare = ["compare", &path, &cluster.endpoint(0), "--ignore-revisions"];
     let compare = compare.map(str::to_owned);
-    succeeded(&run_to_end(cluster.dir(), &compare, RESTORE).await.expect("it ends"));
+    succeeded(&run_to_end(cluster.dir(), &compare, RESTORE_TIMEOUT).await.expect("it ends"));
 }
 
 #[tokio::test]
@@ -343,10 +343,10 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
         return;
     };
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.may_live(Duration::from_secs(240));
+    cluster.extend_deadline(Duration::from_secs(240));
     let mut etcd = Etcd::start(etcd_program, cluster.dir(), &[]);
     let from = Etcdctl::at(&etcd.endpoint);
-    etcd.serving().await;
+    etcd.wait_until_serving().await;
     let leases = fill(&mut connect(&etcd.endpoint).await).await;
     from.ok(&["user", "add", "alice:secret"]);
     let (expected, at) = (pairs(&from, &[]), revision(&from));
@@ -356,14 +356,14 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     let db = etcd.stop();
 
     for member in 0..3 {
-        let imported = make(&cluster, member, "import", &snapshot, &[]).await;
+        let imported = run_for_member(&cluster, member, "import", &snapshot, &[]).await;
         succeeded(&imported);
         assert!(imported.stdout.contains(&format!("etcd was at revision {at}")), "{imported:?}");
         assert!(imported.stdout.contains("20 leases"), "{imported:?}");
         cluster.spawn(member);
     }
     for member in 0..3 {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
         let etcdctl = Etcdctl::member(&cluster, member);
         assert!(pairs(&etcdctl, &[]) == expected, "member {member}");
         assert_eq!(revision(&etcdctl), at + BUMP);
@@ -403,7 +403,7 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     let mut arguments =
         vec!["import".to_owned(), db.display().to_string(), "--bump-revision=0".to_owned()];
     arguments.extend(alone);
-    let imported = run_to_end(cluster.dir(), &arguments, RESTORE).await.expect("it ends");
+    let imported = run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("it ends");
     succeeded(&imported);
     assert!(imported.stderr.contains("no hash was checked"), "{imported:?}");
     assert!(

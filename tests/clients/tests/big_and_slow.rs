@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use holdfast_client_tests::check::{Code, SOON, eventually, report, spread, within};
-use holdfast_client_tests::crowd::{Others, SERVED, many};
-use holdfast_client_tests::memory::{Growth, MIB, Resident};
+use holdfast_client_tests::check::{Code, SOON, eventually, min_median_max, report, within};
+use holdfast_client_tests::memory::{Growth, MIB, MemoryMonitor};
 use holdfast_client_tests::raw::{self, KeepAliveRequest, KeepAliveResponse, RawConnection};
+use holdfast_client_tests::traffic::{LatencyProbe, SMALL_CALL_TIMEOUT, call_concurrently};
 use holdfast_client_tests::variables::size;
 use holdfast_client_tests::wire::{
     self, CompareVersion, DELETE, KeyValue, Op, RangeRequest, RequestOp, TxnRequest, WatchCall,
-    WatchCancel, WatchCreate, WatchUnion, Wire,
+    WatchCancel, WatchCreate, WatchUnion, WireClient,
 };
 use holdfast_client_tests::{Cluster, target_is_etcd};
 use prost::Message;
@@ -27,7 +27,7 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 
 /// Enough for a large answer or a long row of small ones.
-const LARGE: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
@@ -55,8 +55,8 @@ fn under(prefix: &'static str) -> RangeRequest {
 }
 
 /// Creates a watch on its own connection, which has a small flow-control window.
-async fn watching(cluster: &Cluster, create: WatchCreate) -> WatchCall {
-    let wire = Wire::narrow(&cluster.endpoint(0), 64 << 10).await.expect("it listens");
+async fn open_watch(cluster: &Cluster, create: WatchCreate) -> WatchCall {
+    let wire = WireClient::with_window(&cluster.endpoint(0), 64 << 10).await.expect("it listens");
     let mut call = wire.watch(vec![wire::create(create)]).await.expect("a stream");
     assert!(answer(&mut call).await.created);
     call
@@ -93,7 +93,7 @@ async fn a_watcher_that_never_reads_costs_little_and_loses_nothing() {
     let began = Instant::now();
     let puts = size("SLOW_MIB", 200) * (1 << 20) / VALUE_BYTES;
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let seen = AtomicI64::new(0);
     // Overwrites a few keys, and gives the revisions; compacts only behind `seen`.
     let overwrite = async |puts: usize, compact: bool| {
@@ -122,39 +122,39 @@ async fn a_watcher_that_never_reads_costs_little_and_loses_nothing() {
         revisions
     };
     // Fills the log's and the engine's caches, which belong to the baseline.
-    let warm = watching(&cluster, watch_under("big/", 0)).await;
+    let warm = open_watch(&cluster, watch_under("big/", 0)).await;
     let (written, followed) = tokio::join!(overwrite(puts, true), follow(warm, puts));
     assert!(written == followed);
 
-    let resident = Resident::watch(cluster.pid(0));
-    let others = Others::start(&cluster, 0).await;
-    let mut slow = watching(&cluster, watch_under("big/", 0)).await;
+    let resident = MemoryMonitor::watch(cluster.pid(0));
+    let probe = LatencyProbe::start(&cluster, 0).await;
+    let mut slow = open_watch(&cluster, watch_under("big/", 0)).await;
     // A while without compaction: the slow one gets all of it when it wakes up.
     let written = overwrite(64, false).await;
     let last = *written.last().expect("some");
     let (got, cancelled) =
-        within(LARGE, "the slow one catches up", read_until(&mut slow, last)).await;
+        within(LONG_TIMEOUT, "the slow one catches up", read_until(&mut slow, last)).await;
     assert!(got == written && cancelled.is_none(), "{got:?} of {written:?}, {cancelled:?}");
 
-    let reading = watching(&cluster, watch_under("big/", 0)).await;
+    let reading = open_watch(&cluster, watch_under("big/", 0)).await;
     let (written, followed) = tokio::join!(overwrite(puts, true), follow(reading, puts));
     assert!(written == followed, "the reading watcher missed something");
     let growth = resident.within(stream_bytes() + 64 * VALUE_BYTES as u64, "a slow watcher");
     let last = *written.last().expect("some");
     let (mut got, cancelled) =
-        within(LARGE, "the slow one wakes", read_until(&mut slow, last)).await;
+        within(LONG_TIMEOUT, "the slow one wakes", read_until(&mut slow, last)).await;
     let before = got.len();
     if let Some(from) = cancelled {
         assert!(got.last().is_none_or(|r| *r < from), "it had {got:?} before {from}");
-        let mut rest = watching(&cluster, watch_under("big/", from)).await;
-        let (rest, again) = within(LARGE, "it goes on", read_until(&mut rest, last)).await;
+        let mut rest = open_watch(&cluster, watch_under("big/", from)).await;
+        let (rest, again) = within(LONG_TIMEOUT, "it goes on", read_until(&mut rest, last)).await;
         assert!(again.is_none(), "cancelled at its compact revision");
         // What compaction took is missing, and nothing else.
         got.extend(written.iter().filter(|r| **r < from).skip(before));
         got.extend(rest);
     }
     assert!(got == written, "a gap: {got:?} of {written:?}");
-    others.finish("beside a slow watcher").await;
+    probe.finish("beside a slow watcher").await;
     report(&format!(
         "{puts} events of {VALUE_BYTES} B unread: {growth}; got {before}, then {cancelled:?}; {:?}",
         began.elapsed()
@@ -166,14 +166,14 @@ async fn a_thousand_watchers_of_one_key_see_each_event_once_and_in_order() {
     const PUTS: usize = 100;
     const CONNECTIONS: usize = 4;
     let began = Instant::now();
-    let a_connection = size("WATCHERS", 1000) / CONNECTIONS;
+    let per_connection = size("WATCHERS", 1000) / CONNECTIONS;
     let cluster = Cluster::start(1).await;
     let mut readers = JoinSet::new();
     for connection in 0..CONNECTIONS {
-        let wire = Wire::connect(&cluster.endpoint(0)).await;
+        let wire = WireClient::connect(&cluster.endpoint(0)).await;
         // Half of them have a stream each, the others share one.
         let (streams, watches) =
-            if connection % 2 == 0 { (a_connection, 1) } else { (1, a_connection) };
+            if connection % 2 == 0 { (per_connection, 1) } else { (1, per_connection) };
         for _ in 0..streams {
             let creates = vec![wire::create(watch_of("hot", 0)); watches];
             let mut call = wire.watch(creates).await.expect("a stream");
@@ -196,7 +196,7 @@ async fn a_thousand_watchers_of_one_key_see_each_event_once_and_in_order() {
         }
     }
     let created = began.elapsed();
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let mut written = Vec::new();
     let mut times = Vec::new();
     for n in 0..PUTS {
@@ -204,14 +204,14 @@ async fn a_thousand_watchers_of_one_key_see_each_event_once_and_in_order() {
         written.push(wire.put("hot", n.to_string()).await.expect("a put"));
         times.push(put.elapsed());
     }
-    let seen = within(LARGE, "all watchers see all", readers.join_all()).await;
+    let seen = within(LONG_TIMEOUT, "all watchers see all", readers.join_all()).await;
     let seen: Vec<Vec<i64>> = seen.into_iter().flatten().collect();
-    assert_eq!(seen.len(), a_connection * CONNECTIONS);
+    assert_eq!(seen.len(), per_connection * CONNECTIONS);
     assert!(seen.iter().all(|revisions| *revisions == written), "not once each, in order");
     report(&format!(
         "{} watchers made in {created:?}, {PUTS} puts {}; all in {:?}",
         seen.len(),
-        spread(&times),
+        min_median_max(&times),
         began.elapsed()
     ));
 }
@@ -241,7 +241,7 @@ impl Stamps {
         let (stop, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let mut writers = JoinSet::new();
         for pair in 0..Self::PAIRS {
-            let wire = Wire::connect(&cluster.endpoint(0)).await;
+            let wire = WireClient::connect(&cluster.endpoint(0)).await;
             let (stop, made) = (stop.clone(), made.clone());
             writers.spawn(async move {
                 let mut stamps = Vec::new();
@@ -251,7 +251,9 @@ impl Stamps {
                     let ops =
                         vec![wire::put_op(first, stamp.clone()), wire::put_op(last, stamp.clone())];
                     let txn = TxnRequest { success: ops, ..TxnRequest::default() };
-                    let answer = within(SERVED, "a stamp", wire.txn(txn)).await.expect("a stamp");
+                    let answer = within(SMALL_CALL_TIMEOUT, "a stamp", wire.txn(txn))
+                        .await
+                        .expect("a stamp");
                     stamps.push((answer.header.expect("a header").revision, stamp));
                     made.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -263,9 +265,9 @@ impl Stamps {
     }
 
     /// Waits for `more` further stamps.
-    async fn flow(&self, more: usize) {
+    async fn wait_for(&self, more: usize) {
         let wanted = self.made.load(Ordering::Relaxed) + more;
-        eventually(LARGE, "more stamps", || async {
+        eventually(LONG_TIMEOUT, "more stamps", || async {
             (self.made.load(Ordering::Relaxed) >= wanted).then_some(())
         })
         .await;
@@ -303,25 +305,25 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
     let keys = size("RANGE_KEYS", 300_000) / OPS * OPS;
     let began = Instant::now();
     let cluster = Cluster::start(1).await;
-    many(&cluster, 0, 0..keys / OPS, |wire, n| async move {
+    call_concurrently(&cluster, 0, 0..keys / OPS, |wire, n| async move {
         let ops =
             (n * OPS..(n + 1) * OPS).map(|k| wire::put_op(range_key(k), RANGE_VALUE)).collect();
         wire.txn(TxnRequest { success: ops, ..TxnRequest::default() }).await.map(|_| ())
     })
     .await;
     report(&format!("{keys} keys written in {:?}", began.elapsed()));
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let stamps = Stamps::start(&cluster, keys).await;
-    stamps.flow(8 * Stamps::PAIRS).await;
+    stamps.wait_for(8 * Stamps::PAIRS).await;
 
     // The stream comes first, because the memory of a large response is not released at once.
-    let others = Others::start(&cluster, 0).await;
-    let resident = Resident::watch(cluster.pid(0));
-    let asked = Instant::now();
+    let probe = LatencyProbe::start(&cluster, 0).await;
+    let resident = MemoryMonitor::watch(cluster.pid(0));
+    let sent_at = Instant::now();
     let streamed = match stream_all(&wire, under("r/"), &stamps).await {
         Ok(streamed) => {
             let growth = resident.within(stream_bytes(), "a streamed range");
-            report(&format!("streamed in {:?}: {growth}", asked.elapsed()));
+            report(&format!("streamed in {:?}: {growth}", sent_at.elapsed()));
             Some(streamed)
         }
         Err(status) if status.code() == Code::Unimplemented => {
@@ -330,14 +332,15 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
         }
         Err(status) => panic!("a streamed range failed: {status:?}"),
     };
-    others.finish("beside a streamed range").await;
+    probe.finish("beside a streamed range").await;
 
-    let others = Others::start(&cluster, 0).await;
-    let resident = Resident::watch(cluster.pid(0));
-    let asked = Instant::now();
-    let whole = within(LARGE, "a large range", wire.range(under("r/"))).await.expect("a range");
-    let (took, bytes) = (asked.elapsed(), whole.encoded_len() as u64);
-    others.finish("beside a large range").await;
+    let probe = LatencyProbe::start(&cluster, 0).await;
+    let resident = MemoryMonitor::watch(cluster.pid(0));
+    let sent_at = Instant::now();
+    let whole =
+        within(LONG_TIMEOUT, "a large range", wire.range(under("r/"))).await.expect("a range");
+    let (took, bytes) = (sent_at.elapsed(), whole.encoded_len() as u64);
+    probe.finish("beside a large range").await;
     let growth = resident.growth();
     report(&format!("one answer of {} MiB in {took:?}: {growth}", bytes / MIB));
 
@@ -353,7 +356,7 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
 
 /// Reads a streamed range, pausing in the middle until the writers have made progress.
 async fn stream_all(
-    wire: &Wire,
+    wire: &WireClient,
     range: RangeRequest,
     stamps: &Stamps,
 ) -> Result<(i64, Vec<KeyValue>), Status> {
@@ -367,7 +370,7 @@ async fn stream_all(
         count = count.max(piece.count);
         answers += 1;
         if answers == 2 {
-            stamps.flow(100).await;
+            stamps.wait_for(100).await;
         }
     }
     assert!(answers > 2, "one answer is no stream");
@@ -387,31 +390,34 @@ fn puts(prefix: &str, count: usize) -> Vec<RequestOp> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_at_each_limit_is_taken_and_one_above_is_refused() {
-    const MOST: usize = 128;
+async fn a_transaction_at_each_limit_is_accepted_and_one_above_is_refused() {
+    const MAX_OPS: usize = 128;
     const TOO_MANY: &str = "etcdserver: too many operations in txn request";
     let began = Instant::now();
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let txn = |compare, success, failure| TxnRequest {
         compare: compares(compare),
         success: puts("s", success),
         failure: puts("f", failure),
     };
-    let taken = wire.txn(txn(MOST, MOST, MOST)).await.expect("at the limit");
-    assert!(taken.succeeded && taken.responses.len() == MOST);
+    let taken = wire.txn(txn(MAX_OPS, MAX_OPS, MAX_OPS)).await.expect("at the limit");
+    assert!(taken.succeeded && taken.responses.len() == MAX_OPS);
     let revision = taken.header.expect("a header").revision;
-    for (compare, success, failure) in
-        [(MOST + 1, 1, 1), (1, MOST + 1, 1), (1, 1, MOST + 1), (MOST + 1, MOST + 1, MOST + 1)]
-    {
+    for (compare, success, failure) in [
+        (MAX_OPS + 1, 1, 1),
+        (1, MAX_OPS + 1, 1),
+        (1, 1, MAX_OPS + 1),
+        (MAX_OPS + 1, MAX_OPS + 1, MAX_OPS + 1),
+    ] {
         let status = wire.txn(txn(compare, success, failure)).await.expect_err("above it");
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, TOO_MANY));
     }
 
     // A nested transaction's limit is what the longest enclosing list leaves, however many siblings
     // it has.
-    let outer = MOST / 2;
-    let inner = MOST - outer;
+    let outer = MAX_OPS / 2;
+    let inner = MAX_OPS - outer;
     let full = |n: usize, ops| {
         let txn = TxnRequest { success: puts(&format!("n/{n:03}"), ops), ..TxnRequest::default() };
         RequestOp { request: Some(Op::Txn(txn)) }
@@ -421,14 +427,14 @@ async fn a_transaction_at_each_limit_is_taken_and_one_above_is_refused() {
         success: (0..outer).map(|n| full(n, inner)).collect(),
         failure: (0..outer).map(|n| full(n, inner)).collect(),
     };
-    let taken = within(LARGE, "very many puts", wire.txn(many(outer, inner))).await;
+    let taken = within(LONG_TIMEOUT, "very many puts", wire.txn(many(outer, inner))).await;
     let taken = taken.expect("at the limit");
     assert_eq!(taken.header.expect("a header").revision, revision + 1);
     let each = taken.responses.iter().map(|r| r.txn.as_ref().expect("nested").responses.len());
     assert!(taken.responses.len() == outer && each.into_iter().all(|n| n == inner));
     let count = wire.range(RangeRequest { count_only: true, ..under("n/") }).await;
     assert_eq!(count.expect("a range").count, i64::try_from(outer * inner).expect("few"));
-    for (outer, inner) in [(outer, inner + 1), (1, MOST)] {
+    for (outer, inner) in [(outer, inner + 1), (1, MAX_OPS)] {
         let status = wire.txn(many(outer, inner)).await.expect_err("a nested one above it");
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, TOO_MANY));
     }
@@ -439,7 +445,7 @@ async fn a_transaction_at_each_limit_is_taken_and_one_above_is_refused() {
 }
 
 /// Requests of exactly 1.5 MiB and one byte more, and messages of exactly 2 MiB and one byte more.
-async fn request_sizes(wire: &Wire) {
+async fn request_sizes(wire: &WireClient) {
     const REQUEST_BYTES: usize = 1_572_864;
     const MESSAGE_BYTES: usize = REQUEST_BYTES + (512 << 10);
     const TOO_LARGE: &str = "etcdserver: request is too large";
@@ -472,14 +478,14 @@ async fn request_sizes(wire: &Wire) {
 }
 
 /// etcd's lessor revokes a thousand leases a second.
-fn ending_of(leases: usize) -> Duration {
+fn expiry_allowance(leases: usize) -> Duration {
     let etcd = 2 * Duration::from_millis(leases as u64);
     let allowance = Duration::from_secs(3);
     if target_is_etcd() { etcd + allowance } else { allowance }
 }
 
 /// Renews all leases, and waits for the responses.
-async fn keep_alive(wire: &Wire, ids: &[i64], ttl: i64) {
+async fn keep_alive(wire: &WireClient, ids: &[i64], ttl: i64) {
     let requests = tokio_stream::iter(ids.to_vec()).map(|id| KeepAliveRequest { id });
     let stream = raw::streaming::<_, KeepAliveResponse>(wire.channel(), KEEP_ALIVE, requests);
     let mut answers = stream.await.expect("a stream");
@@ -502,12 +508,12 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let member = cluster.others(leader)[0];
-    let wire = Wire::connect(&cluster.endpoint(member)).await;
+    let wire = WireClient::connect(&cluster.endpoint(member)).await;
     let ids: Vec<i64> = (FIRST..).take(leases).collect();
     // The first leases must not expire before the last one is granted.
     for batch in (0..leases).step_by(BATCH) {
         let batch = batch..leases.min(batch + BATCH);
-        many(&cluster, member, batch.clone(), |wire, n| async move {
+        call_concurrently(&cluster, member, batch.clone(), |wire, n| async move {
             let id = FIRST + i64::try_from(n).expect("few");
             assert_eq!(wire.lease_grant(TTL, id).await?.ttl, TTL);
             wire.put_leased(format!("lease/{id}"), "v", id).await.map(|_| ())
@@ -517,8 +523,8 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     }
     let made = began.elapsed();
     let now = wire.revision().await.expect("a range");
-    let mut call = watching(&cluster, watch_under("lease/", now + 1)).await;
-    let others = Others::start(&cluster, member).await;
+    let mut call = open_watch(&cluster, watch_under("lease/", now + 1)).await;
+    let probe = LatencyProbe::start(&cluster, member).await;
 
     // A TTL restarts when the keep-alive is processed, which is after this moment.
     let sent = Instant::now();
@@ -526,7 +532,8 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let acknowledged = sent.elapsed();
 
     let ttl = Duration::from_secs(TTL as u64);
-    let bound = acknowledged + ttl + ELECTION_TIMEOUT + Duration::from_secs(1) + ending_of(leases);
+    let bound =
+        acknowledged + ttl + ELECTION_TIMEOUT + Duration::from_secs(1) + expiry_allowance(leases);
     let mut ended: HashMap<Bytes, Duration> = HashMap::new();
     let reading = async {
         while ended.len() < leases {
@@ -544,7 +551,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let (first, last) = (times.iter().min().expect("some"), times.iter().max().expect("some"));
     assert!(*first >= ttl, "the first ended {first:?} after the keep-alives were sent");
     assert!(*last <= bound, "the last ended {last:?} after the keep-alives, not in {bound:?}");
-    others.finish("while leases end").await;
+    probe.finish("while leases end").await;
     assert_eq!(wire.leases().await.expect("an answer"), [0; 0]);
     let left = RangeRequest { count_only: true, ..under("lease/") };
     assert_eq!(wire.range(left).await.expect("a range").count, 0);
@@ -556,7 +563,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
 }
 
 /// The median latency of puts to a key that had very many watchers.
-async fn put_time(wire: &Wire) -> Duration {
+async fn put_time(wire: &WireClient) -> Duration {
     let mut times = Vec::new();
     for _ in 0..51 {
         let began = Instant::now();
@@ -568,7 +575,7 @@ async fn put_time(wire: &Wire) -> Duration {
 }
 
 /// Runs `round` three times. Memory and put latency must return to their levels after the first.
-async fn leaves_nothing<F>(cluster: &Cluster, what: &str, mut round: impl FnMut() -> F)
+async fn assert_no_leak<F>(cluster: &Cluster, what: &str, mut round: impl FnMut() -> F)
 where
     F: Future<Output = ()>,
 {
@@ -576,10 +583,10 @@ where
     const SLACK: u64 = 24 * MIB;
     /// Allowance for the latency of a put. Ten thousand leaked watchers would exceed it.
     const PUT: Duration = Duration::from_millis(4);
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     round().await;
     let before = put_time(&wire).await;
-    let resident = Resident::watch(cluster.pid(0));
+    let resident = MemoryMonitor::watch(cluster.pid(0));
     let began = Instant::now();
     for _ in 0..2 {
         round().await;
@@ -597,16 +604,16 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
+async fn closed_streams_and_cancelled_watches_leak_nothing() {
     const WATCHES: i64 = 10_000;
     const HALF_OPEN: usize = 1_000;
-    const WATCHES_A_CLIENT: usize = 20;
+    const WATCHES_PER_CLIENT: usize = 20;
     // In three rounds.
     let disconnects = size("DISCONNECTS", 1_000) / 3;
     let cluster = Cluster::start(1).await;
-    let others = Others::start(&cluster, 0).await;
+    let probe = LatencyProbe::start(&cluster, 0).await;
     let port = cluster.client_port(0);
-    leaves_nothing(&cluster, "1,000 half-open streams", || async {
+    assert_no_leak(&cluster, "1,000 half-open streams", || async {
         let mut connection = RawConnection::open(port).await;
         let mut open = Vec::new();
         for n in 0..HALF_OPEN {
@@ -619,11 +626,11 @@ async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
     })
     .await;
 
-    leaves_nothing(&cluster, "10,000 watches made and cancelled", || async {
-        let wire = Wire::connect(&cluster.endpoint(0)).await;
+    assert_no_leak(&cluster, "10,000 watches made and cancelled", || async {
+        let wire = WireClient::connect(&cluster.endpoint(0)).await;
         let mut call = wire.watch(vec![wire::create(watch_of("hot", 0))]).await.expect("a stream");
         for _ in 1..WATCHES {
-            call.ask(WatchUnion::Create(watch_of("hot", 0)));
+            call.send(WatchUnion::Create(watch_of("hot", 0)));
         }
         for id in 0..WATCHES {
             let created = answer(&mut call).await;
@@ -631,31 +638,31 @@ async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
         }
         let revision = wire.put("hot", "v").await.expect("a put");
         for _ in 0..WATCHES {
-            let told = answer(&mut call).await;
-            assert_eq!((told.events.len(), told.revision()), (1, revision));
+            let response = answer(&mut call).await;
+            assert_eq!((response.events.len(), response.revision()), (1, revision));
         }
         for watch_id in 0..WATCHES {
-            call.ask(WatchUnion::Cancel(WatchCancel { watch_id }));
+            call.send(WatchUnion::Cancel(WatchCancel { watch_id }));
         }
         let mut cancelled = 0;
         while cancelled < WATCHES {
             cancelled += i64::from(answer(&mut call).await.canceled);
         }
         // The id may be used again, and only the new watch receives the put.
-        call.ask(WatchUnion::Create(watch_of("hot", 0)));
+        call.send(WatchUnion::Create(watch_of("hot", 0)));
         assert!(answer(&mut call).await.created);
         let revision = wire.put("hot", "v").await.expect("a put");
-        let told = answer(&mut call).await;
-        assert_eq!((told.events.len(), told.events[0].revision()), (1, revision));
+        let response = answer(&mut call).await;
+        assert_eq!((response.events.len(), response.events[0].revision()), (1, revision));
     })
     .await;
 
-    leaves_nothing(&cluster, &format!("{disconnects} clients that watch and go"), || async {
+    assert_no_leak(&cluster, &format!("{disconnects} clients that watch and go"), || async {
         let next = AtomicUsize::new(0);
         let client = async || {
             while next.fetch_add(1, Ordering::Relaxed) < disconnects {
-                let wire = Wire::connect(&cluster.endpoint(0)).await;
-                let creates = vec![wire::create(watch_of("hot", 1)); WATCHES_A_CLIENT];
+                let wire = WireClient::connect(&cluster.endpoint(0)).await;
+                let creates = vec![wire::create(watch_of("hot", 1)); WATCHES_PER_CLIENT];
                 let mut call = wire.watch(creates).await.expect("a stream");
                 assert!(answer(&mut call).await.created);
             }
@@ -663,7 +670,7 @@ async fn streams_and_watches_that_are_gone_leave_nothing_behind() {
         tokio::join!(client(), client(), client(), client());
     })
     .await;
-    others.finish("while streams come and go").await;
+    probe.finish("while streams come and go").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -672,16 +679,16 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
     const LEASE: i64 = i64::MAX;
     const TTL: i64 = 600;
     /// The flood counts as blocked when no request is accepted for this long.
-    const STILL: Duration = Duration::from_millis(500);
+    const BLOCKED_AFTER: Duration = Duration::from_millis(500);
     let total = size("KEEP_ALIVES", 150_000);
     let began = Instant::now();
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     wire.lease_grant(TTL, LEASE).await.expect("a lease");
     // So little that the client's own guard against many small unread frames stays quiet.
-    let flood = Wire::narrow(&cluster.endpoint(0), 1 << 10).await.expect("it listens");
-    let others = Others::start(&cluster, 0).await;
-    let resident = Resident::watch(cluster.pid(0));
+    let flood = WireClient::with_window(&cluster.endpoint(0), 1 << 10).await.expect("it listens");
+    let probe = LatencyProbe::start(&cluster, 0).await;
+    let resident = MemoryMonitor::watch(cluster.pid(0));
     let taken = Arc::new(AtomicUsize::new(0));
     let counted = taken.clone();
     let requests = tokio_stream::iter(0..total).map(move |_| {
@@ -692,12 +699,12 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
         .await
         .expect("a stream");
     let mut before = (0, Instant::now());
-    let held = eventually(LARGE, "the flood is held back", || {
+    let held = eventually(LONG_TIMEOUT, "the flood is held back", || {
         let now = taken.load(Ordering::Relaxed);
         if now != before.0 {
             before = (now, Instant::now());
         }
-        let still = before.1.elapsed() >= STILL && now > 0;
+        let still = before.1.elapsed() >= BLOCKED_AFTER && now > 0;
         async move { still.then_some(now) }
     })
     .await;
@@ -709,7 +716,7 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
         assert_eq!((answer.id, answer.ttl), (LEASE, TTL));
     }
     assert!(within(SOON, "the end", answers.message()).await.expect("no error").is_none());
-    others.finish("beside a flood of keep-alives").await;
+    probe.finish("beside a flood of keep-alives").await;
     report(&format!("{held} keep-alives taken unread: {growth}; all in {:?}", began.elapsed()));
 }
 
@@ -720,12 +727,13 @@ async fn a_burst_of_keep_alives_in_frames_of_their_own_is_answered() {
     const LEASE: i64 = i64::MAX;
     let burst = size("BURST", 50_000);
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     wire.lease_grant(600, LEASE).await.expect("a lease");
     let began = Instant::now();
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
     let message = KeepAliveRequest { id: LEASE }.encode_to_vec();
-    let answers = within(LARGE, "the answers", connection.burst(KEEP_ALIVE, &message, burst)).await;
+    let answers =
+        within(LONG_TIMEOUT, "the answers", connection.burst(KEEP_ALIVE, &message, burst)).await;
     assert_eq!(answers.expect("the connection stays"), burst);
     report(&format!("{burst} keep-alives in a burst: {:?}", began.elapsed()));
 }

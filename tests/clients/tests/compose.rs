@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use etcd_client::LockOptions;
 use holdfast_client_tests::check::{SOON, eventually, report, within};
 use holdfast_client_tests::compose::{Compose, Fault};
-use holdfast_client_tests::holders::{Crowd, METHODS};
+use holdfast_client_tests::holders::{LockClients, METHODS};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::variables::seed;
 use holdfast_rules::Rule;
@@ -62,11 +62,11 @@ async fn containers_come_healthy_and_keep_a_lock_when_they_are_replaced() {
 async fn registers_keep_their_history_while_containers_fail() {
     let compose = Compose::up().await;
     let load = Load::start(&compose.addresses);
-    load.flows(200).await;
+    load.wait_for_writes(200).await;
     for fault in FAULTS {
         for leads in [true, false] {
-            fail(&compose, fault, leads, async || load.flows(150).await).await;
-            load.flows(100).await;
+            fail(&compose, fault, leads, async || load.wait_for_writes(150).await).await;
+            load.wait_for_writes(100).await;
         }
     }
     report(&format!("registers: {:?}", load.finish(&compose.addresses).await));
@@ -77,22 +77,22 @@ async fn registers_keep_their_history_while_containers_fail() {
 async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     let seed = seed();
     let compose = Compose::up().await;
-    let crowd = Crowd::start(&compose.addresses, 24, 6, METHODS, seed);
+    let lock_clients = LockClients::start(&compose.addresses, 24, 6, METHODS, seed);
     let (mut faults, mut kinds) = (Vec::new(), Vec::new());
     let mut goal = 100;
-    crowd.grants(goal).await;
+    lock_clients.wait_for_grants(goal).await;
     for fault in FAULTS {
         for leads in [true, false] {
             let from = Instant::now();
             goal += 60;
-            fail(&compose, fault, leads, async || crowd.grants(goal).await).await;
+            fail(&compose, fault, leads, async || lock_clients.wait_for_grants(goal).await).await;
             faults.push((from, Instant::now()));
             kinds.push(fault);
             goal += 60;
-            crowd.grants(goal).await;
+            lock_clients.wait_for_grants(goal).await;
         }
     }
-    let history = crowd.finish(&compose.addresses, faults).await;
+    let history = lock_clients.finish(&compose.addresses, faults).await;
     let (summary, mut broken) = history.check();
     // A disconnected member does not notice that a client has cancelled. It may apply the request after it
     // reconnects, and the key then stays until its lease ends.
@@ -128,5 +128,5 @@ async fn fail(compose: &Compose, fault: Fault, leads: bool, progress: impl Async
     progress().await;
     assert!(!addresses.serves(member).await, "{fault:?} must have taken hold");
     compose.heal(fault, member);
-    compose.serving(member).await;
+    compose.wait_until_serving(member).await;
 }

@@ -2,7 +2,7 @@
 //! compaction, its end and its next start, and of `restore`.
 //!
 //! The program runs once and `strace` records it. Then, for one operation after another, its disk
-//! is rebuilt as a power cut would have left it ([`remains`](holdfast_client_tests::remains)), and
+//! is rebuilt as a power cut would have left it ([`disk_model`](holdfast_client_tests::disk_model)), and
 //! a member is started on it. `CUT_POINTS` sets the number of cuts, 40 by default or `all`; `SEED`
 //! chooses them and what survives.
 //!
@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use etcd_client::{Client, GetOptions, Txn, TxnOp};
 use holdfast_client_tests::check::report;
-use holdfast_client_tests::recording::{self, Operation, Recorded, now};
-use holdfast_client_tests::remains::{Disk, Survival};
+use holdfast_client_tests::disk_model::{Disk, Survival};
+use holdfast_client_tests::strace::{self, Operation, Recorded, now};
 use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::{Cluster, Etcdctl, Exit, target_is_etcd};
 use rand::rngs::StdRng;
@@ -26,13 +26,13 @@ use rand::{Rng, SeedableRng};
 
 const WRITES: usize = 150;
 /// Writes between two compactions.
-const COMPACTED: usize = 40;
+const COMPACT_EVERY: usize = 40;
 /// The state is flushed, and the log purged, as often as this flag says.
 const FLAGS: [&str; 1] = ["--snapshot-count=20"];
 /// Keys that are written in turn, beside the one that is written each time.
 const SLOTS: usize = 7;
 
-const ENDS: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Write `n`, in one transaction: `last` and one of the slots.
 async fn write(client: &mut Client, n: usize) {
@@ -79,26 +79,26 @@ impl Writes {
 }
 
 /// Numbers of operations before which the power fails, in order.
-fn cuts(operations: &[Recorded], dice: &mut StdRng) -> Vec<usize> {
+fn cuts(operations: &[Recorded], rng: &mut StdRng) -> Vec<usize> {
     let all = 0..=operations.len();
     let mut chosen = match std::env::var("CUT_POINTS").as_deref() {
         Ok("all") => return all.collect(),
-        Ok(number) => all.choose_multiple(dice, number.parse().expect("CUT_POINTS is a number")),
-        Err(_) => all.choose_multiple(dice, 40),
+        Ok(number) => all.choose_multiple(rng, number.parse().expect("CUT_POINTS is a number")),
+        Err(_) => all.choose_multiple(rng, 40),
     };
     chosen.sort_unstable();
     chosen
 }
 
-fn survival(dice: &mut StdRng) -> Survival {
-    match dice.random_range(0..8) {
+fn survival(rng: &mut StdRng) -> Survival {
+    match rng.random_range(0..8) {
         0 => Survival::All,
         1..4 => Survival::Nothing,
-        _ => Survival::Some(dice.random()),
+        _ => Survival::Some(rng.random()),
     }
 }
 
-fn dice() -> StdRng {
+fn rng() -> StdRng {
     let seed = seed();
     report(&format!("cuts and what survives them: SEED={seed}"));
     StdRng::seed_from_u64(seed)
@@ -132,23 +132,23 @@ impl Replay {
 }
 
 /// Records a member's first run, and the writes made in it.
-async fn live(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
+async fn record_first_run(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
     let file = cluster.dir().join("recording");
     cluster.spawn_recorded(0, &file);
     let pid = cluster.pid(0);
-    cluster.serving(0).await;
+    cluster.wait_until_serving(0).await;
     let mut client = cluster.client(0).await;
     let mut writes = Writes::default();
     for n in 1..=WRITES {
         writes.sent.push(now());
         write(&mut client, n).await;
         writes.acknowledged.push(now());
-        if n % COMPACTED == 0 {
+        if n % COMPACT_EVERY == 0 {
             client.compact(n as i64 - 5, None).await.expect("a compaction");
         }
     }
-    assert_eq!(cluster.terminate(0, ENDS).await, Exit::Code(0));
-    let operations = recording::read(&file, pid, &cluster.data_dir(0));
+    assert_eq!(cluster.terminate(0, EXIT_TIMEOUT).await, Exit::Code(0));
+    let operations = strace::read(&file, pid, &cluster.data_dir(0));
     for part in ["log", "state"] {
         let is_sync = |recorded: &Recorded| match &recorded.operation {
             Operation::Sync(path) => path.starts_with(part),
@@ -161,36 +161,36 @@ async fn live(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
 
 /// Starts the member on its current files, and leaves what a power cut during that start would have
 /// left.
-async fn cut_the_start(cluster: &mut Cluster, file: &Path, dice: &mut StdRng) {
+async fn cut_power_during_start(cluster: &mut Cluster, file: &Path, rng: &mut StdRng) {
     let dir = cluster.data_dir(0);
     let before = Disk::of(&dir);
     cluster.spawn_recorded(0, file);
     let pid = cluster.pid(0);
-    cluster.serving(0).await;
+    cluster.wait_until_serving(0).await;
     cluster.kill(0);
-    let start = recording::read(file, pid, &dir);
-    let again = dice.random_range(0..=start.len());
-    Replay::new(before, start).cut(again, survival(dice), &dir);
+    let start = strace::read(file, pid, &dir);
+    let again = rng.random_range(0..=start.len());
+    Replay::new(before, start).cut(again, survival(rng), &dir);
 }
 
 #[tokio::test]
 async fn a_member_keeps_what_it_acknowledged_wherever_the_power_fails() {
-    if target_is_etcd() || !recording::available() {
+    if target_is_etcd() || !strace::available() {
         return;
     }
-    let mut dice = dice();
+    let mut rng = rng();
     let mut cluster = Cluster::prepare(1, &FLAGS);
     let dir = cluster.data_dir(0);
-    let (operations, writes) = live(&mut cluster).await;
-    let cuts = cuts(&operations, &mut dice);
+    let (operations, writes) = record_first_run(&mut cluster).await;
+    let cuts = cuts(&operations, &mut rng);
     let mut replay = Replay::new(Disk::default(), operations);
     for (number, cut) in cuts.iter().enumerate() {
-        cluster.may_live(Duration::from_secs(60));
+        cluster.extend_deadline(Duration::from_secs(60));
         let moment = replay.operations.get(*cut).map_or(Duration::MAX, |next| next.at);
-        replay.cut(*cut, survival(&mut dice), &dir);
+        replay.cut(*cut, survival(&mut rng), &dir);
         if number % 4 == 0 {
             let file = cluster.dir().join(format!("start-{number}"));
-            cut_the_start(&mut cluster, &file, &mut dice).await;
+            cut_power_during_start(&mut cluster, &file, &mut rng).await;
         }
         cluster.restart(0).await;
         let mut client = cluster.client(0).await;
@@ -205,7 +205,7 @@ async fn a_member_keeps_what_it_acknowledged_wherever_the_power_fails() {
 }
 
 /// Saves some writes, removes the member's data, and records how they are restored.
-async fn restored(cluster: &mut Cluster) -> Vec<Recorded> {
+async fn record_restore(cluster: &mut Cluster) -> Vec<Recorded> {
     let mut client = cluster.client(0).await;
     for n in 1..=WRITES {
         write(&mut client, n).await;
@@ -216,46 +216,46 @@ async fn restored(cluster: &mut Cluster) -> Vec<Recorded> {
     std::fs::remove_dir_all(&dir).expect("a directory can be removed");
 
     let file = cluster.dir().join("recording");
-    let mut restore = recording::command(&file);
+    let mut restore = strace::command(&file);
     restore.arg("restore").arg(&saved).args(cluster.identity(0)).stdout(Stdio::null());
     let mut child = restore.spawn().expect("it runs");
     assert!(child.wait().expect("it ends").success());
-    recording::read(&file, child.id(), &dir)
+    strace::read(&file, child.id(), &dir)
 }
 
 /// An operator may start the member although `restore` did not finish.
 #[tokio::test]
-async fn half_a_restore_is_never_served() {
-    if target_is_etcd() || !recording::available() {
+async fn an_interrupted_restore_is_never_served() {
+    if target_is_etcd() || !strace::available() {
         return;
     }
-    let mut dice = dice();
+    let mut rng = rng();
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
     let dir = cluster.data_dir(0);
-    let operations = restored(&mut cluster).await;
+    let operations = record_restore(&mut cluster).await;
     let end = operations.len();
-    let mut cuts = cuts(&operations, &mut dice);
+    let mut cuts = cuts(&operations, &mut rng);
     cuts.push(end);
     let mut replay = Replay::new(Disk::default(), operations);
     let (mut refused, mut new, mut whole) = (0, 0, 0);
     for cut in cuts {
-        cluster.may_live(Duration::from_secs(60));
+        cluster.extend_deadline(Duration::from_secs(60));
         // Once `restore` has reported success, nothing may be lost.
-        let survives = if cut == end { Survival::Nothing } else { survival(&mut dice) };
+        let survives = if cut == end { Survival::Nothing } else { survival(&mut rng) };
         replay.cut(cut, survives, &dir);
         let mut names = std::fs::read_dir(&dir).expect("a directory").map(|entry| entry.unwrap());
         let nothing_left = names.all(|entry| entry.file_name() == "LOCK");
-        let said_before = cluster.printed(0).len();
+        let log_offset = cluster.log(0).len();
         cluster.spawn(0);
-        if cluster.serves_or_ends(0).await {
+        if cluster.serves_or_exits(0).await {
             let (last, _) = last_write(&mut cluster.client(0).await).await;
             let expected = if nothing_left && cut < end { 0 } else { WRITES };
             assert_eq!(last, expected, "the last write of a restore that was cut off");
             *(if nothing_left { &mut new } else { &mut whole }) += 1;
             cluster.kill(0);
         } else {
-            let said = cluster.printed(0).split_off(said_before);
-            assert!(cut < end && said.contains("restore"), "{said}");
+            let output = cluster.log(0).split_off(log_offset);
+            assert!(cut < end && output.contains("restore"), "{output}");
             refused += 1;
         }
     }

@@ -9,7 +9,7 @@ use etcd_client::{
     Client, CompactionOptions, Compare, CompareOp, GetOptions, LeaderKey, LeaseGrantOptions,
     LockOptions, ProclaimOptions, PutOptions, ResignOptions, Txn, TxnOp, WatchOptions,
 };
-use holdfast_client_tests::check::{Code, SOON, refused, silent};
+use holdfast_client_tests::check::{Code, SOON, assert_pending, refused};
 use holdfast_client_tests::raw::{
     self, AnyResponse, KeepAliveRequest, KeepAliveResponse, RawConnection,
 };
@@ -358,11 +358,11 @@ async fn election() {
     client.resign(resign(leader.clone())).await.expect("resigned");
     refused(client.proclaim("x", proclaim(leader)).await, Code::Unknown, NOT_ELECTED);
     // Without a leader no message is sent, and etcd does not even send headers.
-    let nobody = async {
+    let first_leader = async {
         let mut observer = client.observe("job").await.expect("a stream");
         observer.message().await
     };
-    silent(Duration::from_millis(300), "nobody leads", nobody).await;
+    assert_pending(Duration::from_millis(300), "nobody leads", first_leader).await;
 }
 
 #[tokio::test]

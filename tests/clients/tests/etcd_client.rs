@@ -8,11 +8,11 @@ use etcd_client::{
     TxnOpResponse, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
 };
 use holdfast_client_tests::calls::{grant_lease, keys, wait_for_queue};
-use holdfast_client_tests::check::{SOON, silent};
+use holdfast_client_tests::check::{SOON, assert_pending};
 use holdfast_client_tests::{Cluster, within};
 
 /// How long a test waits to show that something does not happen.
-const A_WHILE: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 async fn put(client: &mut Client, key: &str, value: &str) -> i64 {
     let answer = client.put(key, value, None).await.expect("a put");
@@ -20,7 +20,7 @@ async fn put(client: &mut Client, key: &str, value: &str) -> i64 {
 }
 
 #[tokio::test]
-async fn a_pair_carries_its_history() {
+async fn a_key_has_revisions_and_a_version() {
     let (_cluster, mut client) = Cluster::single().await;
     let first = put(&mut client, "k", "a").await;
     let options = PutOptions::new().with_prev_key();
@@ -116,7 +116,7 @@ async fn a_transaction_takes_one_branch_in_one_revision() {
 }
 
 #[tokio::test]
-async fn a_lease_takes_its_keys_along_in_one_revision() {
+async fn a_revoke_deletes_all_keys_of_the_lease_in_one_revision() {
     let (_cluster, mut client) = Cluster::single().await;
     let granted = client.lease_grant(60, None).await.expect("a lease");
     assert!(granted.id() > 0 && granted.ttl() == 60);
@@ -157,9 +157,9 @@ async fn a_lease_takes_its_keys_along_in_one_revision() {
 async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
     let (_cluster, mut client) = Cluster::single().await;
     let kept = client.lease_grant(1, None).await.expect("a lease");
-    let left_alone = client.lease_grant(1, None).await.expect("a lease").id();
+    let unrenewed = client.lease_grant(1, None).await.expect("a lease").id();
     assert_eq!(kept.ttl(), 2, "raised to the smallest TTL");
-    for (key, id) in [("kept", kept.id()), ("alone", left_alone)] {
+    for (key, id) in [("kept", kept.id()), ("alone", unrenewed)] {
         let options = PutOptions::new().with_lease(id);
         client.put(key, "v", Some(options)).await.expect("a put");
     }
@@ -167,8 +167,8 @@ async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
     let (mut keeper, mut answers) = client.lease_keep_alive(kept.id()).await.expect("kept alive");
     let began = std::time::Instant::now();
     // Kept alive until the other one is gone, and its TTL once more.
-    let mut other_went = None;
-    while other_went.is_none_or(|at: std::time::Instant| at.elapsed() < Duration::from_secs(3)) {
+    let mut other_expired = None;
+    while other_expired.is_none_or(|at: std::time::Instant| at.elapsed() < Duration::from_secs(3)) {
         keeper.keep_alive().await.expect("the stream is up");
         let answer = within(SOON, "an answer", answers.message()).await;
         let answer = answer.expect("no error").expect("no end");
@@ -177,12 +177,12 @@ async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
         if let Ok(message) = step {
             let message = message.expect("no error").expect("no end");
             if !message.events().is_empty() {
-                other_went = Some(std::time::Instant::now());
+                other_expired = Some(std::time::Instant::now());
             }
         }
         assert!(began.elapsed() < Duration::from_secs(30), "a lease of 2 s never ended");
     }
-    let lived = other_went.expect("it went").duration_since(began);
+    let lived = other_expired.expect("it went").duration_since(began);
     assert!(lived > Duration::from_millis(1_500), "ended early, after {lived:?}");
     assert!(lived < Duration::from_secs(5), "ended late, after {lived:?}");
     assert_eq!(keys(&mut client, "kept").await, ["kept"]);
@@ -222,7 +222,7 @@ async fn events(watch: &mut WatchStream, revisions: usize) -> Vec<Vec<Seen>> {
 }
 
 #[tokio::test]
-async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
+async fn a_watch_sends_past_and_new_events_until_it_is_cancelled() {
     let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "w/a", "1").await;
     put(&mut client, "w/a", "2").await;
@@ -251,8 +251,8 @@ async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
     let created = answer(&mut watch).await;
     assert!(created.created() && created.watch_id() == 1);
     put(&mut client, "x", "watched").await;
-    let news = answer(&mut watch).await;
-    assert_eq!((news.watch_id(), news.events().len()), (1, 1));
+    let response = answer(&mut watch).await;
+    assert_eq!((response.watch_id(), response.events().len()), (1, 1));
     watch.cancel(0).await.expect("asked");
     let cancelled = answer(&mut watch).await;
     assert!(cancelled.canceled() && cancelled.watch_id() == 0);
@@ -263,7 +263,7 @@ async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
 }
 
 #[tokio::test]
-async fn filters_keep_puts_or_deletes_away() {
+async fn filters_drop_puts_or_deletes() {
     let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "f", "1").await;
     client.delete("f", None).await.expect("a delete");
@@ -277,7 +277,7 @@ async fn filters_keep_puts_or_deletes_away() {
     assert_eq!((found[0][0].0, found[0][0].3), (EventType::Delete, start + 1));
     let found: Vec<_> = events(&mut puts, 2).await.concat().iter().map(|e| (e.0, e.3)).collect();
     assert_eq!(found, [(EventType::Put, start), (EventType::Put, start + 2)]);
-    silent(A_WHILE, "puts are filtered", deletes.message()).await;
+    assert_pending(QUIET_PERIOD, "puts are filtered", deletes.message()).await;
 }
 
 #[tokio::test]
@@ -314,10 +314,10 @@ async fn a_transaction_reaches_a_watch_in_one_answer() {
     assert!(answer(&mut watch).await.created());
     let ops = ["m/c", "m/a", "m/b"].map(|key| TxnOp::put(key, "v", None));
     client.txn(Txn::new().and_then(ops)).await.expect("a transaction");
-    let news = seen(&answer(&mut watch).await);
-    let order: Vec<&str> = news.iter().map(|e| e.1.as_str()).collect();
+    let response = seen(&answer(&mut watch).await);
+    let order: Vec<&str> = response.iter().map(|e| e.1.as_str()).collect();
     assert_eq!(order, ["m/c", "m/a", "m/b"], "all of it, in the order of the operations");
-    assert!(news.iter().all(|e| e.3 == news[0].3));
+    assert!(response.iter().all(|e| e.3 == response[0].3));
 }
 
 async fn locked(client: &mut Client, name: &str, lease: i64) -> (String, i64) {
@@ -345,7 +345,7 @@ async fn a_lock_is_one_key_bound_to_its_lease() {
 }
 
 #[tokio::test]
-async fn a_lock_passes_in_the_order_of_asking() {
+async fn a_lock_is_granted_in_request_order() {
     let (_cluster, mut client) = Cluster::single().await;
     let holder = grant_lease(&mut client, 60).await;
     let (mut held, _) = locked(&mut client, "fifo", holder).await;
@@ -360,7 +360,7 @@ async fn a_lock_passes_in_the_order_of_asking() {
         // In the queue before the next one asks.
         wait_for_queue(&client, "fifo/", waiter + 2).await;
     }
-    silent(A_WHILE, "the lock is held", grants.recv()).await;
+    assert_pending(QUIET_PERIOD, "the lock is held", grants.recv()).await;
     for waiter in 0..5 {
         let released = client.unlock(held.as_str()).await.expect("unlocked");
         let (who, key, revision) =

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::check::{AFTER_ELECTION, report, spread};
+use holdfast_client_tests::check::{AFTER_ELECTION, min_median_max, report};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
 
@@ -12,7 +12,7 @@ const WRITES: usize = 100;
 /// The kernel closes a dead leader's connections, so no member has to wait for a timeout. Both
 /// followers notice at the same time, and one of them becomes leader.
 #[tokio::test]
-async fn a_killed_leader_is_succeeded_before_any_timeout() {
+async fn a_killed_leader_is_replaced_before_any_timeout() {
     /// No election timeout fires within nine seconds of the last heartbeat.
     const TIMEOUT: Duration = Duration::from_secs(8);
     const KILLS: usize = 5;
@@ -25,8 +25,8 @@ async fn a_killed_leader_is_succeeded_before_any_timeout() {
     let mut load = Load::start(&cluster);
     let (mut times, mut hung) = (Vec::new(), Vec::new());
     for _ in 0..KILLS {
-        cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES).await;
+        cluster.extend_deadline(Duration::from_secs(120));
+        load.wait_for_writes(WRITES).await;
         let leader = cluster.leader().await;
         let others = cluster.others(leader);
         let before = cluster.term(others[0]).await;
@@ -36,13 +36,19 @@ async fn a_killed_leader_is_succeeded_before_any_timeout() {
         let time = load.time_to_next_write(&cluster, &others, killed);
         times.push(within(TIMEOUT, "a write without the old leader", time).await);
         assert!(cluster.term(others[0]).await > before, "the kill changed nothing");
-        load.flows(WRITES).await;
+        load.wait_for_writes(WRITES).await;
         hung.push(load.longest_open_at(&others, at_kill));
         cluster.restart(leader).await;
     }
     report(&format!("{:?}", load.finish(&cluster).await));
-    report(&format!("leader killed, time to the next acknowledged write: {}", spread(&times)));
-    report(&format!("calls open at that moment, the longest of each kill: {}", spread(&hung)));
+    report(&format!(
+        "leader killed, time to the next acknowledged write: {}",
+        min_median_max(&times)
+    ));
+    report(&format!(
+        "calls open at that moment, the longest of each kill: {}",
+        min_median_max(&hung)
+    ));
     assert!(hung.iter().all(|time| *time < TIMEOUT), "{hung:?}");
 }
 
@@ -50,10 +56,10 @@ async fn a_killed_leader_is_succeeded_before_any_timeout() {
 #[tokio::test]
 async fn a_paused_leader_is_replaced_only_after_a_timeout() {
     /// Followers wait at least 900 ms from the last message they had, some of it before the fault.
-    const PATIENCE: Duration = Duration::from_millis(300);
+    const MIN_FAILOVER_TIME: Duration = Duration::from_millis(300);
     let mut cluster = Cluster::start(3).await;
     let mut load = Load::start(&cluster);
-    load.flows(WRITES).await;
+    load.wait_for_writes(WRITES).await;
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
     let before = cluster.term(others[0]).await;
@@ -62,10 +68,10 @@ async fn a_paused_leader_is_replaced_only_after_a_timeout() {
     let time = load.time_to_next_write(&cluster, &others, stopped);
     let time = within(AFTER_ELECTION, "a write without the old leader", time).await;
     report(&format!("leader stopped, time to the next acknowledged write: {time:?}"));
-    assert!(time > PATIENCE, "succeeded after {time:?}");
+    assert!(time > MIN_FAILOVER_TIME, "succeeded after {time:?}");
     assert!(cluster.term(others[0]).await > before, "the old leader has gone on");
     cluster.resume(leader);
-    cluster.serving(leader).await;
-    load.flows(WRITES).await;
+    cluster.wait_until_serving(leader).await;
+    load.wait_for_writes(WRITES).await;
     report(&format!("{:?}", load.finish(&cluster).await));
 }

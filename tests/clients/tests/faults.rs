@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, LockOptions, ProclaimOptions, PutOptions};
 use holdfast_client_tests::addresses::connect;
 use holdfast_client_tests::calls::{grant_lease, keys, wait_for_queue};
-use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, report, silent, spread};
+use holdfast_client_tests::check::{
+    AFTER_ELECTION, SOON, assert_pending, eventually, min_median_max, report,
+};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::process::Exit;
 use holdfast_client_tests::variables::size;
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
 
 /// Much longer than promised; it only distinguishes slow from broken on a busy machine.
-const SERVICE_IS_BACK: Duration = Duration::from_secs(10);
+const MAX_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Writes between two kills. With fewer, the run would not have tested anything.
 const WRITES_PER_ROUND: usize = 100;
@@ -27,8 +29,8 @@ async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
     let mut load = Load::start(&cluster);
     let mut times = Vec::new();
     for _ in 0..kills {
-        cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES_PER_ROUND).await;
+        cluster.extend_deadline(Duration::from_secs(120));
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         let leader = cluster.leader().await;
         let others = cluster.others(leader);
         let before = cluster.term(others[0]).await;
@@ -38,12 +40,15 @@ async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
         let time = within(AFTER_ELECTION, "a write without the old leader", time).await;
         let after = cluster.term(others[0]).await;
         assert!(after > before, "the kill changed nothing: term {before}, then {after}");
-        assert!(time < SERVICE_IS_BACK, "no write for {time:?}");
+        assert!(time < MAX_OUTAGE, "no write for {time:?}");
         times.push(time);
         cluster.restart(leader).await;
     }
     let summary = load.finish(&cluster).await;
-    report(&format!("leader killed, time to the next acknowledged write: {}", spread(&times)));
+    report(&format!(
+        "leader killed, time to the next acknowledged write: {}",
+        min_median_max(&times)
+    ));
     report(&format!("{summary:?}"));
     assert!(summary.writes_done >= kills * WRITES_PER_ROUND && summary.reads > 0);
 }
@@ -52,11 +57,11 @@ async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
 async fn after_a_kill_all_members_have_the_same_hash_of_every_revision() {
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster);
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
     cluster.restart(leader).await;
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     // The members reach the same revision only after the load has stopped.
     load.finish(&cluster).await;
     let mut clients = Vec::new();
@@ -92,12 +97,12 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
         let mut held = lock(&mut client, holder).await.expect("a free lock").key().to_vec();
         let (granted, mut grants) = tokio::sync::mpsc::unbounded_channel();
         for waiter in 0..WAITERS {
-            let mut asked = cluster.client(followers[waiter % 2]).await;
-            let id = grant_lease(&mut asked, 120).await;
+            let mut caller = cluster.client(followers[waiter % 2]).await;
+            let id = grant_lease(&mut caller, 120).await;
             let (granted, name) = (granted.clone(), name.clone());
             tokio::spawn(async move {
                 let options = LockOptions::new().with_lease(id);
-                let answer = asked.lock(name, Some(options)).await;
+                let answer = caller.lock(name, Some(options)).await;
                 granted.send((waiter, answer)).expect("the test listens");
             });
             wait_for_queue(&client, &prefix, waiter + 2).await;
@@ -105,13 +110,13 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
         if target_is_etcd() {
             // A waiter of etcd still reads through the leader after its key shows, and fails with
             // "leader changed" when the leader dies just then.
-            silent(Duration::from_millis(500), "the lock is held", grants.recv()).await;
+            assert_pending(Duration::from_millis(500), "the lock is held", grants.recv()).await;
         }
         cluster.kill(leader);
         cluster.leader().await;
         let mut newest = 0;
         for waiter in 0..WAITERS {
-            silent(Duration::from_millis(50), "the lock is held", grants.recv()).await;
+            assert_pending(Duration::from_millis(50), "the lock is held", grants.recv()).await;
             client.unlock(held.as_slice()).await.expect("unlocked");
             let next = within(AFTER_ELECTION, "the next grant", grants.recv()).await;
             let (who, answer) = next.expect("the waiters are queued");
@@ -133,7 +138,7 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
     let kills = size("LOCK_LEADER_KILLS", 4);
     let waiters = kills + 2;
     let mut cluster = Cluster::start(3).await;
-    cluster.may_live(Duration::from_secs(60 + 10 * kills as u64));
+    cluster.extend_deadline(Duration::from_secs(60 + 10 * kills as u64));
     let endpoints = cluster.endpoints();
     let mut client = cluster.client(0).await;
     let holder = grant_lease(&mut client, 120).await;
@@ -146,9 +151,9 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
         let (reported, failed, endpoints) = (reported.clone(), failed.clone(), endpoints.clone());
         tokio::spawn(async move {
             for member in (waiter..).map(|n| n % 3) {
-                let mut asked = connect(&endpoints[member]).await;
+                let mut caller = connect(&endpoints[member]).await;
                 let options = LockOptions::new().with_lease(id);
-                match asked.lock("many", Some(options)).await {
+                match caller.lock("many", Some(options)).await {
                     Ok(answer) => {
                         reported.send((waiter, answer.key().to_vec())).expect("the test listens");
                         return;
@@ -169,7 +174,7 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
             let leader = cluster.leader().await;
             cluster.kill(leader);
             cluster.leader().await;
-            silent(Duration::from_millis(50), "the lock is held", grants.recv()).await;
+            assert_pending(Duration::from_millis(50), "the lock is held", grants.recv()).await;
             while let Ok((member, error)) = failures.try_recv() {
                 assert!(member == leader || target_is_etcd(), "on {member}, which lives: {error}");
             }
@@ -246,7 +251,7 @@ async fn killing_everything_at_once_keeps_writes_leases_and_locks() {
     let options = LockOptions::new().with_lease(id);
     let held = client.lock("crash", Some(options)).await.expect("the lock").key().to_vec();
     let load = Load::start(&cluster);
-    load.flows(500).await;
+    load.wait_for_writes(500).await;
 
     cluster.kill_all();
     for member in 0..cluster.size() {
@@ -254,10 +259,10 @@ async fn killing_everything_at_once_keeps_writes_leases_and_locks() {
     }
     let restarted = Instant::now();
     for member in 0..cluster.size() {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     report(&format!("all killed, restarted and serving after {:?}", restarted.elapsed()));
-    load.flows(100).await;
+    load.wait_for_writes(100).await;
     let summary = load.finish(&cluster).await;
     report(&format!("{summary:?}"));
 
@@ -289,20 +294,20 @@ async fn a_leader_shuts_down_gracefully_and_writes_continue() {
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
     load.probe(&cluster, &others).await;
-    load.flows(WRITES_PER_ROUND).await;
-    let asked = Instant::now();
+    load.wait_for_writes(WRITES_PER_ROUND).await;
+    let signalled = Instant::now();
     let exit = cluster.terminate(leader, Duration::from_secs(10)).await;
-    report(&format!("SIGTERM to the leader: {exit:?} after {:?}", asked.elapsed()));
+    report(&format!("SIGTERM to the leader: {exit:?} after {:?}", signalled.elapsed()));
     if target_is_etcd() {
         // etcd cleans up, then gives itself the same signal again.
         assert_eq!(exit, Exit::Signal(15));
     } else {
         assert_eq!(exit, Exit::Code(0));
     }
-    load.flows(3 * WRITES_PER_ROUND).await;
-    let gap = load.longest_gap(&others, asked);
+    load.wait_for_writes(3 * WRITES_PER_ROUND).await;
+    let gap = load.longest_gap(&others, signalled);
     report(&format!("longest time without an acknowledged write on the others: {gap:?}"));
-    assert!(gap < SERVICE_IS_BACK);
+    assert!(gap < MAX_OUTAGE);
     cluster.restart(leader).await;
     report(&format!("{:?}", load.finish(&cluster).await));
 }
@@ -344,12 +349,12 @@ async fn a_member_far_behind_catches_up_by_a_snapshot() {
     const WRITES: usize = 12_000;
     let mut cluster = Cluster::start_with(3, &["--snapshot-count=1000"]).await;
     let leader = cluster.leader().await;
-    let away = cluster.others(leader)[0];
+    let lagging = cluster.others(leader)[0];
     let mut client = cluster.client(leader).await;
     let id = grant_lease(&mut client, 120).await;
     let leased = PutOptions::new().with_lease(id);
     client.put("leased", "v", Some(leased)).await.expect("a put");
-    cluster.kill(away);
+    cluster.kill(lagging);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..64 {
         let mut client = client.clone();
@@ -363,8 +368,8 @@ async fn a_member_far_behind_catches_up_by_a_snapshot() {
     while let Some(done) = writers.join_next().await {
         done.expect("no panic").expect("a put");
     }
-    cluster.restart(away).await;
-    let mut behind = cluster.client(away).await;
+    cluster.restart(lagging).await;
+    let mut behind = cluster.client(lagging).await;
     let answer = behind.get("leased", None).await.expect("a linearizable range");
     assert_eq!(answer.kvs()[0].lease(), id);
     let revision = answer.header().expect("a header").revision();

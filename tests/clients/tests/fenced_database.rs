@@ -8,9 +8,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use holdfast_client_tests::check::{SOON, eventually_now};
+use holdfast_client_tests::check::{SOON, eventually_blocking};
 use holdfast_client_tests::raw::{self, LockRequest, LockResponse};
-use holdfast_client_tests::wire::{RangeRequest, Wire};
+use holdfast_client_tests::wire::{RangeRequest, WireClient};
 use holdfast_client_tests::{Cluster, within};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -56,12 +56,12 @@ impl Postgres {
             .spawn()
             .expect("postgres runs");
         let postgres = Postgres { programs, dir, server };
-        eventually_now(SOON, "PostgreSQL answers", || postgres.ask("SELECT 1").ok());
+        eventually_blocking(SOON, "PostgreSQL answers", || postgres.query("SELECT 1").ok());
         postgres
     }
 
     /// What `psql` prints: rows and the tag of the statement, or else its complaint.
-    fn ask(&self, sql: &str) -> Result<String, String> {
+    fn query(&self, sql: &str) -> Result<String, String> {
         let dir = self.dir.path();
         let mut psql = command(&self.programs, "psql", dir);
         psql.arg("--host").arg(dir).args(["--username=holder", "--dbname=postgres", "--no-psqlrc"]);
@@ -72,15 +72,15 @@ impl Postgres {
     }
 
     fn run(&self, sql: &str) -> String {
-        self.ask(sql).unwrap_or_else(|complaint| panic!("{sql}: {complaint}"))
+        self.query(sql).unwrap_or_else(|message| panic!("{sql}: {message}"))
     }
 }
 
 impl Drop for Postgres {
     fn drop(&mut self) {
         // SIGQUIT stops the server at once, with its child processes and shared memory.
-        let asked = kill_process(Pid::from_child(&self.server), Signal::QUIT);
-        if asked.is_ok() {
+        let signalled = kill_process(Pid::from_child(&self.server), Signal::QUIT);
+        if signalled.is_ok() {
             let _ = self.server.wait();
         }
     }
@@ -118,7 +118,7 @@ fn documented() -> BTreeMap<String, String> {
 }
 
 /// A lock under a lease of its own: that lease, and the token.
-async fn lock(wire: &Wire, name: &str) -> (i64, i64) {
+async fn lock(wire: &WireClient, name: &str) -> (i64, i64) {
     let lease = wire.lease_grant(60, 0).await.expect("a lease").id;
     let request = LockRequest { name: name.as_bytes().to_vec(), lease };
     let answer = raw::unary::<_, LockResponse>(wire.channel(), "/v3lockpb.Lock/Lock", request);
@@ -143,7 +143,7 @@ async fn a_database_refuses_a_stale_holder() {
     database.run("INSERT INTO account VALUES ('alice', 100)");
 
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let (lease, first) = lock(&wire, "account/alice").await;
     assert_eq!(write(first, 90), "UPDATE 1");
     // The first holder loses its lease without noticing.

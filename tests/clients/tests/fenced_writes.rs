@@ -8,7 +8,7 @@ use bytes::Bytes;
 use holdfast_client_tests::check::{Code, SOON};
 use holdfast_client_tests::raw::{self, LockRequest, LockResponse};
 use holdfast_client_tests::wire::{
-    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, Wire, Written, put_op,
+    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WireClient, WriteResponse, put_op,
 };
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
 use tonic::{Request, Response, Status};
@@ -25,10 +25,10 @@ fn fenced<Q>(fences: &[&str], message: Q) -> Request<Q> {
 /// The three kinds of writes, each with these fences and each to a key of its own, which are deleted
 /// or written when they succeed.
 async fn write(
-    wire: &Wire,
+    wire: &WireClient,
     fences: &[&str],
     value: &str,
-) -> Vec<Result<Response<Written>, Status>> {
+) -> Vec<Result<Response<WriteResponse>, Status>> {
     let value = Bytes::copy_from_slice(value.as_bytes());
     let put = PutRequest { key: "data/put".into(), value: value.clone(), lease: 0 };
     let delete = DeleteRangeRequest { key: "data/delete".into(), range_end: Bytes::new() };
@@ -42,7 +42,7 @@ async fn write(
 }
 
 /// The current keys and values.
-async fn data(wire: &Wire) -> Vec<(Bytes, Bytes)> {
+async fn data(wire: &WireClient) -> Vec<(Bytes, Bytes)> {
     let range =
         RangeRequest { key: "data/".into(), range_end: "data0".into(), ..RangeRequest::default() };
     let answer = wire.range(range).await.expect("a range");
@@ -66,7 +66,7 @@ fn all_refused<T: Debug>(answers: Vec<Result<T, Status>>, code: Code, starts: &s
     }
 }
 
-async fn lock(wire: &Wire, name: &str) -> (Bytes, i64) {
+async fn lock(wire: &WireClient, name: &str) -> (Bytes, i64) {
     let lease = wire.lease_grant(60, 0).await.expect("a lease").id;
     let request = LockRequest { name: name.as_bytes().to_vec(), lease };
     let path = "/v3lockpb.Lock/Lock";
@@ -79,13 +79,13 @@ async fn lock(wire: &Wire, name: &str) -> (Bytes, i64) {
 }
 
 #[tokio::test]
-async fn only_the_present_holder_writes_on_whichever_member() {
+async fn only_the_current_holder_can_write_on_any_member() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let mut members = vec![leader];
     members.extend(cluster.others(leader));
     for (round, member) in members.into_iter().enumerate() {
-        let wire = Wire::connect(&cluster.endpoint(member)).await;
+        let wire = WireClient::connect(&cluster.endpoint(member)).await;
         let name = format!("jobs=x/{round}");
         wire.put("data/delete", "old").await.expect("a put");
 
@@ -132,7 +132,7 @@ const STALE: &str = "holdfast: stale fencing token";
 #[tokio::test]
 async fn a_malformed_fence_is_refused_and_writes_nothing() {
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let (_, token) = lock(&wire, "jobs").await;
     let good = format!("jobs={token}");
     for bad in ["", "jobs", "jobs=", "=", "jobs=0", "jobs=-1", "jobs=+1", "jobs=0x7", "jobs=1e3"] {
@@ -154,7 +154,7 @@ async fn a_malformed_fence_is_refused_and_writes_nothing() {
 #[tokio::test]
 async fn a_token_ends_with_its_lease() {
     let cluster = Cluster::start(1).await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let (key, token) = lock(&wire, "jobs").await;
     let fence = format!("jobs={token}");
     let hex = key.rsplit(|b| *b == b'/').next().expect("a lease");

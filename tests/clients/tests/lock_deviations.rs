@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, LockOptions, PutOptions, ResignOptions};
 use holdfast_client_tests::calls::{grant_lease, wait_for_queue};
-use holdfast_client_tests::check::{Code, SOON, eventually, refused, report, silent, status_of};
+use holdfast_client_tests::check::{
+    Code, SOON, assert_pending, eventually, refused, report, status_of,
+};
 use holdfast_client_tests::raw::{
     self, AnyResponse, LockRequest, LockResponse, UnlockRequest, UnlockResponse,
 };
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
 
-const A_WHILE: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 async fn lock(mut client: Client, name: &str, lease: i64) -> Result<Vec<u8>, etcd_client::Error> {
     let options = LockOptions::new().with_lease(lease);
@@ -30,7 +32,7 @@ async fn a_candidate_without_a_lease_is_never_elected() {
     wait_for_queue(&client, "job/", 2).await;
     client.lease_revoke(bob).await.expect("a revoke");
     if target_is_etcd() {
-        silent(A_WHILE, "etcd lets it wait", &mut waits).await;
+        assert_pending(QUIET_PERIOD, "etcd lets it wait", &mut waits).await;
         let resign = ResignOptions::new().with_leader(won.leader().expect("a key").clone());
         client.resign(Some(resign)).await.expect("resigned");
         let answer = within(SOON, "the phantom is elected", waits).await.expect("no panic");
@@ -52,7 +54,7 @@ async fn a_waiter_fails_at_once_when_its_lease_ends() {
     wait_for_queue(&client, "m/", 2).await;
     client.lease_revoke(waiter).await.expect("a revoke");
     if target_is_etcd() {
-        silent(A_WHILE, "etcd lets it wait", &mut waits).await;
+        assert_pending(QUIET_PERIOD, "etcd lets it wait", &mut waits).await;
         client.unlock(held).await.expect("unlocked");
     }
     let answer = within(SOON, "the waiter hears of its lease", waits).await.expect("no panic");
@@ -71,18 +73,18 @@ async fn a_lock_without_a_lease_reports_the_one_it_got() {
     assert_eq!(answer.get_ref().key, format!("m/{:x}", kv.lease()).into_bytes());
     let left = client.lease_time_to_live(kv.lease(), None).await.expect("an answer");
     assert_eq!(left.granted_ttl(), 60);
-    let told = ["holdfast-lease-id", "holdfast-lease-ttl", "holdfast-fence"]
+    let reported = ["holdfast-lease-id", "holdfast-lease-ttl", "holdfast-fence"]
         .map(|name| raw::metadata(&answer, name));
     if target_is_etcd() {
-        assert_eq!(told, [None, None, None]);
+        assert_eq!(reported, [None, None, None]);
     } else {
         let fence = kv.create_revision().to_string();
-        assert_eq!(told, [Some(kv.lease().to_string()), Some("60".to_owned()), Some(fence)]);
+        assert_eq!(reported, [Some(kv.lease().to_string()), Some("60".to_owned()), Some(fence)]);
     }
 }
 
 #[tokio::test]
-async fn a_waiter_that_goes_away_takes_its_server_made_lease_along() {
+async fn cancelling_a_waiter_revokes_its_server_made_lease() {
     let (_cluster, mut client) = Cluster::single().await;
     let holder = grant_lease(&mut client, 60).await;
     lock(client.clone(), "m", holder).await.expect("the lock");
@@ -108,7 +110,7 @@ async fn a_waiter_that_goes_away_takes_its_server_made_lease_along() {
 }
 
 #[tokio::test]
-async fn unlock_takes_only_locks_away() {
+async fn unlock_deletes_only_lock_keys() {
     let (cluster, mut client) = Cluster::single().await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let unlock = async |key: &str| {
@@ -123,15 +125,15 @@ async fn unlock_takes_only_locks_away() {
     client.put("config/settings", "precious", None).await.expect("a put");
     client.put(foreign.as_str(), "another's lease", attached).await.expect("a put");
     for key in ["config/settings", &foreign] {
-        let told = unlock(key).await;
+        let reported = unlock(key).await;
         let left = client.get(key, None).await.expect("a range").count();
         let expected = if target_is_etcd() { (None, 0) } else { (Some("false".to_owned()), 1) };
-        assert_eq!((told, left), expected, "{key}");
+        assert_eq!((reported, left), expected, "{key}");
     }
     let key = lock(client.clone(), "m", id).await.expect("the lock");
     let key = String::from_utf8(key).expect("text");
-    let told = unlock(&key).await;
-    assert_eq!(told, (!target_is_etcd()).then(|| "true".to_owned()));
+    let reported = unlock(&key).await;
+    assert_eq!(reported, (!target_is_etcd()).then(|| "true".to_owned()));
     assert_eq!(client.get(key, None).await.expect("a range").count(), 0);
 }
 
@@ -143,7 +145,7 @@ async fn a_lock_does_not_wait_for_the_locks_below_its_name() {
     let asking = client.clone();
     let mut waits = tokio::spawn(async move { lock(asking, "jobs", above).await });
     if target_is_etcd() {
-        silent(A_WHILE, "etcd waits for jobs/1", &mut waits).await;
+        assert_pending(QUIET_PERIOD, "etcd waits for jobs/1", &mut waits).await;
         client.unlock(held).await.expect("unlocked");
     }
     let key = within(SOON, "the lock on jobs", waits).await.expect("no panic").expect("granted");
@@ -164,7 +166,7 @@ async fn partly_used_lease(client: &mut Client) -> (i64, i64) {
     (id, left)
 }
 
-async fn what_remained_is_what_remains(mut client: Client, id: i64, left: i64) {
+async fn assert_remaining_ttl(mut client: Client, id: i64, left: i64) {
     let now = client.lease_time_to_live(id, None).await.expect("an answer").ttl();
     if target_is_etcd() {
         assert!(now >= 16, "etcd starts the countdown anew: {now}");
@@ -180,7 +182,7 @@ async fn a_leases_remaining_time_survives_a_restart() {
     let (id, left) = partly_used_lease(&mut client).await;
     cluster.kill(0);
     cluster.restart(0).await;
-    what_remained_is_what_remains(cluster.client(0).await, id, left).await;
+    assert_remaining_ttl(cluster.client(0).await, id, left).await;
 }
 
 #[tokio::test]
@@ -192,8 +194,8 @@ async fn a_leases_remaining_time_survives_the_leader() {
     cluster.kill(leader);
     let next = cluster.leader().await;
     // It serves, so it has taken the leases over.
-    cluster.serving(next).await;
-    what_remained_is_what_remains(cluster.client(next).await, id, left).await;
+    cluster.wait_until_serving(next).await;
+    assert_remaining_ttl(cluster.client(next).await, id, left).await;
 }
 
 /// The short form of a wait of more than a minute, which is the lease's whole life: see
@@ -238,7 +240,7 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     }
     let flags: &[&str] = if target_is_etcd() { &[] } else { &["--holdfast-lease0=connection"] };
     let cluster = Cluster::start_with(1, flags).await;
-    cluster.may_live(Duration::from_secs(240));
+    cluster.extend_deadline(Duration::from_secs(240));
     let mut client = cluster.client(0).await;
     let holder = client.lease_grant(300, None).await.expect("a lease").id();
     let held = lock(client.clone(), "m", holder).await.expect("the lock");
@@ -250,11 +252,11 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     let attended = cluster.client(0).await;
     let kept = lock(attended.clone(), "kept", 0).await.expect("the lock");
     tokio::time::sleep_until((asked + Duration::from_secs(64)).into()).await;
-    let there =
+    let exists =
         async |key: &[u8]| client.clone().get(key, None).await.expect("a range").count() == 1;
     // Renewed last when its connection ended, so it has had its 60 s too.
-    assert!(!there(&unattended).await, "its client has disconnected");
-    assert_eq!(there(&kept).await, !target_is_etcd());
+    assert!(!exists(&unattended).await, "its client has disconnected");
+    assert_eq!(exists(&kept).await, !target_is_etcd());
     drop(attended);
     client.clone().unlock(held).await.expect("unlocked");
     let answer = within(SOON, "the waiter's turn", waits).await.expect("no panic");
@@ -262,9 +264,9 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
         refused(answer, Code::Unknown, "mutex: session is expired");
     } else {
         let key = answer.expect("granted");
-        assert!(there(&key).await, "it holds what it was given");
+        assert!(exists(&key).await, "it holds what it was given");
         eventually(Duration::from_secs(70), "the lock of a closed connection ends", || async {
-            (!there(&kept).await).then_some(())
+            (!exists(&kept).await).then_some(())
         })
         .await;
     }
@@ -280,13 +282,16 @@ async fn a_candidacy_without_a_lease_reports_the_one_it_got() {
     let answer = raw::unary::<_, AnyResponse>(&channel, path, request).await.expect("elected");
     let leader = client.leader("job").await.expect("a leader").take_kv().expect("a pair");
     assert_eq!(leader.key(), format!("job/{:x}", leader.lease()).into_bytes());
-    let told = ["holdfast-lease-id", "holdfast-lease-ttl", "holdfast-fence"]
+    let reported = ["holdfast-lease-id", "holdfast-lease-ttl", "holdfast-fence"]
         .map(|name| raw::metadata(&answer, name));
     if target_is_etcd() {
-        assert_eq!(told, [None, None, None]);
+        assert_eq!(reported, [None, None, None]);
     } else {
         let fence = leader.create_revision().to_string();
-        assert_eq!(told, [Some(leader.lease().to_string()), Some("60".to_owned()), Some(fence)]);
+        assert_eq!(
+            reported,
+            [Some(leader.lease().to_string()), Some("60".to_owned()), Some(fence)]
+        );
     }
 }
 
@@ -299,14 +304,18 @@ async fn a_lock_taken_twice_with_one_lease_is_released_once() {
         client.clone().get(key, None).await.expect("a range").kvs()[0].create_revision()
     };
     let first = lock(client.clone(), "m", twice).await.expect("the lock");
-    let its = token(&first).await;
+    let first_token = token(&first).await;
     let waits = tokio::spawn(lock(client.clone(), "m", next));
     wait_for_queue(&client, "m/", 2).await;
     let again = lock(client.clone(), "m", twice).await.expect("the lock");
-    assert_eq!((&again, token(&again).await), (&first, its), "its place in the queue is its own");
+    assert_eq!(
+        (&again, token(&again).await),
+        (&first, first_token),
+        "its place in the queue is its own"
+    );
     client.clone().unlock(again).await.expect("unlocked");
     let key = within(SOON, "the waiter's turn", waits).await.expect("no panic").expect("granted");
-    assert!(token(&key).await > its, "tokens go up");
+    assert!(token(&key).await > first_token, "tokens go up");
     let gone = client.get(first, None).await.expect("a range").count();
     assert_eq!(gone, 0);
 }
@@ -334,19 +343,19 @@ async fn our_own_services_have_a_code_for_each_refusal() {
     let proclaim = OwnProclaimRequest { name: b"job".to_vec(), term: 7 };
     let path = "/holdfast.v1.Elections/Proclaim";
     let proclaimed = raw::unary::<_, AnyResponse>(&channel, path, proclaim).await;
-    let told = [acquired, proclaimed].map(|answer| {
+    let reported = [acquired, proclaimed].map(|answer| {
         let status = answer.expect_err("refused");
         (status.code(), status.message().to_owned())
     });
     if target_is_etcd() {
-        assert!(told.iter().all(|(code, _)| *code == Code::Unimplemented), "{told:?}");
+        assert!(reported.iter().all(|(code, _)| *code == Code::Unimplemented), "{reported:?}");
     } else {
         let text = |t: &str| t.to_owned();
         let expected = [
             (Code::NotFound, text("holdfast: lease not found")),
             (Code::FailedPrecondition, text("holdfast: stale token")),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(reported, expected);
     }
 }
 

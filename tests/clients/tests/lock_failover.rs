@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, LockOptions};
 use holdfast_client_tests::Cluster;
-use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, report, spread, within};
+use holdfast_client_tests::check::{
+    AFTER_ELECTION, SOON, eventually, min_median_max, report, within,
+};
 use holdfast_client_tests::variables::size;
 
 /// The TTL of the holder that dies.
@@ -20,7 +22,7 @@ async fn lease(client: &mut Client, ttl: Duration) -> i64 {
     client.lease_grant(ttl, None).await.expect("a lease").id()
 }
 
-async fn waits_in_line(client: &Client, name: &str, length: i64) {
+async fn wait_until_queued(client: &Client, name: &str, length: i64) {
     eventually(SOON, "the waiter stands in line", || {
         let (mut client, prefix) = (client.clone(), format!("{name}/"));
         async move {
@@ -57,28 +59,31 @@ async fn the_lock_of_a_dead_holder_is_granted_after_its_lease_though_the_leader_
     let mut cluster = Cluster::start(3).await;
     let mut took = Vec::new();
     for round in 0..size("LOCK_FAILOVERS", 2) {
-        cluster.may_live(Duration::from_secs(120));
+        cluster.extend_deadline(Duration::from_secs(120));
         let leader = cluster.leader().await;
         let follower = cluster.others(leader)[0];
         let name = format!("dead/{round}");
         let mut client = cluster.client(follower).await;
-        let patient = lease(&mut client, Duration::from_secs(60)).await;
-        let holders = lease(&mut client, LEASE).await;
+        let waiter_lease = lease(&mut client, Duration::from_secs(60)).await;
+        let holder_lease = lease(&mut client, LEASE).await;
         // The holder never renews its lease from here on.
         let granted = Instant::now();
-        let options = LockOptions::new().with_lease(holders);
+        let options = LockOptions::new().with_lease(holder_lease);
         client.lock(name.as_str(), Some(options)).await.expect("the lock");
-        let waiter = waiter(&cluster, follower, &name, patient);
-        waits_in_line(&client, &name, 2).await;
+        let waiter = waiter(&cluster, follower, &name, waiter_lease);
+        wait_until_queued(&client, &name, 2).await;
         cluster.kill(leader);
         let next = within(LEASE + AFTER_ELECTION, "the next grant", waiter).await;
         let after = next.expect("no panic").duration_since(granted);
         assert!(after >= LEASE, "granted {after:?} after a lease of {LEASE:?} was granted");
         took.push(after);
         cluster.restart(leader).await;
-        client.lease_revoke(patient).await.expect("a revoke");
+        client.lease_revoke(waiter_lease).await.expect("a revoke");
     }
-    report(&format!("holder and leader dead, lease of {LEASE:?}: next grant {}", spread(&took)));
+    report(&format!(
+        "holder and leader dead, lease of {LEASE:?}: next grant {}",
+        min_median_max(&took)
+    ));
 }
 
 /// An Unlock races with the leader's death.
@@ -87,7 +92,7 @@ async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
     let mut cluster = Cluster::start(3).await;
     let mut took = Vec::new();
     for round in 0..size("LOCK_FAILOVERS", 2) {
-        cluster.may_live(Duration::from_secs(120));
+        cluster.extend_deadline(Duration::from_secs(120));
         let leader = cluster.leader().await;
         let follower = cluster.others(leader)[0];
         let name = format!("over/{round}");
@@ -100,7 +105,7 @@ async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
         let held = client.lock(name.as_str(), Some(options)).await.expect("the lock");
         let key = held.key().to_vec();
         let waiter = waiter(&cluster, follower, &name, second);
-        waits_in_line(&client, &name, 2).await;
+        wait_until_queued(&client, &name, 2).await;
         // Sent first and not awaited, so that the two race.
         let mut unlocker = client.clone();
         let sent = Instant::now();
@@ -118,10 +123,10 @@ async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
         }
         let next = within(AFTER_ELECTION, "the next grant", waiter).await;
         took.push(next.expect("no panic").duration_since(sent));
-        waits_in_line(&client, &name, 1).await;
+        wait_until_queued(&client, &name, 1).await;
         cluster.restart(leader).await;
         client.lease_revoke(second).await.expect("a revoke");
         client.lease_revoke(first).await.expect("a revoke");
     }
-    report(&format!("handed over while the leader dies: next grant {}", spread(&took)));
+    report(&format!("handed over while the leader dies: next grant {}", min_median_max(&took)));
 }

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::check::{report, spread};
-use holdfast_client_tests::holders::{Crowd, METHODS};
+use holdfast_client_tests::check::{min_median_max, report};
+use holdfast_client_tests::holders::{LockClients, METHODS};
 use holdfast_client_tests::variables::{seed, size};
 use holdfast_client_tests::{Cluster, target_is_etcd};
 use holdfast_rules::Rule;
@@ -21,19 +21,19 @@ use holdfast_rules::Rule;
 const ETCD_DEFECTS: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
+async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills() {
     let (clients, names) = (size("LOCK_CLIENTS", 30), size("LOCK_NAMES", 8));
     let (goal, kills) = (size("LOCK_GRANTS", 2000), size("LOCK_KILLS", 2));
     let seed = seed();
     report(&format!("locks under faults: SEED={seed}"));
     let mut cluster = Cluster::start(3).await;
-    let crowd = Crowd::start(&cluster, clients, names, METHODS, seed);
+    let lock_clients = LockClients::start(&cluster, clients, names, METHODS, seed);
     let began = Instant::now();
     let mut faults = Vec::new();
     for kill in 1..=kills {
         // The run is bounded by requiring a grant every minute.
-        cluster.may_live(Duration::from_secs(3600));
-        crowd.grants(goal * kill / (kills + 1)).await;
+        cluster.extend_deadline(Duration::from_secs(3600));
+        lock_clients.wait_for_grants(goal * kill / (kills + 1)).await;
         let leader = cluster.leader().await;
         let from = Instant::now();
         cluster.kill(leader);
@@ -41,10 +41,10 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
         cluster.restart(leader).await;
         faults.push((from, Instant::now()));
     }
-    crowd.grants(goal).await;
+    lock_clients.wait_for_grants(goal).await;
     let took = began.elapsed();
-    let run = crowd.run.clone();
-    let history = crowd.finish(&cluster, faults).await;
+    let run = lock_clients.run.clone();
+    let history = lock_clients.finish(&cluster, faults).await;
     let (summary, broken) = history.check();
 
     let swept = run.swept.load(Ordering::Relaxed);
@@ -52,7 +52,10 @@ async fn locks_and_leaderships_keep_their_promises_while_everything_happens() {
         "{} grants in {took:.1?}; leases that the janitor ended: {swept}",
         summary.locks.grants
     ));
-    report(&format!("release to grant, without faults: {}", spread(&summary.waiters.wake_ups.0)));
+    report(&format!(
+        "release to grant, without faults: {}",
+        min_median_max(&summary.waiters.wake_ups.0)
+    ));
     report(&format!("{summary:?}"));
     let mut by_rule: BTreeMap<Rule, Vec<&str>> = BTreeMap::new();
     for b in &broken {

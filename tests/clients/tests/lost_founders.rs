@@ -6,7 +6,7 @@ use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, within};
 use holdfast_client_tests::{Cluster, Exit, target_is_etcd};
 
 /// Longer than founders need to bootstrap a cluster.
-const A_WHILE: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 const WAIT_FLAG: &str = "--holdfast-wait-for-founders";
 const BEGIN_AT_ONCE: [&str; 2] = [WAIT_FLAG, "0s"];
 
@@ -41,7 +41,7 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
         cluster.spawn(member);
     }
     for member in [0, 2] {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     put(&cluster, 0, "old", 30).await;
     cluster.kill_all();
@@ -53,19 +53,19 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
     cluster.spawn(0);
     cluster.spawn(1);
     eventually(SOON, "it names the missing founder and the flag", || async {
-        let log = cluster.printed(1);
+        let log = cluster.log(1);
         let line = log.lines().find(|line| line.contains("waits for the missing ones"))?;
         let named = ["m3 at", "connection refused", "wait_left_s", WAIT_FLAG];
         named.iter().all(|text| line.contains(text)).then_some(())
     })
     .await;
-    tokio::time::sleep(A_WHILE).await;
+    tokio::time::sleep(QUIET_PERIOD).await;
     assert!(!cluster.serves(1).await, "a new cluster without the data");
 
     cluster.spawn(2);
-    let exit = cluster.ended(0, AFTER_ELECTION).await;
+    let exit = cluster.wait_for_exit(0, AFTER_ELECTION).await;
     assert!(matches!(exit, Exit::Code(1..)), "{exit:?}");
-    assert!(cluster.printed(0).contains("it has lost its data"));
+    assert!(cluster.log(0).contains("it has lost its data"));
     eventually(AFTER_ELECTION, "m3 shows what it has", || async {
         let counted = tokio::time::timeout(Duration::from_secs(1), count(&cluster, 2, "old"));
         // It cannot know alone that the last one is committed.
@@ -82,21 +82,21 @@ async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
     }
     let mut cluster = Cluster::start_with(3, &BEGIN_AT_ONCE).await;
     put(&cluster, 0, "old", 30).await;
-    cluster.serving(2).await;
+    cluster.wait_until_serving(2).await;
     cluster.kill_all();
     for member in [0, 1] {
         lose_data(&cluster, member);
         cluster.spawn(member);
     }
     for member in [0, 1] {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     put(&cluster, 0, "new", 10).await;
 
     cluster.spawn(2);
     for member in [0, 1, 2] {
         eventually(AFTER_ELECTION, "it reports the other cluster, and what to do", || async {
-            cluster.printed(member).contains("two clusters have begun").then_some(())
+            cluster.log(member).contains("two clusters have begun").then_some(())
         })
         .await;
     }
@@ -115,8 +115,8 @@ async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
     assert!(count(&cluster, 2, "old").await >= 29);
     assert_eq!(count(&cluster, 2, "new").await + count(&cluster, 2, "more").await, 0);
     for member in 0..3 {
-        assert!(cluster.runs(member), "none stops");
-        let reports = cluster.printed(member).matches("two clusters have begun").count();
+        assert!(cluster.is_running(member), "none stops");
+        let reports = cluster.log(member).matches("two clusters have begun").count();
         assert!(reports <= 2, "{reports} reports of one thing");
     }
 }

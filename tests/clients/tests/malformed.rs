@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_client_tests::check::{SOON, report, within};
-use holdfast_client_tests::raw::{RAW_CALL, RawConnection, grpc_frame};
+use holdfast_client_tests::raw::{RAW_CALL_TIMEOUT, RawConnection, grpc_frame};
 use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::wire::PutRequest;
 use holdfast_client_tests::{Cluster, target_is_etcd};
@@ -55,7 +55,7 @@ fn after_preface(rest: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// Sends all of it, or as much as is taken, and reads what comes for a moment.
-async fn assault(port: u16, bytes: &[u8]) {
+async fn send_raw(port: u16, bytes: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("the member listens");
     let (mut reader, mut writer) = stream.split();
     let writing = async {
@@ -74,7 +74,7 @@ async fn assault(port: u16, bytes: &[u8]) {
 
 /// The same process as before serves a put and a get.
 async fn still_serves(cluster: &mut Cluster, after: &str) {
-    assert!(cluster.runs(0), "the process ended after {after}");
+    assert!(cluster.is_running(0), "the process ended after {after}");
     within(SOON, &format!("a put and a get after {after}"), async {
         let mut client = cluster.client(0).await;
         client.put("still", after, None).await.expect("a put");
@@ -84,7 +84,7 @@ async fn still_serves(cluster: &mut Cluster, after: &str) {
     .await;
 }
 
-fn hand_made() -> Vec<(&'static str, Vec<u8>)> {
+fn malformed_inputs() -> Vec<(&'static str, Vec<u8>)> {
     // Method POST, scheme http, path / from the static table: a request without its authority.
     let request = [0x83, 0x86, 0x84];
     let settings = |id: u16, value: u32| {
@@ -160,19 +160,19 @@ fn hand_made() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn frames_by_hand_on_the_client_port() {
+async fn malformed_frames_on_the_client_port() {
     let mut cluster = Cluster::start(1).await;
-    for (name, bytes) in hand_made() {
-        assault(cluster.client_port(0), &bytes).await;
+    for (name, bytes) in malformed_inputs() {
+        send_raw(cluster.client_port(0), &bytes).await;
         still_serves(&mut cluster, name).await;
     }
 }
 
 #[tokio::test]
-async fn frames_by_hand_on_the_peer_port() {
+async fn malformed_frames_on_the_peer_port() {
     let mut cluster = Cluster::start(1).await;
-    for (name, bytes) in hand_made() {
-        assault(cluster.peer_port(0), &bytes).await;
+    for (name, bytes) in malformed_inputs() {
+        send_raw(cluster.peer_port(0), &bytes).await;
         still_serves(&mut cluster, name).await;
     }
 }
@@ -201,7 +201,7 @@ async fn random_bytes_on_both_ports() {
             }
         }
         let port = if random.random() { cluster.client_port(0) } else { cluster.peer_port(0) };
-        assault(port, &bytes).await;
+        send_raw(port, &bytes).await;
         if round % 10 == 9 {
             still_serves(&mut cluster, &format!("random bytes, SEED={seed}, round {round}")).await;
         }
@@ -231,13 +231,13 @@ async fn an_undecodable_message_is_an_internal_error_and_the_connection_stays() 
                 continue;
             }
             let call = connection.call(path, grpc_frame(message));
-            let status = within(RAW_CALL, name, call).await.expect("an answer");
+            let status = within(RAW_CALL_TIMEOUT, name, call).await.expect("an answer");
             assert_eq!(status.code, INTERNAL, "{name} at {path}: {status:?}");
         }
     }
     let put = PutRequest { key: "k".into(), value: "v".into(), lease: 0 };
     let call = connection.call(PUT, grpc_frame(&put.encode_to_vec()));
-    let status = within(RAW_CALL, "a good put", call).await.expect("an answer");
+    let status = within(RAW_CALL_TIMEOUT, "a good put", call).await.expect("an answer");
     assert_eq!(status.code, 0, "the connection stays: {status:?}");
     still_serves(&mut cluster, "undecodable messages").await;
 }
@@ -251,7 +251,7 @@ async fn a_message_above_the_limit_is_refused_by_its_size() {
     let size = message.len();
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
     let call = connection.call(PUT, grpc_frame(&message));
-    let status = within(RAW_CALL, "a large put", call).await.expect("an answer");
+    let status = within(RAW_CALL_TIMEOUT, "a large put", call).await.expect("an answer");
     let text = format!("grpc: received message larger than max ({size} vs. 2097152)");
     assert_eq!((status.code, status.message), (RESOURCE_EXHAUSTED, text));
 
@@ -260,7 +260,7 @@ async fn a_message_above_the_limit_is_refused_by_its_size() {
     claims.extend(u32::MAX.to_be_bytes());
     claims.extend(b"little");
     let call = connection.call(PUT, Bytes::from(claims));
-    let status = within(RAW_CALL, "a large claim", call).await.expect("an answer");
+    let status = within(RAW_CALL_TIMEOUT, "a large claim", call).await.expect("an answer");
     assert_eq!(status.code, RESOURCE_EXHAUSTED, "{status:?}");
     still_serves(&mut cluster, "large messages").await;
 }
@@ -284,7 +284,7 @@ async fn frames_that_are_not_grpc_are_refused() {
         ("a compression flag of 9", Bytes::from(strange)),
     ] {
         // A status or a reset stream: anything but success, and soon.
-        match within(RAW_CALL, name, connection.call(PUT, body)).await {
+        match within(RAW_CALL_TIMEOUT, name, connection.call(PUT, body)).await {
             Ok(status) => assert_ne!(status.code, 0, "{name}: {status:?}"),
             Err(_) => connection = RawConnection::open(cluster.client_port(0)).await,
         }
@@ -292,7 +292,7 @@ async fn frames_that_are_not_grpc_are_refused() {
     }
     let encoding = [("grpc-encoding", "no-such-encoding")];
     let call = connection.call_with(PUT, &encoding, good);
-    let answer = within(RAW_CALL, "an unknown encoding", call).await;
+    let answer = within(RAW_CALL_TIMEOUT, "an unknown encoding", call).await;
     if target_is_etcd() {
         // Go's server looks at the encoding only when the message says it is compressed.
         assert!(answer.is_ok(), "{answer:?}");

@@ -12,9 +12,9 @@ use holdfast_client_tests::{
 use tonic::Code;
 
 /// A cluster is healthy, and takes changes, when its members have been connected for five seconds.
-const HEALTHY: Duration = Duration::from_secs(30);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A start that must fail does so within this time.
-const REFUSAL: Duration = Duration::from_secs(15);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 const NOT_STARTED: &str = "etcdserver: re-configuration failed due to not enough started members";
@@ -23,16 +23,16 @@ const URL_EXISTS: &str = "etcdserver: Peer URLs already exists";
 const BAD_URLS: &str = "etcdserver: given member URLs are invalid";
 const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
-const NO_LEARNER: &str = "etcdserver: can only promote a learner member";
+const NOT_A_LEARNER: &str = "etcdserver: can only promote a learner member";
 const TOO_MANY_LEARNERS: &str = "etcdserver: too many learner members in cluster";
-const FOR_NO_LEARNER: &str = "etcdserver: rpc not supported for learner";
+const UNSUPPORTED_ON_LEARNER: &str = "etcdserver: rpc not supported for learner";
 
 fn peer_url(cluster: &Cluster, member: usize) -> String {
     format!("http://127.0.0.1:{}", cluster.peer_port(member))
 }
 
 /// The id of a member that the cluster has, and whether it is a learner.
-async fn known(cluster: &Cluster, asked: usize, member: usize) -> Option<(u64, bool)> {
+async fn find_member(cluster: &Cluster, asked: usize, member: usize) -> Option<(u64, bool)> {
     let list = cluster.client(asked).await.member_list().await.expect("a list of members");
     let url = peer_url(cluster, member);
     let found = list.members().iter().find(|it| it.peer_urls().contains(&url));
@@ -40,14 +40,14 @@ async fn known(cluster: &Cluster, asked: usize, member: usize) -> Option<(u64, b
 }
 
 async fn id(cluster: &Cluster, asked: usize, member: usize) -> u64 {
-    known(cluster, asked, member).await.expect("it is a member").0
+    find_member(cluster, asked, member).await.expect("it is a member").0
 }
 
 /// Retries a change while it is rejected because the cluster is unhealthy.
 async fn once_healthy<T>(
     mut change: impl AsyncFnMut() -> Result<T, etcd_client::Error>,
 ) -> Result<T, etcd_client::Error> {
-    within(HEALTHY, "the cluster is healthy", async {
+    within(HEALTHY_TIMEOUT, "the cluster is healthy", async {
         loop {
             match change().await {
                 Err(etcd_client::Error::GRpcStatus(status)) if status.message() == UNHEALTHY => {
@@ -79,7 +79,7 @@ async fn add(
     if learner {
         arguments.push("--learner");
     }
-    let printed = eventually(HEALTHY, "the member is added", || async {
+    let printed = eventually(HEALTHY_TIMEOUT, "the member is added", || async {
         let output = ctl.run(&arguments);
         assert!(
             output.code == Some(0) || output.stderr.contains(UNHEALTHY),
@@ -102,9 +102,9 @@ async fn add(
 async fn grow(cluster: &mut Cluster, asked: usize, flags: &[&str]) -> usize {
     let member = cluster.prepare_another(flags);
     let variables = add(cluster, asked, member, false).await;
-    cluster.introduce(member, variables);
+    cluster.set_environment(member, variables);
     cluster.spawn(member);
-    cluster.serving(member).await;
+    cluster.wait_until_serving(member).await;
     member
 }
 
@@ -114,7 +114,7 @@ async fn put(client: &mut Client, key: &str) {
 
 /// Writes more than the log keeps, three segments of 16 MiB and the one that is written, and waits until the beginning
 /// of `member`'s log is gone.
-async fn outgrow_the_log(cluster: &Cluster, member: usize) {
+async fn write_until_log_is_purged(cluster: &Cluster, member: usize) {
     const WRITERS: usize = 30;
     const VALUES: usize = 30;
     const VALUE_BYTES: usize = 100_000;
@@ -230,7 +230,7 @@ async fn invalid_removals_and_promotions_are_refused() {
     refused(client.member_remove(7).await, Code::NotFound, NOT_FOUND);
     refused(client.member_remove(0).await, Code::NotFound, NOT_FOUND);
     refused(client.member_promote(7).await, Code::NotFound, NOT_FOUND);
-    refused(client.member_promote(ids[0]).await, Code::FailedPrecondition, NO_LEARNER);
+    refused(client.member_promote(ids[0]).await, Code::FailedPrecondition, NOT_A_LEARNER);
 
     let options = || Some(MemberAddOptions::new().with_is_learner());
     let added =
@@ -268,7 +268,7 @@ async fn invalid_removals_and_promotions_are_refused() {
 async fn leadership_moves_to_the_requested_member() {
     let mut cluster = Cluster::start(3).await;
     let mut load = Load::start(&cluster);
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     let leader = cluster.leader().await;
     let [first, second] = cluster.others(leader)[..] else { panic!("three members") };
     let target = id(&cluster, leader, first).await;
@@ -286,7 +286,7 @@ async fn leadership_moves_to_the_requested_member() {
     let asked = std::time::Instant::now();
     client.move_leader(target).await.expect("moved");
     assert_eq!(cluster.leader().await, first);
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     let gap = load.longest_gap(&[second], asked);
     report(&format!("longest time without a write while leadership moved: {gap:?}"));
     report(&format!("{:?}", load.finish(&cluster).await));
@@ -297,13 +297,13 @@ async fn leadership_moves_to_the_requested_member() {
 async fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
     let mut load = Load::start(&cluster);
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     for size in 2..=5 {
-        cluster.may_live(Duration::from_secs(120));
+        cluster.extend_deadline(Duration::from_secs(120));
         // Any member may be asked.
         let member = grow(&mut cluster, (size - 1) / 2, &[]).await;
         load.add(&cluster, member);
-        load.flows(50).await;
+        load.wait_for_writes(50).await;
         let list = cluster.client(0).await.member_list().await.expect("a list");
         assert_eq!(list.members().len(), size);
         let started = |it: &&etcd_client::Member| !it.name().is_empty() && !it.is_learner();
@@ -315,15 +315,15 @@ async fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
     }
     let mut left: Vec<usize> = (0..5).collect();
     while left.len() > 1 {
-        cluster.may_live(Duration::from_secs(120));
+        cluster.extend_deadline(Duration::from_secs(120));
         // Remove the leader, then the first follower, and so on.
         let leader = cluster.leader().await;
         let gone = if left.len() % 2 == 1 { leader } else { left[0] };
         let asked = *left.last().expect("some are left");
         remove(&cluster, asked, id(&cluster, asked, gone).await).await;
-        assert_eq!(cluster.ended(gone, AFTER_ELECTION).await, Exit::Code(0));
+        assert_eq!(cluster.wait_for_exit(gone, AFTER_ELECTION).await, Exit::Code(0));
         left.retain(|member| *member != gone);
-        load.flows(50).await;
+        load.wait_for_writes(50).await;
     }
     let survivor = left[0];
     let list = cluster.client(survivor).await.member_list().await.expect("a list");
@@ -335,7 +335,7 @@ async fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
 async fn a_dead_member_is_replaced_under_load() {
     let mut cluster = Cluster::start(3).await;
     let mut load = Load::start(&cluster);
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     let dead = cluster.leader().await;
     let dead_id = id(&cluster, dead, dead).await;
     let others = cluster.others(dead);
@@ -348,7 +348,7 @@ async fn a_dead_member_is_replaced_under_load() {
     remove(&cluster, asked, dead_id).await;
     let new = grow(&mut cluster, asked, &[]).await;
     load.add(&cluster, new);
-    load.flows(100).await;
+    load.wait_for_writes(100).await;
     refused(client.member_remove(dead_id).await, Code::NotFound, NOT_FOUND);
     let members = [others[0], others[1], new];
     report(&format!("{:?}", load.finish(&cluster.only(&members)).await));
@@ -356,15 +356,15 @@ async fn a_dead_member_is_replaced_under_load() {
 
 /// The log is short here, so that the learner needs the whole state.
 #[tokio::test]
-async fn a_learner_gets_the_state_answers_little_and_is_promoted() {
+async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted() {
     let flags = ["--snapshot-count", "200"];
     let mut cluster = Cluster::start_with(3, &flags).await;
     let load = Load::start(&cluster);
-    load.flows(50).await;
-    outgrow_the_log(&cluster, 0).await;
+    load.wait_for_writes(50).await;
+    write_until_log_is_purged(&cluster, 0).await;
     let learner = cluster.prepare_another(&flags);
     let variables = add(&cluster, 0, learner, true).await;
-    cluster.introduce(learner, variables);
+    cluster.set_environment(learner, variables);
     cluster.spawn(learner);
     let mut client = cluster.client(learner).await;
     let local = || Some(GetOptions::new().with_serializable());
@@ -383,16 +383,16 @@ async fn a_learner_gets_the_state_answers_little_and_is_promoted() {
         client.lease_grant(10, None).await.map(drop),
         client.hash_kv(0).await.map(drop),
     ] {
-        refused(refusal, Code::FailedPrecondition, FOR_NO_LEARNER);
+        refused(refusal, Code::FailedPrecondition, UNSUPPORTED_ON_LEARNER);
     }
-    let (own, is_learner) = known(&cluster, 0, learner).await.expect("it is a member");
+    let (own, is_learner) = find_member(&cluster, 0, learner).await.expect("it is a member");
     assert!(is_learner);
     let mut asked = cluster.client(0).await;
     let transfer = status_of(asked.move_leader(own).await);
     assert_eq!(transfer.0, Code::FailedPrecondition);
     // A learner that is killed in between catches up again.
     cluster.kill(learner);
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     cluster.spawn(learner);
     eventually(AFTER_ELECTION, "it is in sync", || {
         let mut asked = asked.clone();
@@ -407,7 +407,7 @@ async fn a_learner_gets_the_state_answers_little_and_is_promoted() {
         }
     })
     .await;
-    cluster.serving(learner).await;
+    cluster.wait_until_serving(learner).await;
     let mut promotions = 0.0;
     for member in 0..3 {
         let counted = cluster.metric(member, "etcd_server_learner_promote_successes").await;
@@ -415,34 +415,34 @@ async fn a_learner_gets_the_state_answers_little_and_is_promoted() {
     }
     assert_eq!(promotions, 1.0, "the leader has counted it");
     put(&mut cluster.client(learner).await, "voting").await;
-    assert_eq!(known(&cluster, learner, learner).await, Some((own, false)));
+    assert_eq!(find_member(&cluster, learner, learner).await, Some((own, false)));
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
 #[tokio::test]
-async fn a_member_away_for_longer_than_the_log_reaches_gets_the_state() {
+async fn a_member_behind_the_purged_log_installs_a_snapshot() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "200"]).await;
     let load = Load::start(&cluster);
-    load.flows(100).await;
+    load.wait_for_writes(100).await;
     let leader = cluster.leader().await;
-    let away = cluster.others(leader)[0];
-    cluster.kill(away);
-    outgrow_the_log(&cluster, leader).await;
-    load.flows(50).await;
+    let lagging = cluster.others(leader)[0];
+    cluster.kill(lagging);
+    write_until_log_is_purged(&cluster, leader).await;
+    load.wait_for_writes(50).await;
     // An interrupted transfer starts again.
     for wait in [50, 150, 300] {
-        cluster.spawn(away);
+        cluster.spawn(lagging);
         tokio::time::sleep(Duration::from_millis(wait)).await;
-        cluster.kill(away);
+        cluster.kill(lagging);
     }
-    cluster.restart(away).await;
-    load.flows(100).await;
-    assert!(target_is_etcd() || installed_snapshot(&cluster, away));
+    cluster.restart(lagging).await;
+    load.wait_for_writes(100).await;
+    assert!(target_is_etcd() || installed_snapshot(&cluster, lagging));
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
 #[tokio::test]
-async fn a_removed_member_ends_stays_away_and_disturbs_no_other() {
+async fn a_removed_member_exits_cannot_rejoin_and_causes_no_election() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let [gone, stays] = cluster.others(leader)[..] else { panic!("three members") };
@@ -450,7 +450,7 @@ async fn a_removed_member_ends_stays_away_and_disturbs_no_other() {
     // The member is down during its removal, so it is not notified.
     cluster.kill(gone);
     let mut client = cluster.client(stays).await;
-    eventually(HEALTHY, "it is removed", || {
+    eventually(HEALTHY_TIMEOUT, "it is removed", || {
         let mut client = client.clone();
         async move { client.member_remove(gone_id).await.ok() }
     })
@@ -458,8 +458,8 @@ async fn a_removed_member_ends_stays_away_and_disturbs_no_other() {
     let term = client.status().await.expect("a status").raft_term();
     for _ in 0..2 {
         cluster.spawn(gone);
-        let exit = cluster.ended(gone, AFTER_ELECTION).await;
-        let printed = cluster.printed(gone);
+        let exit = cluster.wait_for_exit(gone, AFTER_ELECTION).await;
+        let printed = cluster.log(gone);
         assert!(printed.contains("removed"), "{printed}");
         if !target_is_etcd() {
             assert_eq!(exit, Exit::Code(2));
@@ -474,10 +474,10 @@ async fn a_removed_member_ends_stays_away_and_disturbs_no_other() {
     }
     // Without its data it is refused too, both as a founder and as a joining member.
     std::fs::remove_dir_all(cluster.dir().join(cluster.name(gone))).expect("removed");
-    let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL).await;
+    let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL_TIMEOUT).await;
     refuses(finished, "permanently removed from the cluster");
     cluster.set_flag(gone, "--initial-cluster-state", "existing");
-    let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL).await;
+    let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL_TIMEOUT).await;
     refuses(finished, "add it first");
     // Its metrics are removed too.
     let page = within(SOON, "the metrics", cluster.metrics(leader)).await.expect("metrics");
@@ -515,7 +515,7 @@ async fn an_unexpected_member_cannot_join() {
         }
         arguments
     };
-    let start = async |initial: &str| run_to_end(&dir, &joining(initial), REFUSAL).await;
+    let start = async |initial: &str| run_to_end(&dir, &joining(initial), REFUSAL_TIMEOUT).await;
     let both = format!("m1={theirs},{name}={own}");
     refuses(start(&both).await, "add it first");
     refuses(start(&format!("x=http://127.0.0.1:1,{name}={own}")).await, "none of the members");
@@ -523,19 +523,19 @@ async fn an_unexpected_member_cannot_join() {
     let third = format!("{both},x=http://127.0.0.1:1");
     refuses(start(&third).await, "make them equal");
 
-    cluster.introduce(new, variables);
+    cluster.set_environment(new, variables);
     cluster.spawn(new);
-    cluster.serving(new).await;
+    cluster.wait_until_serving(new).await;
     // A restart contacts no other member; the other one is down.
     cluster.kill_all();
     cluster.spawn(new);
     cluster.spawn(0);
-    cluster.serving(new).await;
+    cluster.wait_until_serving(new).await;
     put(&mut cluster.client(new).await, "restarted").await;
     if !target_is_etcd() {
         cluster.kill(new);
         std::fs::remove_dir_all(cluster.dir().join(&name)).expect("removed");
-        let finished = run_to_end(cluster.dir(), &joining(&both), REFUSAL).await;
+        let finished = run_to_end(cluster.dir(), &joining(&both), REFUSAL_TIMEOUT).await;
         refuses(finished, "has lost its data");
     }
 }
@@ -547,7 +547,7 @@ async fn a_member_moves_to_another_url() {
     let leader = cluster.leader().await;
     let moves = cluster.others(leader)[0];
     let moved_id = id(&cluster, leader, moves).await;
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     cluster.kill(moves);
     let spare = holdfast_client_tests::ports::Port::reserve();
     let url = spare.url();
@@ -555,7 +555,7 @@ async fn a_member_moves_to_another_url() {
     client.member_update(moved_id, [url.clone()]).await.expect("updated");
     cluster.set_flag(moves, "--listen-peer-urls", &url);
     cluster.restart(moves).await;
-    load.flows(50).await;
+    load.wait_for_writes(50).await;
     // The quorum now depends on this member's vote.
     let other = cluster.others(moves).into_iter().find(|it| *it != leader).expect("three");
     cluster.kill(other);
@@ -581,9 +581,9 @@ async fn an_added_member_that_has_not_started_costs_no_quorum() {
         cluster.restart(0).await;
         put(&mut client, "k").await;
     }
-    cluster.introduce(new, variables);
+    cluster.set_environment(new, variables);
     cluster.spawn(new);
-    cluster.serving(new).await;
+    cluster.wait_until_serving(new).await;
     put(&mut cluster.client(new).await, "k").await;
 }
 
@@ -595,8 +595,8 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
     let load = Load::start(&cluster);
     let (mut made, mut reported) = (0, 0);
     for round in 0..8u64 {
-        cluster.may_live(Duration::from_secs(120));
-        load.flows(20).await;
+        cluster.extend_deadline(Duration::from_secs(120));
+        load.wait_for_writes(20).await;
         let leader = cluster.leader().await;
         let others = cluster.others(leader);
         let mut asked = cluster.client(others[0]).await;

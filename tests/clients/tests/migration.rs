@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use etcd_client::{Client, ConnectOptions, LockOptions, WatchOptions};
 use holdfast_client_tests::addresses::connect;
-use holdfast_client_tests::check::{SOON, silent};
+use holdfast_client_tests::check::{SOON, assert_pending};
 use holdfast_client_tests::etcd_server::{Etcd, fill};
 use holdfast_client_tests::process::{Exit, Finished, run_to_end};
 use holdfast_client_tests::program::etcd;
@@ -66,11 +66,11 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
         return;
     };
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.may_live(Duration::from_secs(240));
+    cluster.extend_deadline(Duration::from_secs(240));
     let path = |name: &str| cluster.dir().join(name).display().to_string();
     let (from_etcd, from_holdfast) = (path("from-etcd.db"), path("from-holdfast.db"));
     let mut old = Etcd::start(program, cluster.dir(), &[]);
-    old.serving().await;
+    old.wait_until_serving().await;
     let leases = fill(&mut connect(&old.endpoint).await).await;
     add_accounts(&Etcdctl::at(&old.endpoint));
     let root = ["--user", "root:secret"];
@@ -88,7 +88,7 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
         cluster.spawn(member);
     }
     for member in 0..3 {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     let here = cluster.endpoint(1);
     assert_equal(&holdfast(&cluster, &["compare", &from_etcd, &here, root[0], root[1]]).await);
@@ -124,7 +124,7 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
     std::fs::remove_dir_all(cluster.dir().join("etcd-data")).expect("a folder");
     let back = [etcdutl.as_str(), "snapshot", "restore", &from_holdfast];
     let new = Etcd::start(program, cluster.dir(), &back);
-    new.serving().await;
+    new.wait_until_serving().await;
     let compared = ["compare", &from_holdfast, &new.endpoint, root[0], root[1]];
     assert_equal(&holdfast(&cluster, &compared).await);
     let mut client = log_in(&new.endpoint, "alice", "rabbit").await;
@@ -134,7 +134,7 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
     let mut client = log_in(&new.endpoint, "root", "secret").await;
     let mut waiting = client.clone();
     let mut waiting = pin!(waiting.lock("deploy", None));
-    silent(Duration::from_secs(1), "the lock is held", waiting.as_mut()).await;
+    assert_pending(Duration::from_secs(1), "the lock is held", waiting.as_mut()).await;
     let left = client.lease_time_to_live(leases[3], None).await.expect("the lease");
     assert!(left.ttl() > 500, "{left:?}");
     client.lease_revoke(leases[3]).await.expect("revoked");
@@ -160,7 +160,7 @@ async fn move_to_etcd(cluster: &Cluster, (program, etcdutl): (&Path, PathBuf)) -
     Etcdctl::member(cluster, 0).ok(&["snapshot", "save", &file]);
     let restore = [etcdutl.to_str().expect("text"), "snapshot", "restore", &file];
     let etcd = Etcd::start(program, cluster.dir(), &restore);
-    etcd.serving().await;
+    etcd.wait_until_serving().await;
     etcd
 }
 

@@ -8,7 +8,7 @@ use holdfast_client_tests::process::{Exit, run_to_end};
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd};
 
 /// The timeout for a start that must fail.
-const REFUSAL: Duration = Duration::from_secs(15);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 async fn member_id(cluster: &Cluster, member: usize) -> u64 {
     let status = cluster.client(member).await.status().await.expect("a status");
@@ -72,7 +72,7 @@ async fn a_member_announces_its_new_address_itself_before_or_after_it_restarts_t
     })
     .await;
     announce(&cluster, moves, &ports[1].url()).await;
-    cluster.serving(moves).await;
+    cluster.wait_until_serving(moves).await;
     // It counts: without it there would be no quorum.
     cluster.kill(cluster.others(moves)[0]);
     eventually(AFTER_ELECTION, "a write", || async {
@@ -89,7 +89,7 @@ async fn a_replaced_member_starts_on_a_disk_that_was_tried_before() {
     let id = member_id(&cluster, 2).await;
     cluster.kill(2);
     std::fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
-    let refused = run_to_end(cluster.dir(), cluster.arguments(2), REFUSAL).await;
+    let refused = run_to_end(cluster.dir(), cluster.arguments(2), REFUSAL_TIMEOUT).await;
     let refused = refused.expect("it has lost its data");
     assert!(matches!(refused.exit, Exit::Code(1..)), "{refused:?}");
 
@@ -123,17 +123,17 @@ async fn a_member_of_a_new_cluster_waits_for_an_address_that_an_old_cluster_has(
     new.spawn(1);
     if target_is_etcd() {
         eventually(SOON, "it has found the other", || async {
-            new.printed(1).contains("cluster ID mismatch").then_some(())
+            new.log(1).contains("cluster ID mismatch").then_some(())
         })
         .await;
     } else {
         eventually(SOON, "it has found the other", || async {
-            new.printed(1).contains("a member of another cluster").then_some(())
+            new.log(1).contains("a member of another cluster").then_some(())
         })
         .await;
     }
     old.kill(0);
     new.spawn(0);
-    new.serving(0).await;
-    new.serving(1).await;
+    new.wait_until_serving(0).await;
+    new.wait_until_serving(1).await;
 }

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, GetOptions};
-use holdfast_client_tests::check::{AFTER_ELECTION, Code, SOON, eventually, report, spread};
+use holdfast_client_tests::check::{
+    AFTER_ELECTION, Code, SOON, eventually, min_median_max, report,
+};
 use holdfast_client_tests::disks::{Disk, Machines};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::process::run_to_end;
@@ -20,79 +22,79 @@ use holdfast_client_tests::{Cluster, Exit, status_of, target_is_etcd};
 const WRITES_PER_ROUND: usize = 100;
 
 /// A member that cannot continue must exit within this time.
-const ENDS: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Whether to skip these tests: they need their own disks, and do not apply to etcd.
-fn left_out() -> bool {
+fn is_skipped() -> bool {
     !Disk::available() || target_is_etcd()
 }
 
 #[tokio::test]
 async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
-    if left_out() {
+    if is_skipped() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     let mut serving = Vec::new();
     for round in 0..size("POWER_CUTS_ONE", 8) {
-        machines.cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES_PER_ROUND).await;
+        machines.cluster.extend_deadline(Duration::from_secs(120));
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         // The leader every other time, else each member in turn.
         let victim = if round % 2 == 0 { machines.cluster.leader().await } else { (round / 2) % 3 };
         machines.cut_power(&[victim]);
-        load.flows(WRITES_PER_ROUND).await;
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         machines.restore_power(&[victim]);
         let restored = Instant::now();
-        machines.cluster.serving(victim).await;
+        machines.cluster.wait_until_serving(victim).await;
         serving.push(restored.elapsed());
     }
     machines.assert_cuts_were_real();
     let summary = load.finish(&machines.cluster).await;
-    report(&format!("one power cut, start to serving: {}", spread(&serving)));
+    report(&format!("one power cut, start to serving: {}", min_median_max(&serving)));
     report(&format!("{summary:?}"));
 }
 
 #[tokio::test]
 async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
-    if left_out() {
+    if is_skipped() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     let mut serving = Vec::new();
     for _ in 0..size("POWER_CUTS_ALL", 4) {
-        machines.cluster.may_live(Duration::from_secs(120));
-        load.flows(WRITES_PER_ROUND).await;
+        machines.cluster.extend_deadline(Duration::from_secs(120));
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         machines.cut_power(&[0, 1, 2]);
         machines.restore_power(&[0, 1, 2]);
         let restored = Instant::now();
         for member in 0..3 {
-            machines.cluster.serving(member).await;
+            machines.cluster.wait_until_serving(member).await;
         }
         serving.push(restored.elapsed());
     }
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     machines.assert_cuts_were_real();
     let summary = load.finish(&machines.cluster).await;
-    report(&format!("all without power, start to serving: {}", spread(&serving)));
+    report(&format!("all without power, start to serving: {}", min_median_max(&serving)));
     report(&format!("{summary:?}"));
 }
 
 #[tokio::test]
 async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
-    if left_out() {
+    if is_skipped() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     for round in 0..4 {
-        load.flows(WRITES_PER_ROUND).await;
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         let leader = machines.cluster.leader().await;
         let victim = if round < 2 { leader } else { machines.cluster.others(leader)[0] };
-        let said_before = machines.cluster.printed(victim).len();
+        let log_offset = machines.cluster.log(victim).len();
         let read_only = round % 2 == 0;
         if read_only {
             machines.disks[victim].make_read_only();
@@ -100,14 +102,14 @@ async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
             machines.disks[victim].cut_power();
         }
         let failed = Instant::now();
-        let exit = machines.cluster.ended(victim, ENDS).await;
+        let exit = machines.cluster.wait_for_exit(victim, EXIT_TIMEOUT).await;
         report(&format!("read-only {read_only}: ended after {:?}", failed.elapsed()));
         assert_eq!(exit, Exit::Code(2));
-        let said = machines.cluster.printed(victim).split_off(said_before);
+        let output = machines.cluster.log(victim).split_off(log_offset);
         // Other disk errors may be logged after this line.
-        let why = said.lines().rfind(|line| line.starts_with("holdfast: this member stops: "));
-        assert!(why.is_some_and(|why| why.contains("start this member again")), "{said}");
-        load.flows(WRITES_PER_ROUND).await;
+        let why = output.lines().rfind(|line| line.starts_with("holdfast: this member stops: "));
+        assert!(why.is_some_and(|why| why.contains("start this member again")), "{output}");
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         machines.disks[victim].make_writable();
         machines.cluster.restart(victim).await;
     }
@@ -124,7 +126,7 @@ async fn refuses_puts(client: &Client) {
     .await;
 }
 
-async fn takes_puts(client: &Client) {
+async fn accepts_puts(client: &Client) {
     eventually(SOON, "puts are taken", || async {
         client.clone().put("full/probe", "x", None).await.ok()
     })
@@ -139,12 +141,12 @@ async fn value(client: &Client, key: &str, serializable: bool) -> Option<String>
 
 #[tokio::test]
 async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_when_there_is_room() {
-    if left_out() {
+    if is_skipped() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     let leader = machines.cluster.leader().await;
     let victim = machines.cluster.others(leader)[0];
     let pid = machines.cluster.pid(victim);
@@ -157,22 +159,22 @@ async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_wh
     assert_eq!(value(&client, "full/a", false).await.as_deref(), Some("low"));
     client.clone().delete("full/a", None).await.expect("a delete makes room");
     let status = client.clone().status().await.expect("a status");
-    let said = errors(&status);
-    assert!(said.contains("nearly full"), "{said}");
+    let output = errors(&status);
+    assert!(output.contains("nearly full"), "{output}");
     assert_eq!(machines.cluster.metric(victim, "holdfast_disk_low").await, Some(1.0));
-    assert!(machines.cluster.printed(victim).contains("the disk is nearly full"));
+    assert!(machines.cluster.log(victim).contains("the disk is nearly full"));
 
     machines.disks[victim].fill(100);
     eventually(SOON, "the member says that its disk is full", || async {
-        machines.cluster.printed(victim).contains("the disk is full").then_some(())
+        machines.cluster.log(victim).contains("the disk is full").then_some(())
     })
     .await;
     elsewhere.clone().put("full/b", "stored elsewhere", None).await.expect("a quorum has room");
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     assert_eq!(value(&client, "full/b", true).await, None, "what cannot be stored is not taken");
 
     machines.disks[victim].empty();
-    takes_puts(&client).await;
+    accepts_puts(&client).await;
     assert_eq!(value(&client, "full/b", false).await.as_deref(), Some("stored elsewhere"));
     assert_eq!(machines.cluster.metric(victim, "holdfast_disk_low").await, Some(0.0));
     assert_eq!(machines.cluster.pid(victim), pid, "without a restart");
@@ -186,12 +188,12 @@ fn errors(status: &etcd_client::StatusResponse) -> String {
 
 #[tokio::test]
 async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
-    if left_out() {
+    if is_skipped() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     let old = machines.cluster.leader().await;
     let others = machines.cluster.others(old);
     // One follower's disk is full too, so leadership must move to the other.
@@ -208,11 +210,11 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
     .await
     .expect("the member with room leads");
     report(&format!("another leads {:?} after the disk was full", filled.elapsed()));
-    takes_puts(&machines.cluster.client(others[1]).await).await;
+    accepts_puts(&machines.cluster.client(others[1]).await).await;
     machines.disks[old].empty();
     machines.disks[others[0]].empty();
     for member in 0..3 {
-        takes_puts(&machines.cluster.client(member).await).await;
+        accepts_puts(&machines.cluster.client(member).await).await;
     }
     report(&format!("{:?}", load.finish(&machines.cluster).await));
 }
@@ -220,32 +222,32 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
 /// The disk fills suddenly, so a write may fail before the member checks its free space.
 #[tokio::test]
 async fn a_disk_that_is_full_at_once_loses_nothing() {
-    if left_out() {
+    if is_skipped() {
         return;
     }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     for round in 0..2 {
-        load.flows(WRITES_PER_ROUND).await;
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         let leader = machines.cluster.leader().await;
         let victim = if round == 0 { leader } else { machines.cluster.others(leader)[0] };
         machines.disks[victim].fill(0);
         // Long enough for a flush of the state to hit the full disk.
         tokio::time::sleep(Duration::from_secs(5)).await;
-        load.flows(WRITES_PER_ROUND).await;
+        load.wait_for_writes(WRITES_PER_ROUND).await;
         machines.disks[victim].empty();
-        if machines.cluster.runs(victim) {
+        if machines.cluster.is_running(victim) {
             report("the member stayed");
         } else {
-            assert_eq!(machines.cluster.ended(victim, ENDS).await, Exit::Code(2));
-            let said = machines.cluster.printed(victim);
-            let last = said.lines().last().expect("it said why");
+            assert_eq!(machines.cluster.wait_for_exit(victim, EXIT_TIMEOUT).await, Exit::Code(2));
+            let output = machines.cluster.log(victim);
+            let last = output.lines().last().expect("it said why");
             report(last);
             assert!(last.contains("make room on the disk"), "{last}");
             machines.cluster.spawn(victim);
         }
-        machines.cluster.serving(victim).await;
-        takes_puts(&machines.cluster.client(victim).await).await;
+        machines.cluster.wait_until_serving(victim).await;
+        accepts_puts(&machines.cluster.client(victim).await).await;
     }
     report(&format!("{:?}", load.finish(&machines.cluster).await));
 }
@@ -282,7 +284,7 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue(
     }
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster);
-    load.flows(10 * WRITES_PER_ROUND).await;
+    load.wait_for_writes(10 * WRITES_PER_ROUND).await;
     // Long enough for the state to be flushed at least once.
     tokio::time::sleep(Duration::from_secs(4)).await;
     let victim = 1;
@@ -339,8 +341,8 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue(
     assert!(ended.stderr.contains("is not there"), "{}", ended.stderr);
     std::fs::rename(&away, &log).expect("renamed");
 
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     cluster.restart(victim).await;
-    load.flows(WRITES_PER_ROUND).await;
+    load.wait_for_writes(WRITES_PER_ROUND).await;
     report(&format!("{:?}", load.finish(&cluster).await));
 }

@@ -16,7 +16,7 @@ const DISK_BYTES: u64 = 1 << 30;
 const WRITES: usize = 100;
 
 /// The others may be without a leader while they detect the stall, and for one election.
-const SERVICE_IS_BACK: Duration = Duration::from_secs(5);
+const MAX_OUTAGE: Duration = Duration::from_secs(5);
 
 /// A file system, unmounted when dropped.
 struct Disk {
@@ -80,14 +80,14 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
         cluster.spawn(member);
     }
     for member in 0..3 {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     let mut load = Load::start(&cluster);
-    load.flows(WRITES).await;
+    load.wait_for_writes(WRITES).await;
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
     load.probe(&cluster, &others).await;
-    load.flows(WRITES).await;
+    load.wait_for_writes(WRITES).await;
 
     disks[leader].freeze().expect("it has worked before");
     let frozen = Instant::now();
@@ -102,10 +102,10 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let next = next.await;
     assert_ne!(next, leader);
     report(&format!("disk of the leader frozen, another leads after {:?}", frozen.elapsed()));
-    load.flows(3 * WRITES).await;
+    load.wait_for_writes(3 * WRITES).await;
     let gap = load.longest_gap(&others, frozen);
     report(&format!("longest time without an acknowledged write on the others: {gap:?}"));
-    assert!(gap < SERVICE_IS_BACK);
+    assert!(gap < MAX_OUTAGE);
     // It still reads what it has.
     let serializable = GetOptions::new().with_serializable().with_count_only().with_prefix();
     let read = cluster.client(leader).await;
@@ -118,8 +118,8 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     }
 
     disks[leader].thaw();
-    cluster.serving(leader).await;
-    load.flows(WRITES).await;
+    cluster.wait_until_serving(leader).await;
+    load.wait_for_writes(WRITES).await;
     report(&format!("{:?}", load.finish(&cluster).await));
     cluster.kill_all();
 }

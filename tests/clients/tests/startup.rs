@@ -15,7 +15,7 @@ use holdfast_client_tests::program::{command, program};
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
 
 /// How long a refusal may take. etcd's own refusals come at once or, for a locked directory, never.
-const REFUSAL: Duration = Duration::from_secs(5);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The flags of a member with some of them replaced or added.
 fn with(arguments: &[String], changes: &[(&str, &str)]) -> Vec<String> {
@@ -77,7 +77,7 @@ async fn a_second_process_on_the_same_data_is_refused() {
     works(&cluster).await;
     let ports = [Port::reserve(), Port::reserve()];
     let second = twin(&cluster, &ports, &[]);
-    let finished = run_to_end(cluster.dir(), &second, REFUSAL).await;
+    let finished = run_to_end(cluster.dir(), &second, REFUSAL_TIMEOUT).await;
     if target_is_etcd() {
         // etcd waits for the lock, for ever.
         assert!(finished.is_none(), "{finished:?}");
@@ -96,7 +96,7 @@ async fn data_of_another_member_is_refused() {
     let initial = format!("stranger=http://127.0.0.1:{}", cluster.peer_port(0));
     let changes = [("--name", "stranger"), ("--initial-cluster", initial.as_str())];
     let second = with(cluster.arguments(0), &changes);
-    let finished = run_to_end(cluster.dir(), &second, REFUSAL).await;
+    let finished = run_to_end(cluster.dir(), &second, REFUSAL_TIMEOUT).await;
     if target_is_etcd() {
         // etcd uses its stored identity and ignores the flags.
         assert!(finished.is_none(), "{finished:?}");
@@ -116,7 +116,7 @@ async fn a_member_that_lost_its_data_is_refused() {
     let culprit = if target_is_etcd() { "already been bootstrapped" } else { "lost its data" };
     for _ in 0..2 {
         let arguments = cluster.arguments(2).to_vec();
-        refuses(run_to_end(cluster.dir(), &arguments, REFUSAL).await, culprit);
+        refuses(run_to_end(cluster.dir(), &arguments, REFUSAL_TIMEOUT).await, culprit);
     }
     works(&cluster).await;
 }
@@ -133,7 +133,7 @@ async fn wrong_flags_are_refused() {
         ("--initial-cluster-state", "perhaps", "perhaps"),
     ] {
         let flags = with(cluster.arguments(0), &[(flag, value)]);
-        refuses(run_to_end(cluster.dir(), &flags, REFUSAL).await, culprit);
+        refuses(run_to_end(cluster.dir(), &flags, REFUSAL_TIMEOUT).await, culprit);
     }
 }
 
@@ -145,7 +145,7 @@ async fn a_busy_client_port_is_refused() {
     let data = cluster.dir().join("second").to_string_lossy().into_owned();
     let second =
         twin(&cluster, &ports, &[("--listen-client-urls", &busy), ("--data-dir", data.as_str())]);
-    let finished = run_to_end(cluster.dir(), &second, REFUSAL).await;
+    let finished = run_to_end(cluster.dir(), &second, REFUSAL_TIMEOUT).await;
     refuses(finished, &cluster.client_port(0).to_string());
     works(&cluster).await;
 }
@@ -214,8 +214,8 @@ async fn the_service_manager_is_notified_when_the_member_serves() {
     let path = cluster.dir().join("notify");
     let socket = tokio::net::UnixDatagram::bind(&path).expect("a socket");
     cluster.spawn_with(0, &[("NOTIFY_SOCKET", path.as_os_str())]);
-    let mut told = [0; 256];
-    let length = within(SOON, "READY=1", socket.recv(&mut told)).await.expect("a message");
-    assert!(told[..length].starts_with(b"READY=1"), "{:?}", told[..length].escape_ascii());
+    let mut message = [0; 256];
+    let length = within(SOON, "READY=1", socket.recv(&mut message)).await.expect("a message");
+    assert!(message[..length].starts_with(b"READY=1"), "{:?}", message[..length].escape_ascii());
     assert!(cluster.serves(0).await, "ready is said only then");
 }

@@ -17,10 +17,10 @@ use holdfast_client_tests::raw::{
     UnlockRequest,
 };
 use holdfast_client_tests::wire::{
-    self, DELETE, KeyValue, RangeRequest, WatchRequest, WatchResponse, Wire,
+    self, DELETE, KeyValue, RangeRequest, WatchRequest, WatchResponse, WireClient,
 };
 use holdfast_client_tests::{Cluster, Etcdctl, history, target_is_etcd};
-use holdfast_rules::watches::{Interest, Note, Record, Witness};
+use holdfast_rules::watches::{Record, Step, WatchSpec, Witness};
 use prost::{Message, Oneof};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -32,7 +32,7 @@ use tonic::{Request, Status, Streaming};
 const OWN_CLIENTS: usize = 72;
 
 /// The watched keys.
-const SEEN: &str = "seen/";
+const WATCHED: &str = "seen/";
 /// Keys that live as long as the lease of their holder.
 const HELD: &str = "held/";
 /// The election that many follow.
@@ -74,12 +74,12 @@ struct Leader {
 /// `holdfast.v1.HoldRequest`.
 #[derive(Clone, PartialEq, Message)]
 struct HoldRequest {
-    #[prost(oneof = "Ask", tags = "1, 2")]
-    ask: Option<Ask>,
+    #[prost(oneof = "HoldMessage", tags = "1, 2")]
+    message: Option<HoldMessage>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-enum Ask {
+enum HoldMessage {
     #[prost(message, tag = "1")]
     Open(Open),
     #[prost(message, tag = "2")]
@@ -148,8 +148,8 @@ struct Run {
     /// new one.
     rounds: AtomicU64,
     /// For each client, the round of its last message; `u64::MAX` while it expects none.
-    heard: Vec<AtomicU64>,
-    complaints: Mutex<Vec<String>>,
+    last_round: Vec<AtomicU64>,
+    violations: Mutex<Vec<String>>,
     resumed: AtomicUsize,
     /// The last revision that the watches must see; 0 until it is known.
     last: AtomicI64,
@@ -162,8 +162,8 @@ impl Run {
             endpoints: cluster.endpoints(),
             phases: (0..cluster.size()).map(|_| Phase::default()).collect(),
             rounds: AtomicU64::new(1),
-            heard: (0..OWN_CLIENTS).map(|_| AtomicU64::new(0)).collect(),
-            complaints: Mutex::default(),
+            last_round: (0..OWN_CLIENTS).map(|_| AtomicU64::new(0)).collect(),
+            violations: Mutex::default(),
             resumed: AtomicUsize::new(0),
             last: AtomicI64::new(0),
             stop: AtomicBool::new(false),
@@ -184,31 +184,32 @@ impl Run {
         !now.is_multiple_of(2) || now != since
     }
 
-    fn complain(&self, what: String) {
-        self.complaints.lock().expect("noting does not panic").push(what);
+    fn record_violation(&self, what: String) {
+        self.violations.lock().expect("noting does not panic").push(what);
     }
 
     #[track_caller]
     fn check(&self) {
-        let complaints = self.complaints.lock().expect("noting does not panic");
-        assert!(complaints.is_empty(), "{complaints:#?}");
+        let violations = self.violations.lock().expect("noting does not panic");
+        assert!(violations.is_empty(), "{violations:#?}");
     }
 
     /// Waits until each client has received a new message.
     async fn settle(&self, after: &str) {
         let round = self.rounds.load(Ordering::SeqCst) + 1;
         self.rounds.store(round, Ordering::SeqCst);
-        let silent = || {
-            let heard = self.heard.iter().enumerate();
-            let silent = heard.filter(|(_, heard)| heard.load(Ordering::SeqCst) < round);
-            silent.map(|(n, _)| Client::new(n, self)).collect::<Vec<_>>()
+        let idle = || {
+            let last_round = self.last_round.iter().enumerate();
+            let idle =
+                last_round.filter(|(_, last_round)| last_round.load(Ordering::SeqCst) < round);
+            idle.map(|(n, _)| Client::new(n, self)).collect::<Vec<_>>()
         };
         let all = eventually(2 * AFTER_ELECTION, "all clients go on", || async {
-            silent().is_empty().then_some(())
+            idle().is_empty().then_some(())
         });
         if tokio::time::timeout(AFTER_ELECTION, all).await.is_err() {
             self.check();
-            panic!("{after}: these hear nothing: {:#?}", silent());
+            panic!("{after}: these hear nothing: {:#?}", idle());
         }
         self.check();
     }
@@ -252,12 +253,12 @@ impl Client {
         format!("{HELD}{}", self.number)
     }
 
-    fn hears(self, run: &Run) {
-        run.heard[self.number].store(run.rounds.load(Ordering::SeqCst), Ordering::SeqCst);
+    fn record_message(self, run: &Run) {
+        run.last_round[self.number].store(run.rounds.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 
     /// Holds a stream and resumes it, until the run is over. Returns what a watch received.
-    async fn live(self, run: Arc<Run>, from: i64) -> Option<Record> {
+    async fn run_stream(self, run: Arc<Run>, from: i64) -> Option<Record> {
         let lease = match self.kind {
             Kind::Lease | Kind::Lock | Kind::Hold => self.lease(&run).await,
             Kind::Watch | Kind::Observe | Kind::WatchLock => 0,
@@ -266,7 +267,7 @@ impl Client {
         let mut member = self.member;
         loop {
             let opened = run.opening(member);
-            let before = run.heard[self.number].swap(0, Ordering::SeqCst);
+            let before = run.last_round[self.number].swap(0, Ordering::SeqCst);
             let channel = raw::lazy_channel(&run.endpoints[member]);
             let ended = match self.kind {
                 Kind::Watch => self.watch(&run, &channel, &mut watched).await,
@@ -277,11 +278,11 @@ impl Client {
                 Kind::WatchLock => self.watch_lock(&run, &channel).await,
             };
             let Err(status) = ended else { break };
-            let was_open = run.heard[self.number].load(Ordering::SeqCst) > 0;
+            let was_open = run.last_round[self.number].load(Ordering::SeqCst) > 0;
             // etcd refuses a stream that requires a leader while there is none.
             let may_be_refused = target_is_etcd() && !was_open;
             if !run.is_excused(opened) && !may_be_refused {
-                run.complain(format!("{self:?}, told {before}, at {member}: {status:?}"));
+                run.record_violation(format!("{self:?}, told {before}, at {member}: {status:?}"));
             }
             run.resumed.fetch_add(usize::from(was_open), Ordering::Relaxed);
             if self.knows_all {
@@ -293,7 +294,7 @@ impl Client {
     }
 
     async fn lease(self, run: &Run) -> i64 {
-        let wire = Wire::connect(&run.endpoints[self.member]).await;
+        let wire = WireClient::connect(&run.endpoints[self.member]).await;
         let lease = wire.lease_grant(TTL, 0).await.expect("a lease").id;
         if self.kind == Kind::Lease {
             wire.put_leased(self.held(), "", lease).await.expect("a put");
@@ -307,8 +308,8 @@ impl Client {
         channel: &Channel,
         watched: &mut Watched,
     ) -> Result<(), Status> {
-        let create = history::watch_request(&watched.record.interest, 1, watched.next, false);
-        watched.record.notes.push(Note::Began { from: watched.next });
+        let create = history::watch_request(&watched.record.spec, 1, watched.next, false);
+        watched.record.steps.push(Step::Began { from: watched.next });
         let (mut answers, _requests): (Streaming<WatchResponse>, _) =
             self.open(channel, "/etcdserverpb.Watch/Watch", create).await?;
         loop {
@@ -320,7 +321,7 @@ impl Client {
             if let Ok(answer) = tokio::time::timeout(RENEW_EVERY, next(&mut answers)).await {
                 let answer = answer?;
                 assert!(!answer.canceled, "{answer:?}");
-                self.hears(run);
+                self.record_message(run);
                 watched.take(answer);
             }
         }
@@ -333,11 +334,11 @@ impl Client {
             self.open(channel, "/etcdserverpb.Lease/LeaseKeepAlive", renewal.clone()).await?;
         while !run.stop.load(Ordering::SeqCst) {
             if next(&mut answers).await?.ttl <= 0 {
-                run.complain(format!("{self:?} has lost its lease"));
+                run.record_violation(format!("{self:?} has lost its lease"));
                 return Ok(());
             }
-            self.hears(run);
-            silence(&mut answers, RENEW_EVERY).await?;
+            self.record_message(run);
+            stays_open(&mut answers, RENEW_EVERY).await?;
             // If the stream has ended, the next read reports that.
             let _ = requests.send(renewal.clone()).await;
         }
@@ -365,35 +366,37 @@ impl Client {
         let mut before = 0;
         while !run.stop.load(Ordering::SeqCst) {
             // Nothing more is proclaimed at the end of the run.
-            let Ok(told) = tokio::time::timeout(PROCLAIM_EVERY, next(&mut leaders)).await else {
+            let Ok(response) = tokio::time::timeout(PROCLAIM_EVERY, next(&mut leaders)).await
+            else {
                 continue;
             };
-            let leader = told?.kv.expect("a leader has a key");
+            let leader = response?.kv.expect("a leader has a key");
             if leader.mod_revision <= before {
-                run.complain(format!("{self:?}: {leader:?} after {before}"));
+                run.record_violation(format!("{self:?}: {leader:?} after {before}"));
             }
             before = leader.mod_revision;
-            self.hears(run);
+            self.record_message(run);
         }
         Ok(())
     }
 
     async fn hold(self, run: &Run, channel: &Channel, lease: i64) -> Result<(), Status> {
         let open = Open { name: self.held().into_bytes(), ttl_seconds: TTL, lease };
-        let open = HoldRequest { ask: Some(Ask::Open(open)) };
+        let open = HoldRequest { message: Some(HoldMessage::Open(open)) };
         let (mut answers, requests): (Streaming<HoldResponse>, _) =
             self.open(channel, "/holdfast.v1.Locks/Hold", open).await?;
         for id in 1.. {
             let answer = next(&mut answers).await?;
             if answer.granted.is_none() && answer.renewed.is_none() {
-                run.complain(format!("{self:?} no longer holds its lock"));
+                run.record_violation(format!("{self:?} no longer holds its lock"));
             }
-            self.hears(run);
+            self.record_message(run);
             if run.stop.load(Ordering::SeqCst) {
                 break;
             }
-            silence(&mut answers, RENEW_EVERY).await?;
-            let _ = requests.send(HoldRequest { ask: Some(Ask::Ping(Ping { id })) }).await;
+            stays_open(&mut answers, RENEW_EVERY).await?;
+            let _ =
+                requests.send(HoldRequest { message: Some(HoldMessage::Ping(Ping { id })) }).await;
         }
         Ok(())
     }
@@ -404,9 +407,9 @@ impl Client {
         let mut answers: Streaming<AnyResponse> =
             raw::streaming_with(channel, "/holdfast.v1.Locks/Watch", request).await?;
         next(&mut answers).await?;
-        run.heard[self.number].store(u64::MAX, Ordering::SeqCst);
+        run.last_round[self.number].store(u64::MAX, Ordering::SeqCst);
         while !run.stop.load(Ordering::SeqCst) {
-            silence(&mut answers, RENEW_EVERY).await?;
+            stays_open(&mut answers, RENEW_EVERY).await?;
         }
         Ok(())
     }
@@ -434,7 +437,7 @@ async fn next<A>(answers: &mut Streaming<A>) -> Result<A, Status> {
 }
 
 /// Waits for up to `time`, and fails if the stream ends. An unsolicited message is ignored.
-async fn silence<A>(answers: &mut Streaming<A>, time: Duration) -> Result<(), Status> {
+async fn stays_open<A>(answers: &mut Streaming<A>, time: Duration) -> Result<(), Status> {
     match tokio::time::timeout(time, next(answers)).await {
         Err(_) => Ok(()),
         Ok(Err(status)) => Err(status),
@@ -443,7 +446,7 @@ async fn silence<A>(answers: &mut Streaming<A>, time: Duration) -> Result<(), St
     }
 }
 
-/// A watch of [`SEEN`] over several streams.
+/// A watch of [`WATCHED`] over several streams.
 struct Watched {
     record: Record,
     next: i64,
@@ -451,16 +454,16 @@ struct Watched {
 
 impl Watched {
     fn new(from: i64) -> Watched {
-        let range_end = history::text(&wire::prefix_end(SEEN.as_bytes()));
-        let interest = Interest { key: SEEN.into(), range_end, ..Interest::default() };
-        Watched { record: Record::new(interest), next: from }
+        let range_end = history::text(&wire::prefix_end(WATCHED.as_bytes()));
+        let spec = WatchSpec { key: WATCHED.into(), range_end, ..WatchSpec::default() };
+        Watched { record: Record::new(spec), next: from }
     }
 
     fn take(&mut self, answer: WatchResponse) {
         if let Some(last) = answer.events.last() {
             self.next = last.revision() + 1;
             let events = history::events(&answer.events);
-            self.record.notes.push(Note::Events { events, fragment: false, compacted: 0 });
+            self.record.steps.push(Step::Events { events, fragment: false, compacted: 0 });
         }
     }
 }
@@ -468,12 +471,13 @@ impl Watched {
 /// Writes watched keys through each member in turn. A write with an unknown outcome is not retried:
 /// the history shows what happened.
 async fn write(run: Arc<Run>) {
-    let wires: Vec<Wire> = run.endpoints.iter().map(|endpoint| Wire::lazy(endpoint)).collect();
+    let wires: Vec<WireClient> =
+        run.endpoints.iter().map(|endpoint| WireClient::lazy(endpoint)).collect();
     for n in 0.. {
         if run.stop.load(Ordering::SeqCst) {
             return;
         }
-        let put = wires[n % wires.len()].put(format!("{SEEN}{}", n % 7), n.to_string());
+        let put = wires[n % wires.len()].put(format!("{WATCHED}{}", n % 7), n.to_string());
         let _ = tokio::time::timeout(SOON, put).await;
         tokio::time::sleep(WRITE_EVERY).await;
     }
@@ -510,21 +514,21 @@ impl Commands {
     /// Starts one of each kind for each member, and one more that knows all members.
     async fn start(cluster: &Cluster, from: i64) -> Commands {
         let from = format!("--rev={from}");
-        let mut asked: Vec<Etcdctl> =
+        let mut ctls: Vec<Etcdctl> =
             (0..cluster.size()).map(|member| Etcdctl::member(cluster, member)).collect();
         let all = Etcdctl::all(cluster);
-        asked.extend((0..4).map(|_| all.clone()));
+        ctls.extend((0..4).map(|_| all.clone()));
         let (mut watches, mut holders) = (Vec::new(), Vec::new());
-        for (n, ask) in asked.iter().enumerate() {
+        for (n, ctl) in ctls.iter().enumerate() {
             let name = |kind: &str| format!("{HELD}{kind}-{n}");
-            watches.push(ask.spawn(&["watch", SEEN, "--prefix", &from]));
-            holders.push(ask.spawn(&["lock", &name("lock")]));
-            holders.push(ask.spawn(&["elect", &name("elect"), "me"]));
+            watches.push(ctl.spawn(&["watch", WATCHED, "--prefix", &from]));
+            holders.push(ctl.spawn(&["lock", &name("lock")]));
+            holders.push(ctl.spawn(&["elect", &name("elect"), "me"]));
             let mut client = cluster.client(0).await;
             let lease = client.lease_grant(TTL, None).await.expect("a lease").id();
             let options = etcd_client::PutOptions::new().with_lease(lease);
             client.put(name("lease"), "", Some(options)).await.expect("a put");
-            holders.push(ask.spawn(&["lease", "keep-alive", &format!("{lease:x}")]));
+            holders.push(ctl.spawn(&["lease", "keep-alive", &format!("{lease:x}")]));
         }
         for holder in &holders {
             // The key that it holds, or the first renewal.
@@ -548,7 +552,7 @@ impl Commands {
     }
 }
 
-async fn hand_over(cluster: &mut Cluster) {
+async fn transfer_leadership(cluster: &mut Cluster) {
     let leader = cluster.leader().await;
     let next = cluster.others(leader)[0];
     let status = cluster.client(next).await.status().await.expect("a status");
@@ -561,14 +565,15 @@ async fn hand_over(cluster: &mut Cluster) {
 async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     let began = Instant::now();
     let mut cluster = Cluster::start(3).await;
-    let from = Wire::connect(&cluster.endpoint(0)).await.revision().await.expect("a read") + 1;
+    let from =
+        WireClient::connect(&cluster.endpoint(0)).await.revision().await.expect("a read") + 1;
     let run = Arc::new(Run::new(&cluster));
     let mut others = JoinSet::new();
     others.spawn(lead(run.clone()));
     others.spawn(write(run.clone()));
     let mut clients = JoinSet::new();
     for number in 0..OWN_CLIENTS {
-        clients.spawn(Client::new(number, &run).live(run.clone(), from));
+        clients.spawn(Client::new(number, &run).run_stream(run.clone(), from));
     }
     let commands = Commands::start(&cluster, from).await;
     run.settle("at the beginning").await;
@@ -576,7 +581,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
 
     for member in 0..cluster.size() {
         for kills in [false, true] {
-            cluster.may_live(Duration::from_secs(120));
+            cluster.extend_deadline(Duration::from_secs(120));
             run.phases[member].next();
             if kills {
                 cluster.kill(member);
@@ -587,24 +592,25 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
             run.phases[member].next();
             run.settle(if kills { "killed" } else { "stopped" }).await;
         }
-        hand_over(&mut cluster).await;
+        transfer_leadership(&mut cluster).await;
         run.settle("handed over").await;
     }
 
     run.stop.store(true, Ordering::SeqCst);
     others.join_all().await;
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
-    let last = wire.put(format!("{SEEN}end"), "end").await.expect("a put");
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
+    let last = wire.put(format!("{WATCHED}end"), "end").await.expect("a put");
     run.last.store(last, Ordering::SeqCst);
     let records = within(AFTER_ELECTION, "all clients are done", clients.join_all()).await;
     run.check();
     let events = history(&wire, last).await;
     let witness = Witness::new(&history::events(&events)).expect("a history");
-    let mut told = 0;
+    let mut delivered = 0;
     for record in records.into_iter().flatten() {
-        told += record.check(&witness, last).unwrap_or_else(|broken| panic!("{broken}")).events;
+        delivered +=
+            record.check(&witness, last).unwrap_or_else(|broken| panic!("{broken}")).events;
     }
-    let values = events.iter().filter(|event| event.pair().key.starts_with(SEEN.as_bytes()));
+    let values = events.iter().filter(|event| event.pair().key.starts_with(WATCHED.as_bytes()));
     let values: Vec<String> =
         values.map(|event| String::from_utf8_lossy(&event.pair().value).into_owned()).collect();
     for seen in commands.seen("end") {
@@ -616,7 +622,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     assert_eq!(lost, None);
     let (resumed, took) = (run.resumed.load(Ordering::Relaxed), began.elapsed());
     assert!(resumed > OWN_CLIENTS, "no faults have happened");
-    report(&format!("{told} events told, {resumed} streams resumed, in {took:?}"));
+    report(&format!("{delivered} events told, {resumed} streams resumed, in {took:?}"));
 }
 
 /// The keys that are held, each with the revision that made it.
@@ -628,8 +634,8 @@ async fn held(cluster: &Cluster) -> Vec<(String, i64)> {
 }
 
 /// Everything that has happened up to `last`.
-async fn history(wire: &Wire, last: i64) -> Vec<wire::Event> {
-    let create: WatchRequest = history::watch_request(&Interest::everything(), 1, 1, false);
+async fn history(wire: &WireClient, last: i64) -> Vec<wire::Event> {
+    let create: WatchRequest = history::watch_request(&WatchSpec::everything(), 1, 1, false);
     let mut watch = wire.watch(vec![create]).await.expect("a watch");
     let mut events: Vec<wire::Event> = Vec::new();
     while events.last().is_none_or(|event| event.revision() < last) {
@@ -644,15 +650,15 @@ async fn history(wire: &Wire, last: i64) -> Vec<wire::Event> {
 #[tokio::test]
 async fn a_paused_member_keeps_its_clients_connections() {
     const READS: usize = 200;
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const CALL_TIMEOUT: Duration = Duration::from_secs(1);
     let cluster = Cluster::start(1).await;
     // All goes over one connection.
-    let wire = Wire::connect(&cluster.endpoint(0)).await;
-    let interest = Interest { key: "seen".into(), ..Interest::default() };
+    let wire = WireClient::connect(&cluster.endpoint(0)).await;
+    let spec = WatchSpec { key: "seen".into(), ..WatchSpec::default() };
     let mut watch =
-        wire.watch(vec![history::watch_request(&interest, 1, 0, false)]).await.expect("a watch");
+        wire.watch(vec![history::watch_request(&spec, 1, 0, false)]).await.expect("a watch");
     assert!(watch.next().await.expect("an answer").created);
-    let lock = async |wire: &Wire| {
+    let lock = async |wire: &WireClient| {
         let lease = wire.lease_grant(TTL, 0).await.expect("a lease").id;
         let request = LockRequest { name: b"job".to_vec(), lease };
         let call =
@@ -676,14 +682,16 @@ async fn a_paused_member_keeps_its_clients_connections() {
     let mut reads = JoinSet::new();
     for _ in 0..READS {
         let wire = wire.clone();
-        reads.spawn(async move { tokio::time::timeout(PATIENCE, wire.revision()).await.is_err() });
+        reads.spawn(
+            async move { tokio::time::timeout(CALL_TIMEOUT, wire.revision()).await.is_err() },
+        );
     }
     assert!(reads.join_all().await.into_iter().all(|given_up| given_up));
     cluster.resume(0);
 
     let put = wire.put("seen", "after").await.expect("a put");
-    let told = within(SOON, "the watch goes on", watch.next()).await.expect("the same stream");
-    assert_eq!(told.events[0].revision(), put);
+    let response = within(SOON, "the watch goes on", watch.next()).await.expect("the same stream");
+    assert_eq!(response.events[0].revision(), put);
     let unlock = UnlockRequest { key: held.clone() };
     raw::unary::<_, AnyResponse>(wire.channel(), "/v3lockpb.Lock/Unlock", unlock)
         .await

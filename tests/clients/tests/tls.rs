@@ -11,15 +11,15 @@ use holdfast_client_tests::ports::Port;
 use holdfast_client_tests::program::program;
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd};
 
-struct Secure {
+struct TlsCluster {
     cluster: Cluster,
     authority: Authority,
 }
 
-impl Secure {
+impl TlsCluster {
     /// A cluster that requires certificates from clients and peers. A client's certificate is its
     /// login.
-    async fn start(size: usize) -> Secure {
+    async fn start(size: usize) -> TlsCluster {
         let authority = Authority::new();
         for name in ["server", "root", "alice", "nobody"] {
             authority.sign(name);
@@ -48,7 +48,7 @@ impl Secure {
             urls.iter().for_each(|(flag, value)| cluster.set_flag(member, flag, value));
             cluster.spawn(member);
         }
-        let secure = Secure { cluster, authority };
+        let secure = TlsCluster { cluster, authority };
         for member in 0..size {
             eventually(SOON, "the member serves", async || {
                 (secure.run("root", member, "get x").code == Some(0)).then_some(())
@@ -62,12 +62,12 @@ impl Secure {
         self.cluster.endpoint(member).replace("http://", "https://")
     }
 
-    /// Runs etcdctl with the certificate of `who`.
-    fn run(&self, who: &str, member: usize, line: &str) -> Output {
+    /// Runs etcdctl with the certificate of `user`.
+    fn run(&self, user: &str, member: usize, line: &str) -> Output {
         let files = [
             ("--cacert", self.authority.file("ca")),
-            ("--cert", self.authority.file(who)),
-            ("--key", self.authority.file(&format!("{who}.key"))),
+            ("--cert", self.authority.file(user)),
+            ("--key", self.authority.file(&format!("{user}.key"))),
         ];
         let mut arguments: Vec<String> =
             files.into_iter().flat_map(|(flag, path)| [flag.to_owned(), path]).collect();
@@ -75,37 +75,37 @@ impl Secure {
         Etcdctl::at(&self.endpoint(member)).run(&arguments)
     }
 
-    /// Asks in JSON with the certificate of `who`. Returns the answer and its status.
-    fn json(&self, who: &str, path: &str, body: &str) -> String {
+    /// Asks in JSON with the certificate of `user`. Returns the answer and its status.
+    fn json(&self, user: &str, path: &str, body: &str) -> String {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--show-error", "--write-out", "%{http_code}", "--data", body]);
-        curl.args(["--cacert", &self.authority.file("ca"), "--cert", &self.authority.file(who)]);
-        curl.args(["--key", &self.authority.file(&format!("{who}.key"))]);
+        curl.args(["--cacert", &self.authority.file("ca"), "--cert", &self.authority.file(user)]);
+        curl.args(["--key", &self.authority.file(&format!("{user}.key"))]);
         let output = curl.arg(self.endpoint(0) + path).output().expect("curl is installed");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("it is text")
     }
 
     #[track_caller]
-    fn ok(&self, who: &str, member: usize, line: &str) -> String {
-        let output = self.run(who, member, line);
-        assert_eq!(output.code, Some(0), "{who}, {line}: {output:?}");
+    fn ok(&self, user: &str, member: usize, line: &str) -> String {
+        let output = self.run(user, member, line);
+        assert_eq!(output.code, Some(0), "{user}, {line}: {output:?}");
         output.stdout
     }
 
     #[track_caller]
-    fn refused(&self, who: &str, line: &str, text: &str) {
-        let output = self.run(who, 0, line);
+    fn refused(&self, user: &str, line: &str, text: &str) {
+        let output = self.run(user, 0, line);
         assert!(
             output.code != Some(0) && output.stderr.contains(text),
-            "{who}, {line}: {output:?}"
+            "{user}, {line}: {output:?}"
         );
     }
 }
 
 #[tokio::test]
 async fn members_and_clients_ask_each_other_for_certificates() {
-    let secure = Secure::start(3).await;
+    let secure = TlsCluster::start(3).await;
     secure.ok("alice", 0, "put greeting hello");
     for member in 0..3 {
         assert_eq!(secure.ok("alice", member, "get greeting --print-value-only"), "hello\n");
@@ -162,7 +162,7 @@ async fn members_move_to_tls_while_the_cluster_runs() {
         cluster.spawn(member);
     }
     for member in 0..3 {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     let etcdctl = Etcdctl::all(&cluster);
     let listed = etcdctl.lines(&["member", "list"]);
@@ -175,18 +175,18 @@ async fn members_move_to_tls_while_the_cluster_runs() {
         cluster.kill(member);
         cluster.set_flag(member, "--listen-peer-urls", url);
         cluster.spawn(member);
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
         etcdctl.ok(&["put", "moved", url]);
     }
     // Two are a majority only if they reach each other.
     cluster.kill(0);
-    cluster.serving(1).await;
+    cluster.wait_until_serving(1).await;
     Etcdctl::member(&cluster, 2).ok(&["put", "moved", "all"]);
 }
 
 #[tokio::test]
 async fn a_certificate_is_a_login() {
-    let secure = Secure::start(1).await;
+    let secure = TlsCluster::start(1).await;
     for line in [
         "user add root --no-password",
         "role add root",

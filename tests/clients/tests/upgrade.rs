@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{LockOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
-use holdfast_client_tests::holders::{Crowd, HEX_METHODS};
+use holdfast_client_tests::holders::{HEX_METHODS, LockClients};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
@@ -38,7 +38,7 @@ const NAMES: usize = 4;
 const COMMANDS: usize = 2;
 
 /// The timeout of a command that does not wait for a lock.
-const COMMAND: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Which member is replaced next.
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +62,7 @@ async fn released_cluster(size: usize) -> Cluster {
 /// Whether members hold the cluster version, from their next start on.
 fn hold_version(cluster: &mut Cluster, holds: bool) {
     for member in 0..cluster.size() {
-        cluster.introduce(member, vec![(HOLD_VERSION.to_owned(), holds.to_string())]);
+        cluster.set_environment(member, vec![(HOLD_VERSION.to_owned(), holds.to_string())]);
     }
 }
 
@@ -74,7 +74,7 @@ async fn replace_next(
     order: Order,
     program: &Path,
 ) -> (usize, bool, Instant) {
-    cluster.may_live(Duration::from_secs(120));
+    cluster.extend_deadline(Duration::from_secs(120));
     let leader = cluster.leader().await;
     let wanted = |member: &&usize| match order {
         Order::LeaderFirst => **member == leader,
@@ -100,7 +100,7 @@ async fn version(cluster: &Cluster) -> Finished {
 }
 
 /// Waits until all members show a later cluster version than `before`.
-async fn version_rises(cluster: &Cluster, before: f64) {
+async fn wait_for_version_above(cluster: &Cluster, before: f64) {
     for member in 0..cluster.size() {
         eventually(SOON, "the cluster version rises", || async {
             let version = cluster.metric(member, CLUSTER_VERSION).await;
@@ -111,12 +111,12 @@ async fn version_rises(cluster: &Cluster, before: f64) {
 }
 
 /// Once the cluster version has risen, the earlier program refuses the data without affecting other members.
-async fn refuses_the_earlier(cluster: &mut Cluster, earlier: &Path) {
+async fn assert_downgrade_is_refused(cluster: &mut Cluster, earlier: &Path) {
     let later = cluster.program(0).to_owned();
     assert_eq!(cluster.terminate(0, SOON).await, Exit::Code(0));
     cluster.set_program(0, earlier);
     cluster.spawn(0);
-    assert!(!cluster.serves_or_ends(0).await, "the earlier program serves data of a later one");
+    assert!(!cluster.serves_or_exits(0).await, "the earlier program serves data of a later one");
     cluster.set_program(0, &later);
     cluster.restart(0).await;
     check_agreement(cluster).await;
@@ -129,7 +129,7 @@ async fn check_agreement(cluster: &mut Cluster) {
     let mut hashes = HashSet::new();
     for member in 0..cluster.size() {
         // After a linearizable read it has applied the put.
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
         let hash = cluster.client(member).await.hash_kv(revision).await.expect("a hash");
         hashes.insert((hash.hash(), hash.compact_version()));
     }
@@ -155,8 +155,8 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
     let mut waits = LockCommand::start(program(), cluster, &["lock", "upgrade"]);
     let mut load = Load::start(cluster);
     load.probe(cluster, &[0, 1, 2]).await;
-    let mut crowd = Crowd::start(cluster, CLIENTS, NAMES, HEX_METHODS, seed);
-    crowd.add_commands(cluster, holder, COMMANDS);
+    let mut lock_clients = LockClients::start(cluster, CLIENTS, NAMES, HEX_METHODS, seed);
+    lock_clients.add_commands(cluster, holder, COMMANDS);
 
     let (mut replaced, mut grants) = (Vec::new(), 0);
     for (number, pass) in passes.iter().enumerate() {
@@ -165,12 +165,12 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
         let mut left: HashSet<usize> = (0..cluster.size()).collect();
         while !left.is_empty() {
             grants += GRANTS;
-            crowd.grants(grants).await;
-            load.flows(WRITES).await;
+            lock_clients.wait_for_grants(grants).await;
+            load.wait_for_writes(WRITES).await;
             let (member, led, began) =
                 replace_next(cluster, &mut left, pass.order, pass.program).await;
             replaced.push((began, Instant::now()));
-            load.flows(WRITES).await;
+            load.wait_for_writes(WRITES).await;
             let pause = load.longest_gap(&cluster.others(member), began);
             let role = if led { "leader" } else { "follower" };
             report(&format!(
@@ -178,12 +178,12 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
             ));
         }
         if !pass.holds {
-            version_rises(cluster, before).await;
-            load.flows(WRITES).await;
+            wait_for_version_above(cluster, before).await;
+            load.wait_for_writes(WRITES).await;
         }
     }
 
-    assert!(waits.runs(), "the waiter gave up");
+    assert!(waits.is_running(), "the waiter gave up");
     assert_eq!(block_in_place(|| holds.release()), Some(0), "the lock was lost");
     let (_, second) = block_in_place(|| waits.granted()).expect("the lock, in its turn");
     assert!(second > first, "token {second} after {first}");
@@ -191,7 +191,7 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
 
     let summary = load.finish(cluster).await;
     report(&format!("{summary:?}"));
-    let history = crowd.finish(cluster, replaced).await;
+    let history = lock_clients.finish(cluster, replaced).await;
     let (summary, broken) = history.check();
     assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
     assert!(
@@ -222,7 +222,7 @@ async fn writes_and_locks_continue_while_members_change_to_the_next_release_and_
         return;
     }
     let mut cluster = Cluster::start(3).await;
-    version_rises(&cluster, 0.0).await;
+    wait_for_version_above(&cluster, 0.0).await;
     let passes = [
         Pass { program: next_release(), order: Order::LeaderLast, holds: true },
         Pass { program: program(), order: Order::LeaderFirst, holds: true },
@@ -236,7 +236,7 @@ async fn writes_and_locks_continue_while_members_change_to_the_next_release_and_
         })
         .await;
     }
-    refuses_the_earlier(&mut cluster, program()).await;
+    assert_downgrade_is_refused(&mut cluster, program()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -250,21 +250,21 @@ async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
     let watchers = Watchers::start(&cluster, seed);
     let mut left: HashSet<usize> = (0..5).collect();
     while !left.is_empty() {
-        watchers.flows(REVISIONS).await;
+        watchers.wait_for_revisions(REVISIONS).await;
         replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
     }
-    version_rises(&cluster, 0.0).await;
-    watchers.flows(REVISIONS).await;
+    wait_for_version_above(&cluster, 0.0).await;
+    watchers.wait_for_revisions(REVISIONS).await;
     let reported = watchers.stop().await;
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
     report(&format!("{} revisions, {summary:?}", reported.last));
     check_agreement(&mut cluster).await;
-    refuses_the_earlier(&mut cluster, released()).await;
+    assert_downgrade_is_refused(&mut cluster, released()).await;
 }
 
 async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
     let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
-    run_program_to_end(program, cluster.dir(), &arguments, COMMAND).await.expect("it ends")
+    run_program_to_end(program, cluster.dir(), &arguments, COMMAND_TIMEOUT).await.expect("it ends")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -31,10 +31,10 @@ async fn watches_keep_all_nine_guarantees_while_members_die() {
     let start = Instant::now();
     let watchers = Watchers::start(&cluster, seed);
     for _ in 0..rounds {
-        cluster.may_live(Duration::from_secs(120));
+        cluster.extend_deadline(Duration::from_secs(120));
         faults(&mut cluster, &watchers).await;
     }
-    watchers.flows(REVISIONS_PER_FAULT).await;
+    watchers.wait_for_revisions(REVISIONS_PER_FAULT).await;
     let recorded = watchers.stop().await;
     let total = recorded.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
     let (last, compacted, caught_up) = (recorded.last, recorded.compacted, recorded.caught_up);
@@ -53,17 +53,17 @@ async fn watches_keep_all_nine_guarantees_while_members_die() {
 /// Kills a follower, kills the leader, and stops the leader gracefully; restarts each.
 async fn faults(cluster: &mut Cluster, watchers: &Watchers) {
     for leads in [false, true] {
-        watchers.flows(REVISIONS_PER_FAULT).await;
+        watchers.wait_for_revisions(REVISIONS_PER_FAULT).await;
         let leader = cluster.leader().await;
         let victim = if leads { leader } else { cluster.others(leader)[0] };
         cluster.kill(victim);
-        watchers.flows(REVISIONS_PER_FAULT).await;
+        watchers.wait_for_revisions(REVISIONS_PER_FAULT).await;
         cluster.restart(victim).await;
     }
-    watchers.flows(REVISIONS_PER_FAULT).await;
+    watchers.wait_for_revisions(REVISIONS_PER_FAULT).await;
     let leader = cluster.leader().await;
     cluster.terminate(leader, SOON).await;
-    watchers.flows(REVISIONS_PER_FAULT).await;
+    watchers.wait_for_revisions(REVISIONS_PER_FAULT).await;
     assert_ne!(cluster.leader().await, leader, "the leader did not change");
     cluster.restart(leader).await;
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use etcd_client::{GetOptions, PutOptions};
-use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, refused, silent};
+use holdfast_client_tests::check::{AFTER_ELECTION, SOON, assert_pending, eventually, refused};
 use holdfast_client_tests::raw::{
     self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest,
 };
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// etcd gives a call up after five seconds and two election timeouts.
-const GIVEN_UP: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -66,7 +66,7 @@ async fn end_of<A>(mut stream: Streaming<A>) -> Status {
 }
 
 #[tokio::test]
-async fn what_needs_no_quorum_is_answered_and_the_rest_is_given_up() {
+async fn local_reads_succeed_and_other_calls_time_out() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0).await;
     client.put("a", "1", None).await.expect("a put");
@@ -81,11 +81,11 @@ async fn what_needs_no_quorum_is_answered_and_the_rest_is_given_up() {
     assert_eq!(status.errors(), ["etcdserver: no leader"]);
 
     let (mut putting, mut reading) = (client.clone(), client.clone());
-    silent(Duration::from_secs(1), "nobody can agree", putting.put("a", "2", None)).await;
+    assert_pending(Duration::from_secs(1), "nobody can agree", putting.put("a", "2", None)).await;
     let put = putting.put("a", "2", Some(PutOptions::new().with_prev_key()));
     let range = reading.get("a", None);
     let both = async { tokio::join!(put, range) };
-    let (put, range) = within(GIVEN_UP, "the server gives up", both).await;
+    let (put, range) = within(REQUEST_TIMEOUT, "the server gives up", both).await;
     refused(put, Code::DeadlineExceeded, "context deadline exceeded");
     refused(range, Code::Unavailable, "etcdserver: request timed out");
 }
@@ -131,8 +131,8 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     client.campaign("e", "me", lease).await.expect("elected");
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let requiring = Streams::begin(&channel, lease, true).await;
-    let mut patient = Streams::begin(&channel, lease, false).await;
-    within(SOON, "the leader", patient.observe.message()).await.expect("somebody leads");
+    let mut not_requiring = Streams::begin(&channel, lease, false).await;
+    within(SOON, "the leader", not_requiring.observe.message()).await.expect("somebody leads");
     lose_the_quorum(&mut cluster).await;
 
     for end in [
@@ -142,9 +142,11 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     ] {
         no_leader::<()>(Err(end));
     }
-    let both = async { tokio::join!(patient.watch.message(), patient.observe.message()) };
-    silent(Duration::from_secs(2), "they asked for no leader", both).await;
-    silent(Duration::from_secs(1), "nothing was asked", patient.keep_alive.message()).await;
+    let both =
+        async { tokio::join!(not_requiring.watch.message(), not_requiring.observe.message()) };
+    assert_pending(Duration::from_secs(2), "they asked for no leader", both).await;
+    assert_pending(Duration::from_secs(1), "nothing was asked", not_requiring.keep_alive.message())
+        .await;
 
     // New calls fail at once.
     let put = PutRequest { key: "a".into(), value: "1".into(), lease: 0 };

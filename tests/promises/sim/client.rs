@@ -34,7 +34,7 @@ impl Client {
         Client { name, rng, record, members, member, channel: None, calls: 0 }
     }
 
-    pub fn is_over(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.record.stopping.get()
     }
 
@@ -49,7 +49,7 @@ impl Client {
     }
 
     pub fn switch_to_any(&mut self) {
-        let voters = self.members + usize::from(self.record.spare_votes.get());
+        let voters = self.members + usize::from(self.record.extra_is_voter.get());
         let member = self.rng.random_range(0..voters);
         self.switch_to(member);
     }

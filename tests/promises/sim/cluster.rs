@@ -23,10 +23,10 @@ use turmoil::Sim;
 
 use crate::agreement::{self, FinalState};
 use crate::client::{self, Client};
-use crate::faults::{End, Fault, TimedFault};
-use crate::member::{self, Shape, Start};
+use crate::extra_member::ExtraMember;
+use crate::faults::{CrashKind, Fault, TimedFault};
+use crate::member::{self, ClusterSetup, StartConfig};
 use crate::record::Record;
-use crate::spare::Spare;
 use crate::timeline::SOON;
 use crate::{determinism, workloads};
 
@@ -34,7 +34,7 @@ use crate::{determinism, workloads};
 pub const LATENCY: Duration = Duration::from_millis(3);
 const TICK: Duration = Duration::from_millis(2);
 /// The maximum time to sync a batch of the log.
-const SYNC: Duration = Duration::from_millis(40);
+const MAX_SYNC_TIME: Duration = Duration::from_millis(40);
 /// All members must serve within this time after the last fault has healed.
 const CONVERGENCE: Duration = Duration::from_secs(10);
 /// The same limit for a new cluster.
@@ -48,25 +48,25 @@ const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// and the log is purged.
 const LOG_SLACK_BYTES: u64 = 1 << 20;
 /// The idle time at the end of a run. It lets the longest abandoned lease expire and every waiter have its turn.
-const REST: Duration = Duration::from_secs(8);
+const FINAL_IDLE: Duration = Duration::from_secs(8);
 
 pub struct Cluster {
     pub record: Rc<Record>,
     /// The member that joins later. Its start parameters follow those of the founders.
-    pub spare: Spare,
-    shape: Shape,
-    starts: Rc<RefCell<Vec<Start>>>,
+    pub extra: ExtraMember,
+    setup: ClusterSetup,
+    starts: Rc<RefCell<Vec<StartConfig>>>,
 }
 
 impl Cluster {
     /// The number of founders.
     pub fn members(&self) -> usize {
-        self.shape.members
+        self.setup.members
     }
 
-    /// The founders, and the spare member while it votes.
+    /// The founders, and the extra member while it votes.
     fn voters(&self) -> usize {
-        self.members() + usize::from(self.record.spare_votes.get())
+        self.members() + usize::from(self.record.extra_is_voter.get())
     }
 
     pub fn disk(&self, member: usize) -> MemVfs {
@@ -74,7 +74,7 @@ impl Cluster {
     }
 
     /// The links that lie between `members` and the others.
-    pub fn across(&self, members: &[usize]) -> Vec<(IpAddr, IpAddr)> {
+    pub fn links_across(&self, members: &[usize]) -> Vec<(IpAddr, IpAddr)> {
         let others = (0..=self.members()).filter(|other| !members.contains(other));
         let others: Vec<usize> = others.collect();
         let pairs = members.iter().flat_map(|a| others.iter().map(move |b| (*a, *b)));
@@ -83,7 +83,7 @@ impl Cluster {
 
     /// Checks that no log exceeds the size that may be retained for lagging members.
     fn check_logs(&self) -> Result<(), String> {
-        let Sizes { log_held_bytes, log_segment_bytes, .. } = self.shape.sizes;
+        let Sizes { log_held_bytes, log_segment_bytes, .. } = self.setup.sizes;
         let limit = log_held_bytes + 2 * log_segment_bytes + LOG_SLACK_BYTES;
         for start in self.starts.borrow().iter() {
             let length = start.disk.size_of(Path::new("/data/log"));
@@ -100,45 +100,45 @@ impl Cluster {
     /// Injects a disk failure, after which the member is allowed to exit.
     pub fn fail_disk(&self, member: usize, how: impl FnOnce(&MemVfs)) {
         let start = &mut self.starts.borrow_mut()[member];
-        start.fails = true;
+        start.disk_fails = true;
         how(&start.disk);
     }
 
     /// Shifts the member's wall clock.
     pub fn jump(&self, member: usize, by_ms: i64) {
         let wall_ms = &self.starts.borrow()[member].wall_ms;
-        let there = wall_ms.load(Ordering::Relaxed);
-        wall_ms.store(there.saturating_add_signed(by_ms), Ordering::Relaxed);
+        let current_ms = wall_ms.load(Ordering::Relaxed);
+        wall_ms.store(current_ms.saturating_add_signed(by_ms), Ordering::Relaxed);
     }
 
-    /// Starts or stops the spare member as the workload wants. It starts with an empty disk.
-    fn turn_spare(&self, sim: &mut Sim<'_>, runs: bool) {
-        let number = self.spare.number();
-        self.crash(sim, &[number], End::Kill);
+    /// Starts or stops the extra member as the workload wants. It starts with an empty disk.
+    fn set_extra_running(&self, sim: &mut Sim<'_>, runs: bool) {
+        let number = self.extra.number();
+        self.crash(sim, &[number], CrashKind::Kill);
         if runs {
             let disk = MemVfs::default();
-            disk.simulate_time(self.starts.borrow()[number].entropy, SYNC / 2);
+            disk.simulate_time(self.starts.borrow()[number].entropy, MAX_SYNC_TIME / 2);
             self.starts.borrow_mut()[number].disk = disk;
             sim.bounce(member::address(number));
         }
     }
 
     /// Crashes the members and prepares their disks for the restart.
-    pub fn crash(&self, sim: &mut Sim<'_>, members: &[usize], end: End) {
+    pub fn crash(&self, sim: &mut Sim<'_>, members: &[usize], end: CrashKind) {
         for member in members {
             let start = &mut self.starts.borrow_mut()[*member];
             // Copy the disk first, so that the dying process cannot change it.
             start.disk = match end {
-                End::PowerCut(survival) | End::TornWrite { survival, .. } => {
+                CrashKind::PowerCut(survival) | CrashKind::TornWrite { survival, .. } => {
                     let survival = match survival {
                         Survival::Some(seed) => Survival::Some(seed ^ *member as u64),
                         other => other,
                     };
                     start.disk.after_power_cut(survival)
                 }
-                End::Kill => start.disk.after_kill(),
+                CrashKind::Kill => start.disk.after_kill(),
             };
-            start.fails = false;
+            start.disk_fails = false;
             start.entropy = start.entropy.wrapping_add(1);
         }
         for member in members {
@@ -180,16 +180,20 @@ pub fn run(seed: u64) -> Outcome {
     let mut sim = simulator(rng.random(), TICK).build();
     let record = Rc::new(Record::default());
     // With a short log, lagging members need snapshots.
-    let often = rng.random_ratio(2, 3);
-    let mut shape = Shape {
+    let short_log = rng.random_ratio(2, 3);
+    let mut setup = ClusterSetup {
         members: if rng.random_ratio(1, 6) { 5 } else { 3 },
         strict: rng.random_ratio(1, 4),
-        snapshot_count: if often { rng.random_range(5..40) } else { rng.random_range(40..400) },
+        snapshot_count: if short_log { rng.random_range(5..40) } else { rng.random_range(40..400) },
         sizes: Sizes {
-            entries_kept: if often { rng.random_range(0..10) } else { rng.random_range(0..100) },
+            entries_kept: if short_log {
+                rng.random_range(0..10)
+            } else {
+                rng.random_range(0..100)
+            },
             purge_batch: rng.random_range(1..8),
             log_segment_bytes: rng.random_range(4..64) << 10,
-            log_segments_kept: if often { 2 } else { 1_000 },
+            log_segments_kept: if short_log { 2 } else { 1_000 },
             log_held_bytes: 0,
             purge_interval: Duration::from_millis(rng.random_range(20..200)),
             log_batch_bytes: rng.random_range(4..64) << 10,
@@ -197,29 +201,29 @@ pub fn run(seed: u64) -> Outcome {
             simulated_flush_bytes: rng.random_range(1..64) << 10,
         },
     };
-    let segments = shape.sizes.log_segments_kept + rng.random_range(3..8);
-    shape.sizes.log_held_bytes = segments * shape.sizes.log_segment_bytes;
-    record.note_at(Duration::ZERO, &format!("seed {seed}: {shape:?}"));
-    let starts = (0..=shape.members).map(|number| {
+    let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
+    setup.sizes.log_held_bytes = segments * setup.sizes.log_segment_bytes;
+    record.note_at(Duration::ZERO, &format!("seed {seed}: {setup:?}"));
+    let starts = (0..=setup.members).map(|number| {
         let disk = MemVfs::default();
-        disk.simulate_time(rng.random(), SYNC.mul_f64(rng.random()));
+        disk.simulate_time(rng.random(), MAX_SYNC_TIME.mul_f64(rng.random()));
         let drift_ppm = rng.random_range(-200..200);
         let wall_ms = Arc::new(AtomicU64::new(1_000_000 + rng.random_range(0..10_000_000)));
-        Start { number, entropy: rng.random(), drift_ppm, wall_ms, disk, fails: false }
+        StartConfig { number, entropy: rng.random(), drift_ppm, wall_ms, disk, disk_fails: false }
     });
     let starts = Rc::new(RefCell::new(starts.collect::<Vec<_>>()));
-    let spare = Spare::new(shape.members);
-    for number in 0..=shape.members {
-        let (shape, starts, record) = (shape.clone(), starts.clone(), record.clone());
-        let spare = (number == shape.members).then(|| spare.clone());
+    let extra = ExtraMember::new(setup.members);
+    for number in 0..=setup.members {
+        let (setup, starts, record) = (setup.clone(), starts.clone(), record.clone());
+        let extra = (number == setup.members).then(|| extra.clone());
         sim.host(member::address(number), move || {
             let start = starts.borrow()[number].clone();
-            run_member(shape.clone(), start, starts.clone(), record.clone(), spare.clone())
+            run_member(setup.clone(), start, starts.clone(), record.clone(), extra.clone())
         });
     }
-    let cluster = Cluster { record, spare, shape, starts };
+    let cluster = Cluster { record, extra, setup, starts };
     let mut run = Run { cluster, rng, clients: 0, logs_seen: Cell::default() };
-    let end = run.through(&mut sim);
+    let end = run.execute(&mut sim);
     let mut violations = run.cluster.record.violations.borrow().clone();
     if let Err(error) = end {
         // If the run was aborted, an earlier violation may explain why.
@@ -232,28 +236,29 @@ pub fn run(seed: u64) -> Outcome {
 
 /// Runs one member process, which must not exit while its disk is healthy and it belongs to the cluster.
 async fn run_member(
-    shape: Shape,
-    start: Start,
-    starts: Rc<RefCell<Vec<Start>>>,
+    setup: ClusterSetup,
+    start: StartConfig,
+    starts: Rc<RefCell<Vec<StartConfig>>>,
     record: Rc<Record>,
-    spare: Option<Spare>,
+    extra: Option<ExtraMember>,
 ) -> turmoil::Result {
     let (number, disk) = (start.number, start.disk.clone());
-    if spare.as_ref().is_some_and(|spare| !spare.runs()) {
+    if extra.as_ref().is_some_and(|extra| !extra.runs()) {
         return Ok(());
     }
     record.note(&format!("m{number} starts"));
-    let mut reason = member::run(shape.clone(), start.clone()).await;
+    let mut reason = member::run(setup.clone(), start.clone()).await;
     // The members that it contacts may not have applied its addition yet.
-    while spare.is_some() && reason.starts_with(member::NOT_STARTED) {
+    while extra.is_some() && reason.starts_with(member::NOT_STARTED) {
         record.note(&format!("m{number} does not start: {reason}"));
         tokio::time::sleep(Duration::from_millis(300)).await;
-        reason = member::run(shape.clone(), start.clone()).await;
+        reason = member::run(setup.clone(), start.clone()).await;
     }
     record.note(&format!("m{number} ended: {reason}"));
     record.note_stop(number);
     let disk_is_gone = disk.list(Path::new("/data")).is_err();
-    let may_end = starts.borrow()[number].fails || (spare.is_some() && !record.spare_votes.get());
+    let may_end =
+        starts.borrow()[number].disk_fails || (extra.is_some() && !record.extra_is_voter.get());
     if !disk_is_gone && !may_end {
         record.violation(format!("m{number} gave up: {reason}"));
     }
@@ -261,14 +266,14 @@ async fn run_member(
 }
 
 impl Run {
-    fn through(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
+    fn execute(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         self.client(sim, "observer", observe);
         self.client(sim, "witness", workloads::witness);
-        self.all_serve(sim, "beginning", STARTUP)?;
+        self.wait_until_all_serve(sim, "beginning", STARTUP)?;
         for n in 0..3 {
             self.client(sim, &format!("kv{n}"), workloads::kv);
         }
-        self.client(sim, "reader", workloads::read_around);
+        self.client(sim, "reader", workloads::reads);
         let kinds = self.rng.random_range(1..64);
         if kinds & 1 != 0 {
             for n in 0..3 {
@@ -294,8 +299,8 @@ impl Run {
             self.client(sim, "elections", workloads::observers);
         }
         if kinds & 16 != 0 {
-            let spare = self.cluster.spare.clone();
-            self.client(sim, "changer", |client| workloads::change_members(client, spare));
+            let extra = self.cluster.extra.clone();
+            self.client(sim, "changer", |client| workloads::change_members(client, extra));
             self.client(sim, "members", workloads::list_members);
         }
         if kinds & 32 != 0 {
@@ -305,29 +310,30 @@ impl Run {
         }
         for _ in 0..self.rng.random_range(FAULTS_PER_RUN) {
             let calm = self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));
-            self.pass(sim, calm)?;
+            self.advance(sim, calm)?;
             let injected = TimedFault::draw(&mut self.rng, &self.cluster);
             let (elapsed, record) = (sim.elapsed(), &self.cluster.record);
-            record.note_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.lasts));
+            record.note_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.duration));
             // A jump of the wall clock excuses no delay.
             if !matches!(injected.fault, Fault::ClockJump { .. }) {
-                let recovered = elapsed + injected.lasts + CONVERGENCE;
+                let recovered = elapsed + injected.duration + CONVERGENCE;
                 record.faults.borrow_mut().push((elapsed, recovered));
             }
             if matches!(injected.fault, Fault::SlowDisk { .. }) {
                 for _ in 0..BULK_CLIENTS {
-                    let (name, until) = (format!("bulk{}", self.clients), elapsed + injected.lasts);
+                    let (name, until) =
+                        (format!("bulk{}", self.clients), elapsed + injected.duration);
                     self.client(sim, &name, move |client| workloads::bulk(client, until));
                 }
             }
             injected.begin(sim, &self.cluster);
-            self.pass(sim, injected.lasts)?;
+            self.advance(sim, injected.duration)?;
             injected.end(sim, &self.cluster);
             self.cluster.record.note_at(sim.elapsed(), "healed");
         }
         self.cluster.record.faults_over.set(true);
-        self.all_serve(sim, "healed", CONVERGENCE)?;
-        self.pass(sim, SOON)?;
+        self.wait_until_all_serve(sim, "healed", CONVERGENCE)?;
+        self.advance(sim, SOON)?;
         // All members have served, so all faults are over.
         let (now, record) = (sim.elapsed(), &self.cluster.record);
         for (_, recovered) in record.faults.borrow_mut().iter_mut() {
@@ -357,8 +363,8 @@ impl Run {
     fn step(&self, sim: &mut Sim<'_>) -> Result<(), String> {
         determinism::set_time(sim.elapsed());
         sim.step().map_err(|error| error.to_string())?;
-        if let Some(runs) = self.cluster.spare.take_turn() {
-            self.cluster.turn_spare(sim, runs);
+        if let Some(runs) = self.cluster.extra.take_request() {
+            self.cluster.set_extra_running(sim, runs);
         }
         if sim.elapsed() >= self.logs_seen.get() + LOG_CHECK_INTERVAL {
             self.logs_seen.set(sim.elapsed());
@@ -370,7 +376,7 @@ impl Run {
         }
     }
 
-    fn pass(&self, sim: &mut Sim<'_>, time: Duration) -> Result<(), String> {
+    fn advance(&self, sim: &mut Sim<'_>, time: Duration) -> Result<(), String> {
         let until = sim.elapsed() + time;
         while sim.elapsed() < until {
             self.step(sim)?;
@@ -396,7 +402,12 @@ impl Run {
     }
 
     /// Waits until each member has accepted a write, and granted a free lock and a free leadership.
-    fn all_serve(&mut self, sim: &mut Sim<'_>, when: &str, limit: Duration) -> Result<(), String> {
+    fn wait_until_all_serve(
+        &mut self,
+        sim: &mut Sim<'_>,
+        when: &str,
+        limit: Duration,
+    ) -> Result<(), String> {
         let members = self.cluster.voters();
         let served = Rc::new(Cell::new(0));
         for member in 0..members {
@@ -417,7 +428,7 @@ impl Run {
                     // Errors are retried, but a call that hangs exceeds the limit.
                     if matches!(put, Response::Done { .. })
                         && workloads::take_free_lock(&mut client).await
-                        && workloads::lead_alone(&mut client).await
+                        && workloads::win_free_election(&mut client).await
                     {
                         served.set(served.get() + 1);
                         return;
@@ -431,7 +442,7 @@ impl Run {
 
     /// Collects the final state of all members and checks the run.
     fn finish(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
-        self.pass(sim, REST)?;
+        self.advance(sim, FINAL_IDLE)?;
         let last = Rc::new(RefCell::new(0));
         let found = last.clone();
         self.client(sim, "last", move |mut client| async move {
@@ -480,7 +491,7 @@ impl Run {
 /// Tracks the current Raft leader.
 async fn observe(mut client: Client) {
     let mut ids = Vec::new();
-    while !client.is_over() {
+    while !client.is_stopping() {
         client.switch_to_any();
         let member = client.member();
         let mut maintenance = MaintenanceClient::new(client.channel());

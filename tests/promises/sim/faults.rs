@@ -13,14 +13,15 @@ use turmoil::Sim;
 use crate::cluster::Cluster;
 use crate::member;
 
-const SHORTEST: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_millis(5_000);
+const MIN_DURATION: Duration = Duration::from_millis(100);
+const MAX_DURATION: Duration = Duration::from_millis(5_000);
 /// Too short for an election, but long enough to lose messages in flight.
-const MOMENT: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(400);
+const BRIEF_PARTITION: std::ops::Range<Duration> =
+    Duration::from_millis(20)..Duration::from_millis(400);
 
 /// Free space, from so little that a member refuses all writes to enough. A member writes less than the minimum
 /// between two checks of its disk.
-const ROOM: std::ops::Range<u64> = (4 << 20)..(320 << 20);
+const FREE_BYTES: std::ops::Range<u64> = (4 << 20)..(320 << 20);
 /// The bytes per second of a slow disk, and the duration of the fault.
 const SLOW_RATE: std::ops::Range<u64> = (20 << 10)..(60 << 10);
 const SLOW_FOR: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(9);
@@ -30,7 +31,7 @@ const OPERATIONS: [Operation; 5] =
 
 /// How a process ends.
 #[derive(Debug, Clone, Copy)]
-pub enum End {
+pub enum CrashKind {
     /// Some or all unsynced data is lost.
     PowerCut(Survival),
     /// All written data survives.
@@ -42,14 +43,14 @@ pub enum End {
 #[derive(Debug, Clone)]
 pub enum Fault {
     /// These members crash and restart.
-    Crash(Vec<usize>, End),
+    Crash(Vec<usize>, CrashKind),
     /// These members are cut off from the others, and messages in flight are lost.
     Partition(Vec<usize>),
     /// A brief partition: connections break, but the leader stays.
-    Glitch(usize),
-    /// The member can send but not receive; `Mute` is the reverse.
-    Deaf(usize),
-    Mute(usize),
+    BriefPartition(usize),
+    /// The member can send but not receive; `DropOutbound` is the reverse.
+    DropInbound(usize),
+    DropOutbound(usize),
     /// Messages between these members and the others are delayed until the fault ends.
     Hold(Vec<usize>),
     /// Raises the maximum network latency.
@@ -78,12 +79,12 @@ pub enum Fault {
 /// A fault and its duration.
 pub struct TimedFault {
     pub fault: Fault,
-    pub lasts: Duration,
+    pub duration: Duration,
 }
 
 impl TimedFault {
     pub fn draw(rng: &mut StdRng, cluster: &Cluster) -> TimedFault {
-        let mut lasts = rng.random_range(SHORTEST..LONGEST);
+        let mut duration = rng.random_range(MIN_DURATION..MAX_DURATION);
         let members = cluster.members();
         let minority = (members - 1) / 2;
         let one = match cluster.record.leader.get() {
@@ -101,32 +102,32 @@ impl TimedFault {
             0 => Survival::Nothing,
             _ => Survival::Some(seed),
         };
-        if cluster.record.spare_votes.get() && rng.random_ratio(1, 6) {
-            let end = if rng.random() { End::Kill } else { End::PowerCut(survival) };
-            return TimedFault { fault: Fault::Crash(vec![cluster.spare.number()], end), lasts };
+        if cluster.record.extra_is_voter.get() && rng.random_ratio(1, 6) {
+            let end = if rng.random() { CrashKind::Kill } else { CrashKind::PowerCut(survival) };
+            return TimedFault { fault: Fault::Crash(vec![cluster.extra.number()], end), duration };
         }
         let fault = match rng.random_range(0..20) {
-            0 => Fault::Crash(vec![one], End::Kill),
-            1 => Fault::Crash(several, End::PowerCut(survival)),
+            0 => Fault::Crash(vec![one], CrashKind::Kill),
+            1 => Fault::Crash(several, CrashKind::PowerCut(survival)),
             torn @ (2 | 3) => {
                 let operations = rng.random_range(0..12);
                 let members = if torn == 2 { vec![one] } else { all };
-                Fault::Crash(members, End::TornWrite { operations, survival })
+                Fault::Crash(members, CrashKind::TornWrite { operations, survival })
             }
-            4 => Fault::Crash((0..members).collect(), End::PowerCut(survival)),
-            5 => Fault::Crash((0..members).collect(), End::Kill),
+            4 => Fault::Crash((0..members).collect(), CrashKind::PowerCut(survival)),
+            5 => Fault::Crash((0..members).collect(), CrashKind::Kill),
             6 | 7 => Fault::Partition(several),
-            8 => Fault::Deaf(one),
-            9 => Fault::Mute(one),
+            8 => Fault::DropInbound(one),
+            9 => Fault::DropOutbound(one),
             10 => Fault::Hold(several),
             11..14 => {
-                lasts = rng.random_range(MOMENT);
-                Fault::Glitch(one)
+                duration = rng.random_range(BRIEF_PARTITION);
+                Fault::BriefPartition(one)
             }
             14 => {
                 Fault::Slow(rng.random_range(Duration::from_millis(20)..Duration::from_millis(400)))
             }
-            15 => Fault::FullDisk(one, rng.random_range(ROOM)),
+            15 => Fault::FullDisk(one, rng.random_range(FREE_BYTES)),
             16 | 17 => {
                 let operation = *OPERATIONS.choose(rng).expect("there are some");
                 Fault::DiskError {
@@ -137,7 +138,7 @@ impl TimedFault {
                 }
             }
             18 => {
-                lasts = rng.random_range(SLOW_FOR);
+                duration = rng.random_range(SLOW_FOR);
                 // A leader can commit without its own disk.
                 let leader = cluster.record.leader.get();
                 let member = (0..members).rfind(|member| Some(*member) != leader).unwrap_or(one);
@@ -145,39 +146,39 @@ impl TimedFault {
             }
             _ => Fault::ClockJump { member: one, by_ms: rng.random_range(-JUMP_MS..JUMP_MS) },
         };
-        TimedFault { fault, lasts }
+        TimedFault { fault, duration }
     }
 
     pub fn begin(&self, sim: &mut Sim<'_>, cluster: &Cluster) {
         match &self.fault {
-            Fault::Crash(members, End::TornWrite { operations, .. }) => {
+            Fault::Crash(members, CrashKind::TornWrite { operations, .. }) => {
                 members
                     .iter()
                     .for_each(|member| cluster.disk(*member).cut_power_after(*operations));
             }
             Fault::Crash(members, end) => cluster.crash(sim, members, *end),
             Fault::Partition(members) => {
-                for (a, b) in cluster.across(members) {
+                for (a, b) in cluster.links_across(members) {
                     sim.partition(a, b);
                 }
             }
-            Fault::Glitch(member) => {
-                for (a, b) in cluster.across(&[*member]) {
+            Fault::BriefPartition(member) => {
+                for (a, b) in cluster.links_across(&[*member]) {
                     sim.partition(a, b);
                 }
             }
-            Fault::Deaf(member) => {
-                for (a, b) in cluster.across(&[*member]) {
+            Fault::DropInbound(member) => {
+                for (a, b) in cluster.links_across(&[*member]) {
                     sim.partition_oneway(b, a);
                 }
             }
-            Fault::Mute(member) => {
-                for (a, b) in cluster.across(&[*member]) {
+            Fault::DropOutbound(member) => {
+                for (a, b) in cluster.links_across(&[*member]) {
                     sim.partition_oneway(a, b);
                 }
             }
             Fault::Hold(members) => {
-                for (a, b) in cluster.across(members) {
+                for (a, b) in cluster.links_across(members) {
                     sim.hold(a, b);
                 }
             }
@@ -196,7 +197,7 @@ impl TimedFault {
     pub fn end(&self, sim: &mut Sim<'_>, cluster: &Cluster) {
         match &self.fault {
             Fault::Crash(members, end) => {
-                if let End::TornWrite { .. } = end {
+                if let CrashKind::TornWrite { .. } = end {
                     cluster.crash(sim, members, *end);
                 }
                 for member in members {
@@ -204,11 +205,13 @@ impl TimedFault {
                 }
             }
             Fault::Partition(members) => repair(sim, cluster, members),
-            Fault::Glitch(member) | Fault::Deaf(member) | Fault::Mute(member) => {
+            Fault::BriefPartition(member)
+            | Fault::DropInbound(member)
+            | Fault::DropOutbound(member) => {
                 repair(sim, cluster, &[*member]);
             }
             Fault::Hold(members) => {
-                for (a, b) in cluster.across(members) {
+                for (a, b) in cluster.links_across(members) {
                     sim.release(a, b);
                 }
             }
@@ -216,7 +219,7 @@ impl TimedFault {
             Fault::SlowDisk { member, .. } => cluster.disk(*member).limit_rate(None),
             Fault::FullDisk(member, _) => cluster.disk(*member).set_capacity(u64::MAX),
             Fault::DiskError { member, survival, .. } => {
-                cluster.crash(sim, &[*member], End::PowerCut(*survival));
+                cluster.crash(sim, &[*member], CrashKind::PowerCut(*survival));
                 sim.bounce(member::address(*member));
             }
             // The clock keeps its offset.
@@ -226,7 +229,7 @@ impl TimedFault {
 }
 
 fn repair(sim: &Sim<'_>, cluster: &Cluster, members: &[usize]) {
-    for (a, b) in cluster.across(members) {
+    for (a, b) in cluster.links_across(members) {
         sim.repair(a, b);
         sim.repair_oneway(a, b);
         sim.repair_oneway(b, a);

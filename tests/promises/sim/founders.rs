@@ -27,31 +27,31 @@ use turmoil::Sim;
 
 use crate::client::{self, connect};
 use crate::cluster::{Outcome, simulator};
-use crate::member::{self, Shape, Start};
+use crate::member::{self, ClusterSetup, StartConfig};
 use crate::record::Record;
 use crate::{determinism, workloads};
 
 /// A coarse tick suffices for a scenario that takes minutes.
 const TICK: Duration = Duration::from_millis(20);
-const SYNC: Duration = Duration::from_millis(10);
+const MAX_SYNC_TIME: Duration = Duration::from_millis(10);
 /// How long founders without data wait for the others, by default.
-const WAIT: Duration = Duration::from_secs(300);
+const FOUNDER_WAIT: Duration = Duration::from_secs(300);
 /// The maximum spread between machines that boot together.
-const BOOT: Duration = Duration::from_secs(240);
+const BOOT_SPREAD: Duration = Duration::from_secs(240);
 /// A cluster that can serve does so within this time.
-const SERVES: Duration = Duration::from_secs(20);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(20);
 const WRITES: usize = 12;
 /// The last writes are not checked: a member that restarts alone cannot determine that they are committed.
-const UNSURE: usize = 3;
+const UNCHECKED_WRITES: usize = 3;
 const DEADLINE: Duration = Duration::from_secs(1);
 
 /// One member's machine.
 #[derive(Clone)]
 struct Machine {
-    start: Start,
+    start: StartConfig,
     boots_at: Duration,
     /// The member belongs to the cluster but has an empty disk.
-    is_lost: bool,
+    lost_disk: bool,
 }
 
 /// Each key that was written, and when that was acknowledged.
@@ -68,31 +68,32 @@ pub fn run(seed: u64) -> Outcome {
     let mut rng = StdRng::seed_from_u64(seed);
     let builder = simulator(rng.random(), TICK);
     let members = if rng.random_ratio(1, 4) { 5 } else { 3 };
-    let shape = Shape { members, strict: true, snapshot_count: 10_000, sizes: Sizes::default() };
+    let setup =
+        ClusterSetup { members, strict: true, snapshot_count: 10_000, sizes: Sizes::default() };
     let machines = (0..members).map(|number| Machine {
-        start: Start {
+        start: StartConfig {
             number,
             entropy: rng.random(),
             drift_ppm: 0,
             wall_ms: Arc::new(AtomicU64::new(1_000_000)),
             disk: disk(rng.random()),
-            fails: false,
+            disk_fails: false,
         },
-        boots_at: rng.random_range(Duration::ZERO..BOOT),
-        is_lost: false,
+        boots_at: rng.random_range(Duration::ZERO..BOOT_SPREAD),
+        lost_disk: false,
     });
     let machines = Rc::new(RefCell::new(machines.collect::<Vec<_>>()));
     let record = Rc::new(Record::default());
     let mut sim = builder.build();
     for number in 0..members {
-        let (shape, machines, record) = (shape.clone(), machines.clone(), record.clone());
+        let (setup, machines, record) = (setup.clone(), machines.clone(), record.clone());
         sim.host(member::address(number), move || {
             let machine = machines.borrow()[number].clone();
-            run_member(shape.clone(), machine, record.clone())
+            run_member(setup.clone(), machine, record.clone())
         });
     }
     let mut run = Run { sim, rng, record: record.clone(), machines };
-    let end = run.through();
+    let end = run.execute();
     let mut violations = record.violations.borrow().clone();
     violations.extend(end.err());
     Outcome { record, violations }
@@ -100,19 +101,19 @@ pub fn run(seed: u64) -> Outcome {
 
 fn disk(seed: u64) -> MemVfs {
     let disk = MemVfs::default();
-    disk.simulate_time(seed, SYNC);
+    disk.simulate_time(seed, MAX_SYNC_TIME);
     disk
 }
 
-async fn run_member(shape: Shape, machine: Machine, record: Rc<Record>) -> turmoil::Result {
-    let Machine { start, boots_at, is_lost } = machine;
+async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -> turmoil::Result {
+    let Machine { start, boots_at, lost_disk } = machine;
     let (number, disk) = (start.number, start.disk.clone());
     tokio::time::sleep(boots_at.saturating_sub(client::now())).await;
     record.note(&format!("m{number} boots"));
-    let reason = member::run(shape, start).await;
+    let reason = member::run(setup, start).await;
     record.note(&format!("m{number} ended: {reason}"));
     let is_disk_cut_off = disk.list(Path::new("/data")).is_err();
-    let may_end = is_lost && reason.contains("it has lost its data");
+    let may_end = lost_disk && reason.contains("it has lost its data");
     if !is_disk_cut_off && !may_end {
         record.violation(format!("m{number} gave up: {reason}"));
     }
@@ -120,24 +121,24 @@ async fn run_member(shape: Shape, machine: Machine, record: Rc<Record>) -> turmo
 }
 
 impl Run<'_> {
-    fn through(&mut self) -> Result<(), String> {
+    fn execute(&mut self) -> Result<(), String> {
         let members = self.machines.borrow().len();
         let old = self.write("old", Some(WRITES));
         let all_booted = self.last_boot();
-        self.pass_until(all_booted + SERVES)?;
+        self.advance_until(all_booted + SERVE_TIMEOUT)?;
         if old.borrow().len() < WRITES {
             return Err("the founders have all booted, and do not serve".to_owned());
         }
         if old.borrow()[0].1 < all_booted {
             return Err("a cluster began before all founders had booted".to_owned());
         }
-        old.borrow_mut().truncate(WRITES - UNSURE);
+        old.borrow_mut().truncate(WRITES - UNCHECKED_WRITES);
 
         let lost = self.cut_power(members);
         let (kept, majority) = (members - lost.len(), members / 2 + 1);
         let new = self.write("new", None);
-        let end = self.last_boot() + SERVES;
-        self.pass_until(end)?;
+        let end = self.last_boot() + SERVE_TIMEOUT;
+        self.advance_until(end)?;
 
         let have = self.read_all(members)?;
         for (number, keys) in have.iter().enumerate() {
@@ -146,8 +147,8 @@ impl Run<'_> {
                 (written.iter().filter(|(key, _)| keys.contains(key)).count(), written.len())
             };
             let ((old, all_old), (new, _)) = (has(&old), has(&new));
-            let is_lost = lost.contains(&number);
-            if !is_lost && old < all_old {
+            let lost_disk = lost.contains(&number);
+            if !lost_disk && old < all_old {
                 return Err(format!("m{number} has kept its disk and {old} of {all_old} writes"));
             }
             if old > 0 && new > 0 && kept < majority {
@@ -155,7 +156,7 @@ impl Run<'_> {
             }
         }
         let (has_begun, serves) = match new.borrow().last() {
-            Some((_, last)) => (true, *last + SERVES / 2 > end),
+            Some((_, last)) => (true, *last + SERVE_TIMEOUT / 2 > end),
             None => (false, false),
         };
         match self.may_bootstrap(&lost, majority) {
@@ -178,8 +179,8 @@ impl Run<'_> {
     /// with data boots at about the end of their wait.
     fn may_bootstrap(&self, lost: &[usize], majority: usize) -> Option<bool> {
         let machines = self.machines.borrow();
-        let boots = |is_lost| {
-            let chosen = machines.iter().filter(move |machine| machine.is_lost == is_lost);
+        let boots = |lost_disk| {
+            let chosen = machines.iter().filter(move |machine| machine.lost_disk == lost_disk);
             let mut boots: Vec<Duration> = chosen.map(|machine| machine.boots_at).collect();
             boots.sort_unstable();
             boots
@@ -188,10 +189,10 @@ impl Run<'_> {
         if lost.len() < majority {
             return Some(false);
         }
-        let waited = lost_boots[majority - 1] + WAIT;
-        if first_kept > waited + SERVES {
+        let waited = lost_boots[majority - 1] + FOUNDER_WAIT;
+        if first_kept > waited + SERVE_TIMEOUT {
             Some(true)
-        } else if first_kept + SERVES < waited {
+        } else if first_kept + SERVE_TIMEOUT < waited {
             Some(false)
         } else {
             None
@@ -208,18 +209,22 @@ impl Run<'_> {
         let is_apart = self.rng.random_ratio(1, 2);
         let now = self.sim.elapsed();
         for (number, machine) in self.machines.borrow_mut().iter_mut().enumerate() {
-            machine.is_lost = lost.contains(&number);
+            machine.lost_disk = lost.contains(&number);
             let start = &mut machine.start;
             start.entropy = start.entropy.wrapping_add(1);
             start.disk = start.disk.after_power_cut(Survival::Nothing);
-            if machine.is_lost {
+            if machine.lost_disk {
                 start.disk = disk(start.entropy);
             }
-            machine.boots_at = now + self.rng.random_range(Duration::ZERO..BOOT);
+            machine.boots_at = now + self.rng.random_range(Duration::ZERO..BOOT_SPREAD);
             if is_apart {
-                let later =
-                    if machine.is_lost { Duration::ZERO } else { WAIT + BOOT / 4 + 2 * SERVES };
-                machine.boots_at = now + later + self.rng.random_range(Duration::ZERO..BOOT / 4);
+                let later = if machine.lost_disk {
+                    Duration::ZERO
+                } else {
+                    FOUNDER_WAIT + BOOT_SPREAD / 4 + 2 * SERVE_TIMEOUT
+                };
+                machine.boots_at =
+                    now + later + self.rng.random_range(Duration::ZERO..BOOT_SPREAD / 4);
             }
         }
         self.record.note_at(now, &format!("power cut, disks of {lost:?} are gone"));
@@ -278,7 +283,7 @@ impl Run<'_> {
             }
             Ok(())
         });
-        self.pass_until(self.sim.elapsed() + 2 * DEADLINE * members as u32)?;
+        self.advance_until(self.sim.elapsed() + 2 * DEADLINE * members as u32)?;
         Ok(result.take())
     }
 
@@ -287,7 +292,7 @@ impl Run<'_> {
         machines.iter().map(|machine| machine.boots_at).max().expect("there are members")
     }
 
-    fn pass_until(&mut self, end: Duration) -> Result<(), String> {
+    fn advance_until(&mut self, end: Duration) -> Result<(), String> {
         while self.sim.elapsed() < end {
             determinism::set_time(self.sim.elapsed());
             self.sim.step().map_err(|error| error.to_string())?;

@@ -15,11 +15,11 @@ mod agreement;
 mod client;
 mod cluster;
 mod determinism;
+mod extra_member;
 mod faults;
 mod founders;
 mod member;
 mod record;
-mod spare;
 mod timeline;
 mod workloads;
 
@@ -38,7 +38,7 @@ const CHILD: &str = "HOLDFAST_SIM_CHILD";
 /// Seeds that found defects, one per line with a description.
 const CORPUS: &str = include_str!("corpus");
 /// Seeds that are multiples of this run twice and must produce the same trace.
-const TWICE: u64 = 20;
+const REPLAY_EVERY: u64 = 20;
 
 fn main() -> ExitCode {
     let child = env::var(CHILD).unwrap_or_default();
@@ -176,7 +176,7 @@ fn passes(run: Run) -> bool {
         println!("replay: cargo test --test sim -- {run}");
         return false;
     }
-    if seed.is_multiple_of(TWICE) {
+    if seed.is_multiple_of(REPLAY_EVERY) {
         let second = start();
         if second.stdout != first.stdout {
             let second = String::from_utf8_lossy(&second.stdout);

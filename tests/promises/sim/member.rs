@@ -25,7 +25,7 @@ pub const NOT_STARTED: &str = "start: ";
 
 /// What the seed decides about all members.
 #[derive(Debug, Clone)]
-pub struct Shape {
+pub struct ClusterSetup {
     pub members: usize,
     pub snapshot_count: u64,
     /// Changes of the members are refused unless all have been connected for a while.
@@ -35,7 +35,7 @@ pub struct Shape {
 
 /// What the seed decides about one start of one member.
 #[derive(Debug, Clone)]
-pub struct Start {
+pub struct StartConfig {
     pub number: usize,
     pub entropy: u64,
     /// The drift of its clock, in parts per million.
@@ -44,7 +44,7 @@ pub struct Start {
     pub wall_ms: Arc<AtomicU64>,
     pub disk: MemVfs,
     /// The disk is going to fail an operation, upon which the member may end.
-    pub fails: bool,
+    pub disk_fails: bool,
 }
 
 #[derive(Debug, clap::Parser)]
@@ -63,10 +63,10 @@ pub fn peer_url(number: usize) -> String {
 }
 
 /// Runs a member until it ends, and returns the reason. A member that is not a founder joins.
-pub async fn run(shape: Shape, start: Start) -> String {
+pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
     let own = address(start.number);
-    let joins = start.number >= shape.members;
-    let listed = (0..shape.members).chain(joins.then_some(start.number));
+    let joins = start.number >= setup.members;
+    let listed = (0..setup.members).chain(joins.then_some(start.number));
     let listed = listed.map(|n| format!("m{n}={}", peer_url(n)));
     let arguments = [
         "holdfast".to_owned(),
@@ -78,13 +78,13 @@ pub async fn run(shape: Shape, start: Start) -> String {
         format!("--initial-advertise-peer-urls={}", peer_url(start.number)),
         format!("--initial-cluster={}", listed.collect::<Vec<_>>().join(",")),
         format!("--initial-cluster-state={}", if joins { "existing" } else { "new" }),
-        format!("--snapshot-count={}", shape.snapshot_count),
-        format!("--strict-reconfig-check={}", shape.strict),
+        format!("--snapshot-count={}", setup.snapshot_count),
+        format!("--strict-reconfig-check={}", setup.strict),
     ];
     let config = Program::try_parse_from(arguments).expect("the flags are right");
     let config = config.server.check_with([], 1).expect("the configuration is right");
     let mut settings = server::settings(&config);
-    settings.sizes = shape.sizes;
+    settings.sizes = setup.sizes;
     let disk = Arc::new(start.disk);
     let world = World {
         clock: Arc::new(SimulatedClock::new(start.drift_ppm, start.wall_ms)),

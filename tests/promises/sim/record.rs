@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use holdfast_rules::membership::{self, Assumptions};
-use holdfast_rules::watches::{self, Event, Interest, Note, Witness};
+use holdfast_rules::watches::{self, Event, Step, WatchSpec, Witness};
 use holdfast_rules::{Call, Change, History, Request, Response};
 
 use crate::client::now;
@@ -16,7 +16,7 @@ use crate::timeline::Timeline;
 /// One stream of a watcher on one member.
 #[derive(Debug)]
 pub struct WatchStream {
-    pub interest: Interest,
+    pub spec: WatchSpec,
     pub from: i64,
     pub responses: Vec<Vec<Event>>,
     pub began: Duration,
@@ -51,8 +51,8 @@ pub struct Record {
     pub stops: RefCell<Vec<(usize, Duration)>>,
     /// The last observed Raft leader.
     pub leader: Cell<Option<usize>>,
-    /// Set from the promotion of the spare member until its removal is requested.
-    pub spare_votes: Cell<bool>,
+    /// Set from the promotion of the extra member until its removal is requested.
+    pub extra_is_voter: Cell<bool>,
     /// Set after the last fault; it stops membership changes and leadership transfers. A new leader could depend on
     /// connections that are still dead although all members have served.
     pub faults_over: Cell<bool>,
@@ -127,11 +127,11 @@ impl Record {
             _ => None,
         });
         let compacted = compactions.max().unwrap_or(0);
-        for WatchStream { interest, from, responses, began, ended } in
+        for WatchStream { spec, from, responses, began, ended } in
             self.watch_streams.borrow().iter()
         {
-            let mut record = watches::Record::new(interest.clone());
-            record.notes.push(Note::Began { from: *from });
+            let mut record = watches::Record::new(spec.clone());
+            record.steps.push(Step::Began { from: *from });
             let mut due = witness.due(timeline, *began, *ended);
             for mut events in responses.iter().cloned() {
                 // An event that is ahead of the witness cannot be checked, but all earlier ones must precede it.
@@ -139,10 +139,10 @@ impl Record {
                     events.retain(|event| event.change.revision <= last);
                     due = last;
                 }
-                record.notes.push(Note::Events { events, fragment: false, compacted });
+                record.steps.push(Step::Events { events, fragment: false, compacted });
             }
             record.check(witness, due).map_err(|broken| {
-                format!("{broken}: {interest:?} from {from}, {began:?} to {ended:?}")
+                format!("{broken}: {spec:?} from {from}, {began:?} to {ended:?}")
             })?;
         }
         Ok(())

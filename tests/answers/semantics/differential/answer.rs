@@ -69,23 +69,23 @@ impl Answer {
 /// Removes what is specific to one server from `answer`. `picked`: the lease ids that it picked.
 pub fn comparable(mut answer: Answer, picked: &[i64]) -> Answer {
     match &mut answer {
-        Answer::Range(range) => of_range(range, picked),
-        Answer::Put(put) => of_put(put, picked),
-        Answer::DeleteRange(delete) => of_delete(delete, picked),
-        Answer::Txn(txn) => of_txn(txn, picked),
-        Answer::Compact(compact) => of_header(&mut compact.header),
+        Answer::Range(range) => normalize_range(range, picked),
+        Answer::Put(put) => normalize_put(put, picked),
+        Answer::DeleteRange(delete) => normalize_delete(delete, picked),
+        Answer::Txn(txn) => normalize_txn(txn, picked),
+        Answer::Compact(compact) => normalize_header(&mut compact.header),
         Answer::Grant(grant) => {
-            of_header(&mut grant.header);
-            of_lease(&mut grant.id, picked);
+            normalize_header(&mut grant.header);
+            normalize_lease(&mut grant.id, picked);
         }
-        Answer::Revoke(revoke) => of_header(&mut revoke.header),
+        Answer::Revoke(revoke) => normalize_header(&mut revoke.header),
         Answer::KeepAlive(keep_alive) => {
-            of_header(&mut keep_alive.header);
-            of_lease(&mut keep_alive.id, picked);
+            normalize_header(&mut keep_alive.header);
+            normalize_lease(&mut keep_alive.id, picked);
         }
         Answer::TimeToLive(lease) => {
-            of_header(&mut lease.header);
-            of_lease(&mut lease.id, picked);
+            normalize_header(&mut lease.header);
+            normalize_lease(&mut lease.id, picked);
             lease.keys.sort_unstable();
             if (lease.granted_ttl - SLACK_SECONDS..=lease.granted_ttl).contains(&lease.ttl)
                 && lease.ttl >= 0
@@ -94,8 +94,8 @@ pub fn comparable(mut answer: Answer, picked: &[i64]) -> Answer {
             }
         }
         Answer::Leases(leases) => {
-            of_header(&mut leases.header);
-            leases.leases.iter_mut().for_each(|lease| of_lease(&mut lease.id, picked));
+            normalize_header(&mut leases.header);
+            leases.leases.iter_mut().for_each(|lease| normalize_lease(&mut lease.id, picked));
             leases.leases.sort_unstable_by_key(|lease| lease.id);
         }
         Answer::Refused { .. } => {}
@@ -105,18 +105,18 @@ pub fn comparable(mut answer: Answer, picked: &[i64]) -> Answer {
 
 /// Normalizes a watch response that reports a creation, a cancellation or progress.
 pub fn comparable_watch(mut answer: pb::WatchResponse) -> pb::WatchResponse {
-    of_header(&mut answer.header);
+    normalize_header(&mut answer.header);
     answer
 }
 
 pub fn comparable_event(mut event: mvccpb::Event, picked: &[i64]) -> mvccpb::Event {
     for pair in event.kv.iter_mut().chain(&mut event.prev_kv) {
-        of_lease(&mut pair.lease, picked);
+        normalize_lease(&mut pair.lease, picked);
     }
     event
 }
 
-fn of_header(header: &mut Option<pb::ResponseHeader>) {
+fn normalize_header(header: &mut Option<pb::ResponseHeader>) {
     if let Some(header) = header {
         header.cluster_id = 0;
         header.member_id = 0;
@@ -124,47 +124,47 @@ fn of_header(header: &mut Option<pb::ResponseHeader>) {
     }
 }
 
-fn of_lease(id: &mut i64, picked: &[i64]) {
+fn normalize_lease(id: &mut i64, picked: &[i64]) {
     if let Some(nth) = (0..).zip(picked).find_map(|(nth, own)| (own == id).then_some(nth)) {
         *id = PICKED + nth;
     }
 }
 
-fn of_pairs<'a>(pairs: impl IntoIterator<Item = &'a mut mvccpb::KeyValue>, picked: &[i64]) {
-    pairs.into_iter().for_each(|pair| of_lease(&mut pair.lease, picked));
+fn normalize_pairs<'a>(pairs: impl IntoIterator<Item = &'a mut mvccpb::KeyValue>, picked: &[i64]) {
+    pairs.into_iter().for_each(|pair| normalize_lease(&mut pair.lease, picked));
 }
 
-fn of_range(range: &mut pb::RangeResponse, picked: &[i64]) {
-    of_header(&mut range.header);
-    of_pairs(&mut range.kvs, picked);
+fn normalize_range(range: &mut pb::RangeResponse, picked: &[i64]) {
+    normalize_header(&mut range.header);
+    normalize_pairs(&mut range.kvs, picked);
     let without_value = range.kvs.iter_mut().filter(|pair| pair.value.is_empty());
     without_value.for_each(|pair| pair.lease = 0);
 }
 
-fn of_put(put: &mut pb::PutResponse, picked: &[i64]) {
-    of_header(&mut put.header);
-    of_pairs(&mut put.prev_kv, picked);
+fn normalize_put(put: &mut pb::PutResponse, picked: &[i64]) {
+    normalize_header(&mut put.header);
+    normalize_pairs(&mut put.prev_kv, picked);
 }
 
-fn of_delete(delete: &mut pb::DeleteRangeResponse, picked: &[i64]) {
-    of_header(&mut delete.header);
-    of_pairs(&mut delete.prev_kvs, picked);
+fn normalize_delete(delete: &mut pb::DeleteRangeResponse, picked: &[i64]) {
+    normalize_header(&mut delete.header);
+    normalize_pairs(&mut delete.prev_kvs, picked);
 }
 
-fn of_txn(txn: &mut pb::TxnResponse, picked: &[i64]) {
-    of_header(&mut txn.header);
+fn normalize_txn(txn: &mut pb::TxnResponse, picked: &[i64]) {
+    normalize_header(&mut txn.header);
     for response in txn.responses.iter_mut().filter_map(|response| response.response.as_mut()) {
         match response {
-            response_op::Response::ResponseRange(range) => of_range(range, picked),
-            response_op::Response::ResponsePut(put) => of_put(put, picked),
-            response_op::Response::ResponseDeleteRange(delete) => of_delete(delete, picked),
-            response_op::Response::ResponseTxn(txn) => of_txn(txn, picked),
+            response_op::Response::ResponseRange(range) => normalize_range(range, picked),
+            response_op::Response::ResponsePut(put) => normalize_put(put, picked),
+            response_op::Response::ResponseDeleteRange(delete) => normalize_delete(delete, picked),
+            response_op::Response::ResponseTxn(txn) => normalize_txn(txn, picked),
         }
     }
 }
 
 #[test]
-fn what_is_not_named_stays_different() {
+fn normalization_keeps_all_other_differences() {
     let (key, value) = ("k".into(), "v".into());
     let kv = mvccpb::KeyValue { key, value, lease: 70, ..mvccpb::KeyValue::default() };
     let answer = |member_id, revision, lease| {

@@ -14,7 +14,7 @@ use holdfast::pb::etcdserverpb::request_op::Request;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    AsMeant,
+    AsSpecified,
     AsInEtcd,
 }
 
@@ -26,10 +26,10 @@ struct Changes<'a> {
 
 struct Duplicate;
 
-pub fn only_etcd_takes(txn: &pb::TxnRequest) -> bool {
+pub fn only_etcd_accepts(txn: &pb::TxnRequest) -> bool {
     let refuses =
         |rule| changes(&txn.success, rule).and_then(|_| changes(&txn.failure, rule)).is_err();
-    refuses(Rule::AsMeant) && !refuses(Rule::AsInEtcd)
+    refuses(Rule::AsSpecified) && !refuses(Rule::AsInEtcd)
 }
 
 fn changes(ops: &[pb::RequestOp], rule: Rule) -> Result<Changes<'_>, Duplicate> {
@@ -47,7 +47,7 @@ fn changes(ops: &[pb::RequestOp], rule: Rule) -> Result<Changes<'_>, Duplicate> 
         either.puts.extend(other.puts);
         either.deletes.extend(other.deletes);
         if either.puts.iter().any(|key| all.changes(key, rule))
-            || rule == Rule::AsMeant && all.puts.iter().any(|key| either.deletes(key, rule))
+            || rule == Rule::AsSpecified && all.puts.iter().any(|key| either.deletes(key, rule))
         {
             return Err(Duplicate);
         }
@@ -73,14 +73,14 @@ impl Changes<'_> {
     fn deletes(&self, key: &[u8], rule: Rule) -> bool {
         self.deletes.iter().any(|(start, end)| match *end {
             b"" => key == *start,
-            b"\0" => rule == Rule::AsMeant && key >= *start,
+            b"\0" => rule == Rule::AsSpecified && key >= *start,
             end => (*start..end).contains(&key),
         })
     }
 }
 
 #[test]
-fn what_etcd_does_not_see_is_known() {
+fn duplicates_that_etcd_misses_are_recognised() {
     let op = |request| pb::RequestOp { request: Some(request) };
     let put = |key: &'static str| {
         op(Request::RequestPut(pb::PutRequest { key: key.into(), ..pb::PutRequest::default() }))
@@ -102,6 +102,6 @@ fn what_etcd_does_not_see_is_known() {
         (vec![nested(vec![put("b")]), delete("b", "")], false),
     ] {
         let txn = txn(ops);
-        assert_eq!(only_etcd_takes(&txn), expected, "{txn:?}");
+        assert_eq!(only_etcd_accepts(&txn), expected, "{txn:?}");
     }
 }

@@ -46,7 +46,7 @@ pub const STREAMS: usize = 3;
 const WATCH_IDS: [i64; 6] = [1, 2, 3, 9, -2, i64::MAX];
 
 /// `--max-txn-ops`.
-const MOST_TXN_OPS: usize = 128;
+const MAX_TXN_OPS: usize = 128;
 
 const TXN_DEPTH: usize = 3;
 
@@ -319,7 +319,7 @@ impl Generator {
 
     /// About as many operations as allowed, or one too many, somewhere in a transaction.
     fn large_txn(&mut self) -> pb::TxnRequest {
-        let count = self.rng.random_range(MOST_TXN_OPS - 2..=MOST_TXN_OPS + 1);
+        let count = self.rng.random_range(MAX_TXN_OPS - 2..=MAX_TXN_OPS + 1);
         let range = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
         let range = pb::RequestOp { request: Some(request_op::Request::RequestRange(range)) };
         let ranges = vec![range; count];

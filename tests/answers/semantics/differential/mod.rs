@@ -31,8 +31,8 @@ use rand::rngs::OsRng;
 use crate::cluster::Program;
 use generate::operations;
 use pair::{Pair, Stopped};
-use shrink::{Bench, Failing, no_answer};
-use watches::{Different, Trouble};
+use shrink::{Failing, Shrinker, no_answer};
+use watches::{Difference, Failure};
 
 /// Replays rounds from this seed on; each round's is one more than the last one's.
 const SEED: &str = "HOLDFAST_DIFFERENTIAL_SEED";
@@ -50,15 +50,15 @@ const ROUND_OPS: usize = 250;
 
 /// How often in one test a round may be repeated because a member gave no comparable answer, as
 /// after a leader change on an overloaded machine.
-const MOST_INTERRUPTIONS: usize = 3;
+const MAX_INTERRUPTIONS: usize = 3;
 
 /// The number of operations between progress lines.
 const REPORT_EVERY: usize = 10_000;
 
 /// Limits on the context and on the differing text that are shown of two answers.
 const CONTEXT_LINES: usize = 12;
-const MOST_LINES: usize = 40;
-const MOST_CHARACTERS: usize = 300;
+const MAX_LINES: usize = 40;
+const MAX_CHARACTERS: usize = 300;
 
 #[tokio::test]
 async fn random_operations_get_the_answers_that_etcd_gives() {
@@ -114,13 +114,13 @@ impl Run {
                         println!("{done} of {} operations", self.ops);
                     }
                 }
-                Err(Stopped { operations: shown, trouble }) => {
-                    let (difference, wants_answers) = match trouble {
-                        Trouble::Different(difference) => (difference, false),
-                        Trouble::Interrupted(interrupted) => {
+                Err(Stopped { operations: shown, failure }) => {
+                    let (difference, requires_response) = match failure {
+                        Failure::Difference(difference) => (difference, false),
+                        Failure::Interrupted(interrupted) => {
                             println!("interrupted in the round of seed {seed}: {interrupted}");
                             interruptions += 1;
-                            if interruptions <= MOST_INTERRUPTIONS {
+                            if interruptions <= MAX_INTERRUPTIONS {
                                 pair = Pair::start().await;
                                 is_empty = true;
                                 continue;
@@ -131,7 +131,7 @@ impl Run {
                     println!("a difference in the round of seed {seed}, to be made shorter");
                     let long = format!("{SEED}={} {OPS}={}", self.seed, done + round.len());
                     let found = Failing { operations: round, shown, difference };
-                    panic!("{}", report(found, pair, wants_answers, seed, &long).await);
+                    panic!("{}", report(found, pair, requires_response, seed, &long).await);
                 }
             }
         }
@@ -140,29 +140,39 @@ impl Run {
 
 /// Shrinks a round that showed a difference, and describes how to replay it: with the round's seed
 /// or, if it depends on earlier rounds, as in `long`.
-async fn report(found: Failing, pair: Pair, wants_answers: bool, seed: u64, long: &str) -> String {
+async fn report(
+    found: Failing,
+    pair: Pair,
+    requires_response: bool,
+    seed: u64,
+    long: &str,
+) -> String {
     let round = &found.operations;
     let mut replay = format!("{SEED}={seed} {OPS}={}", round.len());
-    let mut bench = Bench::new(None).wants_answers(wants_answers);
-    let again = match bench.try_out(round).await {
+    let mut shrinker = Shrinker::new(None).requires_response(requires_response);
+    let again = match shrinker.reproduce(round).await {
         Some(again) => {
-            if bench.try_out(round).await.is_none() {
-                bench = bench.always_fresh();
+            if shrinker.reproduce(round).await.is_none() {
+                shrinker = shrinker.always_fresh();
             }
             Some(again)
         }
         None => {
             long.clone_into(&mut replay);
-            bench = Bench::new(Some(pair)).wants_answers(wants_answers);
-            bench.try_out(round).await
+            shrinker = Shrinker::new(Some(pair)).requires_response(requires_response);
+            shrinker.reproduce(round).await
         }
     };
     let mut text = String::new();
     let shortest = match again {
         Some(again) => {
-            let shortest = bench.shrink(again).await;
-            writeln!(text, "Holdfast differs from etcd; found shorter in {} tries:", bench.tries)
-                .expect("a string takes all");
+            let shortest = shrinker.shrink(again).await;
+            writeln!(
+                text,
+                "Holdfast differs from etcd; found shorter in {} tries:",
+                shrinker.tries
+            )
+            .expect("a string takes all");
             shortest
         }
         None => {
@@ -180,23 +190,23 @@ async fn report(found: Failing, pair: Pair, wants_answers: bool, seed: u64, long
 }
 
 /// The lines of the two answers from the first that differs to the last.
-fn described(difference: &Different) -> String {
+fn described(difference: &Difference) -> String {
     let etcd: Vec<&str> = difference.etcd.lines().collect();
     let holdfast: Vec<&str> = difference.holdfast.lines().collect();
     let before = etcd.iter().zip(&holdfast).take_while(|(a, b)| a == b).count();
     let ends = etcd[before..].iter().rev().zip(holdfast[before..].iter().rev());
     let after = ends.take_while(|(a, b)| a == b).count();
-    let what: String = difference.what.chars().take(MOST_CHARACTERS).collect();
+    let what: String = difference.what.chars().take(MAX_CHARACTERS).collect();
     let mut text = format!("\ndifferent: {what}\n");
     for line in &etcd[before.saturating_sub(CONTEXT_LINES)..before] {
         writeln!(text, "             {line}").expect("a string takes all");
     }
     for (name, lines) in [("etcd", &etcd), ("holdfast", &holdfast)] {
         let own = &lines[before..lines.len() - after];
-        for line in own.iter().take(MOST_LINES) {
+        for line in own.iter().take(MAX_LINES) {
             writeln!(text, "  {name:>9}: {line}").expect("a string takes all");
         }
-        if own.len() > MOST_LINES {
+        if own.len() > MAX_LINES {
             writeln!(text, "  {name:>9}: ... {} lines", own.len()).expect("a string takes all");
         }
     }
@@ -205,7 +215,7 @@ fn described(difference: &Different) -> String {
 
 #[test]
 fn a_difference_is_described_by_the_lines_that_differ() {
-    let difference = Different {
+    let difference = Difference {
         what: "get".to_owned(),
         etcd: "a\nb\nc\nd".to_owned(),
         holdfast: "a\nx\nd".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! Operations are generated from a seed alone, before anything runs, so they cannot name the
 //! store's revision. Instead they encode "two before the current one" as a number far above any
-//! that a test reaches, and [`Operation::settle`] substitutes the real one. That also preserves an
+//! that a test reaches, and [`Operation::resolve`] substitutes the real one. That also preserves an
 //! operation's meaning when the shrinker removes earlier ones.
 
 use holdfast::pb::etcdserverpb as pb;
@@ -20,7 +20,7 @@ pub const COMPACTED: i64 = 1 << 41;
 pub const PICKED: i64 = 1 << 42;
 
 /// How far from its base a number may be.
-const REACH: i64 = 1 << 30;
+const MAX_OFFSET: i64 = 1 << 30;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Operation {
@@ -54,7 +54,7 @@ pub enum Request {
 
 /// The current revisions of the stores.
 #[derive(Debug, Clone, Copy)]
-pub struct Now {
+pub struct Revisions {
     pub current: i64,
     /// 0 before the first compaction.
     pub compacted: i64,
@@ -62,9 +62,9 @@ pub struct Now {
 
 impl Operation {
     /// This operation with its revision placeholders resolved.
-    pub fn settle(&self, now: Now) -> Operation {
-        let mut settled = self.clone();
-        settled.request.visit(
+    pub fn resolve(&self, now: Revisions) -> Operation {
+        let mut resolved = self.clone();
+        resolved.request.visit(
             &mut |revision| {
                 for (base, is) in [(CURRENT, now.current), (COMPACTED, now.compacted)] {
                     if let Some(offset) = offset(*revision, base) {
@@ -75,7 +75,7 @@ impl Operation {
             },
             &mut |_| {},
         );
-        settled
+        resolved
     }
 }
 
@@ -147,11 +147,11 @@ fn visit_txn(
 
 fn offset(number: i64, base: i64) -> Option<i64> {
     let offset = number.checked_sub(base)?;
-    (-REACH..REACH).contains(&offset).then_some(offset)
+    (-MAX_OFFSET..MAX_OFFSET).contains(&offset).then_some(offset)
 }
 
 #[test]
-fn numbers_are_settled_when_an_operation_is_done() {
+fn placeholders_are_resolved() {
     let range = pb::RangeRequest {
         revision: CURRENT - 2,
         min_mod_revision: COMPACTED + 1,
@@ -160,12 +160,13 @@ fn numbers_are_settled_when_an_operation_is_done() {
         ..pb::RangeRequest::default()
     };
     let op = Operation { member: 0, request: Request::Range(range) };
-    let Request::Range(settled) = op.settle(Now { current: 10, compacted: 4 }).request else {
+    let Request::Range(resolved) = op.resolve(Revisions { current: 10, compacted: 4 }).request
+    else {
         panic!("a range stays a range");
     };
-    let numbers = (settled.revision, settled.min_mod_revision, settled.max_mod_revision);
+    let numbers = (resolved.revision, resolved.min_mod_revision, resolved.max_mod_revision);
     assert_eq!(numbers, (8, 5, 7));
-    assert_eq!(settled.max_create_revision, i64::MIN);
+    assert_eq!(resolved.max_create_revision, i64::MIN);
     let put = Request::Put(pb::PutRequest { lease: PICKED + 1, ..pb::PutRequest::default() });
     let Request::Put(own) = put.with_leases(&[77, 88]) else { panic!("a put stays a put") };
     assert_eq!(own.lease, 88);

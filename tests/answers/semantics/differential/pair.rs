@@ -6,11 +6,11 @@ use holdfast::pb::etcdserverpb as pb;
 use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::answer::Answer;
-use super::duplicates::only_etcd_takes;
+use super::duplicates::only_etcd_accepts;
 use super::generate::STREAMS;
-use super::operation::{Now, Operation, Request};
+use super::operation::{Operation, Request, Revisions};
 use super::side::{Interrupted, Side};
-use super::watches::{Different, Streams, Trouble};
+use super::watches::{Difference, Failure, Streams};
 use crate::cluster::Program;
 
 /// The size of the Holdfast cluster. etcd has one member, which starts faster and gives the same
@@ -27,13 +27,13 @@ const EVERYTHING: &[u8] = b"\0";
 const SHORT_TTL_SECONDS: i64 = 60;
 
 /// The largest gap between the clusters' revisions that a reset closes after they differed.
-const MOST_REVISIONS_APART: i64 = 10_000;
+const MAX_REVISION_GAP: i64 = 10_000;
 
 pub struct Pair {
     etcd: Side,
     holdfast: Side,
     streams: Streams,
-    now: Now,
+    now: Revisions,
 }
 
 /// Why a sequence of operations stopped early.
@@ -42,7 +42,7 @@ pub struct Stopped {
     /// The executed operations, with revisions resolved. The last one, or the comparison after it,
     /// failed.
     pub operations: Vec<String>,
-    pub trouble: Trouble,
+    pub failure: Failure,
 }
 
 impl Pair {
@@ -50,37 +50,37 @@ impl Pair {
         let (etcd, holdfast) =
             tokio::join!(Side::start(Program::Etcd, 1), Side::start(Program::Holdfast, MEMBERS));
         // Both are at the revision of an empty store.
-        let now = Now { current: 1, compacted: 0 };
+        let now = Revisions { current: 1, compacted: 0 };
         Pair { etcd, holdfast, streams: Streams::closed(STREAMS), now }
     }
 
     /// Sets the timeout for responses on streams.
-    pub fn set_patience(&mut self, patience: Duration) {
-        self.streams.patience = patience;
+    pub fn set_response_timeout(&mut self, response_timeout: Duration) {
+        self.streams.response_timeout = response_timeout;
     }
 
     /// Runs the operations on both clusters, and then compares their whole state.
     pub async fn run(&mut self, operations: &[Operation]) -> Result<(), Stopped> {
         let mut done = Vec::new();
         for operation in operations {
-            let settled = operation.settle(self.now);
-            done.push(settled.to_string());
-            if let Err(trouble) = self.step(&settled).await {
-                return Err(Stopped { operations: done, trouble });
+            let resolved = operation.resolve(self.now);
+            done.push(resolved.to_string());
+            if let Err(failure) = self.step(&resolved).await {
+                return Err(Stopped { operations: done, failure });
             }
         }
         let compared = self.compare_everything().await;
-        compared.map_err(|trouble| Stopped { operations: done, trouble })
+        compared.map_err(|failure| Stopped { operations: done, failure })
     }
 
-    async fn step(&mut self, Operation { member, request }: &Operation) -> Result<(), Trouble> {
+    async fn step(&mut self, Operation { member, request }: &Operation) -> Result<(), Failure> {
         match request {
             Request::Watch { stream, request } => {
                 if let Some(RequestUnion::CancelRequest(_)) = &request.request_union {
                     self.fence(*stream..*stream + 1).await?;
                 }
                 let sides = (&mut self.etcd, &mut self.holdfast);
-                self.streams.ask(sides, *member, *stream, request, self.now).await
+                self.streams.execute(sides, *member, *stream, request, self.now).await
             }
             Request::CloseStream { stream } => {
                 self.fence(*stream..*stream + 1).await?;
@@ -89,32 +89,34 @@ impl Pair {
             }
             Request::Compact(compact) => {
                 self.fence(0..STREAMS).await?;
-                if let Answer::Compact(_) = self.ask(*member, request).await? {
+                if let Answer::Compact(_) = self.execute(*member, request).await? {
                     self.now.compacted = compact.revision;
                 }
                 Ok(())
             }
             Request::Grant(_) => {
-                if let Answer::Grant(granted) = self.ask(*member, request).await?
+                if let Answer::Grant(granted) = self.execute(*member, request).await?
                     && granted.ttl < SHORT_TTL_SECONDS
                 {
                     // It may have ended by itself on a machine that was held up, and has no keys.
                     let revoke = Request::Revoke(pb::LeaseRevokeRequest { id: granted.id });
-                    self.etcd.ask(0, &revoke).await?;
-                    self.holdfast.ask(*member, &revoke).await?;
+                    self.etcd.execute(0, &revoke).await?;
+                    self.holdfast.execute(*member, &revoke).await?;
                 }
                 Ok(())
             }
             // Skipped, because it might crash etcd: see `duplicates.rs`.
-            Request::Txn(txn) if only_etcd_takes(txn) => Ok(()),
-            _ => self.ask(*member, request).await.map(|_| ()),
+            Request::Txn(txn) if only_etcd_accepts(txn) => Ok(()),
+            _ => self.execute(*member, request).await.map(|_| ()),
         }
     }
 
     /// Asks both clusters, and gives the answer when they agree.
-    async fn ask(&mut self, member: usize, request: &Request) -> Result<Answer, Trouble> {
-        let (etcd, holdfast) =
-            tokio::join!(self.etcd.ask(member, request), self.holdfast.ask(member, request));
+    async fn execute(&mut self, member: usize, request: &Request) -> Result<Answer, Failure> {
+        let (etcd, holdfast) = tokio::join!(
+            self.etcd.execute(member, request),
+            self.holdfast.execute(member, request)
+        );
         let (etcd, holdfast) = (etcd?, holdfast?);
         if let Some(header) = etcd.header() {
             self.now.current = self.now.current.max(header.revision);
@@ -123,7 +125,7 @@ impl Pair {
     }
 
     /// Compares what the open ones of these streams have delivered so far.
-    async fn fence(&mut self, streams: std::ops::Range<usize>) -> Result<(), Trouble> {
+    async fn fence(&mut self, streams: std::ops::Range<usize>) -> Result<(), Failure> {
         if !streams.clone().any(|stream| self.streams.is_open(stream)) {
             return Ok(());
         }
@@ -143,20 +145,20 @@ impl Pair {
         Ok(())
     }
 
-    async fn mark(&mut self) -> Result<(), Trouble> {
+    async fn mark(&mut self) -> Result<(), Failure> {
         let key = MARKER.into();
         let put = Request::Put(pb::PutRequest { key, ..pb::PutRequest::default() });
-        self.ask(0, &put).await.map(|_| ())
+        self.execute(0, &put).await.map(|_| ())
     }
 
     /// The streams, the leases, the store at each of its revisions, and its history as a watch on
     /// each member shows it.
-    async fn compare_everything(&mut self) -> Result<(), Trouble> {
+    async fn compare_everything(&mut self) -> Result<(), Failure> {
         self.fence(0..STREAMS).await?;
         (0..STREAMS).for_each(|stream| self.streams.close(stream));
         for lease in self.leases().await? {
             let request = pb::LeaseTimeToLiveRequest { id: lease, keys: true };
-            self.ask(0, &Request::TimeToLive(request)).await?;
+            self.execute(0, &Request::TimeToLive(request)).await?;
         }
         self.compare_revisions().await?;
         for member in 0..self.holdfast.size() {
@@ -175,14 +177,14 @@ impl Pair {
         Ok(())
     }
 
-    async fn leases(&mut self) -> Result<Vec<i64>, Trouble> {
-        match self.ask(0, &Request::Leases).await? {
+    async fn leases(&mut self) -> Result<Vec<i64>, Failure> {
+        match self.execute(0, &Request::Leases).await? {
             Answer::Leases(answer) => Ok(answer.leases.iter().map(|lease| lease.id).collect()),
             other => Err(Interrupted(format!("no list of leases: {other:?}")).into()),
         }
     }
 
-    async fn compare_revisions(&mut self) -> Result<(), Trouble> {
+    async fn compare_revisions(&mut self) -> Result<(), Failure> {
         let revisions = self.now.compacted.max(1)..=self.now.current;
         let ranges: Vec<pb::RangeRequest> = revisions
             .map(|revision| pb::RangeRequest {
@@ -208,22 +210,22 @@ impl Pair {
             Ok(()) => self.compare_everything().await,
             Err(interrupted) => Err(interrupted.into()),
         };
-        emptied.map_err(|trouble| Stopped { operations: vec!["reset".to_owned()], trouble })
+        emptied.map_err(|failure| Stopped { operations: vec!["reset".to_owned()], failure })
     }
 
     async fn empty(&mut self) -> Result<(), Interrupted> {
         let (etcd, holdfast) = tokio::join!(self.etcd.empty(), self.holdfast.empty());
         let (etcd, holdfast) = (etcd?, holdfast?);
-        if (etcd - holdfast).abs() > MOST_REVISIONS_APART {
+        if (etcd - holdfast).abs() > MAX_REVISION_GAP {
             return Err(Interrupted(format!("etcd is at {etcd} and Holdfast at {holdfast}")));
         }
         // Ends with a put, because watches would still receive deletes at the compacted revision.
         let revision = etcd.max(holdfast) + 1;
-        self.now = Now { current: revision, compacted: revision };
+        self.now = Revisions { current: revision, compacted: revision };
         let request = pb::CompactionRequest { revision, physical: true };
         for side in [&mut self.etcd, &mut self.holdfast] {
             side.advance_to(revision, MARKER).await?;
-            side.ask(0, &Request::Compact(request)).await?;
+            side.execute(0, &Request::Compact(request)).await?;
         }
         Ok(())
     }
@@ -232,11 +234,11 @@ impl Pair {
 impl Side {
     /// Revokes all leases and deletes all keys; gives the revision after that.
     async fn empty(&mut self) -> Result<i64, Interrupted> {
-        let listed = self.ask(0, &Request::Leases).await?;
+        let listed = self.execute(0, &Request::Leases).await?;
         if let Answer::Leases(listed) = listed {
             for lease in listed.leases {
                 let revoke = Request::Revoke(pb::LeaseRevokeRequest { id: lease.id });
-                self.ask(0, &revoke).await?;
+                self.execute(0, &revoke).await?;
             }
         }
         self.picked.clear();
@@ -245,7 +247,7 @@ impl Side {
             range_end: EVERYTHING.into(),
             prev_kv: false,
         };
-        let deleted = self.ask(0, &Request::DeleteRange(delete)).await?;
+        let deleted = self.execute(0, &Request::DeleteRange(delete)).await?;
         let revision = deleted.header().map(|header| header.revision);
         revision.ok_or_else(|| Interrupted(format!("not deleted: {deleted:?}")))
     }
@@ -254,7 +256,7 @@ impl Side {
     async fn advance_to(&mut self, revision: i64, key: &'static [u8]) -> Result<(), Interrupted> {
         loop {
             let put = pb::PutRequest { key: key.into(), ..pb::PutRequest::default() };
-            let put = self.ask(0, &Request::Put(put)).await?;
+            let put = self.execute(0, &Request::Put(put)).await?;
             match put.header() {
                 Some(header) if header.revision < revision => {}
                 Some(header) if header.revision == revision => return Ok(()),
@@ -264,10 +266,10 @@ impl Side {
     }
 }
 
-fn same(what: impl FnOnce() -> String, etcd: Answer, holdfast: Answer) -> Result<Answer, Trouble> {
+fn same(what: impl FnOnce() -> String, etcd: Answer, holdfast: Answer) -> Result<Answer, Failure> {
     if etcd == holdfast {
         return Ok(etcd);
     }
     let (etcd, holdfast) = (format!("{etcd:#?}"), format!("{holdfast:#?}"));
-    Err(Trouble::Different(Different { what: what(), etcd, holdfast }))
+    Err(Failure::Difference(Difference { what: what(), etcd, holdfast }))
 }

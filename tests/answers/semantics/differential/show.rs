@@ -23,10 +23,10 @@ impl Display for Operation {
 impl Display for Request {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Request::Range(range) => write!(f, "{}", shown_range(range)),
-            Request::Put(put) => write!(f, "{}", shown_put(put)),
-            Request::DeleteRange(delete) => write!(f, "{}", shown_delete(delete)),
-            Request::Txn(txn) => write!(f, "{}", shown_txn(txn)),
+            Request::Range(range) => write!(f, "{}", format_range(range)),
+            Request::Put(put) => write!(f, "{}", format_put(put)),
+            Request::DeleteRange(delete) => write!(f, "{}", format_delete(delete)),
+            Request::Txn(txn) => write!(f, "{}", format_txn(txn)),
             Request::Compact(compact) => {
                 let mut line = Line::new("compact");
                 line.number("revision", compact.revision).flag("physical", compact.physical);
@@ -45,7 +45,7 @@ impl Display for Request {
             }
             Request::Leases => write!(f, "leases"),
             Request::Watch { stream, request } => {
-                write!(f, "stream {stream}: {}", shown_watch(request))
+                write!(f, "stream {stream}: {}", format_watch(request))
             }
             Request::CloseStream { stream } => write!(f, "stream {stream}: close"),
         }
@@ -75,7 +75,7 @@ impl Line {
     }
 
     fn lease(&mut self, name: &str, id: i64) -> &mut Line {
-        if id == 0 { self } else { self.add(&format!("{name}={}", shown_lease(id))) }
+        if id == 0 { self } else { self.add(&format!("{name}={}", format_lease(id))) }
     }
 
     fn flag(&mut self, name: &str, is_set: bool) -> &mut Line {
@@ -93,11 +93,11 @@ struct Lease(i64);
 
 impl Display for Lease {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, " id={}", shown_lease(self.0))
+        write!(f, " id={}", format_lease(self.0))
     }
 }
 
-fn shown_lease(id: i64) -> String {
+fn format_lease(id: i64) -> String {
     // No request has a literal id in this range.
     if (PICKED..2 * PICKED).contains(&id) {
         format!("picked#{}", id - PICKED)
@@ -122,7 +122,7 @@ fn key_range(line: &mut Line, key: &Bytes, range_end: &Bytes) {
     }
 }
 
-fn shown_range(range: &pb::RangeRequest) -> Line {
+fn format_range(range: &pb::RangeRequest) -> Line {
     let mut line = Line::new("range");
     key_range(&mut line, &range.key, &range.range_end);
     line.number("limit", range.limit)
@@ -139,7 +139,7 @@ fn shown_range(range: &pb::RangeRequest) -> Line {
     line
 }
 
-fn shown_put(put: &pb::PutRequest) -> Line {
+fn format_put(put: &pb::PutRequest) -> Line {
     let mut line = Line::new("put");
     line.add(&quoted(&put.key))
         .bytes("value", &put.value)
@@ -150,31 +150,31 @@ fn shown_put(put: &pb::PutRequest) -> Line {
     line
 }
 
-fn shown_delete(delete: &pb::DeleteRangeRequest) -> Line {
+fn format_delete(delete: &pb::DeleteRangeRequest) -> Line {
     let mut line = Line::new("delete");
     key_range(&mut line, &delete.key, &delete.range_end);
     line.flag("prev_kv", delete.prev_kv);
     line
 }
 
-fn shown_txn(txn: &pb::TxnRequest) -> String {
+fn format_txn(txn: &pb::TxnRequest) -> String {
     let list = |shown: Vec<String>| format!("[{}]", shown.join("; "));
-    let compares = list(txn.compare.iter().map(shown_compare).collect());
-    let ops = |ops: &[pb::RequestOp]| list(ops.iter().map(shown_op).collect());
+    let compares = list(txn.compare.iter().map(format_compare).collect());
+    let ops = |ops: &[pb::RequestOp]| list(ops.iter().map(format_op).collect());
     format!("txn if {compares} then {} else {}", ops(&txn.success), ops(&txn.failure))
 }
 
-fn shown_op(op: &pb::RequestOp) -> String {
+fn format_op(op: &pb::RequestOp) -> String {
     match &op.request {
         None => "nothing".to_owned(),
-        Some(request_op::Request::RequestRange(range)) => shown_range(range).0,
-        Some(request_op::Request::RequestPut(put)) => shown_put(put).0,
-        Some(request_op::Request::RequestDeleteRange(delete)) => shown_delete(delete).0,
-        Some(request_op::Request::RequestTxn(txn)) => shown_txn(txn),
+        Some(request_op::Request::RequestRange(range)) => format_range(range).0,
+        Some(request_op::Request::RequestPut(put)) => format_put(put).0,
+        Some(request_op::Request::RequestDeleteRange(delete)) => format_delete(delete).0,
+        Some(request_op::Request::RequestTxn(txn)) => format_txn(txn),
     }
 }
 
-fn shown_compare(compare: &pb::Compare) -> String {
+fn format_compare(compare: &pb::Compare) -> String {
     let mut line = Line::new(&match CompareTarget::try_from(compare.target) {
         Ok(target) => target.as_str_name().to_lowercase(),
         Err(_) => format!("target {}", compare.target),
@@ -191,12 +191,12 @@ fn shown_compare(compare: &pb::Compare) -> String {
         Some(TargetUnion::CreateRevision(revision)) => format!("create revision {revision}"),
         Some(TargetUnion::ModRevision(revision)) => format!("mod revision {revision}"),
         Some(TargetUnion::Value(value)) => format!("value {}", quoted(value)),
-        Some(TargetUnion::Lease(id)) => format!("lease {}", shown_lease(*id)),
+        Some(TargetUnion::Lease(id)) => format!("lease {}", format_lease(*id)),
     });
     line.0
 }
 
-fn shown_watch(request: &pb::WatchRequest) -> Line {
+fn format_watch(request: &pb::WatchRequest) -> Line {
     match &request.request_union {
         None => Line::new("nothing"),
         Some(RequestUnion::CancelRequest(cancel)) => {
@@ -219,7 +219,7 @@ fn shown_watch(request: &pb::WatchRequest) -> Line {
 }
 
 #[test]
-fn an_operation_is_shown_without_what_is_default() {
+fn default_fields_are_not_printed() {
     let put = pb::PutRequest {
         key: "a\0".into(),
         value: "v".into(),

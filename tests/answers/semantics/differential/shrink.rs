@@ -15,68 +15,68 @@ use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
 use super::operation::{Operation, Request};
 use super::pair::{Pair, Stopped};
 use super::side::Interrupted;
-use super::watches::{Different, Trouble};
+use super::watches::{Difference, Failure};
 
 /// The time limit for shrinking. The best result so far is then reported.
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// The timeout for a missing stream response, in each attempt.
-const PATIENCE: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A sequence that shows a difference.
 pub struct Failing {
     pub operations: Vec<Operation>,
     pub shown: Vec<String>,
-    pub difference: Different,
+    pub difference: Difference,
 }
 
 /// Runs sequences one after the other.
-pub struct Bench {
+pub struct Shrinker {
     pair: Option<Pair>,
     /// Whether each sequence gets clusters of its own: slow, and needed where a difference shows
     /// only on a store that was never compacted.
     always_fresh: bool,
     /// Whether a missing answer also counts as a failure, for sequences that crash a member.
-    wants_answers: bool,
+    requires_response: bool,
     deadline: Instant,
     pub tries: usize,
 }
 
-impl Bench {
+impl Shrinker {
     /// A bench that starts with these clusters, or with its own.
-    pub fn new(pair: Option<Pair>) -> Bench {
+    pub fn new(pair: Option<Pair>) -> Shrinker {
         let deadline = Instant::now() + LIMIT;
-        Bench { pair, always_fresh: false, wants_answers: false, deadline, tries: 0 }
+        Shrinker { pair, always_fresh: false, requires_response: false, deadline, tries: 0 }
     }
 
-    pub fn wants_answers(self, wants_answers: bool) -> Bench {
-        Bench { wants_answers, ..self }
+    pub fn requires_response(self, requires_response: bool) -> Shrinker {
+        Shrinker { requires_response, ..self }
     }
 
-    pub fn always_fresh(self) -> Bench {
-        Bench { pair: None, always_fresh: true, ..self }
+    pub fn always_fresh(self) -> Shrinker {
+        Shrinker { pair: None, always_fresh: true, ..self }
     }
 
     /// Whether the operations show a difference, beginning from an empty store.
-    pub async fn try_out(&mut self, operations: &[Operation]) -> Option<Failing> {
+    pub async fn reproduce(&mut self, operations: &[Operation]) -> Option<Failing> {
         self.tries += 1;
         let mut pair = self.empty_pair().await;
-        pair.set_patience(PATIENCE);
+        pair.set_response_timeout(RESPONSE_TIMEOUT);
         match pair.run(operations).await {
             Ok(()) => {
                 self.pair = Some(pair);
                 None
             }
-            Err(Stopped { operations: shown, trouble }) => {
-                let difference = match trouble {
-                    Trouble::Different(difference) => {
+            Err(Stopped { operations: shown, failure }) => {
+                let difference = match failure {
+                    Failure::Difference(difference) => {
                         self.pair = Some(pair);
                         difference
                     }
-                    Trouble::Interrupted(interrupted) if self.wants_answers => {
+                    Failure::Interrupted(interrupted) if self.requires_response => {
                         no_answer(&interrupted)
                     }
-                    Trouble::Interrupted(_) => return None,
+                    Failure::Interrupted(_) => return None,
                 };
                 let operations = operations[..shown.len()].to_vec();
                 Some(Failing { operations, shown, difference })
@@ -96,7 +96,7 @@ impl Bench {
     pub async fn shrink(&mut self, mut failing: Failing) -> Failing {
         loop {
             let before = failing.operations.clone();
-            let shorter = self.leave_out(failing).await;
+            let shorter = self.remove_operations(failing).await;
             failing = self.simplify(shorter).await;
             // A simplified operation may need fewer of the earlier ones.
             if failing.operations == before || Instant::now() >= self.deadline {
@@ -105,7 +105,7 @@ impl Bench {
         }
     }
 
-    async fn leave_out(&mut self, mut failing: Failing) -> Failing {
+    async fn remove_operations(&mut self, mut failing: Failing) -> Failing {
         let mut size = failing.operations.len().div_ceil(2);
         while size > 0 {
             let mut end = failing.operations.len();
@@ -115,7 +115,7 @@ impl Bench {
                 let mut fewer = failing.operations.clone();
                 fewer.drain(start..end);
                 end = start;
-                if let Some(shorter) = self.try_out(&fewer).await {
+                if let Some(shorter) = self.reproduce(&fewer).await {
                     failing = shorter;
                     end = end.min(failing.operations.len());
                 }
@@ -135,7 +135,7 @@ impl Bench {
                 }
                 let mut operations = failing.operations.clone();
                 operations[at] = simpler;
-                if let Some(plainer) = self.try_out(&operations).await {
+                if let Some(plainer) = self.reproduce(&operations).await {
                     failing = plainer;
                     simplified = true;
                     break;
@@ -149,8 +149,8 @@ impl Bench {
 }
 
 /// Turns a recurring interruption into a difference.
-pub fn no_answer(interrupted: &Interrupted) -> Different {
-    Different {
+pub fn no_answer(interrupted: &Interrupted) -> Difference {
+    Difference {
         what: "the last operation, or what follows it, gets no answer".to_owned(),
         etcd: String::new(),
         holdfast: interrupted.to_string(),
@@ -253,10 +253,10 @@ fn simpler_txn(txn: &pb::TxnRequest) -> Vec<pb::TxnRequest> {
     for compare in shorter(&txn.compare) {
         found.push(pb::TxnRequest { compare, ..txn.clone() });
     }
-    for success in shorter(&txn.success).into_iter().chain(plainer(&txn.success)) {
+    for success in shorter(&txn.success).into_iter().chain(simpler_ops(&txn.success)) {
         found.push(pb::TxnRequest { success, ..txn.clone() });
     }
-    for failure in shorter(&txn.failure).into_iter().chain(plainer(&txn.failure)) {
+    for failure in shorter(&txn.failure).into_iter().chain(simpler_ops(&txn.failure)) {
         found.push(pb::TxnRequest { failure, ..txn.clone() });
     }
     found
@@ -278,7 +278,7 @@ fn shorter<T: Clone>(list: &[T]) -> Vec<Vec<T>> {
 }
 
 /// With one of the operations simpler.
-fn plainer(ops: &[pb::RequestOp]) -> Vec<Vec<pb::RequestOp>> {
+fn simpler_ops(ops: &[pb::RequestOp]) -> Vec<Vec<pb::RequestOp>> {
     use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
     let mut found = Vec::new();
     for (at, op) in ops.iter().enumerate() {
@@ -327,7 +327,7 @@ fn simpler_watch(request: &pb::WatchRequest) -> Vec<pb::WatchRequest> {
 }
 
 #[test]
-fn simpler_forms_come_to_an_end() {
+fn simplification_terminates() {
     for operation in super::generate::operations(11, 200) {
         let mut form = operation;
         let mut steps = 0;

@@ -25,10 +25,10 @@ pub const CALL_LIMIT: Duration = Duration::from_secs(20);
 const ANSWER_BYTES: usize = 64 << 20;
 
 /// Requests under way on one stream: the next is made after the last was answered.
-const REQUESTS_UNDER_WAY: usize = 4;
+const REQUESTS_IN_FLIGHT: usize = 4;
 
 /// Reads under way, where their order does not matter.
-const READS_UNDER_WAY: usize = 16;
+const READS_IN_FLIGHT: usize = 16;
 
 /// There is no answer to compare, because the member or its leader is unavailable. The outcome of
 /// the request is unknown.
@@ -38,7 +38,7 @@ pub struct Interrupted(pub String);
 
 pub struct Side {
     cluster: Cluster,
-    keep_alive: Option<Conversation<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>>,
+    keep_alive: Option<BidiStream<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>>,
     /// The member that stream goes to, once it is open.
     keep_alive_at: usize,
     /// The ids this server picked for leases that were granted without one.
@@ -62,7 +62,11 @@ impl Side {
     }
 
     /// Asks a member, modulo their number.
-    pub async fn ask(&mut self, member: usize, request: &Request) -> Result<Answer, Interrupted> {
+    pub async fn execute(
+        &mut self,
+        member: usize,
+        request: &Request,
+    ) -> Result<Answer, Interrupted> {
         let member = match request {
             Request::KeepAlive(_) if self.keep_alive.is_some() => self.keep_alive_at,
             _ => member % self.cluster.size(),
@@ -105,7 +109,7 @@ impl Side {
             let answer = call(self.channel(nth), Request::Range(range));
             async move { Ok(comparable(answer.await?, &self.picked)) }
         });
-        futures::stream::iter(reads).buffered(READS_UNDER_WAY).try_collect().await
+        futures::stream::iter(reads).buffered(READS_IN_FLIGHT).try_collect().await
     }
 
     /// All on one stream, at the member that was asked first.
@@ -117,12 +121,12 @@ impl Side {
         let channel = self.channel(member);
         self.keep_alive_at = member;
         let stream = self.keep_alive.get_or_insert_with(|| {
-            Conversation::open(|requests| async move {
+            BidiStream::open(|requests| async move {
                 LeaseClient::new(channel).lease_keep_alive(requests).await
             })
         });
-        stream.say(request).await?;
-        match tokio::time::timeout(CALL_LIMIT, stream.hear()).await {
+        stream.send(request).await?;
+        match tokio::time::timeout(CALL_LIMIT, stream.receive()).await {
             Ok(answer) => Ok(Answer::KeepAlive(answer?)),
             Err(_) => Err(Interrupted(format!("no answer to a keep-alive in {CALL_LIMIT:?}"))),
         }
@@ -184,17 +188,17 @@ async fn unary<T>(
 
 fn refused(status: &Status) -> Result<Answer, Interrupted> {
     use std::error::Error;
-    let passing =
+    let transient =
         matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
     // A status with a source was created by the client, from a broken connection.
-    if passing || status.source().is_some() {
+    if transient || status.source().is_some() {
         return Err(Interrupted(format!("{status:?}")));
     }
     Ok(Answer::Refused { code: status.code(), message: status.message().to_owned() })
 }
 
 /// A stream in both directions. Dropping it closes it.
-pub struct Conversation<Q, A> {
+pub struct BidiStream<Q, A> {
     requests: mpsc::Sender<Q>,
     /// Some servers send no headers before their first response, and the first request must be sent
     /// nevertheless.
@@ -202,24 +206,24 @@ pub struct Conversation<Q, A> {
     answers: Option<Streaming<A>>,
 }
 
-impl<Q: Send + 'static, A: Send + 'static> Conversation<Q, A> {
-    pub fn open<F, O>(open: O) -> Conversation<Q, A>
+impl<Q: Send + 'static, A: Send + 'static> BidiStream<Q, A> {
+    pub fn open<F, O>(open: O) -> BidiStream<Q, A>
     where
         O: FnOnce(ReceiverStream<Q>) -> F,
         F: Future<Output = Result<Response<Streaming<A>>, Status>> + Send + 'static,
     {
-        let (requests, receiver) = mpsc::channel(REQUESTS_UNDER_WAY);
+        let (requests, receiver) = mpsc::channel(REQUESTS_IN_FLIGHT);
         let opening = Some(tokio::spawn(open(ReceiverStream::new(receiver))));
-        Conversation { requests, opening, answers: None }
+        BidiStream { requests, opening, answers: None }
     }
 
-    pub async fn say(&mut self, request: Q) -> Result<(), Interrupted> {
+    pub async fn send(&mut self, request: Q) -> Result<(), Interrupted> {
         let sent = self.requests.send(request).await;
         sent.map_err(|_| Interrupted("the stream has ended".to_owned()))
     }
 
     /// The next answer, as soon as there is one. Dropping the future loses nothing.
-    pub async fn hear(&mut self) -> Result<A, Interrupted> {
+    pub async fn receive(&mut self) -> Result<A, Interrupted> {
         if let Some(opening) = &mut self.opening {
             let opened = opening.await.expect("a call does not panic");
             self.opening = None;

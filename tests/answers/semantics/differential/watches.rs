@@ -22,12 +22,12 @@ use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast::pb::mvccpb;
 
 use super::answer::{comparable_event, comparable_watch};
-use super::operation::Now;
-use super::side::{CALL_LIMIT, Conversation, Interrupted, Side};
+use super::operation::Revisions;
+use super::side::{BidiStream, CALL_LIMIT, Interrupted, Side};
 
 /// How long to wait for progress before asking again: etcd leaves a request unanswered while one of
 /// the stream's watches is behind.
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+const PROGRESS_RETRY: Duration = Duration::from_millis(10);
 
 /// How many revisions in the future a watch may start, if a fence is to wait for it.
 const FAR_REVISIONS: i64 = 40;
@@ -37,31 +37,31 @@ const NO_WATCH: i64 = -1;
 
 /// A message about one watch, or a refusal.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Said {
-    Began(pb::WatchResponse),
+pub enum WatchMessage {
+    Created(pb::WatchResponse),
     Event(mvccpb::Event),
-    Ended(pb::WatchResponse),
+    Cancelled(pb::WatchResponse),
     /// A protocol violation.
-    Broke(String),
+    Violation(String),
 }
 
 /// A description of a difference, and each cluster's response.
 #[derive(Debug)]
-pub struct Different {
+pub struct Difference {
     pub what: String,
     pub etcd: String,
     pub holdfast: String,
 }
 
 #[derive(Debug)]
-pub enum Trouble {
-    Different(Different),
+pub enum Failure {
+    Difference(Difference),
     Interrupted(Interrupted),
 }
 
-impl From<Interrupted> for Trouble {
-    fn from(interrupted: Interrupted) -> Trouble {
-        Trouble::Interrupted(interrupted)
+impl From<Interrupted> for Failure {
+    fn from(interrupted: Interrupted) -> Failure {
+        Failure::Interrupted(interrupted)
     }
 }
 
@@ -69,23 +69,23 @@ impl From<Interrupted> for Trouble {
 pub struct Streams {
     streams: Vec<Option<Stream>>,
     /// How long to wait for an answer before it counts as none.
-    pub patience: Duration,
+    pub response_timeout: Duration,
 }
 
 struct Stream {
-    patience: Duration,
+    response_timeout: Duration,
     /// The Holdfast member that serves the stream.
     member: usize,
-    etcd: Half,
-    holdfast: Half,
+    etcd: SideStream,
+    holdfast: SideStream,
     /// The ids in use, by etcd's account, and where each watch was asked to start.
     live: BTreeMap<i64, i64>,
 }
 
 /// One cluster's end of a stream.
-struct Half {
-    conversation: Conversation<pb::WatchRequest, pb::WatchResponse>,
-    said: BTreeMap<i64, Vec<Said>>,
+struct SideStream {
+    stream: BidiStream<pb::WatchRequest, pb::WatchResponse>,
+    messages: BTreeMap<i64, Vec<WatchMessage>>,
     /// For each watch: the revision of its last event, and whether its answer was a fragment.
     last: BTreeMap<i64, (i64, bool)>,
     /// The lease ids picked until the stream was last looked at.
@@ -95,7 +95,7 @@ struct Half {
 impl Streams {
     pub fn closed(count: usize) -> Streams {
         let streams = (0..count).map(|_| None).collect();
-        Streams { streams, patience: CALL_LIMIT }
+        Streams { streams, response_timeout: CALL_LIMIT }
     }
 
     pub fn is_open(&self, stream: usize) -> bool {
@@ -104,26 +104,26 @@ impl Streams {
 
     /// Sends a request to both clusters and compares what they answer to it. A cancel is to be made
     /// after a fence.
-    pub async fn ask(
+    pub async fn execute(
         &mut self,
         (etcd, holdfast): (&mut Side, &mut Side),
         member: usize,
         stream: usize,
         request: &pb::WatchRequest,
-        now: Now,
-    ) -> Result<(), Trouble> {
-        let patience = self.patience;
+        now: Revisions,
+    ) -> Result<(), Failure> {
+        let response_timeout = self.response_timeout;
         let slot = self.streams[stream].get_or_insert_with(|| Stream {
-            patience,
+            response_timeout,
             member,
-            etcd: Half::open(etcd, 0),
-            holdfast: Half::open(holdfast, member),
+            etcd: SideStream::open(etcd, 0),
+            holdfast: SideStream::open(holdfast, member),
             live: BTreeMap::new(),
         });
         holdfast.catch_up(slot.member).await?;
-        slot.learn_leases(etcd, holdfast);
-        slot.etcd.conversation.say(request.clone()).await?;
-        slot.holdfast.conversation.say(request.clone()).await?;
+        slot.copy_lease_ids(etcd, holdfast);
+        slot.etcd.stream.send(request.clone()).await?;
+        slot.holdfast.stream.send(request.clone()).await?;
         match &request.request_union {
             None | Some(RequestUnion::ProgressRequest(_)) => Ok(()),
             Some(RequestUnion::CreateRequest(create)) => {
@@ -137,7 +137,7 @@ impl Streams {
                     let ended = |answer: &pb::WatchResponse| answer.canceled;
                     slot.both("the end of a watch whose start is compacted", ended).await?;
                     slot.live.remove(&id);
-                    slot.etcd.forget_compacted(id, Instant::now() + patience).await?;
+                    slot.etcd.forget_compacted(id, Instant::now() + response_timeout).await?;
                 }
                 Ok(())
             }
@@ -165,8 +165,8 @@ impl Streams {
         &mut self,
         (etcd, holdfast): (&mut Side, &mut Side),
         stream: usize,
-        now: Now,
-    ) -> Result<(), Trouble> {
+        now: Revisions,
+    ) -> Result<(), Failure> {
         let Some(slot) = &self.streams[stream] else { return Ok(()) };
         let too_far = now.current.saturating_add(FAR_REVISIONS);
         let never = slot.live.iter().filter(|(_, start)| **start > too_far);
@@ -174,7 +174,7 @@ impl Streams {
             let request_union =
                 Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
             let request = pb::WatchRequest { request_union };
-            self.ask((etcd, holdfast), 0, stream, &request, now).await?;
+            self.execute((etcd, holdfast), 0, stream, &request, now).await?;
         }
         Ok(())
     }
@@ -187,19 +187,19 @@ impl Streams {
         &mut self,
         (etcd, holdfast): (&Side, &Side),
         stream: usize,
-        now: Now,
-    ) -> Result<(), Trouble> {
+        now: Revisions,
+    ) -> Result<(), Failure> {
         let Some(slot) = &mut self.streams[stream] else { return Ok(()) };
-        slot.learn_leases(etcd, holdfast);
+        slot.copy_lease_ids(etcd, holdfast);
         if !slot.live.is_empty() {
-            let deadline = Instant::now() + slot.patience;
+            let deadline = Instant::now() + slot.response_timeout;
             let (etcd, holdfast) = tokio::join!(
                 slot.etcd.progress(now.current, deadline),
                 slot.holdfast.progress(now.current, deadline)
             );
             slot.same("progress of a watch stream", etcd?, holdfast?)?;
         }
-        slot.compare_said()
+        slot.compare_messages()
     }
 
     pub fn close(&mut self, stream: usize) {
@@ -208,7 +208,7 @@ impl Streams {
 }
 
 impl Stream {
-    fn learn_leases(&mut self, etcd: &Side, holdfast: &Side) {
+    fn copy_lease_ids(&mut self, etcd: &Side, holdfast: &Side) {
         self.etcd.picked.clone_from(&etcd.picked);
         self.holdfast.picked.clone_from(&holdfast.picked);
     }
@@ -218,11 +218,11 @@ impl Stream {
         &mut self,
         what: &str,
         is: impl Fn(&pb::WatchResponse) -> bool,
-    ) -> Result<pb::WatchResponse, Trouble> {
-        let deadline = Instant::now() + self.patience;
+    ) -> Result<pb::WatchResponse, Failure> {
+        let deadline = Instant::now() + self.response_timeout;
         let (etcd, holdfast) = tokio::join!(
-            self.etcd.listen_until(deadline, &is),
-            self.holdfast.listen_until(deadline, &is)
+            self.etcd.receive_until(deadline, &is),
+            self.holdfast.receive_until(deadline, &is)
         );
         self.same(what, etcd?, holdfast?)
     }
@@ -232,7 +232,7 @@ impl Stream {
         what: &str,
         etcd: Option<pb::WatchResponse>,
         holdfast: Option<pb::WatchResponse>,
-    ) -> Result<pb::WatchResponse, Trouble> {
+    ) -> Result<pb::WatchResponse, Failure> {
         match (etcd, holdfast) {
             (None, None) => {
                 let text = format!("neither cluster answered: {what}");
@@ -242,61 +242,63 @@ impl Stream {
             (etcd, holdfast) => {
                 let shown = |answer: Option<pb::WatchResponse>| match answer {
                     Some(answer) => format!("{answer:#?}"),
-                    None => format!("no such answer in {:?}", self.patience),
+                    None => format!("no such answer in {:?}", self.response_timeout),
                 };
                 let (etcd, holdfast) = (shown(etcd), shown(holdfast));
-                Err(Trouble::Different(Different { what: what.to_owned(), etcd, holdfast }))
+                Err(Failure::Difference(Difference { what: what.to_owned(), etcd, holdfast }))
             }
         }
     }
 
     /// Compares all recorded messages, and clears them.
-    fn compare_said(&mut self) -> Result<(), Trouble> {
-        let etcd = std::mem::take(&mut self.etcd.said);
-        let mut holdfast = std::mem::take(&mut self.holdfast.said);
+    fn compare_messages(&mut self) -> Result<(), Failure> {
+        let etcd = std::mem::take(&mut self.etcd.messages);
+        let mut holdfast = std::mem::take(&mut self.holdfast.messages);
         let ids: BTreeSet<i64> = etcd.keys().chain(holdfast.keys()).copied().collect();
         for id in ids {
             let etcd = etcd.get(&id).map_or(&[][..], Vec::as_slice);
             let holdfast = holdfast.remove(&id).unwrap_or_default();
-            let is_fine =
-                |(etcd, ours): &(&Said, &Said)| etcd == ours && !matches!(etcd, Said::Broke(_));
+            let is_fine = |(etcd, ours): &(&WatchMessage, &WatchMessage)| {
+                etcd == ours && !matches!(etcd, WatchMessage::Violation(_))
+            };
             let same = etcd.iter().zip(&holdfast).take_while(is_fine).count();
             if same < etcd.len().max(holdfast.len()) {
-                let shown = |said: &[Said]| match said.get(same) {
-                    Some(said) => format!("{said:#?}"),
+                let shown = |messages: &[WatchMessage]| match messages.get(same) {
+                    Some(message) => format!("{message:#?}"),
                     None => "nothing more".to_owned(),
                 };
                 let (etcd, holdfast) = (shown(etcd), shown(&holdfast));
                 let what = format!("watch {id} after {same} equal answers and events");
-                return Err(Trouble::Different(Different { what, etcd, holdfast }));
+                return Err(Failure::Difference(Difference { what, etcd, holdfast }));
             }
         }
         Ok(())
     }
 }
 
-impl Half {
-    fn open(side: &Side, member: usize) -> Half {
+impl SideStream {
+    fn open(side: &Side, member: usize) -> SideStream {
         let channel = side.channel(member);
-        let conversation = Conversation::open(|requests| async move {
-            WatchClient::new(channel).watch(requests).await
-        });
-        Half {
-            conversation,
-            said: BTreeMap::new(),
+        let stream =
+            BidiStream::open(
+                |requests| async move { WatchClient::new(channel).watch(requests).await },
+            );
+        SideStream {
+            stream,
+            messages: BTreeMap::new(),
             last: BTreeMap::new(),
             picked: side.picked.clone(),
         }
     }
 
     /// Reads the stream up to a matching response; `None` if none arrives by the deadline.
-    async fn listen_until(
+    async fn receive_until(
         &mut self,
         deadline: Instant,
         is: impl Fn(&pb::WatchResponse) -> bool,
     ) -> Result<Option<pb::WatchResponse>, Interrupted> {
         loop {
-            let Ok(answer) = timeout_at(deadline, self.conversation.hear()).await else {
+            let Ok(answer) = timeout_at(deadline, self.stream.receive()).await else {
                 return Ok(None);
             };
             let answer = self.take(answer?);
@@ -314,14 +316,14 @@ impl Half {
         deadline: Instant,
     ) -> Result<(), Interrupted> {
         let request_union = Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-        self.conversation.say(pb::WatchRequest { request_union }).await?;
+        self.stream.send(pb::WatchRequest { request_union }).await?;
         let cancels = |answer: &pb::WatchResponse| answer.canceled && answer.watch_id == watch_id;
-        if self.listen_until(deadline, cancels).await?.is_none() {
+        if self.receive_until(deadline, cancels).await?.is_none() {
             return Err(Interrupted(format!(
                 "etcd does not cancel the compacted watch {watch_id}"
             )));
         }
-        self.said.entry(watch_id).or_default().pop();
+        self.messages.entry(watch_id).or_default().pop();
         Ok(())
     }
 
@@ -334,10 +336,10 @@ impl Half {
         let request = || pb::WatchRequest {
             request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
         };
-        self.conversation.say(request()).await?;
+        self.stream.send(request()).await?;
         while Instant::now() < deadline {
-            match timeout(ASK_AGAIN, self.conversation.hear()).await {
-                Err(_) => self.conversation.say(request()).await?,
+            match timeout(PROGRESS_RETRY, self.stream.receive()).await {
+                Err(_) => self.stream.send(request()).await?,
                 Ok(answer) => {
                     let answer = self.take(answer?);
                     if is_progress(&answer) && shown_revision(&answer) >= revision {
@@ -354,16 +356,16 @@ impl Half {
         let answer = comparable_watch(answer);
         let id = answer.watch_id;
         let last = self.last.remove(&id);
-        let said = self.said.entry(id).or_default();
+        let messages = self.messages.entry(id).or_default();
         if answer.created {
-            said.push(Said::Began(answer.clone()));
+            messages.push(WatchMessage::Created(answer.clone()));
         } else if answer.canceled {
-            said.push(Said::Ended(answer.clone()));
+            messages.push(WatchMessage::Cancelled(answer.clone()));
         } else if !answer.events.is_empty() {
             let revisions =
                 || answer.events.iter().filter_map(|e| Some(e.kv.as_ref()?.mod_revision));
             let (first, newest) = (revisions().next(), revisions().next_back());
-            let broke = match (first.zip(newest), last) {
+            let violation = match (first.zip(newest), last) {
                 (None, _) => Some("an event without a pair"),
                 _ if !revisions().is_sorted() => Some("events go back in an answer"),
                 (Some((first, _)), Some((last, fragment)))
@@ -379,11 +381,15 @@ impl Half {
             if let Some(newest) = newest {
                 self.last.insert(id, (newest, answer.fragment));
             }
-            said.extend(broke.map(|how| Said::Broke(format!("{how}: {answer:?}"))));
+            messages
+                .extend(violation.map(|how| WatchMessage::Violation(format!("{how}: {answer:?}"))));
             let events = answer.events.iter().cloned();
-            said.extend(events.map(|event| Said::Event(comparable_event(event, &self.picked))));
+            messages.extend(
+                events.map(|event| WatchMessage::Event(comparable_event(event, &self.picked))),
+            );
         } else if !is_progress(&answer) {
-            said.push(Said::Broke(format!("an answer that says nothing: {answer:?}")));
+            messages
+                .push(WatchMessage::Violation(format!("an answer that says nothing: {answer:?}")));
         }
         answer
     }

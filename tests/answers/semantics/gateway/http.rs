@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use crate::gateway::script::Step;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The headers of nearly every response.
 const USUAL_HEADERS: [(&str, &str); 7] = [
@@ -21,7 +21,7 @@ const USUAL_HEADERS: [(&str, &str); 7] = [
 ];
 
 /// Fields that differ with each run, or from time to time.
-const UNSTEADY: [&str; 10] = [
+const VOLATILE_FIELDS: [&str; 10] = [
     "raft_term",
     "token",
     "blob",
@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// The status, and each line of the body.
-    pub async fn ask(&mut self, step: &Step) -> Vec<String> {
+    pub async fn execute(&mut self, step: &Step) -> Vec<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.expect("it listens");
         let Step { method, path, body, .. } = step;
         let mut request =
@@ -79,7 +79,7 @@ impl Client {
                 }
             }
         };
-        let in_time = tokio::time::timeout(PATIENCE, read).await.is_ok();
+        let in_time = tokio::time::timeout(RESPONSE_TIMEOUT, read).await.is_ok();
         let mut shown = vec![self.head(&answer, method)];
         let body = String::from_utf8_lossy(&answer.body).into_owned();
         let lines = body.lines().filter(|line| !line.is_empty());
@@ -117,16 +117,16 @@ impl Client {
         if let Some((_, rest)) = line.split_once("\"token\":\"") {
             self.token = rest.split('"').next().unwrap_or_default().to_owned();
         }
-        for name in UNSTEADY {
-            line = with_hidden(&line, &format!("\"{name}\":"), |value| value.find([',', '}']));
+        for name in VOLATILE_FIELDS {
+            line = masked(&line, &format!("\"{name}\":"), |value| value.find([',', '}']));
         }
-        line = with_hidden(&line, ":\"", |value| {
+        line = masked(&line, ":\"", |value| {
             let digits = value.bytes().take_while(u8::is_ascii_digit).count();
             (digits >= ID_DIGITS).then_some(digits)
         });
-        line = with_hidden(&line, "http://127.0.0.1:", |port| port.find('"'));
+        line = masked(&line, "http://127.0.0.1:", |port| port.find('"'));
         // The position of an error differs: etcd reports its start, Holdfast its end.
-        line = with_hidden(&line, "(line ", |place| place.find(')'));
+        line = masked(&line, "(line ", |place| place.find(')'));
         for (whole, short) in [
             (r#"{"cluster_id":"_","member_id":"_","revision":"#, "@"),
             (r#"{"cluster_id":"_","member_id":"_","#, "@"),
@@ -157,7 +157,7 @@ fn without_blanks(json: &str) -> String {
 }
 
 /// `line` with `_` for what follows each `key`, as far as `end` says.
-fn with_hidden(line: &str, key: &str, end: impl Fn(&str) -> Option<usize>) -> String {
+fn masked(line: &str, key: &str, end: impl Fn(&str) -> Option<usize>) -> String {
     let mut parts = line.split(key);
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -58,7 +58,7 @@ async fn answers(program: Program, script: &Script) -> Vec<Vec<String>> {
     let mut client = http::Client::new(cluster.client_port(0));
     let mut answers = Vec::new();
     for step in &script.steps {
-        answers.push(client.ask(step).await);
+        answers.push(client.execute(step).await);
     }
     answers
 }

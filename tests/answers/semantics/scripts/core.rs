@@ -107,11 +107,11 @@ fn header(revision: i64) -> ResponseHeader {
     ResponseHeader { cluster_id: 1, member_id: 2, raft_term: 3, ..inside_txn(revision) }
 }
 
-fn misplaced(reply: Reply) -> ! {
+fn unexpected(reply: Reply) -> ! {
     panic!("the machine answered with {reply:?}")
 }
 
-fn absent<T>() -> Answer<T> {
+fn unsupported<T>() -> Answer<T> {
     Err(Status::unimplemented("the core has no such call: the script needs `without: core`"))
 }
 
@@ -133,7 +133,7 @@ impl Target for Core {
         convert::check_size(request_bytes, MAX_REQUEST_BYTES)?;
         match self.apply(Command::Put(put))? {
             (Reply::Put(reply), header) => Ok(convert::put_response(&reply, header)),
-            (other, _) => misplaced(other),
+            (other, _) => unexpected(other),
         }
     }
 
@@ -149,7 +149,7 @@ impl Target for Core {
             (Reply::DeleteRange(reply), header) => {
                 Ok(convert::delete_range_response(&reply, header))
             }
-            (other, _) => misplaced(other),
+            (other, _) => unexpected(other),
         }
     }
 
@@ -163,7 +163,7 @@ impl Target for Core {
         convert::check_size(request_bytes, MAX_REQUEST_BYTES)?;
         match self.apply(Command::Txn(txn))? {
             (Reply::Txn(reply), header) => Ok(convert::txn_response(&reply, header)),
-            (other, _) => misplaced(other),
+            (other, _) => unexpected(other),
         }
     }
 
@@ -183,7 +183,7 @@ impl Target for Core {
                 ttl: ttl_seconds,
                 error: String::new(),
             }),
-            (other, _) => misplaced(other),
+            (other, _) => unexpected(other),
         }
     }
 
@@ -201,7 +201,7 @@ impl Target for Core {
                     let ttl = ttls[0].unwrap_or(0);
                     answers.push(LeaseKeepAliveResponse { header, id: *id, ttl });
                 }
-                (other, _) => misplaced(other),
+                (other, _) => unexpected(other),
             }
         }
         Ok(answers)
@@ -265,32 +265,32 @@ impl Target for Core {
             AlarmAsked::Nothing => Ok(convert::alarm_response([], self.current())),
             AlarmAsked::Change(action) => match self.apply(Command::Alarm(action))? {
                 (Reply::Alarm(alarm), header) => Ok(convert::alarm_response(alarm, header)),
-                (other, _) => misplaced(other),
+                (other, _) => unexpected(other),
             },
         }
     }
 
     async fn status(&mut self) -> Answer<StatusResponse> {
-        absent()
+        unsupported()
     }
 
     async fn members(&mut self, _linearizable: bool) -> Answer<MemberListResponse> {
-        absent()
+        unsupported()
     }
 
     async fn auth_status(&mut self) -> Answer<AuthStatusResponse> {
-        absent()
+        unsupported()
     }
 
     async fn authenticate(&mut self, _name: String, _password: String) -> Answer<()> {
-        absent()
+        unsupported()
     }
 
     async fn call(&mut self, _path: String, _message: Bytes) -> Answer<usize> {
-        absent()
+        unsupported()
     }
 
     async fn health(&mut self, _service: String) -> Answer<i32> {
-        absent()
+        unsupported()
     }
 }

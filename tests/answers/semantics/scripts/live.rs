@@ -35,10 +35,10 @@ use super::session::{Answer, Call, Target};
 use crate::cluster::Cluster;
 
 /// How late a lease may expire on a busy machine.
-const LATE: Duration = Duration::from_secs(20);
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(20);
 
 /// The polling interval for a lease that is about to expire.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Written and deleted before each script: it starts at a revision of its own, never compacted.
 const START_KEY: &[u8] = b"\0start";
@@ -216,10 +216,10 @@ impl Target for Live {
             if left.granted_ttl == 0 {
                 return true;
             }
-            if begun.elapsed() > Duration::from_secs(left.granted_ttl as u64) + LATE {
+            if begun.elapsed() > Duration::from_secs(left.granted_ttl as u64) + MAX_EXPIRY_DELAY {
                 return false;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -290,7 +290,7 @@ impl Target for Live {
         let request = self.request(message);
         let mut client = Grpc::new(self.next_channel());
         client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(client.unary(request, path, AsIs).await?.into_inner().len())
+        Ok(client.unary(request, path, RawCodec).await?.into_inner().len())
     }
 
     async fn health(&mut self, service: String) -> Answer<i32> {
@@ -301,24 +301,24 @@ impl Target for Live {
 
 /// A codec that passes bytes unchanged.
 #[derive(Default)]
-struct AsIs;
+struct RawCodec;
 
-impl Codec for AsIs {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
-    type Encoder = AsIs;
-    type Decoder = AsIs;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> AsIs {
-        AsIs
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> AsIs {
-        AsIs
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for AsIs {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -328,7 +328,7 @@ impl Encoder for AsIs {
     }
 }
 
-impl Decoder for AsIs {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -250,17 +250,17 @@ pub fn members(response: &MemberListResponse, names: &Names) -> Lines {
 /// lines follow it.
 pub fn collapse(lines: Lines) -> Lines {
     let indent = |line: &String| line.len() - line.trim_start().len();
-    let mut told = Lines::new();
+    let mut collapsed = Lines::new();
     let mut rest = lines.as_slice();
     while let Some(line) = rest.first() {
         let mut run = rest.iter().take_while(|next| *next == line).count();
         if run > 1 && rest.get(run).is_some_and(|next| indent(next) > indent(line)) {
             run -= 1;
         }
-        told.push(if run > 1 { format!("{line} (x{run})") } else { line.clone() });
+        collapsed.push(if run > 1 { format!("{line} (x{run})") } else { line.clone() });
         rest = &rest[run..];
     }
-    told
+    collapsed
 }
 
 /// A diff of expected (`-`) and found (`+`) lines, with context.
@@ -277,16 +277,16 @@ pub fn difference(expected: &[String], found: &[String]) -> String {
         }
     }
     let (mut i, mut j, mut text) = (0, 0, String::new());
-    let mut tell = |mark, line: &str| text.push_str(&format!("    {mark} {line}\n"));
+    let mut emit = |mark, line: &str| text.push_str(&format!("    {mark} {line}\n"));
     while i < expected.len() || j < found.len() {
         if i < expected.len() && j < found.len() && expected[i] == found[j] {
-            tell(' ', &expected[i]);
+            emit(' ', &expected[i]);
             (i, j) = (i + 1, j + 1);
         } else if j == found.len() || i < expected.len() && common[i + 1][j] >= common[i][j + 1] {
-            tell('-', &expected[i]);
+            emit('-', &expected[i]);
             i += 1;
         } else {
-            tell('+', &found[j]);
+            emit('+', &found[j]);
             j += 1;
         }
     }

@@ -25,11 +25,11 @@ use super::words::Names;
 
 /// How long an answer on a watch stream may take. Long enough for a busy machine: only a script
 /// that fails waits it out.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After this time without an answer, a progress request is repeated: etcd drops one that comes
 /// while a watch has not caught up.
-const PROGRESS_PATIENCE: Duration = Duration::from_millis(500);
+const PROGRESS_RETRY: Duration = Duration::from_millis(500);
 
 /// The id of answers that are for no watch.
 const NO_WATCH: i64 = -1;
@@ -121,17 +121,17 @@ fn answered_by_one_member(step: &Step) -> bool {
     match step {
         Step::Get(get) => get.serializable,
         // etcd evaluates a transaction with only comparisons locally.
-        Step::Txn(txn) => !asks_the_others(txn),
+        Step::Txn(txn) => !needs_quorum(txn),
         Step::Put(_) | Step::Delete(_) | Step::Compact(_) => false,
         Step::Grant { .. } | Step::Revoke(_) | Step::Pass(_) | Step::Receive { .. } => false,
         _ => true,
     }
 }
 
-fn asks_the_others(txn: &TxnRequest) -> bool {
+fn needs_quorum(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
         Some(Request::RequestRange(range)) => !range.serializable,
-        Some(Request::RequestTxn(txn)) => asks_the_others(txn),
+        Some(Request::RequestTxn(txn)) => needs_quorum(txn),
         Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => true,
         None => false,
     })
@@ -230,23 +230,23 @@ impl<T: Target> Session<'_, T> {
             }
             Step::Watch { stream, request } => {
                 let request = RequestUnion::CreateRequest(request);
-                self.ask(&stream, request, |answer| answer.created).await?
+                self.execute(&stream, request, |answer| answer.created).await?
             }
             Step::Cancel { stream, id, answered } => {
                 let request = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: id });
                 if answered {
                     let ours = |answer: &WatchResponse| answer.canceled && answer.watch_id == id;
-                    self.ask(&stream, request, ours).await?
+                    self.execute(&stream, request, ours).await?
                 } else {
-                    self.tell(&stream, Some(request))?
+                    self.send(&stream, Some(request))?
                 }
             }
             Step::Progress { stream, answered: true } => self.progress(&stream).await?,
             Step::Progress { stream, answered: false } => {
                 let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-                self.tell(&stream, Some(request))?
+                self.send(&stream, Some(request))?
             }
-            Step::Empty { stream } => self.tell(&stream, None)?,
+            Step::Empty { stream } => self.send(&stream, None)?,
             Step::Close { stream } => {
                 self.stream(&stream).call.requests = None;
                 Lines::new()
@@ -320,13 +320,13 @@ impl<T: Target> Session<'_, T> {
     }
 
     /// Sends a request that has no answer.
-    fn tell(&mut self, stream: &str, request: Option<RequestUnion>) -> Result<Lines, String> {
+    fn send(&mut self, stream: &str, request: Option<RequestUnion>) -> Result<Lines, String> {
         self.stream(stream).send(request)?;
         Ok(Lines::new())
     }
 
     /// Sends a request and prints all answers up to the one that is `ours`.
-    async fn ask(
+    async fn execute(
         &mut self,
         stream: &str,
         request: RequestUnion,
@@ -334,17 +334,17 @@ impl<T: Target> Session<'_, T> {
     ) -> Result<Lines, String> {
         self.stream(stream).send(Some(request))?;
         let stream = self.streams.get_mut(stream).expect("it was opened");
-        Ok(stream.answers_until(&self.names, PATIENCE, ours).await)
+        Ok(stream.answers_until(&self.names, RESPONSE_TIMEOUT, ours).await)
     }
 
     /// Requests progress until it is reported, and prints it with the events received before.
     async fn progress(&mut self, stream: &str) -> Result<Lines, String> {
         let ours = |answer: &WatchResponse| answer.watch_id == NO_WATCH && !answer.created;
-        for _ in 0..PATIENCE.as_millis() / PROGRESS_PATIENCE.as_millis() {
+        for _ in 0..RESPONSE_TIMEOUT.as_millis() / PROGRESS_RETRY.as_millis() {
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             self.stream(stream).send(Some(request))?;
             let stream = self.streams.get_mut(stream).expect("it was opened");
-            let answers = stream.answers_until(&self.names, PROGRESS_PATIENCE, ours).await;
+            let answers = stream.answers_until(&self.names, PROGRESS_RETRY, ours).await;
             if answers.last().is_some_and(|line| line.ends_with(" progress")) {
                 let mut lines: Lines = stream.received.values_mut().flat_map(take_all).collect();
                 lines.extend(answers);
@@ -363,7 +363,7 @@ impl<T: Target> Session<'_, T> {
                 lines.push(line);
                 continue;
             }
-            match stream.next_answer(PATIENCE).await {
+            match stream.next_answer(RESPONSE_TIMEOUT).await {
                 Ok(answer) => lines.extend(stream.take(&answer, &self.names)),
                 Err(reason) => {
                     lines.push(reason);
@@ -407,8 +407,8 @@ impl WatchStream {
         Ok(())
     }
 
-    async fn next_answer(&mut self, patience: Duration) -> Result<WatchResponse, String> {
-        match tokio::time::timeout(patience, self.call.answers.next()).await {
+    async fn next_answer(&mut self, response_timeout: Duration) -> Result<WatchResponse, String> {
+        match tokio::time::timeout(response_timeout, self.call.answers.next()).await {
             Ok(Some(Ok(answer))) => Ok(answer),
             Ok(Some(Err(status))) => Err(print::refused(&self.name, &status).concat()),
             Ok(None) => Err(format!("{} ended", self.name)),
@@ -419,12 +419,12 @@ impl WatchStream {
     async fn answers_until(
         &mut self,
         names: &Names,
-        patience: Duration,
+        response_timeout: Duration,
         ours: impl Fn(&WatchResponse) -> bool,
     ) -> Lines {
         let mut lines = Lines::new();
         loop {
-            match self.next_answer(patience).await {
+            match self.next_answer(response_timeout).await {
                 Ok(answer) => {
                     lines.extend(self.take(&answer, names));
                     if ours(&answer) {
@@ -448,12 +448,12 @@ impl WatchStream {
             return None;
         }
         let mut line = format!("{} {watch}", print::whole(&answer.header, names));
-        for (said, word) in [
+        for (is_set, word) in [
             (answer.created, " created"),
             (answer.canceled, " canceled"),
             (answer.fragment, " fragment"),
         ] {
-            if said {
+            if is_set {
                 line.push_str(word);
             }
         }
@@ -467,8 +467,8 @@ impl WatchStream {
         if !answer.created && !answer.canceled {
             line.push_str(" progress");
         }
-        let unasked = answer.canceled && !answer.created && answer.compact_revision != 0;
-        if unasked {
+        let unsolicited = answer.canceled && !answer.created && answer.compact_revision != 0;
+        if unsolicited {
             self.received.entry(id).or_default().push_back(line);
             return None;
         }
@@ -480,12 +480,12 @@ impl WatchStream {
         let queue = self.received.entry(id).or_default();
         let revision =
             |event: &holdfast::pb::mvccpb::Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        for (place, event) in answer.events.iter().enumerate() {
+        for (index, event) in answer.events.iter().enumerate() {
             let mut line = format!("{}.{id} {}", self.name, print::event(event, names));
-            if place == 0 && self.open_revision.get(&id) == Some(&revision(event)) {
+            if index == 0 && self.open_revision.get(&id) == Some(&revision(event)) {
                 line.push_str(" (in another answer)");
             }
-            if place + 1 == answer.events.len() {
+            if index + 1 == answer.events.len() {
                 self.open_revision.insert(id, revision(event));
                 if answer.fragment {
                     line.push_str(" (fragment)");

@@ -58,14 +58,14 @@ impl Script {
         if !lines.first().is_some_and(|line| line.starts_with("# ")) {
             return Err("the first line says what the script protects".into());
         }
-        let mut says_why = false;
+        let mut has_reason = false;
         for (number, line) in (1..).zip(&lines[..end]) {
             match *line {
                 comment if comment.is_empty() || comment.starts_with('#') => {}
                 "store: fresh" => script.fresh = true,
                 "without: core" => script.without_core = true,
                 "without: etcd" => script.without_etcd = true,
-                reason if reason.starts_with("differs: ") => says_why = true,
+                reason if reason.starts_with("differs: ") => has_reason = true,
                 inner if inner.starts_with(' ') => match script.steps.last_mut() {
                     Some((_, step)) => step.push(inner.to_owned()),
                     None => return Err(format!("line {number} belongs to no step")),
@@ -76,7 +76,7 @@ impl Script {
         if script.steps.is_empty() {
             return Err("there is no step".into());
         }
-        if says_why != script.differs.is_some() {
+        if has_reason != script.differs.is_some() {
             return Err(format!("`differs: REASON` and {HOLDFAST_ANSWERS:?} go together"));
         }
         Ok(script)

@@ -9,7 +9,7 @@ use holdfast_rules::{Request, Response, Wait};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Crowd, PAUSE_AFTER_ERROR, QUEUES, Run};
+use super::{LockClients, PAUSE_AFTER_ERROR, QUEUES, Run};
 use crate::addresses::Addresses;
 use crate::lock_command::LockCommand;
 
@@ -18,7 +18,7 @@ const WAIT: &str = "20s";
 
 const HOLD_MS: std::ops::Range<u64> = 20..300;
 
-impl Crowd {
+impl LockClients {
     /// Adds `clients` clients that run the commands of `program`.
     pub fn add_commands(&mut self, cluster: &Addresses, program: &Path, clients: usize) {
         for client in 0..clients {

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{
-    ACQUIRE_TIMEOUT, Hold, Link, Method, PAUSE_AFTER_ERROR, QUEUES, Run, TIMEOUT, acquire,
+    ACQUIRE_TIMEOUT, Connection, Hold, Method, PAUSE_AFTER_ERROR, QUEUES, Run, TIMEOUT, acquire,
 };
 
 /// Longer than the smallest that a server grants, and shorter than most faults.
@@ -59,7 +59,7 @@ impl Run {
         let methods: Vec<Method> = self.methods.iter().filter(with_lease).copied().collect();
         let name = format!("{PREFIX}{}", client % NAMES);
         while !self.stopped() {
-            let mut link = self.link(&mut random).await;
+            let mut link = self.connect(&mut random).await;
             let Some(lease) = self.grant(&mut link).await else {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 continue;
@@ -75,7 +75,7 @@ impl Run {
         }
     }
 
-    async fn grant(&self, link: &mut Link) -> Option<i64> {
+    async fn grant(&self, link: &mut Connection) -> Option<i64> {
         let began = Instant::now();
         let granted = tokio::time::timeout(TIMEOUT, link.client.lease_grant(TTL_SECONDS, None));
         let granted = granted.await.ok()?.ok()?;
@@ -90,7 +90,7 @@ impl Run {
         let (alive, mut ended) = oneshot::channel();
         let task = tokio::spawn(async move {
             let mut random = StdRng::seed_from_u64(seed);
-            let mut link = self.link(&mut random).await;
+            let mut link = self.connect(&mut random).await;
             let mut due = tokio::time::interval(RENEWED_EVERY);
             loop {
                 tokio::select! {
@@ -110,14 +110,20 @@ impl Run {
                     return;
                 }
                 if renewed == Response::Unknown {
-                    link = self.link(&mut random).await;
+                    link = self.connect(&mut random).await;
                 }
             }
         });
         Renewals { alive, task }
     }
 
-    async fn wait_for(&self, link: &Link, method: Method, name: &str, lease: i64) -> Option<Hold> {
+    async fn wait_for(
+        &self,
+        link: &Connection,
+        method: Method,
+        name: &str,
+        lease: i64,
+    ) -> Option<Hold> {
         let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
         let (queue, began) = (format!("{QUEUES}{name}"), Instant::now());
         let key = Some(method.key(&queue, lease));
@@ -136,14 +142,14 @@ impl Run {
         );
         let Response::Granted { key, token, .. } = response else { return None };
         self.granted.fetch_add(1, Ordering::Relaxed);
-        self.held(&mut link.clone(), method, name, key, token).await
+        self.build_hold(&mut link.clone(), method, name, key, token).await
     }
 
     /// Either works and releases the lock, or acts like a dead process: renewals stop and a last write arrives
     /// late.
     async fn work(
         &self,
-        link: &mut Link,
+        link: &mut Connection,
         method: Method,
         hold: &Hold,
         renewals: Renewals,
@@ -153,7 +159,7 @@ impl Run {
         self.write(link, hold).await;
         let work = Duration::from_millis(random.random_range(WORK_MS));
         if random.random_bool(0.5) {
-            self.worked(hold, since);
+            self.record_work(hold, since);
             renewals.end().await;
             tokio::time::sleep(work).await;
             self.write(link, hold).await;
@@ -161,8 +167,8 @@ impl Run {
         }
         tokio::time::sleep(work).await;
         self.write(link, hold).await;
-        self.worked(hold, since);
-        self.leave(link, method, hold).await;
+        self.record_work(hold, since);
+        self.release(link, method, hold).await;
         renewals.end().await;
     }
 }

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 /// The default cluster size.
-pub const USUAL_MEMBERS: usize = 3;
+pub const DEFAULT_MEMBERS: usize = 3;
 
 /// The name suffix of a cell whose members run two versions.
 const MIXED: &str = "+mixed";
@@ -187,7 +187,7 @@ pub struct Setup {
 
 impl Setup {
     pub fn cell(&self) -> Cell {
-        let members = (self.members != USUAL_MEMBERS).then_some(self.members);
+        let members = (self.members != DEFAULT_MEMBERS).then_some(self.members);
         let mixed = self.released.is_some() && self.fault != Fault::Upgrade;
         Cell { workload: self.workload, fault: self.fault, members, mixed }
     }

@@ -18,7 +18,7 @@ const SYNCS: u32 = 2;
 const THROTTLE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
 
 /// The timeout for unmounting a file system that is no longer in use.
-const RELEASED: Duration = Duration::from_secs(10);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The file that fills a disk.
 const BALLAST: &str = "ballast";
@@ -48,9 +48,9 @@ impl Disk {
 
     /// It writes its journal every five minutes only, so that a power cut loses what was not synced.
     fn mount(&self) -> Result<(), String> {
-        let (image, place) = (self.image.to_string_lossy(), self.mount.to_string_lossy());
-        run("mount", &["-o", "loop,commit=300", &image, &place])?;
-        let device = run("findmnt", &["-n", "-o", "MAJ:MIN", "--mountpoint", &place])?;
+        let (image, mount_point) = (self.image.to_string_lossy(), self.mount.to_string_lossy());
+        run("mount", &["-o", "loop,commit=300", &image, &mount_point])?;
+        let device = run("findmnt", &["-n", "-o", "MAJ:MIN", "--mountpoint", &mount_point])?;
         *self.device.lock().expect("nothing panics with it") = device.trim().to_owned();
         if Path::new(THROTTLE).exists() {
             // A run that was killed may have left its limit on the same device.
@@ -67,12 +67,12 @@ impl Disk {
     /// Mounts the disk again; no process may be using it. Returns whether an unsynced write was
     /// lost.
     pub fn restore_power(&self) -> Result<bool, String> {
-        let place = self.mount.to_string_lossy();
-        let deadline = Instant::now() + RELEASED;
+        let mount_point = self.mount.to_string_lossy();
+        let deadline = Instant::now() + UNMOUNT_TIMEOUT;
         // A killed process may not have closed its files yet.
-        while let Err(why) = run("umount", &[&place]) {
+        while let Err(reason) = run("umount", &[&mount_point]) {
             if Instant::now() > deadline {
-                return Err(why);
+                return Err(reason);
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -84,13 +84,13 @@ impl Disk {
             std::thread::sleep(Duration::from_millis(10));
         }
         self.mount()?;
-        Ok(disks::has_lost(&self.mount))
+        Ok(disks::lost_unsynced_write(&self.mount))
     }
 
     /// Limits the writes per second; 0 removes the limit.
-    pub fn limit(&self, writes_a_second: u32) -> Result<(), String> {
+    pub fn limit(&self, writes_per_second: u32) -> Result<(), String> {
         let device = self.device.lock().expect("nothing panics with it").clone();
-        let text = format!("{device} {writes_a_second}");
+        let text = format!("{device} {writes_per_second}");
         fs::write(THROTTLE, text).map_err(|e| format!("{THROTTLE}: {e}"))
     }
 
@@ -139,15 +139,15 @@ impl Drop for Disk {
         // A leftover limit would affect the next user of the device. The mount ends with the
         // namespace.
         if Path::new(THROTTLE).exists()
-            && let Err(complaint) = self.limit(0)
+            && let Err(message) = self.limit(0)
         {
-            eprintln!("{complaint}");
+            eprintln!("{message}");
         }
         let _ = run("umount", &["--lazy", &self.mount.to_string_lossy()]);
     }
 }
 
 /// Whether devices can be made slow here.
-pub fn can_be_slow() -> bool {
+pub fn can_throttle() -> bool {
     Path::new(THROTTLE).exists()
 }

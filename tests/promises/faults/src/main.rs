@@ -20,12 +20,12 @@
 
 mod cell;
 mod disks;
-mod inside;
-mod late;
 mod matrix;
 mod members;
+mod namespaces;
 mod nemesis;
 mod net;
+mod packet_delay;
 mod record;
 mod report;
 mod resources;
@@ -40,7 +40,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use holdfast_client_tests::{moment, program};
+use holdfast_client_tests::{program, timestamp};
 
 use cell::{Cell, Fault, Setup, Workload};
 use matrix::Matrix;
@@ -93,7 +93,7 @@ pub struct Options {
     /// How long clients work.
     #[arg(long, default_value_t = 45)]
     seconds: u64,
-    #[arg(long, default_value_t = cell::USUAL_MEMBERS)]
+    #[arg(long, default_value_t = cell::DEFAULT_MEMBERS)]
     members: usize,
     /// The seed for all random choices; random if not given.
     #[arg(long)]
@@ -120,8 +120,8 @@ pub struct Options {
 fn main() -> ExitCode {
     match execute(Cli::parse().what) {
         Ok(code) => ExitCode::from(code),
-        Err(complaint) => {
-            eprintln!("{complaint}");
+        Err(message) => {
+            eprintln!("{message}");
             ExitCode::from(COULD_NOT_RUN)
         }
     }
@@ -159,8 +159,8 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
         Some(binary) => binary.canonicalize().map_err(|e| format!("{}: {e}", binary.display()))?,
         None => program::program().to_owned(),
     };
-    inside::enter(&binary)?;
-    moment::origin();
+    namespaces::enter(&binary)?;
+    timestamp::origin();
     let setup = Setup {
         workload: cell.workload,
         fault: cell.fault,
@@ -187,9 +187,9 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
             _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
         }
     });
-    if let Err(complaint) = ran {
+    if let Err(message) = ran {
         remove_data(&out)?;
-        return Err(complaint);
+        return Err(message);
     }
     let judgement = judge(&out)?;
     let text = serde_json::to_string_pretty(&judgement).map_err(|e| e.to_string())?;
@@ -232,9 +232,9 @@ fn samples(dir: &Path) -> Result<Vec<Sample>, String> {
 
 fn write_page(dir: &Path, judgement: &Judgement) -> Result<(), String> {
     let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
-    let deeds: Vec<record::Deed> = record::read(&dir.join(NEMESIS))?;
+    let events: Vec<record::Event> = record::read(&dir.join(NEMESIS))?;
     let path = dir.join("report.html");
-    std::fs::write(&path, report::page(judgement, &lines, &deeds, &samples(dir)?))
+    std::fs::write(&path, report::page(judgement, &lines, &events, &samples(dir)?))
         .map_err(|e| format!("{}: {e}", path.display()))
 }
 
@@ -246,8 +246,8 @@ fn print(judgement: &Judgement) {
     for fact in &judgement.facts {
         println!("    {fact}");
     }
-    for why in &judgement.invalid {
-        println!("    INVALID: {why}");
+    for reason in &judgement.invalid {
+        println!("    INVALID: {reason}");
     }
     for what in &judgement.violations {
         println!("    VIOLATED: {what}");

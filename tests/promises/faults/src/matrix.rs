@@ -86,7 +86,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
                 println!("{cell}: no test, once more");
                 waiting.push_back((cell, true));
             } else {
-                outcomes.push((cell, code, Judgement::left_in(&dir(cell, again))));
+                outcomes.push((cell, code, Judgement::read_from(&dir(cell, again))));
             }
         }
         // Polls, because the standard library cannot wait for any one of several children.

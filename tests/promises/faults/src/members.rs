@@ -14,8 +14,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::net::{Net, address};
 
-const CLIENTS: u16 = 2379;
-const PEERS: u16 = 2380;
+const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
 /// A member's data directory, within its mount.
 const DATA_DIR: &str = "member-data";
 
@@ -66,17 +66,17 @@ impl Members {
     ) -> Members {
         let url = |member, port: u16| format!("http://{}:{port}", address(member));
         let cluster: Vec<String> =
-            (0..size).map(|m| format!("{}={}", name(m), url(m, PEERS))).collect();
+            (0..size).map(|m| format!("{}={}", name(m), url(m, PEER_PORT))).collect();
         let members = (0..size).map(|m| {
             let data = dir.join("data").join(name(m));
             let mut arguments = Vec::new();
             for (flag, value) in [
                 ("name", name(m)),
                 ("data-dir", data.join(DATA_DIR).to_string_lossy().into_owned()),
-                ("listen-client-urls", url(m, CLIENTS)),
-                ("advertise-client-urls", url(m, CLIENTS)),
-                ("listen-peer-urls", url(m, PEERS)),
-                ("initial-advertise-peer-urls", url(m, PEERS)),
+                ("listen-client-urls", url(m, CLIENT_PORT)),
+                ("advertise-client-urls", url(m, CLIENT_PORT)),
+                ("listen-peer-urls", url(m, PEER_PORT)),
+                ("initial-advertise-peer-urls", url(m, PEER_PORT)),
                 ("initial-cluster", cluster.join(",")),
                 ("initial-cluster-token", "faults".to_owned()),
                 ("initial-cluster-state", "new".to_owned()),
@@ -95,7 +95,7 @@ impl Members {
             }
         });
         Members {
-            addresses: Addresses::new((0..size).map(|m| url(m, CLIENTS)).collect()),
+            addresses: Addresses::new((0..size).map(|m| url(m, CLIENT_PORT)).collect()),
             members: members.collect(),
             programs,
             processes: Processes(Arc::new((0..size).map(|_| AtomicU32::new(0)).collect())),
@@ -131,7 +131,7 @@ impl Members {
 
     /// Where the others reach a member.
     pub fn peer_url(&self, member: usize) -> String {
-        format!("http://{}:{PEERS}", address(member))
+        format!("http://{}:{PEER_PORT}", address(member))
     }
 
     /// The directory, or the mount, with the data of a member.
@@ -154,7 +154,7 @@ impl Members {
     }
 
     /// What a member has printed.
-    pub fn printed(&self, member: usize) -> String {
+    pub fn log(&self, member: usize) -> String {
         let bytes = std::fs::read(&self.members[member].log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
@@ -187,7 +187,7 @@ impl Members {
     }
 
     /// How a member's process ended, if it did; `None` while it runs.
-    pub fn ended(&mut self, member: usize) -> Option<String> {
+    pub fn exit_status(&mut self, member: usize) -> Option<String> {
         match self.members[member].child.as_mut() {
             None => Some("stopped".to_owned()),
             Some(child) => {

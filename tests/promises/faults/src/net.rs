@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 use holdfast_client_tests::shell::{run, run_with_input};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::late::{self, Relay};
+use crate::packet_delay::{self, Relay};
 
 /// The timeout for a new namespace to appear.
-const NAMESPACE: Duration = Duration::from_secs(5);
+const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many echoes measure a round trip, and the timeout of each.
 const ECHOES: u32 = 5;
-const ECHO: Duration = Duration::from_secs(2);
+const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A directed link between two members.
-pub type Way = (usize, usize);
+pub type Link = (usize, usize);
 
 #[derive(Debug)]
 pub struct Net {
@@ -60,7 +60,7 @@ impl Net {
         let pid = holder.id();
         self.holders.push(holder);
         let own = std::fs::read_link("/proc/self/ns/net").map_err(|e| e.to_string())?;
-        let deadline = Instant::now() + NAMESPACE;
+        let deadline = Instant::now() + NAMESPACE_TIMEOUT;
         // The namespace exists once the holder has left ours.
         while std::fs::read_link(self.namespace(member)).map_or(true, |theirs| theirs == own) {
             if Instant::now() > deadline {
@@ -89,12 +89,12 @@ impl Net {
     }
 
     /// Drops all packets on these links from now on.
-    pub fn cut(&self, ways: &[Way]) -> Result<(), String> {
-        let rule = |(from, to): &Way| {
+    pub fn cut(&self, links: &[Link]) -> Result<(), String> {
+        let rule = |(from, to): &Link| {
             let (from, to) = (port(*from), port(*to));
             format!("add rule bridge faults cut iifname \"{from}\" oifname \"{to}\" counter drop\n")
         };
-        run_with_input("nft", &["-f", "-"], &ways.iter().map(rule).collect::<String>()).map(|_| ())
+        run_with_input("nft", &["-f", "-"], &links.iter().map(rule).collect::<String>()).map(|_| ())
     }
 
     /// Drops this percentage of the packets between members from now on, at random.
@@ -105,24 +105,24 @@ impl Net {
     }
 
     /// Delays packets on these links from now on, and duplicates and reorders some.
-    pub fn delay(&self, ways: &[Way], seed: u64) -> Result<(), String> {
+    pub fn delay(&self, links: &[Link], seed: u64) -> Result<(), String> {
         let relay = Relay::start("bridge", seed)?;
         *self.relay.lock().expect("nothing panics with it") = Some(relay);
         let mut rules = "add table netdev faults\n".to_owned();
-        for (from, to) in ways {
+        for (from, to) in links {
             let (chain, to) = (port(*from), address(*to));
             // Adding an existing chain has no effect.
             rules += &format!(
                 "add chain netdev faults {chain} {{ type filter hook ingress device \"{chain}\" priority 0; }}\n\
                  add rule netdev faults {chain} ip daddr {to} fwd to \"{}\"\n",
-                late::DEVICE
+                packet_delay::DEVICE
             );
         }
         run_with_input("nft", &["-f", "-"], &rules).map(|_| ())
     }
 
     /// Frame statistics since the delay began.
-    pub fn late(&self) -> late::Counts {
+    pub fn delay_counts(&self) -> packet_delay::Counts {
         let relay = self.relay.lock().expect("nothing panics with it");
         relay.as_ref().map(Relay::counts).unwrap_or_default()
     }
@@ -150,7 +150,7 @@ impl Net {
             let file = File::open(namespace)?;
             move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
             let socket = UdpSocket::bind((address(member), 0))?;
-            socket.set_read_timeout(Some(ECHO))?;
+            socket.set_read_timeout(Some(ECHO_TIMEOUT))?;
             Ok(socket)
         });
         let opened: std::io::Result<UdpSocket> = opened.join().expect("it does not panic");
@@ -204,16 +204,16 @@ fn port(member: usize) -> String {
 }
 
 /// The links in both directions between each of `these` and each of `those`.
-pub fn between(these: &[usize], those: &[usize]) -> Vec<Way> {
+pub fn between(these: &[usize], those: &[usize]) -> Vec<Link> {
     let pairs = these.iter().flat_map(|a| those.iter().map(|b| (*a, *b)));
     pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
 }
 
 /// The links to cut so that each member reaches only its neighbours in a ring. With three members
 /// one link is cut, and `keep` still reaches both others.
-pub fn ring(members: usize, keep: usize) -> Vec<Way> {
+pub fn ring(members: usize, keep: usize) -> Vec<Link> {
     let place = |m: usize| (m + members - keep) % members;
-    let mut ways = Vec::new();
+    let mut links = Vec::new();
     for a in 0..members {
         for b in 0..a {
             let (near, far) = (place(a).min(place(b)), place(a).max(place(b)));
@@ -221,11 +221,11 @@ pub fn ring(members: usize, keep: usize) -> Vec<Way> {
             // With three members all are neighbours, so cut the link between the two other than
             // `keep`.
             if !neighbours || (members == 3 && near != 0) {
-                ways.extend([(a, b), (b, a)]);
+                links.extend([(a, b), (b, a)]);
             }
         }
     }
-    ways
+    links
 }
 
 #[cfg(test)]
@@ -234,14 +234,14 @@ mod tests {
 
     #[test]
     fn a_ring_of_five_keeps_only_links_between_neighbours() {
-        let mut links: Vec<Way> = ring(5, 0).into_iter().filter(|(a, b)| a < b).collect();
+        let mut links: Vec<Link> = ring(5, 0).into_iter().filter(|(a, b)| a < b).collect();
         links.sort_unstable();
         assert_eq!(links, [(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)]);
     }
 
     #[test]
     fn in_a_ring_of_three_the_kept_member_reaches_both_others() {
-        let links: Vec<Way> = ring(3, 1).into_iter().filter(|(a, b)| a < b).collect();
+        let links: Vec<Link> = ring(3, 1).into_iter().filter(|(a, b)| a < b).collect();
         assert_eq!(links, [(0, 2)]);
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::moment;
+use holdfast_client_tests::timestamp;
 use holdfast_rules::agreement::KvHash;
 use holdfast_rules::watches::Record;
 use holdfast_rules::{Call, Change, Outcome, Request};
@@ -103,44 +103,44 @@ pub fn seen(lines: &[Line]) -> BTreeMap<i64, Duration> {
 
 /// One line of the nemesis log.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Deed {
-    #[serde(with = "moment")]
+pub struct Event {
+    #[serde(with = "timestamp")]
     pub at: Instant,
-    pub what: What,
+    pub kind: EventKind,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum What {
+pub enum EventKind {
     /// The first line.
     Setup(Setup),
     /// The start of the period without faults.
-    Quiet,
+    Baseline,
     /// The fault cannot be injected with this program or on this machine.
-    Impossible {
-        why: String,
+    InjectionFailed {
+        reason: String,
     },
     /// A fault is about to start. All limits restart at its end.
-    Begins {
+    Injecting {
         fault: Fault,
         leader: usize,
     },
     /// The fault was injected into these members.
-    Began {
+    Injected {
         targets: Vec<usize>,
-        how: String,
+        description: String,
     },
     /// The evidence that the fault took effect.
-    TookHold {
+    Confirmed {
         by: String,
     },
-    DidNotTakeHold {
-        why: String,
+    Unconfirmed {
+        reason: String,
     },
     /// How many members serve during the fault, and how many should.
-    Meanwhile {
+    Availability {
         serving: usize,
-        should: usize,
+        required: usize,
         limit_ms: u64,
     },
     /// How many members lost power, and how many of them lost unsynced data.
@@ -154,7 +154,7 @@ pub enum What {
         refused: bool,
     },
     Healed {
-        how: String,
+        description: String,
     },
     /// All members serve again.
     Serving,
@@ -164,7 +164,7 @@ pub enum What {
         limit_ms: u64,
     },
     /// A member reports a new leader or term.
-    Leads {
+    LeaderChanged {
         by: usize,
         leader: Option<usize>,
         term: u64,
@@ -176,7 +176,7 @@ pub enum What {
         hashes: Vec<Option<KvHash>>,
     },
     /// The faults are over and the clients stop.
-    Over,
+    Finished,
 }
 
 /// Whether all members returned a hash with the same compaction revision. Other hashes differ legitimately.
@@ -186,20 +186,20 @@ pub fn comparable(hashes: &[Option<KvHash>]) -> bool {
 }
 
 /// The nemesis log, written as events happen.
-pub struct Deeds {
+pub struct EventLog {
     file: Mutex<File>,
 }
 
-impl Deeds {
-    pub fn create(dir: &Path) -> Result<Deeds, String> {
+impl EventLog {
+    pub fn create(dir: &Path) -> Result<EventLog, String> {
         let path = dir.join(NEMESIS);
         let file = File::create(&path).map_err(|e| format!("{}: {e}", path.display()))?;
-        Ok(Deeds { file: Mutex::new(file) })
+        Ok(EventLog { file: Mutex::new(file) })
     }
 
-    pub fn note(&self, what: What) {
-        let deed = Deed { at: Instant::now(), what };
-        let mut line = serde_json::to_string(&deed).expect("it is plain data");
+    pub fn record(&self, kind: EventKind) {
+        let event = Event { at: Instant::now(), kind };
+        let mut line = serde_json::to_string(&event).expect("it is plain data");
         line.push('\n');
         let mut file = self.file.lock().expect("not poisoned");
         file.write_all(line.as_bytes()).expect("the record can be written");
@@ -219,31 +219,31 @@ pub fn write<T: Serialize>(path: &Path, values: &[T]) -> Result<(), String> {
 
 /// Reads what [`write`] wrote.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, String> {
-    let complaint = |e: String| format!("{}: {e}", path.display());
-    let file = File::open(path).map_err(|e| complaint(e.to_string()))?;
+    let message = |e: String| format!("{}: {e}", path.display());
+    let file = File::open(path).map_err(|e| message(e.to_string()))?;
     let line = |(n, line): (usize, std::io::Result<String>)| {
-        let line = line.map_err(|e| complaint(e.to_string()))?;
-        serde_json::from_str(&line).map_err(|e| complaint(format!("line {}: {e}", n + 1)))
+        let line = line.map_err(|e| message(e.to_string()))?;
+        serde_json::from_str(&line).map_err(|e| message(format!("line {}: {e}", n + 1)))
     };
     BufReader::new(file).lines().enumerate().map(line).collect()
 }
 
 /// Each fault, from its start until all members served again.
-pub fn faults(deeds: &[Deed]) -> Vec<(Fault, Instant, Instant)> {
+pub fn faults(events: &[Event]) -> Vec<(Fault, Instant, Instant)> {
     let mut faults = Vec::new();
     let mut open: Option<(Fault, Instant)> = None;
-    for deed in deeds {
-        match &deed.what {
-            What::Begins { fault, .. } => open = Some((*fault, deed.at)),
-            What::Serving | What::NotServing { .. } | What::Over => {
+    for event in events {
+        match &event.kind {
+            EventKind::Injecting { fault, .. } => open = Some((*fault, event.at)),
+            EventKind::Serving | EventKind::NotServing { .. } | EventKind::Finished => {
                 if let Some((fault, began)) = open.take() {
-                    faults.push((fault, began, deed.at));
+                    faults.push((fault, began, event.at));
                 }
             }
             _ => {}
         }
     }
-    if let (Some((fault, began)), Some(last)) = (open, deeds.last()) {
+    if let (Some((fault, began)), Some(last)) = (open, events.last()) {
         faults.push((fault, began, last.at));
     }
     faults

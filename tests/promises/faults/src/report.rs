@@ -7,10 +7,10 @@ use std::fmt::Write;
 use std::time::Instant;
 
 use holdfast_client_tests::holders::QUEUES;
-use holdfast_client_tests::moment::micros;
+use holdfast_client_tests::timestamp::micros;
 use holdfast_rules::{History, Outcome};
 
-use crate::record::{self, Deed, Line, What, faults};
+use crate::record::{self, Event, EventKind, Line, faults};
 use crate::resources::Sample;
 use crate::verdict::Judgement;
 
@@ -22,8 +22,8 @@ const DECADES: f64 = 6.0;
 const LATENCY_HEIGHT: f64 = 260.0;
 const RATE_HEIGHT: f64 = 140.0;
 /// More fault names or axis labels than this would overlap.
-const MOST_NAMES: usize = 60;
-const MOST_STEPS: f64 = 24.0;
+const MAX_FAULT_LABELS: usize = 60;
+const MAX_AXIS_LABELS: f64 = 24.0;
 const ROW: f64 = 18.0;
 /// Operations are counted over this time.
 const BUCKET_MICROS: u64 = 500_000;
@@ -37,15 +37,15 @@ const STYLE: &str = "body{font:14px/1.45 system-ui,sans-serif;margin:24px;max-wi
     td{padding:1px 12px 1px 0;vertical-align:top}.bad{color:#b00020}";
 
 /// The whole page.
-pub fn page(judgement: &Judgement, lines: &[Line], deeds: &[Deed], samples: &[Sample]) -> String {
-    let mut page = Page::new(deeds);
+pub fn page(judgement: &Judgement, lines: &[Line], events: &[Event], samples: &[Sample]) -> String {
+    let mut page = Page::new(events);
     page.head(judgement);
     page.latencies(lines);
     page.rates(lines);
     page.resources(samples);
-    page.leaders(deeds);
+    page.leaders(events);
     page.holds(lines);
-    page.deeds(deeds);
+    page.events(events);
     page.html
 }
 
@@ -66,13 +66,13 @@ fn escaped(text: &str) -> String {
 }
 
 impl Page {
-    fn new(deeds: &[Deed]) -> Page {
-        let faults = faults(deeds);
+    fn new(events: &[Event]) -> Page {
+        let faults = faults(events);
         let faults = faults
             .iter()
             .map(|(fault, from, to)| (format!("{fault:?}"), seconds(*from), seconds(*to)))
             .collect();
-        let seconds = deeds.last().map_or(1.0, |d| seconds(d.at)).max(1.0);
+        let seconds = events.last().map_or(1.0, |d| seconds(d.at)).max(1.0);
         Page { html: String::new(), seconds, faults }
     }
 
@@ -111,7 +111,7 @@ impl Page {
         );
         for (name, from, to) in self.faults.clone() {
             let (from, to) = (self.x(from), self.x(to));
-            let name = if self.faults.len() > MOST_NAMES { "" } else { &name };
+            let name = if self.faults.len() > MAX_FAULT_LABELS { "" } else { &name };
             let _ = write!(
                 self.html,
                 "<rect class=\"fault\" x=\"{from:.1}\" y=\"12\" width=\"{:.1}\" height=\"{height}\"/>\
@@ -120,7 +120,8 @@ impl Page {
             );
         }
         let steps = [5.0, 30.0, 60.0, 300.0, 600.0, 3600.0];
-        let step = steps.into_iter().find(|s| self.seconds <= s * MOST_STEPS).unwrap_or(36_000.0);
+        let step =
+            steps.into_iter().find(|s| self.seconds <= s * MAX_AXIS_LABELS).unwrap_or(36_000.0);
         let mut at = 0.0;
         while at <= self.seconds {
             let x = self.x(at);
@@ -220,11 +221,11 @@ impl Page {
     }
 
     /// Draws one row per member with the leaders that it reported.
-    fn leaders(&mut self, deeds: &[Deed]) {
+    fn leaders(&mut self, events: &[Event]) {
         let mut rows: BTreeMap<usize, Vec<(f64, Option<usize>, u64)>> = BTreeMap::new();
-        for deed in deeds {
-            if let What::Leads { by, leader, term } = &deed.what {
-                rows.entry(*by).or_default().push((seconds(deed.at), *leader, *term));
+        for event in events {
+            if let EventKind::LeaderChanged { by, leader, term } = &event.kind {
+                rows.entry(*by).or_default().push((seconds(event.at), *leader, *term));
             }
         }
         self.begin("The leader according to each member", ROW * rows.len() as f64);
@@ -287,11 +288,11 @@ impl Page {
         self.end();
     }
 
-    fn deeds(&mut self, deeds: &[Deed]) {
+    fn events(&mut self, events: &[Event]) {
         self.put("<h2>What was done</h2><table>");
-        for deed in deeds.iter().filter(|d| !matches!(d.what, What::Leads { .. })) {
-            let what = serde_json::to_string(&deed.what).expect("it is plain data");
-            let at = seconds(deed.at);
+        for event in events.iter().filter(|d| !matches!(d.kind, EventKind::LeaderChanged { .. })) {
+            let what = serde_json::to_string(&event.kind).expect("it is plain data");
+            let at = seconds(event.at);
             let _ = write!(self.html, "<tr><td>{at:.2} s</td><td>{}</td></tr>", escaped(&what));
         }
         self.put("</table></html>\n");

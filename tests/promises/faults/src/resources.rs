@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use holdfast_client_tests::moment;
+use holdfast_client_tests::timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::members::{Members, Processes};
@@ -30,7 +30,7 @@ const DISK_SLACK_BYTES: u64 = 128 << 20;
 /// What one process used at one moment. A member that does not run has no sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    #[serde(with = "moment")]
+    #[serde(with = "timestamp")]
     pub at: Instant,
     pub member: usize,
     /// Resident.
@@ -42,7 +42,7 @@ pub struct Sample {
 
 /// One quantity of one member over time. Medians; `None` if the member never ran in that quarter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Course {
+pub struct Trend {
     pub first_quarter: Option<u64>,
     pub second_quarter: Option<u64>,
     pub last_quarter: Option<u64>,
@@ -51,12 +51,12 @@ pub struct Course {
 
 /// The resource use of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Use {
+pub struct Usage {
     pub member: usize,
     pub samples: usize,
-    pub memory_bytes: Course,
-    pub descriptors: Course,
-    pub disk_bytes: Course,
+    pub memory_bytes: Trend,
+    pub descriptors: Trend,
+    pub disk_bytes: Trend,
 }
 
 /// Takes samples until it is dropped.
@@ -143,36 +143,36 @@ fn allocated(dir: &Path) -> std::io::Result<u64> {
 }
 
 /// Each member's resource use between `from` and `until`.
-pub fn uses(samples: &[Sample], from: Instant, until: Instant) -> Vec<Use> {
+pub fn usages(samples: &[Sample], from: Instant, until: Instant) -> Vec<Usage> {
     let members = samples.iter().map(|s| s.member + 1).max().unwrap_or(0);
     let within = |s: &&Sample| (from..=until).contains(&s.at);
-    let mut uses = Vec::new();
+    let mut usages = Vec::new();
     for member in 0..members {
         let own = samples.iter().filter(|s| s.member == member).filter(within);
         let own: Vec<&Sample> = own.collect();
-        let course = |quantity: fn(&Sample) -> u64| {
+        let trend = |quantity: fn(&Sample) -> u64| {
             let quarter = |number: u32| {
                 let length = until.saturating_duration_since(from) / 4;
                 let (begin, end) = (from + length * number, from + length * (number + 1));
                 let inside = own.iter().filter(|s| s.at >= begin && (s.at < end || number == 3));
                 median(inside.map(|s| quantity(s)).collect())
             };
-            Course {
+            Trend {
                 first_quarter: quarter(0),
                 second_quarter: quarter(1),
                 last_quarter: quarter(3),
                 peak: own.iter().map(|s| quantity(s)).max().unwrap_or(0),
             }
         };
-        uses.push(Use {
+        usages.push(Usage {
             member,
             samples: own.len(),
-            memory_bytes: course(|s| s.memory_bytes),
-            descriptors: course(|s| s.descriptors),
-            disk_bytes: course(|s| s.disk_bytes),
+            memory_bytes: trend(|s| s.memory_bytes),
+            descriptors: trend(|s| s.descriptors),
+            disk_bytes: trend(|s| s.disk_bytes),
         });
     }
-    uses
+    usages
 }
 
 fn median(mut values: Vec<u64>) -> Option<u64> {
@@ -185,17 +185,17 @@ fn median(mut values: Vec<u64>) -> Option<u64> {
 /// # Errors
 ///
 /// If there are too few samples to tell.
-pub fn growth(uses: &[Use], members: usize) -> Result<Vec<String>, String> {
+pub fn growth(usages: &[Usage], members: usize) -> Result<Vec<String>, String> {
     let mut grown = Vec::new();
     for member in 0..members {
-        let own = uses.iter().find(|u| u.member == member);
+        let own = usages.iter().find(|u| u.member == member);
         let own = own.ok_or_else(|| format!("no samples of what member {member} uses"))?;
-        for (what, course, slack) in [
+        for (what, trend, slack) in [
             ("bytes of memory", own.memory_bytes, MEMORY_SLACK_BYTES),
             ("descriptors", own.descriptors, DESCRIPTORS_SLACK),
             ("bytes on disk", own.disk_bytes, DISK_SLACK_BYTES),
         ] {
-            let (Some(second), Some(last)) = (course.second_quarter, course.last_quarter) else {
+            let (Some(second), Some(last)) = (trend.second_quarter, trend.last_quarter) else {
                 return Err(format!("a quarter without samples of what member {member} uses"));
             };
             let limit = second + second * GROWTH_PERCENT / 100 + slack;
@@ -219,7 +219,7 @@ mod tests {
     /// A sample every 5 s for 1,600 s, of one member; memory as the function says.
     fn samples(memory_bytes: impl Fn(u64) -> u64) -> Vec<Sample> {
         let sample = |second| Sample {
-            at: moment::at(second * 1_000_000),
+            at: timestamp::at(second * 1_000_000),
             member: 0,
             memory_bytes: memory_bytes(second),
             descriptors: 40,
@@ -229,23 +229,23 @@ mod tests {
     }
 
     fn grown(samples: &[Sample]) -> Result<Vec<String>, String> {
-        growth(&uses(samples, moment::at(0), moment::at(1_600_000_000)), 1)
+        growth(&usages(samples, timestamp::at(0), timestamp::at(1_600_000_000)), 1)
     }
 
     #[test]
     fn medians_are_those_of_the_quarters() {
-        let uses = uses(&samples(|s| s), moment::at(0), moment::at(1_600_000_000));
-        let expected = Course {
+        let usages = usages(&samples(|s| s), timestamp::at(0), timestamp::at(1_600_000_000));
+        let expected = Trend {
             first_quarter: Some(200),
             second_quarter: Some(600),
             last_quarter: Some(1400),
             peak: 1595,
         };
-        assert_eq!((uses[0].samples, uses[0].memory_bytes), (320, expected));
+        assert_eq!((usages[0].samples, usages[0].memory_bytes), (320, expected));
     }
 
     #[test]
-    fn what_stays_within_a_quarter_more_and_the_slack_is_flat() {
+    fn growth_within_the_tolerance_passes() {
         // A warm-up that ends before the second quarter; a single spike; growth of 25 % plus 32
         // MiB.
         for memory in [
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_growing_is_a_violation() {
+    fn steady_growth_is_a_violation() {
         let found = grown(&samples(|s| 100 * MIB + s * MIB / 4)).expect("enough samples");
         assert!(found.len() == 1 && found[0].starts_with("growth: member 0"), "{found:?}");
         let mut leaking = samples(|_| MIB);

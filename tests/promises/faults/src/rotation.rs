@@ -6,28 +6,30 @@ use clap::ValueEnum;
 use holdfast_client_tests::program::RELEASED_BIN;
 
 use crate::cell::{Cell, Fault, Workload};
-use crate::{disks, late, nemesis};
+use crate::{disks, nemesis, packet_delay};
 
 /// Cells of one turn.
-const TURN: usize = 12;
+const CELLS_PER_TURN: usize = 12;
 /// One cell in this many has five members; which ones changes with each cycle.
-const FIVE: usize = 4;
+const FIVE_MEMBERS_EVERY: usize = 4;
 /// The same for members of two versions.
-const MIXED: usize = 3;
+const MIXED_EVERY: usize = 3;
 
 /// The cells of turn `number`. Any number is valid.
 pub fn turn(number: usize) -> Vec<Cell> {
-    let faults: Vec<Fault> = Fault::value_variants().iter().copied().filter(belongs).collect();
-    (number * TURN..(number + 1) * TURN).map(|place| cell(&faults, place)).collect()
+    let faults: Vec<Fault> = Fault::value_variants().iter().copied().filter(is_supported).collect();
+    (number * CELLS_PER_TURN..(number + 1) * CELLS_PER_TURN)
+        .map(|index| cell(&faults, index))
+        .collect()
 }
 
 /// Whether this machine and the available binaries support `fault`.
-fn belongs(fault: &Fault) -> bool {
+fn is_supported(fault: &Fault) -> bool {
     match fault {
         Fault::None => false,
         Fault::ClockJump => nemesis::clocks_can_jump(),
-        Fault::SlowDisk => disks::can_be_slow(),
-        Fault::SlowNet => late::can_be_had(),
+        Fault::SlowDisk => disks::can_throttle(),
+        Fault::SlowNet => packet_delay::is_supported(),
         Fault::Upgrade => has_released(),
         _ => true,
     }
@@ -37,14 +39,14 @@ fn has_released() -> bool {
     std::env::var_os(RELEASED_BIN).is_some()
 }
 
-fn cell(faults: &[Fault], place: usize) -> Cell {
+fn cell(faults: &[Fault], index: usize) -> Cell {
     let workloads = Workload::value_variants();
-    let cycle = place / (workloads.len() * faults.len());
-    let (row, column) = (place / workloads.len() % faults.len(), place % workloads.len());
+    let cycle = index / (workloads.len() * faults.len());
+    let (row, column) = (index / workloads.len() % faults.len(), index % workloads.len());
     // In each row each workload is under another fault, and in the next row under the next one.
     let fault = faults[(row + column * faults.len() / workloads.len()) % faults.len()];
-    let five = (place + cycle).is_multiple_of(FIVE);
-    let mixed = (place + cycle) % MIXED == 1 && has_released();
+    let five = (index + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
+    let mixed = (index + cycle) % MIXED_EVERY == 1 && has_released();
     Cell { workload: workloads[column], fault, members: five.then_some(5), mixed }
 }
 
@@ -59,7 +61,7 @@ mod tests {
         for count in [14, 15, 16, 17, 18, 19] {
             let faults = &Fault::value_variants()[..count];
             let all = 0..count * Workload::value_variants().len();
-            let pairs = all.map(|place| cell(faults, place));
+            let pairs = all.map(|index| cell(faults, index));
             let pairs = pairs.map(|c| Cell { members: None, mixed: false, ..c });
             let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
             assert_eq!(pairs.len(), count * Workload::value_variants().len());

@@ -14,23 +14,23 @@ use crate::disks::Disk;
 use crate::members::Members;
 use crate::nemesis::{self, Nemesis};
 use crate::net::Net;
-use crate::record::{self, Deeds, HISTORY, Line, What};
+use crate::record::{self, EventKind, EventLog, HISTORY, Line};
 use crate::resources::Sampler;
 use crate::witness::Witnesses;
 use crate::workloads::Running;
 
 /// All members serve this soon after their first start.
-const START: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for the load to ramp up before its rate is measured.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// The period without faults in which the rate is measured.
-const QUIET: Duration = Duration::from_secs(5);
+const BASELINE: Duration = Duration::from_secs(5);
 /// The period without faults at the end.
-const TAIL: Duration = Duration::from_secs(3);
+const COOL_DOWN: Duration = Duration::from_secs(3);
 /// Clients end within this time.
-const STOP: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The interval between polls for the leader.
-const ASK_LEADER: Duration = Duration::from_millis(250);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The size of each member's disk, if a fault needs one: enough for some log segments and the state.
 const DISK_MIB: u64 = 400;
@@ -44,8 +44,8 @@ const SNAPSHOT_COUNT: &str = "1000";
 ///
 /// If it could not be set up.
 pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
-    let deeds = Arc::new(Deeds::create(dir)?);
-    deeds.note(What::Setup(setup.clone()));
+    let log = Arc::new(EventLog::create(dir)?);
+    log.record(EventKind::Setup(setup.clone()));
     let net = Net::new(setup.members)?;
     let mut flags = Vec::new();
     if matches!(setup.fault, Fault::Snapshot | Fault::All) {
@@ -81,52 +81,54 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     if setup.fault == Fault::ClockJump {
         nemesis::prepare_clocks(&mut members)?;
     }
-    let everyone: Vec<usize> = (0..setup.members).collect();
-    for member in &everyone {
+    let all_members: Vec<usize> = (0..setup.members).collect();
+    for member in &all_members {
         members.start(*member)?;
     }
-    let left = members.not_serving(&everyone, START).await;
+    let left = members.not_serving(&all_members, START_TIMEOUT).await;
     if !left.is_empty() {
         return Err(format!("members {left:?} do not serve; see the logs in {}", dir.display()));
     }
     let sampler = Sampler::start(dir, &members)?;
-    let history = whole_run(setup, &mut members, &net, &disks, &deeds).await?;
+    let history = run_workload(setup, &mut members, &net, &disks, &log).await?;
     drop(sampler);
     record::write(&dir.join(HISTORY), &history)
 }
 
-async fn whole_run(
+async fn run_workload(
     setup: &Setup,
     members: &mut Members,
     net: &Net,
     disks: &[Disk],
-    deeds: &Arc<Deeds>,
+    log: &Arc<EventLog>,
 ) -> Result<Vec<Line>, String> {
     let addresses = members.addresses().clone();
-    let asking = tokio::spawn(poll_leaders(addresses.clone(), deeds.clone()));
+    let polling = tokio::spawn(poll_leaders(addresses.clone(), log.clone()));
     // The watches of `watch` have witnesses of their own, behind which they compact.
     let witnesses = (setup.workload != Workload::Watch).then(|| Witnesses::start(&addresses));
     let running = Running::start(&addresses, setup).await?;
     let began = Instant::now();
     tokio::time::sleep(WARM_UP).await;
-    deeds.note(What::Quiet);
-    tokio::time::sleep(QUIET).await;
+    log.record(EventKind::Baseline);
+    tokio::time::sleep(BASELINE).await;
     let until = began + Duration::from_secs(setup.seconds);
-    let mut nemesis = Nemesis::new(members, net, disks, witnesses.as_ref(), deeds, setup);
+    let mut nemesis = Nemesis::new(members, net, disks, witnesses.as_ref(), log, setup);
     if setup.fault != Fault::None {
-        while Instant::now() + TAIL < until && nemesis.round().await {}
+        while Instant::now() + COOL_DOWN < until && nemesis.round().await {}
     }
-    tokio::time::sleep_until(until.max(Instant::now() + TAIL)).await;
-    deeds.note(What::Over);
+    tokio::time::sleep_until(until.max(Instant::now() + COOL_DOWN)).await;
+    log.record(EventKind::Finished);
     // A client's panic message is part of the record.
     let stopping = tokio::spawn({
         let addresses = addresses.clone();
         async move { running.stop(&addresses).await }
     });
-    let mut lines = match tokio::time::timeout(STOP, stopping).await {
+    let mut lines = match tokio::time::timeout(STOP_TIMEOUT, stopping).await {
         Ok(Ok(lines)) => lines,
         Ok(Err(ended)) => vec![Line::Failed { what: panicked_with(ended) }],
-        Err(_) => vec![Line::Failed { what: format!("the clients do not end in {STOP:?}") }],
+        Err(_) => {
+            vec![Line::Failed { what: format!("the clients do not end in {STOP_TIMEOUT:?}") }]
+        }
     };
     nemesis.hashes().await;
     if let Some(witnesses) = witnesses {
@@ -135,8 +137,8 @@ async fn whole_run(
             None => lines.push(Line::Failed { what: "no write in the end".to_owned() }),
         }
     }
-    asking.abort();
-    deeds.note(What::Over);
+    polling.abort();
+    log.record(EventKind::Finished);
     Ok(lines)
 }
 
@@ -149,11 +151,11 @@ fn panicked_with(ended: tokio::task::JoinError) -> String {
 
 /// The revision of a last write.
 async fn last_revision(cluster: &Addresses) -> Option<i64> {
-    let deadline = Instant::now() + START;
+    let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
         let mut client = cluster.client(0).await;
         let put = client.put("end", "", None);
-        if let Ok(Ok(answer)) = tokio::time::timeout(START / 10, put).await {
+        if let Ok(Ok(answer)) = tokio::time::timeout(START_TIMEOUT / 10, put).await {
             return answer.header().map(|h| h.revision());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -162,13 +164,14 @@ async fn last_revision(cluster: &Addresses) -> Option<i64> {
 }
 
 /// Records each change of the leader that a member reports.
-async fn poll_leaders(cluster: Addresses, deeds: Arc<Deeds>) {
+async fn poll_leaders(cluster: Addresses, log: Arc<EventLog>) {
     let mut ids = vec![0; cluster.size()];
     let mut last = vec![None; cluster.size()];
     loop {
         for by in 0..cluster.size() {
             let status = async { cluster.client(by).await.status().await.ok() };
-            let Ok(Some(status)) = tokio::time::timeout(2 * ASK_LEADER, status).await else {
+            let Ok(Some(status)) = tokio::time::timeout(2 * LEADER_POLL_INTERVAL, status).await
+            else {
                 continue;
             };
             ids[by] = status.header().map_or(0, |h| h.member_id());
@@ -176,10 +179,10 @@ async fn poll_leaders(cluster: Addresses, deeds: Arc<Deeds>) {
             let now = Some((leader, status.raft_term()));
             if now != last[by] {
                 last[by] = now;
-                deeds.note(What::Leads { by, leader, term: status.raft_term() });
+                log.record(EventKind::LeaderChanged { by, leader, term: status.raft_term() });
             }
         }
-        tokio::time::sleep(ASK_LEADER).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
 }
 

@@ -16,7 +16,7 @@ use crate::Options;
 use crate::cell::{Cell, Fault, Workload};
 use crate::matrix::{INVALID, start, worst};
 use crate::record::HISTORY;
-use crate::resources::Course;
+use crate::resources::Trend;
 use crate::rotation;
 use crate::verdict::{Judgement, Verdict};
 
@@ -32,7 +32,7 @@ const RETENTION: u32 = 30_000;
 
 /// The initial estimate of the time to set up and check a cell. The longest measured time replaces
 /// it once that is larger.
-const AROUND: Duration = Duration::from_secs(20);
+const CELL_OVERHEAD: Duration = Duration::from_secs(20);
 
 #[derive(Args, Clone)]
 pub struct Soak {
@@ -72,7 +72,7 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
     let until = Instant::now() + Duration::from_secs(soak.seconds);
     let options = Options {
         seconds: soak.cell_seconds,
-        members: crate::cell::USUAL_MEMBERS,
+        members: crate::cell::DEFAULT_MEMBERS,
         seed: soak.seed,
         binary: soak.binary.clone(),
         least_rate: soak.least_rate,
@@ -92,7 +92,7 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
     let mut table = Table::default();
     let mut waiting: VecDeque<(Cell, bool)> = VecDeque::new();
     let (mut turn, mut count) = (soak.turn, 0);
-    let mut longest = Duration::from_secs(soak.cell_seconds) + AROUND;
+    let mut longest = Duration::from_secs(soak.cell_seconds) + CELL_OVERHEAD;
     while Instant::now() + longest < until {
         let Some((cell, again)) = waiting.pop_front() else {
             waiting.extend(rotation::turn(turn).into_iter().map(|cell| (cell, false)));
@@ -113,11 +113,11 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
             // Hours of records are many GiB. The verdict, the faults and the page stay.
             fs::remove_file(dir.join(HISTORY)).map_err(|e| format!("{}: {e}", dir.display()))?;
         }
-        table.add(cell, code, Judgement::left_in(&dir).as_ref());
+        table.add(cell, code, Judgement::read_from(&dir).as_ref());
         table.write(&soak.out)?;
     }
     let ended = long.wait().map_err(|e| e.to_string())?;
-    table.long = Judgement::left_in(&long_dir);
+    table.long = Judgement::read_from(&long_dir);
     table.long_code = Some(ended.code());
     table.write(&soak.out)?;
     println!("\n{}", table.text());
@@ -219,20 +219,20 @@ fn resources(text: &mut String, long: &Judgement) {
         value.map_or_else(|| "none".to_owned(), |value| (value / unit).to_string())
     };
     for own in &long.resources {
-        let rows: [(&str, Course, u64); 3] = [
+        let rows: [(&str, Trend, u64); 3] = [
             ("memory, MiB", own.memory_bytes, 1 << 20),
             ("descriptors", own.descriptors, 1),
             ("disk, MiB", own.disk_bytes, 1 << 20),
         ];
-        for (what, course, unit) in rows {
+        for (what, trend, unit) in rows {
             let _ = writeln!(
                 text,
                 "| m{} | {what} | {} | {} | {} | {} |",
                 own.member,
-                number(course.first_quarter, unit),
-                number(course.second_quarter, unit),
-                number(course.last_quarter, unit),
-                number(Some(course.peak), unit)
+                number(trend.first_quarter, unit),
+                number(trend.second_quarter, unit),
+                number(trend.last_quarter, unit),
+                number(Some(trend.peak), unit)
             );
         }
     }

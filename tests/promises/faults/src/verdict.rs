@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::time::Instant;
 
-use holdfast_client_tests::moment::since_origin;
+use holdfast_client_tests::timestamp::since_origin;
 use holdfast_client_tests::{holders, load, watchers};
 use holdfast_rules::agreement::hashes_diverge;
 use holdfast_rules::membership::{self, Assumptions};
@@ -14,8 +14,8 @@ use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup, Workload};
-use crate::record::{Deed, Line, What, calls, changes, comparable, faults, millis, seen};
-use crate::resources::{Sample, Use, growth, uses};
+use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
+use crate::resources::{Sample, Usage, growth, usages};
 use crate::workloads::{lease, member, txn};
 
 /// The file that holds the judgement.
@@ -29,10 +29,10 @@ const MIN_FAULTS: usize = 2;
 const LONG_SECONDS: u64 = 30;
 
 /// A run of this length that compacts its history must not grow.
-const FLAT_SECONDS: u64 = 20 * 60;
+const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
 
 /// A run with compaction has hundreds of faults; one in this many may fail to take effect.
-const ONE_IN: usize = 20;
+const FAULTS_PER_TOLERATED_MISS: usize = 20;
 
 /// The minimum number of adds, updates and removals in a valid run of `member`.
 const MIN_CHANGES: usize = 10;
@@ -41,10 +41,10 @@ const MIN_CHANGES: usize = 10;
 const EXAMPLES: usize = 20;
 
 /// The reported percentile of wake-up latencies. A busy machine causes outliers.
-const WOKEN_PERCENT: usize = 95;
+const WAKE_UP_PERCENTILE: usize = 95;
 
 /// Path fragments of the files whose checksums Holdfast verifies at each start.
-const CHECKED: [&str; 3] = ["member.json", "/state/", ".log"];
+const CHECKSUMMED_FILES: [&str; 3] = ["member.json", "/state/", ".log"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -96,12 +96,12 @@ pub struct Judgement {
     pub faults: usize,
     /// What each member used, from the end of the warm-up on.
     #[serde(default)]
-    pub resources: Vec<Use>,
+    pub resources: Vec<Usage>,
 }
 
 impl Judgement {
     /// Reads the judgement in `dir`; `None` if the run did not finish.
-    pub fn left_in(dir: &Path) -> Option<Judgement> {
+    pub fn read_from(dir: &Path) -> Option<Judgement> {
         serde_json::from_slice(&std::fs::read(dir.join(VERDICT)).ok()?).ok()
     }
 }
@@ -111,16 +111,16 @@ impl Judgement {
 /// # Errors
 ///
 /// If the record has no setup.
-pub fn judge(lines: &[Line], deeds: &[Deed], samples: &[Sample]) -> Result<Judgement, String> {
-    let setup = deeds.iter().find_map(|d| match &d.what {
-        What::Setup(setup) => Some(setup.clone()),
+pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Judgement, String> {
+    let setup = events.iter().find_map(|d| match &d.kind {
+        EventKind::Setup(setup) => Some(setup.clone()),
         _ => None,
     });
     let setup = setup.ok_or("the record says nothing of what was run")?;
     let mut judge = Judge {
         setup,
         lines,
-        deeds,
+        events,
         violations: Vec::new(),
         invalid: Vec::new(),
         facts: Vec::new(),
@@ -155,7 +155,7 @@ pub fn judge(lines: &[Line], deeds: &[Deed], samples: &[Sample]) -> Result<Judge
 struct Judge<'a> {
     setup: Setup,
     lines: &'a [Line],
-    deeds: &'a [Deed],
+    events: &'a [Event],
     violations: Vec<String>,
     invalid: Vec<String>,
     facts: Vec<String>,
@@ -182,11 +182,16 @@ impl Judge<'_> {
     /// Checks the load, and returns the rate before the first fault and the number of acknowledged calls. Refusals
     /// do not count, because a broken cluster can refuse at any rate.
     fn load(&mut self) -> (f64, usize) {
-        let quiet = self.deeds.iter().find(|d| matches!(d.what, What::Quiet)).map(|d| d.at);
-        let until = self
-            .deeds
-            .iter()
-            .find(|d| matches!(d.what, What::Begins { .. } | What::Over | What::Impossible { .. }));
+        let quiet =
+            self.events.iter().find(|d| matches!(d.kind, EventKind::Baseline)).map(|d| d.at);
+        let until = self.events.iter().find(|d| {
+            matches!(
+                d.kind,
+                EventKind::Injecting { .. }
+                    | EventKind::Finished
+                    | EventKind::InjectionFailed { .. }
+            )
+        });
         let (mut acknowledged, mut early) = (0, 0);
         for span in self.lines.iter().filter_map(Line::span) {
             if span.outcome != Outcome::Done {
@@ -215,23 +220,23 @@ impl Judge<'_> {
     /// Checks that every fault took effect and that the cluster served in time.
     fn nemesis(&mut self) -> usize {
         let mut missed = Vec::new();
-        for deed in self.deeds {
-            match &deed.what {
-                What::Impossible { why } => missed.push(why.clone()),
-                What::DidNotTakeHold { why } => {
-                    missed.push(format!("a fault did not take hold: {why}"));
+        for event in self.events {
+            match &event.kind {
+                EventKind::InjectionFailed { reason } => missed.push(reason.clone()),
+                EventKind::Unconfirmed { reason } => {
+                    missed.push(format!("a fault did not take hold: {reason}"));
                 }
-                What::Meanwhile { serving, should, limit_ms } if serving < should => {
+                EventKind::Availability { serving, required, limit_ms } if serving < required => {
                     self.violations.push(format!(
-                        "{serving} members served {limit_ms} ms into a fault at {}, not {should}",
-                        seconds(deed.at)
+                        "{serving} members served {limit_ms} ms into a fault at {}, not {required}",
+                        seconds(event.at)
                     ));
                 }
-                What::NotServing { members, limit_ms } => self.violations.push(format!(
+                EventKind::NotServing { members, limit_ms } => self.violations.push(format!(
                     "members {members:?} do not serve {limit_ms} ms after a fault at {}",
-                    seconds(deed.at)
+                    seconds(event.at)
                 )),
-                What::Hashes { revision, hashes } => {
+                EventKind::Hashes { revision, hashes } => {
                     if hashes_diverge(hashes.iter().flatten().copied()) {
                         self.violations
                             .push(format!("members differ at revision {revision}: {hashes:?}"));
@@ -242,14 +247,15 @@ impl Judge<'_> {
                 _ => {}
             }
         }
-        let count = self.deeds.iter().filter(|d| matches!(d.what, What::TookHold { .. })).count();
-        if self.setup.retention.is_some() && missed.len() * ONE_IN <= count {
+        let count =
+            self.events.iter().filter(|d| matches!(d.kind, EventKind::Confirmed { .. })).count();
+        if self.setup.retention.is_some() && missed.len() * FAULTS_PER_TOLERATED_MISS <= count {
             self.facts.extend(missed);
         } else {
             self.invalid.extend(missed);
         }
-        let began = self.deeds.iter().find(|d| matches!(d.what, What::Begins { .. }));
-        let over = self.deeds.iter().find(|d| matches!(d.what, What::Over));
+        let began = self.events.iter().find(|d| matches!(d.kind, EventKind::Injecting { .. }));
+        let over = self.events.iter().find(|d| matches!(d.kind, EventKind::Finished));
         if let (Some(began), Some(over)) = (began, over) {
             let hours = over.at.saturating_duration_since(began.at).as_secs_f64() / 3600.0;
             self.facts.push(format!("{count} faults, {:.0} an hour", count as f64 / hours));
@@ -263,11 +269,11 @@ impl Judge<'_> {
         if count < least {
             self.invalid.push(format!("{count} faults took hold, at least {least} are asked for"));
         }
-        if !self.deeds.iter().any(|d| matches!(d.what, What::Hashes { .. })) {
+        if !self.events.iter().any(|d| matches!(d.kind, EventKind::Hashes { .. })) {
             self.invalid.push("the members' hashes were never compared".to_owned());
         }
         self.losses();
-        if !self.deeds.iter().any(|d| matches!(d.what, What::Over)) {
+        if !self.events.iter().any(|d| matches!(d.kind, EventKind::Finished)) {
             self.invalid.push("the run did not come to its end".to_owned());
         }
         count
@@ -276,14 +282,15 @@ impl Judge<'_> {
     /// Checks that at least one power cut lost data, and that at least one damaged file was detected.
     fn losses(&mut self) {
         let (mut cut, mut lost, mut checked, mut refused) = (0, 0, 0, 0);
-        for deed in self.deeds {
-            match &deed.what {
-                What::PowerLost { members, lost: of_these } => {
+        for event in self.events {
+            match &event.kind {
+                EventKind::PowerLost { members, lost: of_these } => {
                     cut += members;
                     lost += of_these;
                 }
-                What::Damaged { files, refused: noticed } => {
-                    let is_checked = |file: &String| CHECKED.iter().any(|part| file.contains(part));
+                EventKind::Damaged { files, refused: noticed } => {
+                    let is_checked =
+                        |file: &String| CHECKSUMMED_FILES.iter().any(|part| file.contains(part));
                     checked += usize::from(files.iter().any(is_checked));
                     refused += usize::from(*noticed);
                 }
@@ -307,19 +314,19 @@ impl Judge<'_> {
     }
 
     /// Returns the members' resource usage, and checks that it did not grow in a long run.
-    fn resources(&mut self, samples: &[Sample]) -> Vec<Use> {
-        let at = |wanted: fn(&What) -> bool| self.deeds.iter().find(|d| wanted(&d.what));
-        let from = at(|what| matches!(what, What::Quiet)).map(|d| d.at);
-        let until = at(|what| matches!(what, What::Over)).map(|d| d.at);
+    fn resources(&mut self, samples: &[Sample]) -> Vec<Usage> {
+        let at = |wanted: fn(&EventKind) -> bool| self.events.iter().find(|d| wanted(&d.kind));
+        let from = at(|what| matches!(what, EventKind::Baseline)).map(|d| d.at);
+        let until = at(|what| matches!(what, EventKind::Finished)).map(|d| d.at);
         let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
-        let uses = uses(samples, from, until);
-        if self.setup.retention.is_some() && self.setup.seconds >= FLAT_SECONDS {
-            match growth(&uses, self.setup.members) {
+        let usages = usages(samples, from, until);
+        if self.setup.retention.is_some() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
+            match growth(&usages, self.setup.members) {
                 Ok(grown) => self.violations.extend(grown),
-                Err(why) => self.invalid.push(why),
+                Err(reason) => self.invalid.push(reason),
             }
         }
-        uses
+        usages
     }
 
     fn clients(&mut self) {
@@ -336,12 +343,12 @@ impl Judge<'_> {
     }
 
     fn clock(&self) -> WallClock {
-        let faults = faults(self.deeds).into_iter();
+        let faults = faults(self.events).into_iter();
         WallClock {
             seen: seen(self.lines),
             faults: faults.map(|(_, from, to)| (since_origin(from), since_origin(to))).collect(),
             limits: holders::LIMITS,
-            end: since_origin(self.deeds.last().expect("the setup is recorded").at),
+            end: since_origin(self.events.last().expect("the setup is recorded").at),
         }
     }
 
@@ -408,7 +415,8 @@ impl Judge<'_> {
     fn lease(&mut self, calls: &[Call]) {
         let mut clock = self.clock();
         // A new leader may restart the TTL, even without a fault.
-        let elections = self.deeds.iter().filter(|d| matches!(d.what, What::Leads { .. }));
+        let elections =
+            self.events.iter().filter(|d| matches!(d.kind, EventKind::LeaderChanged { .. }));
         clock.faults.extend(elections.map(|d| (since_origin(d.at), since_origin(d.at))));
         let changes = changes(self.lines, lease::PREFIX);
         let (summary, violations) = holdfast_rules::check(&History::new(calls, &changes), &clock);
@@ -459,9 +467,9 @@ impl Judge<'_> {
         let mut took = summary.waiters.wake_ups.0.clone();
         took.sort_unstable();
         if let Some(longest) = took.last() {
-            let most = took[(took.len() - 1) * WOKEN_PERCENT / 100];
+            let most = took[(took.len() - 1) * WAKE_UP_PERCENTILE / 100];
             self.facts.push(format!(
-                "from release to grant, without faults: {WOKEN_PERCENT} % within {} ms, longest {} ms",
+                "from release to grant, without faults: {WAKE_UP_PERCENTILE} % within {} ms, longest {} ms",
                 millis(most),
                 millis(*longest)
             ));
@@ -473,7 +481,7 @@ impl Judge<'_> {
 }
 
 fn seconds(at: Instant) -> String {
-    format!("{:.1} s", holdfast_client_tests::moment::micros(at) as f64 / 1e6)
+    format!("{:.1} s", holdfast_client_tests::timestamp::micros(at) as f64 / 1e6)
 }
 
 #[cfg(test)]

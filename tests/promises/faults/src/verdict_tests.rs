@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast_client_tests::moment;
+use holdfast_client_tests::timestamp;
 use holdfast_rules::{Change, Pair, Request, Response};
 
 use super::*;
@@ -11,7 +11,7 @@ use crate::witness::Witnessed;
 const KEY: &str = "load/k";
 
 fn at(millis: u64) -> Instant {
-    moment::at(millis * 1000)
+    timestamp::at(millis * 1000)
 }
 
 fn call(member: usize, began_ms: u64, request: Request, response: Response) -> Line {
@@ -19,12 +19,12 @@ fn call(member: usize, began_ms: u64, request: Request, response: Response) -> L
     Line::Call(Call { member: Some(member), request, response, began, ended })
 }
 
-fn deed(millis: u64, what: What) -> Deed {
-    Deed { at: at(millis), what }
+fn event(millis: u64, kind: EventKind) -> Event {
+    Event { at: at(millis), kind }
 }
 
 /// A run of `register` with one kill, 100 puts a second before it, and nothing wrong.
-fn good() -> (Vec<Line>, Vec<Deed>) {
+fn good() -> (Vec<Line>, Vec<Event>) {
     let setup = Setup {
         workload: Workload::Register,
         fault: Fault::Kill,
@@ -59,23 +59,23 @@ fn good() -> (Vec<Line>, Vec<Deed>) {
         lines.push(Line::Revision(Witnessed { revision, changes: vec![change], seen }));
     }
     let hashes = vec![Some((1, -1)), Some((1, -1)), Some((1, -1))];
-    let deeds = vec![
-        deed(0, What::Setup(setup)),
-        deed(0, What::Quiet),
-        deed(5000, What::Begins { fault: Fault::Kill, leader: 0 }),
-        deed(5001, What::Began { targets: vec![0], how: String::new() }),
-        deed(6000, What::Meanwhile { serving: 2, should: 2, limit_ms: 10_000 }),
-        deed(7000, What::TookHold { by: String::new() }),
-        deed(7001, What::Healed { how: String::new() }),
-        deed(8000, What::Serving),
-        deed(8100, What::Hashes { revision: 3, hashes }),
-        deed(10_000, What::Over),
+    let events = vec![
+        event(0, EventKind::Setup(setup)),
+        event(0, EventKind::Baseline),
+        event(5000, EventKind::Injecting { fault: Fault::Kill, leader: 0 }),
+        event(5001, EventKind::Injected { targets: vec![0], description: String::new() }),
+        event(6000, EventKind::Availability { serving: 2, required: 2, limit_ms: 10_000 }),
+        event(7000, EventKind::Confirmed { by: String::new() }),
+        event(7001, EventKind::Healed { description: String::new() }),
+        event(8000, EventKind::Serving),
+        event(8100, EventKind::Hashes { revision: 3, hashes }),
+        event(10_000, EventKind::Finished),
     ];
-    (lines, deeds)
+    (lines, events)
 }
 
-fn verdict(lines: &[Line], deeds: &[Deed]) -> Verdict {
-    judge(lines, deeds, &[]).expect("it is a record").verdict
+fn verdict(lines: &[Line], events: &[Event]) -> Verdict {
+    judge(lines, events, &[]).expect("it is a record").verdict
 }
 
 fn read(began: u64, revision: i64, mod_revision: i64, value: &str) -> Line {
@@ -86,16 +86,16 @@ fn read(began: u64, revision: i64, mod_revision: i64, value: &str) -> Line {
 
 #[test]
 fn a_good_record_passes_and_is_the_same_when_it_is_read_back() {
-    let (lines, deeds) = good();
-    let judgement = judge(&lines, &deeds, &[]).expect("it is a record");
+    let (lines, events) = good();
+    let judgement = judge(&lines, &events, &[]).expect("it is a record");
     assert_eq!((judgement.verdict, judgement.faults), (Verdict::Passed, 1), "{judgement:?}");
     assert!((judgement.rate - 100.0).abs() < 1.0, "{judgement:?}");
     let dir = std::env::temp_dir().join(format!("holdfast-faults-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("a directory");
     let (history, nemesis) = (dir.join("h"), dir.join("n"));
     crate::record::write(&history, &lines).expect("written");
-    crate::record::write(&nemesis, &deeds).expect("written");
-    let read: (Vec<Line>, Vec<Deed>) = (
+    crate::record::write(&nemesis, &events).expect("written");
+    let read: (Vec<Line>, Vec<Event>) = (
         crate::record::read(&history).expect("read"),
         crate::record::read(&nemesis).expect("read"),
     );
@@ -105,29 +105,29 @@ fn a_good_record_passes_and_is_the_same_when_it_is_read_back() {
 
 #[test]
 fn a_wrong_response_is_a_violation() {
-    let (good, deeds) = good();
+    let (good, events) = good();
     let with = |line| [&good[..], &[line]].concat();
-    assert_eq!(verdict(&with(read(5000, 501, 501, "v499")), &deeds), Verdict::Passed);
+    assert_eq!(verdict(&with(read(5000, 501, 501, "v499")), &events), Verdict::Passed);
     // A stale read, an invented value, a failed client, and a member with another history.
-    assert_eq!(verdict(&with(read(5000, 400, 400, "v398")), &deeds), Verdict::Violated);
-    assert_eq!(verdict(&with(read(5000, 501, 501, "other")), &deeds), Verdict::Violated);
+    assert_eq!(verdict(&with(read(5000, 400, 400, "v398")), &events), Verdict::Violated);
+    assert_eq!(verdict(&with(read(5000, 501, 501, "other")), &events), Verdict::Violated);
     let failed = Line::Failed { what: "no answer".to_owned() };
-    assert_eq!(verdict(&with(failed), &deeds), Verdict::Violated);
+    assert_eq!(verdict(&with(failed), &events), Verdict::Violated);
     let witnessed = Witnessed { revision: 600, changes: vec![], seen: vec![0] };
-    assert_eq!(verdict(&with(Line::Differs { member: 2, witnessed }), &deeds), Verdict::Violated);
+    assert_eq!(verdict(&with(Line::Differs { member: 2, witnessed }), &events), Verdict::Violated);
 }
 
 #[test]
 fn an_outage_or_a_hash_mismatch_is_a_violation() {
     let (lines, good) = good();
     let hashes = vec![Some((1, -1)), Some((2, -1)), None];
-    for what in [
-        What::Meanwhile { serving: 1, should: 2, limit_ms: 10_000 },
-        What::NotServing { members: vec![1], limit_ms: 20_000 },
-        What::Hashes { revision: 3, hashes },
+    for kind in [
+        EventKind::Availability { serving: 1, required: 2, limit_ms: 10_000 },
+        EventKind::NotServing { members: vec![1], limit_ms: 20_000 },
+        EventKind::Hashes { revision: 3, hashes },
     ] {
-        let deeds = [&good[..9], &[deed(9000, what)], &good[9..]].concat();
-        assert_eq!(verdict(&lines, &deeds), Verdict::Violated);
+        let events = [&good[..9], &[event(9000, kind)], &good[9..]].concat();
+        assert_eq!(verdict(&lines, &events), Verdict::Violated);
     }
 }
 
@@ -140,7 +140,7 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
     assert_eq!(verdict(&lines, &without(8)), Verdict::Invalid);
     assert_eq!(verdict(&lines, &without(9)), Verdict::Invalid);
     // A fault that did not take hold beside one that did.
-    let weak = deed(9000, What::DidNotTakeHold { why: String::new() });
+    let weak = event(9000, EventKind::Unconfirmed { reason: String::new() });
     assert_eq!(verdict(&lines, &[&good[..9], &[weak], &good[9..]].concat()), Verdict::Invalid);
     // A quarter of the load.
     let few: Vec<Line> = lines
@@ -150,29 +150,30 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
         .map(|(_, line)| line.clone())
         .collect();
     let judgement = judge(&few, &good, &[]).expect("a record");
-    assert!(judgement.invalid.iter().any(|why| why.contains("a second")), "{judgement:?}");
+    assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
 }
 
 #[test]
-fn hashes_that_cannot_be_compared_are_no_comparison() {
-    let (lines, mut deeds) = good();
+fn incomparable_hashes_make_a_run_invalid() {
+    let (lines, mut events) = good();
     for hashes in [vec![Some((1, -1)), Some((1, -1)), None], vec![Some((1, 5)), Some((2, -1))]] {
-        deeds[8].what = What::Hashes { revision: 3, hashes };
-        assert_eq!(verdict(&lines, &deeds), Verdict::Invalid);
+        events[8].kind = EventKind::Hashes { revision: 3, hashes };
+        assert_eq!(verdict(&lines, &events), Verdict::Invalid);
     }
 }
 
 #[test]
-fn faults_without_effect_are_none() {
+fn faults_without_effect_make_a_run_invalid() {
     let (lines, good) = good();
-    let with = |what: &[What]| {
-        let more: Vec<Deed> = what.iter().map(|what| deed(7000, what.clone())).collect();
+    let with = |kind: &[EventKind]| {
+        let more: Vec<Event> = kind.iter().map(|kind| event(7000, kind.clone())).collect();
         verdict(&lines, &[&good[..6], &more[..], &good[6..]].concat())
     };
-    let cut = |lost| What::PowerLost { members: 1, lost };
+    let cut = |lost| EventKind::PowerLost { members: 1, lost };
     assert_eq!(with(&[cut(0), cut(0)]), Verdict::Invalid);
     assert_eq!(with(&[cut(0), cut(1)]), Verdict::Passed);
-    let damaged = |file: &str, refused| What::Damaged { files: vec![file.to_owned()], refused };
+    let damaged =
+        |file: &str, refused| EventKind::Damaged { files: vec![file.to_owned()], refused };
     assert_eq!(with(&[damaged("m1/data/log/1-2.log", false)]), Verdict::Invalid);
     assert_eq!(
         with(&[damaged("m1/data/state/CURRENT", false), damaged("m1/data/state/CURRENT", true)]),
@@ -190,31 +191,31 @@ fn each_kind_of_violation_has_its_examples() {
 }
 
 #[test]
-fn a_refused_call_is_no_load() {
-    let (mut lines, deeds) = good();
+fn refused_calls_do_not_count_as_load() {
+    let (mut lines, events) = good();
     lines.retain(|line| line.witnessed().is_none());
     for line in &mut lines {
         if let Line::Call(call) = line {
             call.response = Response::Refused { revision: 1 };
         }
     }
-    let judgement = judge(&lines, &deeds, &[]).expect("a record");
+    let judgement = judge(&lines, &events, &[]).expect("a record");
     assert_eq!((judgement.acknowledged, judgement.rate), (0, 0.0));
-    assert!(judgement.invalid.iter().any(|why| why.contains("a second")), "{judgement:?}");
+    assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
 }
 
 #[test]
-fn members_that_hardly_changed_were_no_test() {
-    let (_, mut deeds) = good();
-    let What::Setup(setup) = &mut deeds[0].what else { panic!("the first line") };
+fn too_few_membership_changes_make_a_run_invalid() {
+    let (_, mut events) = good();
+    let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
     (setup.workload, setup.least_rate) = (Workload::Member, 0.0);
     let call =
         |member, request| call(member, 1000, request, Response::Members { list: Vec::new() });
     let mut lines: Vec<Line> = (0..3).map(|m| call(m, Request::FinalMembers)).collect();
-    let judgement = judge(&lines, &deeds, &[]).expect("it is a record");
+    let judgement = judge(&lines, &events, &[]).expect("it is a record");
     assert_eq!(judgement.invalid, ["0 adds, updates or removals"]);
     lines.push(call(0, Request::PromoteMember { id: 7 }));
-    assert_eq!(verdict(&lines, &deeds), Verdict::Violated);
+    assert_eq!(verdict(&lines, &events), Verdict::Violated);
 }
 
 /// Samples of all members, every 10 s for the time of a long run, descriptors as the function says.
@@ -226,25 +227,28 @@ fn samples(descriptors: impl Fn(u64) -> u64) -> Vec<Sample> {
         descriptors: descriptors(n),
         disk_bytes: 50 << 20,
     };
-    (0..FLAT_SECONDS / 10).flat_map(|n| (0..3).map(move |member| sample(n, member))).collect()
+    (0..GROWTH_CHECK_SECONDS / 10)
+        .flat_map(|n| (0..3).map(move |member| sample(n, member)))
+        .collect()
 }
 
 #[test]
 fn a_long_run_that_compacts_its_history_must_not_grow() {
-    let (lines, mut deeds) = good();
+    let (lines, mut events) = good();
     // A run of this length has more than one fault.
-    deeds.insert(9, deed(9000, What::TookHold { by: String::new() }));
-    let last = deeds.len() - 1;
-    deeds[last] = deed(FLAT_SECONDS * 1000, What::Over);
+    events.insert(9, event(9000, EventKind::Confirmed { by: String::new() }));
+    let last = events.len() - 1;
+    events[last] = event(GROWTH_CHECK_SECONDS * 1000, EventKind::Finished);
     let (flat, growing) = (samples(|_| 40), samples(|n| 40 + 2 * n));
     let mut setup = |seconds, retention| {
-        let What::Setup(setup) = &mut deeds[0].what else { panic!("the first line") };
+        let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
         (setup.seconds, setup.retention) = (seconds, retention);
-        deeds.clone()
+        events.clone()
     };
-    let verdict =
-        |deeds: &[Deed], samples: &[Sample]| judge(&lines, deeds, samples).expect("it is a record");
-    let long = setup(FLAT_SECONDS, Some(10_000));
+    let verdict = |events: &[Event], samples: &[Sample]| {
+        judge(&lines, events, samples).expect("it is a record")
+    };
+    let long = setup(GROWTH_CHECK_SECONDS, Some(10_000));
     let passed = verdict(&long, &flat);
     assert_eq!(passed.verdict, Verdict::Passed, "{passed:?}");
     assert_eq!(passed.resources[2].descriptors.last_quarter, Some(40));
@@ -253,6 +257,6 @@ fn a_long_run_that_compacts_its_history_must_not_grow() {
     assert!(violated.violations.iter().all(|v| v.starts_with("growth: ")), "{violated:?}");
     // No samples; an uncompacted history may grow; a short run proves nothing.
     assert_eq!(verdict(&long, &[]).verdict, Verdict::Invalid);
-    assert_eq!(verdict(&setup(FLAT_SECONDS, None), &growing).verdict, Verdict::Passed);
+    assert_eq!(verdict(&setup(GROWTH_CHECK_SECONDS, None), &growing).verdict, Verdict::Passed);
     assert_eq!(verdict(&setup(600, Some(10_000)), &growing).verdict, Verdict::Passed);
 }

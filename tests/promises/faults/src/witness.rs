@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use holdfast_client_tests::addresses::Addresses;
-use holdfast_client_tests::wire::Wire;
-use holdfast_client_tests::{history, moment};
+use holdfast_client_tests::wire::WireClient;
+use holdfast_client_tests::{history, timestamp};
 use holdfast_rules::Change;
 use holdfast_rules::revisions::check_no_gaps;
-use holdfast_rules::watches::Interest;
+use holdfast_rules::watches::WatchSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::record::Line;
@@ -22,7 +22,7 @@ use crate::record::Line;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a healthy member may take to deliver the final revision.
-const END: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The changes of one revision, and when each member delivered them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl Witnesses {
 
     /// Waits until all witnesses have reached `last`, and returns their record.
     pub async fn finish(self, last: i64) -> Vec<Line> {
-        let deadline = Instant::now() + END;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut lines = Vec::new();
         for (member, witness) in self.witnesses.iter().enumerate() {
             while witness.last.load(Ordering::SeqCst) < last {
@@ -144,10 +144,10 @@ impl MemberWitness {
     }
 
     async fn stream(&self, endpoint: &str) -> Result<(), tonic::Status> {
-        let everything = Interest { prev_kv: false, ..Interest::everything() };
+        let everything = WatchSpec { prev_kv: false, ..WatchSpec::everything() };
         let from = 1 + self.last.load(Ordering::SeqCst);
         let create = history::watch_request(&everything, 1, from, false);
-        let mut call = Wire::lazy(endpoint).watch(vec![create]).await?;
+        let mut call = WireClient::lazy(endpoint).watch(vec![create]).await?;
         loop {
             let answer = call.next().await?;
             if answer.canceled {
@@ -157,7 +157,7 @@ impl MemberWitness {
                 self.last.fetch_max(revision - 1, Ordering::SeqCst);
                 return Err(tonic::Status::cancelled("the watch"));
             }
-            let seen = moment::micros(Instant::now());
+            let seen = timestamp::micros(Instant::now());
             let mut revisions = self.revisions.lock().expect("no panic");
             for own in answer.events.chunk_by(|a, b| a.revision() == b.revision()) {
                 let revision = own[0].revision();

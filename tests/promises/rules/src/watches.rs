@@ -45,24 +45,24 @@ pub enum Guarantee {
 
 /// A guarantee that was not kept.
 #[derive(Debug)]
-pub struct Broken {
+pub struct WatchViolation {
     pub guarantee: Guarantee,
     pub details: String,
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for WatchViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} is broken: {}", self.guarantee, self.details)
     }
 }
 
-fn broken<T>(guarantee: Guarantee, details: String) -> Result<T, Broken> {
-    Err(Broken { guarantee, details })
+fn broken<T>(guarantee: Guarantee, details: String) -> Result<T, WatchViolation> {
+    Err(WatchViolation { guarantee, details })
 }
 
 /// The key range and options of a watch.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Interest {
+pub struct WatchSpec {
     pub key: String,
     /// Empty for one key; one zero byte for everything from the key on.
     pub range_end: String,
@@ -71,11 +71,11 @@ pub struct Interest {
     pub prev_kv: bool,
 }
 
-impl Interest {
+impl WatchSpec {
     /// All keys, with `prev_kv`.
-    pub fn everything() -> Interest {
+    pub fn everything() -> WatchSpec {
         let zero = "\0".to_owned();
-        Interest { key: zero.clone(), range_end: zero, prev_kv: true, ..Interest::default() }
+        WatchSpec { key: zero.clone(), range_end: zero, prev_kv: true, ..WatchSpec::default() }
     }
 
     pub fn wants(&self, event: &Event) -> bool {
@@ -96,7 +96,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Takes the events of a watch of [`Interest::everything`] from revision 1.
+    /// Takes the events of a watch of [`WatchSpec::everything`] from revision 1.
     ///
     /// # Errors
     ///
@@ -143,23 +143,23 @@ impl Witness {
         self.revisions.keys().copied().take_while(is_due).last().unwrap_or(0)
     }
 
-    fn at<'a>(&'a self, revision: i64, interest: &'a Interest) -> Vec<&'a Event> {
+    fn at<'a>(&'a self, revision: i64, spec: &'a WatchSpec) -> Vec<&'a Event> {
         let events = self.revisions.get(&revision).into_iter().flatten();
-        events.filter(|e| interest.wants(e)).collect()
+        events.filter(|e| spec.wants(e)).collect()
     }
 
-    /// The first event of interest in a span of revisions, both ends included.
-    fn first(&self, from: i64, to: i64, interest: &Interest) -> Option<&Event> {
+    /// The first matching event in a span of revisions, both ends included.
+    fn first(&self, from: i64, to: i64, spec: &WatchSpec) -> Option<&Event> {
         if from > to {
             return None;
         }
-        self.revisions.range(from..=to).flat_map(|(_, e)| e).find(|e| interest.wants(e))
+        self.revisions.range(from..=to).flat_map(|(_, e)| e).find(|e| spec.wants(e))
     }
 }
 
 /// One step in the life of a watch.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Note {
+pub enum Step {
     /// The watch was created or resumed at this revision.
     Began { from: i64 },
     /// A response with events. `compacted` is at least the highest compaction revision requested so far.
@@ -173,8 +173,8 @@ pub enum Note {
 /// One watch and all its responses.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Record {
-    pub interest: Interest,
-    pub notes: Vec<Note>,
+    pub spec: WatchSpec,
+    pub steps: Vec<Step>,
 }
 
 /// Counts of what a correct record exercised.
@@ -196,15 +196,15 @@ impl std::ops::AddAssign for Summary {
 }
 
 impl Record {
-    pub fn new(interest: Interest) -> Record {
-        Record { interest, notes: Vec::new() }
+    pub fn new(spec: WatchSpec) -> Record {
+        Record { spec, steps: Vec::new() }
     }
 
     /// All received events, in order.
     pub fn events(&self) -> Vec<Event> {
         let mut all = Vec::new();
-        for note in &self.notes {
-            if let Note::Events { events, .. } = note {
+        for step in &self.steps {
+            if let Step::Events { events, .. } = step {
                 all.extend_from_slice(events);
             }
         }
@@ -220,10 +220,10 @@ impl Record {
     /// # Panics
     ///
     /// If the client resumed at another revision than its next one.
-    pub fn check(&self, witness: &Witness, last: i64) -> Result<Summary, Broken> {
+    pub fn check(&self, witness: &Witness, last: i64) -> Result<Summary, WatchViolation> {
         let mut check = Checker {
             witness,
-            interest: &self.interest,
+            spec: &self.spec,
             next: None,
             from: 0,
             bookmark: 0,
@@ -231,8 +231,8 @@ impl Record {
             fragments: Vec::new(),
             summary: Summary::default(),
         };
-        for (n, note) in self.notes.iter().enumerate() {
-            check.note(note, &self.notes[n + 1..])?;
+        for (n, step) in self.steps.iter().enumerate() {
+            check.step(step, &self.steps[n + 1..])?;
         }
         check.missing(last, &[])?;
         Ok(check.summary)
@@ -241,7 +241,7 @@ impl Record {
 
 struct Checker<'a> {
     witness: &'a Witness,
-    interest: &'a Interest,
+    spec: &'a WatchSpec,
     /// The next expected revision; `None` before the watch is created.
     next: Option<i64>,
     /// The start revision of the current stream.
@@ -254,9 +254,9 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    fn note(&mut self, note: &Note, later: &[Note]) -> Result<(), Broken> {
-        match note {
-            Note::Began { from } => {
+    fn step(&mut self, step: &Step, later: &[Step]) -> Result<(), WatchViolation> {
+        match step {
+            Step::Began { from } => {
                 assert!(self.next.is_none_or(|n| n == *from), "began at {from}: {:?}", self.next);
                 self.resumed = self.next.is_some();
                 (self.next, self.from) = (Some(*from), *from);
@@ -265,7 +265,7 @@ impl Checker<'_> {
                 self.summary.begun += 1;
                 Ok(())
             }
-            Note::Events { events, fragment, compacted } => {
+            Step::Events { events, fragment, compacted } => {
                 self.fragments.extend_from_slice(events);
                 if *fragment {
                     return Ok(());
@@ -276,13 +276,13 @@ impl Checker<'_> {
                 }
                 Ok(())
             }
-            Note::Progress { revision } => {
+            Step::Progress { revision } => {
                 if !self.fragments.is_empty() {
                     let details = format!("progress at {revision} between fragments");
                     return broken(Guarantee::Bookmarkable, details);
                 }
                 let next = self.started();
-                if let Some(event) = self.witness.first(next, *revision, self.interest) {
+                if let Some(event) = self.witness.first(next, *revision, self.spec) {
                     let details = format!("progress at {revision}, but not yet: {event:?}");
                     return match arrives(event, later) {
                         true => broken(Guarantee::Bookmarkable, details),
@@ -294,7 +294,7 @@ impl Checker<'_> {
                 self.summary.progress += 1;
                 Ok(())
             }
-            Note::Compacted { revision } => {
+            Step::Compacted { revision } => {
                 let next = self.started();
                 if *revision <= next {
                     let details = format!("cancelled for {revision}, but it was at {next}");
@@ -312,9 +312,14 @@ impl Checker<'_> {
     }
 
     /// Checks the events of one revision from one response.
-    fn revision(&mut self, events: &[Event], compacted: i64, later: &[Note]) -> Result<(), Broken> {
+    fn revision(
+        &mut self,
+        events: &[Event],
+        compacted: i64,
+        later: &[Step],
+    ) -> Result<(), WatchViolation> {
         let (revision, next) = (events[0].change.revision, self.started());
-        if let Some(event) = events.iter().find(|e| !self.interest.wants(e)) {
+        if let Some(event) = events.iter().find(|e| !self.spec.wants(e)) {
             return broken(Guarantee::Filter, format!("not asked for: {event:?}"));
         }
         if revision < next {
@@ -323,14 +328,14 @@ impl Checker<'_> {
                 broken(Guarantee::Resumable, details)
             } else if revision <= self.bookmark {
                 broken(Guarantee::Bookmarkable, details)
-            } else if self.witness.at(revision, self.interest).contains(&&events[0]) {
+            } else if self.witness.at(revision, self.spec).contains(&&events[0]) {
                 broken(Guarantee::Unique, details)
             } else {
                 broken(Guarantee::Reliable, details)
             };
         }
         self.missing(revision - 1, later)?;
-        let expected = self.witness.at(revision, self.interest);
+        let expected = self.witness.at(revision, self.spec);
         for (n, event) in events.iter().enumerate() {
             let key = &event.change.key;
             if events[..n].iter().any(|e| e.change.key == *key) {
@@ -359,9 +364,9 @@ impl Checker<'_> {
     }
 
     /// Checks that no event up to `to` is outstanding.
-    fn missing(&self, to: i64, later: &[Note]) -> Result<(), Broken> {
+    fn missing(&self, to: i64, later: &[Step]) -> Result<(), WatchViolation> {
         let next = self.started();
-        let Some(event) = self.witness.first(next, to, self.interest) else { return Ok(()) };
+        let Some(event) = self.witness.first(next, to, self.spec) else { return Ok(()) };
         let details = format!("at {next}, before {}, this did not come: {event:?}", to + 1);
         if arrives(event, later) {
             broken(Guarantee::Ordered, details)
@@ -372,7 +377,12 @@ impl Checker<'_> {
         }
     }
 
-    fn same(&self, actual: &Event, witnessed: &Event, compacted: i64) -> Result<(), Broken> {
+    fn same(
+        &self,
+        actual: &Event,
+        witnessed: &Event,
+        compacted: i64,
+    ) -> Result<(), WatchViolation> {
         let details = || format!("{actual:?} should be {witnessed:?}");
         let is_create = |e: &Event| e.change.create_revision == e.change.revision;
         if is_create(actual) != is_create(witnessed) {
@@ -383,7 +393,7 @@ impl Checker<'_> {
         }
         // `prev_kv` is read at the preceding revision, which may be compacted.
         let gone = actual.prev_kv.is_none() && actual.change.revision <= compacted;
-        let right = match self.interest.prev_kv {
+        let right = match self.spec.prev_kv {
             true => actual.prev_kv == witnessed.prev_kv || gone,
             false => actual.prev_kv.is_none(),
         };
@@ -392,13 +402,13 @@ impl Checker<'_> {
 }
 
 /// Whether this event arrives later on the same stream.
-fn arrives(event: &Event, later: &[Note]) -> bool {
-    let until = |note: &&Note| !matches!(note, Note::Began { .. });
+fn arrives(event: &Event, later: &[Step]) -> bool {
+    let until = |step: &&Step| !matches!(step, Step::Began { .. });
     let same = |e: &Event| {
         (e.change.revision, &e.change.key) == (event.change.revision, &event.change.key)
     };
-    later.iter().take_while(until).any(|note| match note {
-        Note::Events { events, .. } => events.iter().any(same),
+    later.iter().take_while(until).any(|step| match step {
+        Step::Events { events, .. } => events.iter().any(same),
         _ => false,
     })
 }

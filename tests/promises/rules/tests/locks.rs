@@ -395,7 +395,7 @@ fn a_stream_that_reports_a_wrong_leader_or_goes_backward_is_found() {
 }
 
 #[test]
-fn an_answer_from_the_past_is_found() {
+fn a_stale_response_is_found() {
     let mut scenario = in_turn();
     scenario.call(9, 12, Request::Revoke { lease: 9 }, Response::Done { revision: 12 });
     scenario.granted(13, B, 3, 11);

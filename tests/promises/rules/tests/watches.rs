@@ -1,7 +1,7 @@
 //! Defects of watches.
 
 use holdfast_rules::Change;
-use holdfast_rules::watches::{Event, Guarantee, Interest, Note, Record, Summary, Witness};
+use holdfast_rules::watches::{Event, Guarantee, Record, Step, Summary, WatchSpec, Witness};
 
 fn pair(key: &str, create: i64, revision: i64, version: i64) -> Change {
     Change {
@@ -46,35 +46,35 @@ fn witness() -> Witness {
 
 /// The correct record of a watch from a to c, with one response per revision.
 fn good() -> Record {
-    let interest =
-        Interest { key: "a".into(), range_end: "d".into(), prev_kv: true, ..Interest::default() };
-    let own: Vec<Event> = history().into_iter().filter(|e| interest.wants(e)).collect();
-    let mut record = Record::new(interest);
-    record.notes.push(Note::Began { from: 1 });
+    let spec =
+        WatchSpec { key: "a".into(), range_end: "d".into(), prev_kv: true, ..WatchSpec::default() };
+    let own: Vec<Event> = history().into_iter().filter(|e| spec.wants(e)).collect();
+    let mut record = Record::new(spec);
+    record.steps.push(Step::Began { from: 1 });
     for revision in own.chunk_by(|a, b| a.change.revision == b.change.revision) {
-        record.notes.push(response(revision));
+        record.steps.push(response(revision));
     }
     record
 }
 
-fn response(events: &[Event]) -> Note {
-    Note::Events { events: events.to_vec(), fragment: false, compacted: 0 }
+fn response(events: &[Event]) -> Step {
+    Step::Events { events: events.to_vec(), fragment: false, compacted: 0 }
 }
 
-fn events_of(note: &mut Note) -> &mut Vec<Event> {
-    match note {
-        Note::Events { events, .. } => events,
+fn events_of(step: &mut Step) -> &mut Vec<Event> {
+    match step {
+        Step::Events { events, .. } => events,
         other => panic!("no events: {other:?}"),
     }
 }
 
 /// The index of the response with this revision.
 fn index_of(record: &Record, revision: i64) -> usize {
-    let is_it = |note: &Note| match note {
-        Note::Events { events, .. } => events[0].change.revision == revision,
+    let is_it = |step: &Step| match step {
+        Step::Events { events, .. } => events[0].change.revision == revision,
         _ => false,
     };
-    record.notes.iter().position(is_it).expect("the revision exists")
+    record.steps.iter().position(is_it).expect("the revision exists")
 }
 
 /// Asserts that exactly this guarantee is reported as broken.
@@ -99,13 +99,13 @@ fn a_good_record_is_accepted() {
 #[test]
 fn answers_may_hold_several_revisions_and_several_streams_may_follow_each_other() {
     let mut record = good();
-    let second = std::mem::take(events_of(&mut record.notes[2]));
-    events_of(&mut record.notes[1]).extend(second);
-    record.notes.remove(2);
+    let second = std::mem::take(events_of(&mut record.steps[2]));
+    events_of(&mut record.steps[1]).extend(second);
+    record.steps.remove(2);
     let at = index_of(&record, 6);
-    record.notes.insert(at, Note::Began { from: 6 });
-    record.notes.insert(at + 2, Note::Progress { revision: 7 });
-    record.notes.insert(at + 3, Note::Began { from: 8 });
+    record.steps.insert(at, Step::Began { from: 6 });
+    record.steps.insert(at + 2, Step::Progress { revision: 7 });
+    record.steps.insert(at + 3, Step::Began { from: 8 });
     assert_eq!(accepts(&record), Summary { events: 9, begun: 3, progress: 1, compacted: 0 });
 }
 
@@ -113,17 +113,17 @@ fn answers_may_hold_several_revisions_and_several_streams_may_follow_each_other(
 fn a_key_outside_the_range_breaks_the_filter() {
     let mut record = good();
     let at = index_of(&record, 8);
-    record.notes.insert(at, response(&[put("x", 7, 7, 1, None)]));
+    record.steps.insert(at, response(&[put("x", 7, 7, 1, None)]));
     finds(&record, Guarantee::Filter);
 }
 
 #[test]
 fn an_event_of_a_kind_left_out_breaks_the_filter() {
     let mut record = good();
-    record.interest.no_delete = true;
+    record.spec.no_delete = true;
     finds(&record, Guarantee::Filter);
     let mut record = good();
-    record.interest.no_put = true;
+    record.spec.no_put = true;
     finds(&record, Guarantee::Filter);
 }
 
@@ -131,7 +131,7 @@ fn an_event_of_a_kind_left_out_breaks_the_filter() {
 fn two_answers_in_the_wrong_order() {
     let mut record = good();
     let at = index_of(&record, 5);
-    record.notes.swap(at, at + 1);
+    record.steps.swap(at, at + 1);
     finds(&record, Guarantee::Ordered);
 }
 
@@ -139,7 +139,7 @@ fn two_answers_in_the_wrong_order() {
 fn events_of_one_revision_in_the_wrong_order() {
     let mut record = good();
     let at = index_of(&record, 8);
-    events_of(&mut record.notes[at]).reverse();
+    events_of(&mut record.steps[at]).reverse();
     finds(&record, Guarantee::Ordered);
 }
 
@@ -147,7 +147,7 @@ fn events_of_one_revision_in_the_wrong_order() {
 fn an_answer_that_comes_twice() {
     let mut record = good();
     let at = index_of(&record, 5);
-    record.notes.insert(at + 1, record.notes[at].clone());
+    record.steps.insert(at + 1, record.steps[at].clone());
     finds(&record, Guarantee::Unique);
 }
 
@@ -155,7 +155,7 @@ fn an_answer_that_comes_twice() {
 fn an_event_that_comes_twice_in_its_answer() {
     let mut record = good();
     let at = index_of(&record, 5);
-    let events = events_of(&mut record.notes[at]);
+    let events = events_of(&mut record.steps[at]);
     events.push(events[0].clone());
     finds(&record, Guarantee::Unique);
 }
@@ -164,8 +164,8 @@ fn an_event_that_comes_twice_in_its_answer() {
 fn a_revision_in_two_answers_is_not_atomic() {
     let mut record = good();
     let at = index_of(&record, 4);
-    let rest = events_of(&mut record.notes[at]).split_off(1);
-    record.notes.insert(at + 1, response(&rest));
+    let rest = events_of(&mut record.steps[at]).split_off(1);
+    record.steps.insert(at + 1, response(&rest));
     finds(&record, Guarantee::Atomic);
 }
 
@@ -173,19 +173,19 @@ fn a_revision_in_two_answers_is_not_atomic() {
 fn a_revision_in_fragments_is_atomic_unless_progress_comes_between() {
     let mut record = good();
     let at = index_of(&record, 4);
-    let rest = events_of(&mut record.notes[at]).split_off(1);
-    record.notes.insert(at + 1, response(&rest));
-    match &mut record.notes[at] {
-        Note::Events { fragment, .. } => *fragment = true,
+    let rest = events_of(&mut record.steps[at]).split_off(1);
+    record.steps.insert(at + 1, response(&rest));
+    match &mut record.steps[at] {
+        Step::Events { fragment, .. } => *fragment = true,
         other => panic!("{other:?}"),
     }
     accepts(&record);
     let mut cut = record.clone();
-    cut.notes.insert(at + 1, Note::Began { from: 4 });
-    cut.notes.insert(at + 2, response(&history()[2..4]));
-    cut.notes.remove(at + 3);
+    cut.steps.insert(at + 1, Step::Began { from: 4 });
+    cut.steps.insert(at + 2, response(&history()[2..4]));
+    cut.steps.remove(at + 3);
     accepts(&cut);
-    record.notes.insert(at + 1, Note::Progress { revision: 3 });
+    record.steps.insert(at + 1, Step::Progress { revision: 3 });
     finds(&record, Guarantee::Bookmarkable);
 }
 
@@ -193,7 +193,7 @@ fn a_revision_in_fragments_is_atomic_unless_progress_comes_between() {
 fn progress_that_comes_too_early() {
     let mut record = good();
     let at = index_of(&record, 6);
-    record.notes.insert(at, Note::Progress { revision: 6 });
+    record.steps.insert(at, Step::Progress { revision: 6 });
     finds(&record, Guarantee::Bookmarkable);
 }
 
@@ -201,7 +201,7 @@ fn progress_that_comes_too_early() {
 fn progress_that_covers_a_lost_event() {
     let mut record = good();
     let at = index_of(&record, 6);
-    record.notes[at] = Note::Progress { revision: 6 };
+    record.steps[at] = Step::Progress { revision: 6 };
     finds(&record, Guarantee::Reliable);
 }
 
@@ -209,8 +209,8 @@ fn progress_that_covers_a_lost_event() {
 fn a_revision_delivered_again_after_its_bookmark() {
     let mut record = good();
     let at = index_of(&record, 6);
-    record.notes.insert(at + 1, Note::Progress { revision: 6 });
-    record.notes.insert(at + 2, record.notes[at].clone());
+    record.steps.insert(at + 1, Step::Progress { revision: 6 });
+    record.steps.insert(at + 2, record.steps[at].clone());
     finds(&record, Guarantee::Bookmarkable);
 }
 
@@ -218,7 +218,7 @@ fn a_revision_delivered_again_after_its_bookmark() {
 fn a_gap_where_a_watch_begins_again() {
     let mut record = good();
     let at = index_of(&record, 5);
-    record.notes[at] = Note::Began { from: 5 };
+    record.steps[at] = Step::Began { from: 5 };
     finds(&record, Guarantee::Resumable);
 }
 
@@ -226,29 +226,29 @@ fn a_gap_where_a_watch_begins_again() {
 fn a_watch_that_resumes_and_receives_an_old_event() {
     let mut record = good();
     let at = index_of(&record, 5);
-    record.notes.insert(at + 1, Note::Began { from: 6 });
-    record.notes.insert(at + 2, record.notes[at].clone());
+    record.steps.insert(at + 1, Step::Began { from: 6 });
+    record.steps.insert(at + 2, record.steps[at].clone());
     finds(&record, Guarantee::Resumable);
 }
 
 #[test]
 fn an_event_before_the_start() {
     let mut record = good();
-    record.notes[0] = Note::Began { from: 3 };
+    record.steps[0] = Step::Began { from: 3 };
     finds(&record, Guarantee::Resumable);
 }
 
 #[test]
 fn a_lost_event_in_the_middle_at_the_end_and_in_a_revision() {
     let mut record = good();
-    record.notes.remove(index_of(&record, 5));
+    record.steps.remove(index_of(&record, 5));
     finds(&record, Guarantee::Reliable);
     let mut record = good();
-    record.notes.pop();
+    record.steps.pop();
     finds(&record, Guarantee::Reliable);
     let mut record = good();
     let at = index_of(&record, 4);
-    events_of(&mut record.notes[at]).pop();
+    events_of(&mut record.steps[at]).pop();
     finds(&record, Guarantee::Reliable);
 }
 
@@ -256,7 +256,7 @@ fn a_lost_event_in_the_middle_at_the_end_and_in_a_revision() {
 fn an_event_that_never_happened() {
     let mut record = good();
     let at = index_of(&record, 8);
-    record.notes.insert(at, response(&[put("b", 3, 7, 2, Some(pair("b", 3, 3, 1)))]));
+    record.steps.insert(at, response(&[put("b", 3, 7, 2, Some(pair("b", 3, 3, 1)))]));
     finds(&record, Guarantee::Reliable);
 }
 
@@ -264,16 +264,16 @@ fn an_event_that_never_happened() {
 fn a_wrong_value() {
     let mut record = good();
     let at = index_of(&record, 9);
-    events_of(&mut record.notes[at])[0].change.value = "other".into();
+    events_of(&mut record.steps[at])[0].change.value = "other".into();
     finds(&record, Guarantee::Reliable);
 }
 
 #[test]
-fn a_put_that_falsely_made_its_key_or_falsely_did_not() {
+fn a_wrong_create_revision() {
     for (revision, create) in [(9, 9), (6, 2)] {
         let mut record = good();
         let at = index_of(&record, revision);
-        let pair = &mut events_of(&mut record.notes[at])[0].change;
+        let pair = &mut events_of(&mut record.steps[at])[0].change;
         pair.create_revision = create;
         finds(&record, Guarantee::IsCreate);
     }
@@ -283,36 +283,36 @@ fn a_put_that_falsely_made_its_key_or_falsely_did_not() {
 fn a_wrong_absent_or_unrequested_prev_kv() {
     let mut record = good();
     let at = index_of(&record, 9);
-    events_of(&mut record.notes[at])[0].prev_kv = Some(pair("a", 2, 4, 2));
+    events_of(&mut record.steps[at])[0].prev_kv = Some(pair("a", 2, 4, 2));
     finds(&record, Guarantee::PrevKv);
-    events_of(&mut record.notes[at])[0].prev_kv = None;
+    events_of(&mut record.steps[at])[0].prev_kv = None;
     finds(&record, Guarantee::PrevKv);
-    match &mut record.notes[at] {
-        Note::Events { compacted, .. } => *compacted = 9,
+    match &mut record.steps[at] {
+        Step::Events { compacted, .. } => *compacted = 9,
         other => panic!("{other:?}"),
     }
     accepts(&record);
     let mut record = good();
-    record.interest.prev_kv = false;
+    record.spec.prev_kv = false;
     finds(&record, Guarantee::PrevKv);
 }
 
 #[test]
 fn compaction_excuses_what_is_before_it_and_nothing_else() {
     let mut record = good();
-    let (at, compacted) = (index_of(&record, 5), Note::Compacted { revision: 6 });
-    record.notes[at] = compacted;
-    record.notes.insert(at + 1, Note::Began { from: 6 });
+    let (at, compacted) = (index_of(&record, 5), Step::Compacted { revision: 6 });
+    record.steps[at] = compacted;
+    record.steps.insert(at + 1, Step::Began { from: 6 });
     accepts(&record);
     let mut lost = record.clone();
-    lost.notes.remove(at + 2);
+    lost.steps.remove(at + 2);
     finds(&lost, Guarantee::Resumable);
-    record.notes[at] = Note::Compacted { revision: 5 };
+    record.steps[at] = Step::Compacted { revision: 5 };
     finds(&record, Guarantee::Reliable);
 }
 
 #[test]
-fn a_witness_must_be_a_history() {
+fn an_inconsistent_witness_is_rejected() {
     type Defect = fn(&mut Vec<Event>);
     let defects: [(&str, Defect); 7] = [
         ("a lost revision", |h| drop(h.remove(1))),

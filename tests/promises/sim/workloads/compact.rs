@@ -14,7 +14,7 @@ pub async fn compact(mut client: Client) {
     loop {
         client.pause(INTERVAL).await;
         // The final check reads the history since the last compaction.
-        if client.is_over() {
+        if client.is_stopping() {
             return;
         }
         let revision = client.record.witnessed.borrow().revision() - 1;

@@ -23,7 +23,7 @@ const BRIEF_TTL_SECONDS: i64 = 2;
 const STREAM_LIFETIME: Duration = Duration::from_secs(4);
 
 pub async fn candidates(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
         let wait_limit = wait_limit(&mut client);
@@ -44,7 +44,7 @@ pub async fn candidates(mut client: Client) {
 }
 
 /// Wins an uncontested election and resigns. Returns whether both succeeded.
-pub async fn lead_alone(client: &mut Client) -> bool {
+pub async fn win_free_election(client: &mut Client) -> bool {
     let name = format!("elections/free{}", client.member());
     let Some(lease) = grant(client, BRIEF_TTL_SECONDS).await else { return false };
     let Some(leader) = campaign(client, &name, lease, LONG_WAIT).await else { return false };
@@ -53,7 +53,7 @@ pub async fn lead_alone(client: &mut Client) -> bool {
 
 /// Alternates between Leader and Observe, on random members.
 pub async fn observers(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         leader(&mut client).await;
         let until = STREAM_LIFETIME.mul_f64(client.rng.random());
         // After any error, continue on another member.

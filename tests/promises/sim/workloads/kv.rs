@@ -17,7 +17,7 @@ const KEYS: usize = 4;
 const BULK_BYTES: usize = 2_000;
 
 pub async fn kv(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let key = format!("kv/{}", client.rng.random_range(0..KEYS));
         match client.rng.random_range(0..10) {
             0..4 => drop(put(&mut client, key, 0).await),
@@ -34,8 +34,8 @@ pub async fn kv(mut client: Client) {
 }
 
 /// Only reads, on random members, so that it never blocks on a write.
-pub async fn read_around(mut client: Client) {
-    while !client.is_over() {
+pub async fn reads(mut client: Client) {
+    while !client.is_stopping() {
         let key = format!("kv/{}", client.rng.random_range(0..KEYS));
         let serializable = client.rng.random_ratio(1, 6);
         read(&mut client, key, serializable).await;
@@ -48,7 +48,7 @@ pub async fn read_around(mut client: Client) {
 
 /// Writes large values as fast as possible until `until`.
 pub async fn bulk(mut client: Client, until: Duration) {
-    while now() < until && !client.is_over() {
+    while now() < until && !client.is_stopping() {
         let key = format!("bulk/{}", client.rng.random_range(0..KEYS));
         let value = client.unique() + &"-".repeat(BULK_BYTES);
         put_value(&mut client, key, value, 0).await;

@@ -17,7 +17,7 @@ const LATE_RENEWAL_TTL_SECONDS: i64 = 2;
 const LATE_RENEWAL_MARGIN: Duration = Duration::from_millis(60);
 
 pub async fn leases(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let ttl_seconds = client.rng.random_range(2..5);
         if let Some(id) = grant(&mut client, ttl_seconds).await {
             attach(&mut client, id).await;
@@ -33,12 +33,12 @@ pub async fn leases(mut client: Client) {
 /// Repeatedly renews just before expiry. The renewal is often in the log but not yet applied when the leader
 /// proposes the expiry, and only one of the two may take effect.
 pub async fn renew_late(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let mut renewed = now();
         if let Some(id) = grant(&mut client, LATE_RENEWAL_TTL_SECONDS).await {
             attach(&mut client, id).await;
             let mut alive = true;
-            while alive && !client.is_over() {
+            while alive && !client.is_stopping() {
                 let over = renewed + Duration::from_secs(LATE_RENEWAL_TTL_SECONDS.unsigned_abs());
                 let early = LATE_RENEWAL_MARGIN.mul_f64(client.rng.random());
                 tokio::time::sleep(over.saturating_sub(now() + early)).await;

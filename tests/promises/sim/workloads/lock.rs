@@ -23,7 +23,7 @@ pub const LONG_WAIT: Duration = Duration::from_secs(12);
 const SHORT_WAIT: Duration = Duration::from_millis(700);
 
 pub async fn locks(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
         let wait_limit = wait_limit(&mut client);

@@ -1,4 +1,4 @@
-//! Clients that repeatedly add, promote and remove the spare member, and clients that list the members.
+//! Clients that repeatedly add, promote and remove the extra member, and clients that list the members.
 
 use std::time::Duration;
 
@@ -14,36 +14,36 @@ use rand::seq::IndexedRandom;
 use tonic::Status;
 
 use crate::client::{Client, done};
+use crate::extra_member::ExtraMember;
 use crate::member;
-use crate::spare::Spare;
 
 /// A learner may take long to catch up under faults.
 const ATTEMPTS: usize = 40;
 
 /// Changes the membership until the faults are over. No other client does, so only its own calls with unknown
 /// outcomes can conflict.
-pub async fn change_members(mut client: Client, spare: Spare) {
-    let url = member::peer_url(spare.number());
+pub async fn change_members(mut client: Client, extra: ExtraMember) {
+    let url = member::peer_url(extra.number());
     while !client.record.faults_over.get() {
         client.pause(Duration::from_secs(1)).await;
         if let Some(id) = add(&mut client, &url).await {
-            spare.start();
+            extra.start();
             if promoted(&mut client, id).await {
-                client.record.spare_votes.set(true);
+                client.record.extra_is_voter.set(true);
                 client.pause(Duration::from_secs(4)).await;
                 if client.record.faults_over.get() {
                     return;
                 }
-                client.record.spare_votes.set(false);
+                client.record.extra_is_voter.set(false);
             }
         }
         // A removed member may be isolated and unresponsive for long before it detects its removal.
-        client.record.note_stop(spare.number());
+        client.record.note_stop(extra.number());
         if !remove(&mut client, &url).await {
-            client.record.note_stop(spare.number());
+            client.record.note_stop(extra.number());
             return;
         }
-        spare.stop();
+        extra.stop();
     }
 }
 

@@ -11,8 +11,8 @@ mod watch;
 mod witness;
 
 pub use compact::compact;
-pub use election::{candidates, lead_alone, observers};
-pub use kv::{bulk, kv, put, put_request, read_around};
+pub use election::{candidates, observers, win_free_election};
+pub use kv::{bulk, kv, put, put_request, reads};
 pub use lease::{leases, renew_late};
 pub use lock::{locks, take_free_lock};
 pub use membership::{change_members, list_members};

@@ -25,7 +25,7 @@ const POLLS: usize = 20;
 
 pub async fn recipes(mut client: Client) {
     let mut supports_decimal = false;
-    while !client.is_over() {
+    while !client.is_stopping() {
         supports_decimal = supports_decimal || version(&mut client).await >= DECIMAL_SINCE;
         let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast::pb::etcdserverpb::WatchCreateRequest;
 use holdfast::pb::etcdserverpb::watch_create_request::FilterType;
-use holdfast_rules::watches::{Event, Interest};
+use holdfast_rules::watches::{Event, WatchSpec};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -25,7 +25,7 @@ pub async fn watchers(mut client: Client) {
     let (key, end) = *RANGES.choose(&mut client.rng).expect("there are some");
     let (puts, deletes) =
         [(true, true), (true, false), (false, true)][client.rng.random_range(0..3)];
-    let interest = Interest {
+    let spec = WatchSpec {
         key: key.to_owned(),
         range_end: end.to_owned(),
         no_put: !puts,
@@ -41,14 +41,14 @@ pub async fn watchers(mut client: Client) {
         let index = record.watch_streams.borrow().len();
         let began = now();
         let stream = WatchStream {
-            interest: interest.clone(),
+            spec: spec.clone(),
             from,
             responses: Vec::new(),
             began,
             ended: Duration::MAX,
         };
         record.watch_streams.borrow_mut().push(stream);
-        let watched = watch(client.channel(), request(&interest, from), lifetime, |events| {
+        let watched = watch(client.channel(), request(&spec, from), lifetime, |events| {
             let events = events.into_iter().map(|mut event| Event {
                 prev_kv: event.prev_kv.take().map(|pair| change(pair, false)),
                 change: changed(event),
@@ -71,15 +71,15 @@ pub async fn watchers(mut client: Client) {
     }
 }
 
-fn request(interest: &Interest, from: i64) -> WatchCreateRequest {
-    let no_puts = interest.no_put.then_some(FilterType::Noput);
-    let no_deletes = interest.no_delete.then_some(FilterType::Nodelete);
+fn request(spec: &WatchSpec, from: i64) -> WatchCreateRequest {
+    let no_puts = spec.no_put.then_some(FilterType::Noput);
+    let no_deletes = spec.no_delete.then_some(FilterType::Nodelete);
     WatchCreateRequest {
-        key: Bytes::from(interest.key.clone()),
-        range_end: Bytes::from(interest.range_end.clone()),
+        key: Bytes::from(spec.key.clone()),
+        range_end: Bytes::from(spec.range_end.clone()),
         start_revision: from,
         filters: no_puts.into_iter().chain(no_deletes).map(i32::from).collect(),
-        prev_kv: interest.prev_kv,
+        prev_kv: spec.prev_kv,
         ..WatchCreateRequest::default()
     }
 }

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use crate::client::{Client, text};
 
 /// A member that sends nothing for this long may be partitioned.
-const SILENCE: Duration = Duration::from_millis(1500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Runs until the history reaches the final revision.
 pub async fn witness(mut client: Client) {
@@ -25,7 +25,7 @@ pub async fn witness(mut client: Client) {
         let many = client.rng.random_range(1..40);
         record.note(&format!("{} watches m{member} from {from}", client.name));
         let mut taken = 0;
-        let ended = watch(client.channel(), everything(from), SILENCE, |events| {
+        let ended = watch(client.channel(), everything(from), IDLE_TIMEOUT, |events| {
             let mut witnessed = record.witnessed.borrow_mut();
             for change in events.into_iter().map(changed) {
                 if change.revision < from || change.revision < witnessed.revision() {
@@ -56,7 +56,7 @@ pub async fn witness(mut client: Client) {
 /// One member's changes from revision `from` to `last`.
 pub async fn history_of(channel: Channel, from: i64, last: i64) -> Result<Vec<Change>, String> {
     let mut history = Vec::new();
-    watch(channel, everything(from), SILENCE, |events| {
+    watch(channel, everything(from), IDLE_TIMEOUT, |events| {
         history.extend(events.into_iter().map(changed));
         history.last().is_none_or(|change: &Change| change.revision < last)
     })
@@ -77,18 +77,18 @@ fn everything(from: i64) -> WatchCreateRequest {
 pub async fn watch(
     channel: Channel,
     create: WatchCreateRequest,
-    silence: Duration,
+    idle_timeout: Duration,
     mut take: impl FnMut(Vec<Event>) -> bool,
 ) -> Result<(), String> {
     let create =
         WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
     let requests = futures::StreamExt::chain(stream::iter([create]), stream::pending());
     let mut client = WatchClient::new(channel);
-    let answers = tokio::time::timeout(silence, client.watch(requests)).await;
+    let answers = tokio::time::timeout(idle_timeout, client.watch(requests)).await;
     let answers = answers.map_err(|_| "silence")?;
     let mut answers = answers.map_err(|status| status.message().to_owned())?.into_inner();
     loop {
-        let answer = tokio::time::timeout(silence, answers.message()).await;
+        let answer = tokio::time::timeout(idle_timeout, answers.message()).await;
         let answer = answer.map_err(|_| "silence")?;
         let answer = answer.map_err(|status| status.message().to_owned())?.ok_or("it ended")?;
         if answer.canceled {

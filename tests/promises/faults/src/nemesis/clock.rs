@@ -69,10 +69,16 @@ impl Nemesis<'_> {
         let jump = if self.random.random_bool(0.5) { JUMP_SECONDS } else { -JUMP_SECONDS };
         std::fs::write(offset_file(self.members, target), format!("{jump:+}"))
             .map_err(|e| e.to_string())?;
-        let how = format!("the wall clock of {target} jumps by {jump} s, leader {leader}");
-        let well = self.others(&[]);
-        let should = well.len();
-        Ok(Injected { targets: vec![target], how, well, should, undo: Undo::SetClock(target) })
+        let description = format!("the wall clock of {target} jumps by {jump} s, leader {leader}");
+        let healthy = self.others(&[]);
+        let required = healthy.len();
+        Ok(Injected {
+            targets: vec![target],
+            description,
+            healthy,
+            required,
+            undo: Undo::SetClock(target),
+        })
     }
 
     /// Confirms the jump by running `date` with the member's clock settings.
@@ -90,7 +96,7 @@ impl Nemesis<'_> {
         }
     }
 
-    pub(super) fn set_clock_right(&self, member: usize) -> Result<String, String> {
+    pub(super) fn reset_clock(&self, member: usize) -> Result<String, String> {
         let file = offset_file(self.members, member);
         std::fs::write(file, "+0").map_err(|e| e.to_string())?;
         Ok(format!("the clock of {member} is right"))

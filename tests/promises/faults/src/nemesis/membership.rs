@@ -14,79 +14,80 @@ use crate::workloads::member::members_of;
 
 /// The timeout for a change. A cluster accepts one once its members have been connected for five
 /// seconds, and needs an election first if the leader was killed.
-const CHANGED: Duration = Duration::from_secs(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A member that may not join exits within this time.
-const JOINED: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Nemesis<'_> {
     pub(super) async fn replace(&mut self, leader: usize) -> Result<Injected, String> {
         let target = self.leader_or_follower(leader);
-        let asked = self.a_follower(target);
+        let via = self.random_follower(target);
         let url = self.members.peer_url(target);
-        let old = self.id_of(asked, target).await.ok_or("it is no member")?;
-        let deadline = Instant::now() + CHANGED;
+        let old = self.id_of(via, target).await.ok_or("it is no member")?;
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
-            let mut client = self.members.client(asked).await;
-            let told = tokio::time::timeout(PATIENCE, client.member_remove(old)).await;
+            let mut client = self.members.client(via).await;
+            let response = tokio::time::timeout(CALL_TIMEOUT, client.member_remove(old)).await;
             // The member list decides, whatever the response was.
-            if self.listed(asked).await.is_some_and(|list| list.iter().all(|m| m.id != old)) {
+            if self.listed(via).await.is_some_and(|list| list.iter().all(|m| m.id != old)) {
                 break;
             }
             if Instant::now() > deadline {
-                return Err(format!("member {target} is not removed: {told:?}"));
+                return Err(format!("member {target} is not removed: {response:?}"));
             }
             tokio::time::sleep(PAUSE).await;
         }
         self.members.kill(target);
-        let mut how = format!("member {target} is replaced, leader {leader}");
+        let mut description = format!("member {target} is replaced, leader {leader}");
         if self.rounds > 0 && self.random.random_bool(0.5) {
-            let everyone_else = self.others(&[target]);
-            if let Some(now) = self.members.leader(&everyone_else, CHANGED).await {
+            let others = self.others(&[target]);
+            if let Some(now) = self.members.leader(&others, CHANGE_TIMEOUT).await {
                 self.members.kill(now);
                 self.members.start(now)?;
-                how += &format!(", leader {now} killed meanwhile");
+                description += &format!(", leader {now} killed meanwhile");
             }
         }
         loop {
-            let mut client = self.members.client(asked).await;
-            let told = tokio::time::timeout(PATIENCE, client.member_add([url.clone()], None)).await;
-            if self.id_of(asked, target).await.is_some_and(|id| id != old) {
+            let mut client = self.members.client(via).await;
+            let response =
+                tokio::time::timeout(CALL_TIMEOUT, client.member_add([url.clone()], None)).await;
+            if self.id_of(via, target).await.is_some_and(|id| id != old) {
                 break;
             }
-            if Instant::now() > deadline + CHANGED {
-                return Err(format!("no member in the place of {target}: {told:?}"));
+            if Instant::now() > deadline + CHANGE_TIMEOUT {
+                return Err(format!("no member in the place of {target}: {response:?}"));
             }
             tokio::time::sleep(PAUSE).await;
         }
-        self.join(target, asked).await?;
-        let well = self.others(&[target]);
-        let should = well.len();
+        self.join(target, via).await?;
+        let healthy = self.others(&[target]);
+        let required = healthy.len();
         let undo = Undo::Replaced(target, old);
-        Ok(Injected { targets: vec![target], how, well, should, undo })
+        Ok(Injected { targets: vec![target], description, healthy, required, undo })
     }
 
     /// Starts the member that replaces `target`. Its flags must list all members, including those
     /// that clients have added. If the list changes before the member has checked it, the member
     /// exits and is started again.
-    async fn join(&mut self, target: usize, asked: usize) -> Result<(), String> {
-        let deadline = Instant::now() + CHANGED;
+    async fn join(&mut self, target: usize, via: usize) -> Result<(), String> {
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         let data = self.members.data(target).to_string_lossy().into_owned();
         self.members.set_flag(target, "initial-cluster-state", "existing");
         while Instant::now() < deadline {
-            let Some(expected) = self.listed(asked).await else {
+            let Some(expected) = self.listed(via).await else {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             };
             self.members.set_flag(target, "initial-cluster", &self.named(&expected));
             run("find", &[&data, "-mindepth", "1", "-delete"])?;
             self.members.start(target)?;
-            let (url, until) = (self.members.peer_url(target), Instant::now() + JOINED);
+            let (url, until) = (self.members.peer_url(target), Instant::now() + JOIN_TIMEOUT);
             let now = loop {
                 tokio::time::sleep(PAUSE).await;
-                let ended = self.members.ended(target).is_some();
-                let listed = self.listed(asked).await.unwrap_or_default();
+                let ended = self.members.exit_status(target).is_some();
+                let listed = self.listed(via).await.unwrap_or_default();
                 let joined = listed.iter().any(|m| m.urls.contains(&url) && m.started);
                 // Whether it serves is looked at later.
                 if joined || Instant::now() > until {
@@ -133,15 +134,15 @@ impl Nemesis<'_> {
         }
     }
 
-    async fn id_of(&self, asked: usize, member: usize) -> Option<u64> {
+    async fn id_of(&self, via: usize, member: usize) -> Option<u64> {
         let url = self.members.peer_url(member);
-        self.listed(asked).await?.into_iter().find(|m| m.urls.contains(&url)).map(|m| m.id)
+        self.listed(via).await?.into_iter().find(|m| m.urls.contains(&url)).map(|m| m.id)
     }
 
-    /// The member list, as `asked` reports it.
-    async fn listed(&self, asked: usize) -> Option<Vec<Member>> {
-        let list = async { self.members.client(asked).await.member_list().await.ok() };
-        let list = tokio::time::timeout(PATIENCE, list).await.ok()??;
+    /// The member list, as `via` reports it.
+    async fn listed(&self, via: usize) -> Option<Vec<Member>> {
+        let list = async { self.members.client(via).await.member_list().await.ok() };
+        let list = tokio::time::timeout(CALL_TIMEOUT, list).await.ok()??;
         Some(members_of(list.members()))
     }
 }

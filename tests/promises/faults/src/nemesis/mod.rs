@@ -44,7 +44,7 @@ use crate::cell::{Fault, Setup};
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::net::Net;
-use crate::record::{Deeds, What, comparable, millis};
+use crate::record::{EventKind, EventLog, comparable, millis};
 use crate::witness::Witnesses;
 
 /// How long a fault lasts at least, in milliseconds.
@@ -53,12 +53,12 @@ const HOLD_MS: std::ops::Range<u64> = 2500..4500;
 const BETWEEN_MS: std::ops::Range<u64> = 500..1500;
 /// A healthy majority must serve within this time. Two election timeouts plus a second are
 /// promised; the rest allows for detecting broken connections and for a busy machine.
-const MEANWHILE: Duration = Duration::from_secs(10);
+const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// All members must serve within this time after the fault is healed.
-const RECOVERY: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The faults that `all` chooses from.
-const EACH: &[Fault] = &[
+const ALL_FAULTS: &[Fault] = &[
     Fault::Kill,
     Fault::Pause,
     Fault::PartitionLeader,
@@ -83,7 +83,7 @@ pub struct Nemesis<'a> {
     pub net: &'a Net,
     pub disks: &'a [Disk],
     pub witnesses: Option<&'a Witnesses>,
-    pub deeds: &'a Deeds,
+    pub log: &'a EventLog,
     random: StdRng,
     setup: &'a Setup,
     rounds: usize,
@@ -94,10 +94,10 @@ pub struct Nemesis<'a> {
 /// An active fault.
 struct Injected {
     targets: Vec<usize>,
-    how: String,
-    /// At least `should` of these members must serve during the fault.
-    well: Vec<usize>,
-    should: usize,
+    description: String,
+    /// At least `required` of these members must serve during the fault.
+    healthy: Vec<usize>,
+    required: usize,
     /// How to heal the fault.
     undo: Undo,
 }
@@ -107,11 +107,11 @@ enum Undo {
     Resume(Vec<usize>),
     Connect,
     /// Packets between these two, and maybe others, come on time.
-    OnTime(usize, usize),
+    RemoveDelay(usize, usize),
     /// The disk of this member is fast again.
-    Fast(usize),
+    Unthrottle(usize),
     /// There is space again, for this member.
-    Free(usize),
+    FreeSpace(usize),
     SetClock(usize),
     /// These have power again.
     Power(Vec<usize>),
@@ -131,21 +131,11 @@ impl<'a> Nemesis<'a> {
         net: &'a Net,
         disks: &'a [Disk],
         witnesses: Option<&'a Witnesses>,
-        deeds: &'a Deeds,
+        log: &'a EventLog,
         setup: &'a Setup,
     ) -> Nemesis<'a> {
         let random = StdRng::seed_from_u64(setup.seed.wrapping_mul(31));
-        Nemesis {
-            members,
-            net,
-            disks,
-            witnesses,
-            deeds,
-            random,
-            setup,
-            rounds: 0,
-            left: Vec::new(),
-        }
+        Nemesis { members, net, disks, witnesses, log, random, setup, rounds: 0, left: Vec::new() }
     }
 
     /// Runs one fault until all members serve again. Returns whether to run another.
@@ -154,54 +144,60 @@ impl<'a> Nemesis<'a> {
             Fault::All => self.next_of_all(),
             fault => fault,
         };
-        let everyone: Vec<usize> = (0..self.members.size()).collect();
-        let Some(leader) = self.members.leader(&everyone, RECOVERY / 2).await else {
-            let limit_ms = millis(RECOVERY / 2);
-            self.deeds.note(What::NotServing { members: everyone, limit_ms });
+        let all_members: Vec<usize> = (0..self.members.size()).collect();
+        let Some(leader) = self.members.leader(&all_members, RECOVERY_TIMEOUT / 2).await else {
+            let limit_ms = millis(RECOVERY_TIMEOUT / 2);
+            self.log.record(EventKind::NotServing { members: all_members, limit_ms });
             return false;
         };
         // Recorded first, because an injection may fail halfway.
-        self.deeds.note(What::Begins { fault, leader });
+        self.log.record(EventKind::Injecting { fault, leader });
         let injected = match self.inject(fault, leader).await {
             Ok(injected) => injected,
-            Err(why) => {
-                self.deeds.note(What::Impossible { why: format!("{fault:?}: {why}") });
-                return self.mend().await;
+            Err(reason) => {
+                self.log
+                    .record(EventKind::InjectionFailed { reason: format!("{fault:?}: {reason}") });
+                return self.recover().await;
             }
         };
-        let Injected { targets, how, well, should, undo } = injected;
-        self.deeds.note(What::Began { targets: targets.clone(), how });
+        let Injected { targets, description, healthy, required, undo } = injected;
+        self.log.record(EventKind::Injected { targets: targets.clone(), description });
         let hold = Duration::from_millis(self.random.random_range(HOLD_MS));
         let hold = tokio::time::sleep(hold);
-        let meanwhile = async {
-            if should > 0 {
-                let serving = self.served(&well, should).await;
-                let limit_ms = millis(MEANWHILE);
-                self.deeds.note(What::Meanwhile { serving, should, limit_ms });
+        let availability = async {
+            if required > 0 {
+                let serving = self.served(&healthy, required).await;
+                let limit_ms = millis(AVAILABILITY_TIMEOUT);
+                self.log.record(EventKind::Availability { serving, required, limit_ms });
             }
         };
-        tokio::join!(hold, meanwhile);
+        tokio::join!(hold, availability);
         self.confirm(fault, &targets, &undo).await;
         let after = match self.undo(undo).await {
-            Ok((how, after)) => {
-                self.deeds.note(What::Healed { how });
+            Ok((description, after)) => {
+                self.log.record(EventKind::Healed { description });
                 after
             }
-            Err(why) => {
-                self.deeds.note(What::Impossible { why: format!("{fault:?}, undone: {why}") });
-                return self.mend().await;
+            Err(reason) => {
+                self.log.record(EventKind::InjectionFailed {
+                    reason: format!("{fault:?}, undone: {reason}"),
+                });
+                return self.recover().await;
             }
         };
-        let left = self.members.not_serving(&everyone, RECOVERY).await;
+        let left = self.members.not_serving(&all_members, RECOVERY_TIMEOUT).await;
         let served = left.is_empty();
         if served {
-            self.deeds.note(What::Serving);
+            self.log.record(EventKind::Serving);
             if let Some((member, before)) = after {
                 self.confirm_snapshot(member, &before);
             }
             self.hashes().await;
         } else {
-            self.deeds.note(What::NotServing { members: left, limit_ms: millis(RECOVERY) });
+            self.log.record(EventKind::NotServing {
+                members: left,
+                limit_ms: millis(RECOVERY_TIMEOUT),
+            });
         }
         self.rounds += 1;
         let between = self.random.random_range(BETWEEN_MS);
@@ -213,31 +209,31 @@ impl<'a> Nemesis<'a> {
 
     /// Cleans up after a failed injection, which makes most runs invalid; only a long run
     /// continues. Returns whether it can.
-    async fn mend(&mut self) -> bool {
-        let everyone = self.others(&[]);
+    async fn recover(&mut self) -> bool {
+        let all_members = self.others(&[]);
         if self.setup.retention.is_none() || self.net.heal().is_err() {
             return false;
         }
-        for member in &everyone {
-            if self.members.ended(*member).is_some() && self.members.start(*member).is_err() {
+        for member in &all_members {
+            if self.members.exit_status(*member).is_some() && self.members.start(*member).is_err() {
                 return false;
             }
         }
-        let left = self.members.not_serving(&everyone, RECOVERY).await;
+        let left = self.members.not_serving(&all_members, RECOVERY_TIMEOUT).await;
         let served = left.is_empty();
-        self.deeds.note(match served {
-            true => What::Serving,
-            false => What::NotServing { members: left, limit_ms: millis(RECOVERY) },
+        self.log.record(match served {
+            true => EventKind::Serving,
+            false => EventKind::NotServing { members: left, limit_ms: millis(RECOVERY_TIMEOUT) },
         });
         served
     }
 
     fn next_of_all(&mut self) -> Fault {
         if self.left.is_empty() {
-            self.left = EACH.to_vec();
+            self.left = ALL_FAULTS.to_vec();
             self.left.retain(|fault| match fault {
-                Fault::SlowDisk => crate::disks::can_be_slow(),
-                Fault::SlowNet => crate::late::can_be_had(),
+                Fault::SlowDisk => crate::disks::can_throttle(),
+                Fault::SlowNet => crate::packet_delay::is_supported(),
                 Fault::Upgrade => self.setup.released.is_some(),
                 _ => true,
             });
@@ -266,20 +262,20 @@ impl<'a> Nemesis<'a> {
             Fault::Member => self.replace(leader).await,
             Fault::ClockJump => self.jump(leader),
             Fault::Corruption => self.corrupt(leader).await,
-            Fault::Snapshot => self.leave_behind(leader).await,
+            Fault::Snapshot => self.force_snapshot(leader).await,
             Fault::Upgrade => Ok(self.change_program(leader)),
         }
     }
 
-    /// How many of `well` answer a linearizable read. Returns once `should` do, or at the timeout.
-    async fn served(&self, well: &[usize], should: usize) -> usize {
-        let deadline = tokio::time::Instant::now() + MEANWHILE;
+    /// How many of `healthy` answer a linearizable read. Returns once `required` do, or at the timeout.
+    async fn served(&self, healthy: &[usize], required: usize) -> usize {
+        let deadline = tokio::time::Instant::now() + AVAILABILITY_TIMEOUT;
         loop {
             let mut serving = 0;
-            for member in well {
+            for member in healthy {
                 serving += usize::from(self.members.serves(*member).await);
             }
-            if serving >= should || tokio::time::Instant::now() > deadline {
+            if serving >= required || tokio::time::Instant::now() > deadline {
                 return serving;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -288,13 +284,13 @@ impl<'a> Nemesis<'a> {
 
     /// Records evidence that the fault is in effect.
     async fn confirm(&mut self, fault: Fault, targets: &[usize], undo: &Undo) {
-        let shown = match undo {
+        let evidence = match undo {
             Undo::Restart(_) | Undo::Power(_) => self.confirm_killed(targets),
             Undo::Resume(_) => self.confirm_paused(targets),
             Undo::Connect => self.confirm_disconnected(),
-            Undo::OnTime(from, to) => self.confirm_late(*from, *to),
-            Undo::Fast(member) => self.confirm_slow(*member),
-            Undo::Free(member) => self.confirm_full(*member),
+            Undo::RemoveDelay(from, to) => self.confirm_delayed(*from, *to),
+            Undo::Unthrottle(member) => self.confirm_slow(*member),
+            Undo::FreeSpace(member) => self.confirm_full(*member),
             Undo::SetClock(member) => self.confirm_jumped(*member),
             Undo::Repair(member) => self.confirm_broken(*member),
             Undo::Replaced(member, old) => self.confirm_replaced(*member, *old).await,
@@ -302,20 +298,20 @@ impl<'a> Nemesis<'a> {
             // Confirmed when the member is back.
             Undo::Snapshot(..) => return,
         };
-        self.note_shown(shown.map_err(|why| format!("{fault:?}: {why}")));
+        self.record_confirmation(evidence.map_err(|reason| format!("{fault:?}: {reason}")));
     }
 
-    fn note_shown(&self, shown: Result<String, String>) {
-        match shown {
-            Ok(by) => self.deeds.note(What::TookHold { by }),
-            Err(why) => self.deeds.note(What::DidNotTakeHold { why }),
+    fn record_confirmation(&self, evidence: Result<String, String>) {
+        match evidence {
+            Ok(by) => self.log.record(EventKind::Confirmed { by }),
+            Err(reason) => self.log.record(EventKind::Unconfirmed { reason }),
         }
     }
 
     /// Heals the fault. Returns a description and, for a snapshot, the member and its previous
     /// state.
     async fn undo(&mut self, undo: Undo) -> Result<(String, Option<(usize, String)>), String> {
-        let how = match undo {
+        let description = match undo {
             Undo::Restart(members) => {
                 for member in &members {
                     self.members.start(*member)?;
@@ -327,19 +323,19 @@ impl<'a> Nemesis<'a> {
                 self.net.heal()?;
                 "everyone is connected".to_owned()
             }
-            Undo::OnTime(..) => {
+            Undo::RemoveDelay(..) => {
                 self.net.heal()?;
                 "packets come on time".to_owned()
             }
-            Undo::Fast(member) => {
+            Undo::Unthrottle(member) => {
                 self.disks[member].limit(0)?;
                 format!("the disk of {member} is fast")
             }
-            Undo::Free(member) => self.free_disk(member)?,
-            Undo::SetClock(member) => self.set_clock_right(member)?,
+            Undo::FreeSpace(member) => self.free_disk(member)?,
+            Undo::SetClock(member) => self.reset_clock(member)?,
             Undo::Power(members) => {
                 let lost = self.restore_power(&members)?;
-                self.deeds.note(What::PowerLost { members: members.len(), lost });
+                self.log.record(EventKind::PowerLost { members: members.len(), lost });
                 format!("power for {members:?}")
             }
             Undo::Repair(member) => {
@@ -354,27 +350,29 @@ impl<'a> Nemesis<'a> {
                 return Ok((format!("started {member}"), Some((member, before))));
             }
         };
-        Ok((how, None))
+        Ok((description, None))
     }
 
     /// Records every member's hash of the store at one revision. Retries while a member does not
     /// answer or the compacted revisions differ.
     pub async fn hashes(&self) {
-        let deadline = tokio::time::Instant::now() + RECOVERY;
+        let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let (revision, hashes) = self.ask_for_hashes().await;
-            let late = tokio::time::Instant::now() > deadline;
-            if comparable(&hashes) || hashes_diverge(hashes.iter().flatten().copied()) || late {
-                return self.deeds.note(What::Hashes { revision, hashes });
+            let (revision, hashes) = self.read_hashes().await;
+            let timed_out = tokio::time::Instant::now() > deadline;
+            if comparable(&hashes) || hashes_diverge(hashes.iter().flatten().copied()) || timed_out
+            {
+                return self.log.record(EventKind::Hashes { revision, hashes });
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    async fn ask_for_hashes(&self) -> (i64, Vec<Option<KvHash>>) {
+    async fn read_hashes(&self) -> (i64, Vec<Option<KvHash>>) {
         let read = self.members.client(0).await;
         let mut read = read.kv_client();
-        let Ok(Ok(answer)) = tokio::time::timeout(RECOVERY / 10, read.get("hash", None)).await
+        let Ok(Ok(answer)) =
+            tokio::time::timeout(RECOVERY_TIMEOUT / 10, read.get("hash", None)).await
         else {
             return (0, vec![None; self.members.size()]);
         };
@@ -390,7 +388,7 @@ impl<'a> Nemesis<'a> {
                 let answer = client.hash_kv(revision).await.ok()?;
                 Some((answer.hash(), answer.compact_version()))
             };
-            hashes.push(tokio::time::timeout(RECOVERY / 5, hash).await.ok().flatten());
+            hashes.push(tokio::time::timeout(RECOVERY_TIMEOUT / 5, hash).await.ok().flatten());
         }
         (revision, hashes)
     }
@@ -399,7 +397,7 @@ impl<'a> Nemesis<'a> {
         (0..self.members.size()).filter(|m| !targets.contains(m)).collect()
     }
 
-    fn a_follower(&mut self, leader: usize) -> usize {
+    fn random_follower(&mut self, leader: usize) -> usize {
         *self.others(&[leader]).choose(&mut self.random).expect("there are followers")
     }
 
@@ -408,7 +406,7 @@ impl<'a> Nemesis<'a> {
         if self.rounds == 0 || self.random.random_bool(0.5) {
             leader
         } else {
-            self.a_follower(leader)
+            self.random_follower(leader)
         }
     }
 

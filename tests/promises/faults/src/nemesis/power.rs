@@ -17,10 +17,10 @@ impl Nemesis<'_> {
         for member in &targets {
             self.members.kill(*member);
         }
-        let well = self.others(&targets);
-        let should = well.len();
-        let how = format!("no power for {targets:?}, leader {leader}");
-        Ok(Injected { undo: Undo::Power(targets.clone()), targets, how, well, should })
+        let healthy = self.others(&targets);
+        let required = healthy.len();
+        let description = format!("no power for {targets:?}, leader {leader}");
+        Ok(Injected { undo: Undo::Power(targets.clone()), targets, description, healthy, required })
     }
 
     /// Restarts `members`. Returns how many of them lost an unsynced write.
@@ -37,14 +37,20 @@ impl Nemesis<'_> {
     pub(super) fn break_disk(&mut self, leader: usize) -> Result<Injected, String> {
         let target = self.leader_or_follower(leader);
         self.disks[target].cut_power()?;
-        let well = self.others(&[target]);
-        let should = well.len();
-        let how = format!("the disk of {target} fails, leader {leader}");
-        Ok(Injected { targets: vec![target], how, well, should, undo: Undo::Repair(target) })
+        let healthy = self.others(&[target]);
+        let required = healthy.len();
+        let description = format!("the disk of {target} fails, leader {leader}");
+        Ok(Injected {
+            targets: vec![target],
+            description,
+            healthy,
+            required,
+            undo: Undo::Repair(target),
+        })
     }
 
     pub(super) fn confirm_broken(&mut self, member: usize) -> Result<String, String> {
-        match self.members.ended(member) {
+        match self.members.exit_status(member) {
             Some(status) => Ok(format!("member {member} ended: {status}")),
             None => Err(format!("member {member} runs although its disk fails")),
         }

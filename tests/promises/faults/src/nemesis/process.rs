@@ -16,10 +16,10 @@ impl Nemesis<'_> {
         for member in &targets {
             self.members.kill(*member);
         }
-        let well = self.others(&targets);
-        let should = well.len();
-        let how = format!("SIGKILL to {targets:?}, leader {leader}");
-        Injected { undo: Undo::Restart(targets.clone()), targets, how, well, should }
+        let healthy = self.others(&targets);
+        let required = healthy.len();
+        let description = format!("SIGKILL to {targets:?}, leader {leader}");
+        Injected { undo: Undo::Restart(targets.clone()), targets, description, healthy, required }
     }
 
     pub(super) fn confirm_killed(&mut self, targets: &[usize]) -> Result<String, String> {
@@ -40,10 +40,16 @@ impl Nemesis<'_> {
         for member in &targets {
             self.members.signal(*member, Signal::STOP)?;
         }
-        let well = if many { Vec::new() } else { self.others(&targets) };
-        let should = well.len();
-        let how = format!("SIGSTOP to {targets:?}, leader {leader}");
-        Ok(Injected { undo: Undo::Resume(targets.clone()), targets, how, well, should })
+        let healthy = if many { Vec::new() } else { self.others(&targets) };
+        let required = healthy.len();
+        let description = format!("SIGSTOP to {targets:?}, leader {leader}");
+        Ok(Injected {
+            undo: Undo::Resume(targets.clone()),
+            targets,
+            description,
+            healthy,
+            required,
+        })
     }
 
     pub(super) fn confirm_paused(&self, targets: &[usize]) -> Result<String, String> {

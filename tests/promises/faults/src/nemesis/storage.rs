@@ -7,40 +7,47 @@ use std::time::Duration;
 use holdfast_client_tests::addresses::connect;
 use holdfast_client_tests::program::target_is_etcd;
 use holdfast_client_tests::shell::run;
-use holdfast_client_tests::wire::Wire;
+use holdfast_client_tests::wire::WireClient;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use rustix::process::Signal;
 
-use super::{Injected, Nemesis, RECOVERY, Undo};
-use crate::record::What;
+use super::{Injected, Nemesis, RECOVERY_TIMEOUT, Undo};
+use crate::record::EventKind;
 
 /// The write limit of a slow disk.
-const WRITES_A_SECOND: u32 = 20;
+const WRITES_PER_SECOND: u32 = 20;
 /// The least time that a sync then takes; a fast one takes a few milliseconds.
 const SLOW_SYNC: Duration = Duration::from_millis(40);
 
 /// How long a member with damaged files may take to refuse or to serve.
-const REFUSAL: Duration = Duration::from_secs(8);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// More entries than the others keep behind a snapshot, which is 5,000.
 const ENTRIES_BEHIND: u64 = 8000;
 const FILLERS: usize = 4;
 /// The time for a follower to take the snapshots that are due and purge its log.
-const UNTIL_PURGED: Duration = Duration::from_millis(2500);
+const PURGE_DELAY: Duration = Duration::from_millis(2500);
 
 impl Nemesis<'_> {
     pub(super) fn slow_disk(&mut self, leader: usize) -> Result<Injected, String> {
-        if !crate::disks::can_be_slow() {
+        if !crate::disks::can_throttle() {
             return Err("there is no blkio controller of cgroup v1".to_owned());
         }
         let target = self.leader_or_follower(leader);
-        self.disks[target].limit(WRITES_A_SECOND)?;
-        let how = format!("{WRITES_A_SECOND} writes a second for {target}, leader {leader}");
+        self.disks[target].limit(WRITES_PER_SECOND)?;
+        let description =
+            format!("{WRITES_PER_SECOND} writes a second for {target}, leader {leader}");
         // With a slow leader everything may be slow.
-        let well = if target == leader { vec![] } else { self.others(&[target]) };
-        let should = well.len();
-        Ok(Injected { targets: vec![target], how, well, should, undo: Undo::Fast(target) })
+        let healthy = if target == leader { vec![] } else { self.others(&[target]) };
+        let required = healthy.len();
+        Ok(Injected {
+            targets: vec![target],
+            description,
+            healthy,
+            required,
+            undo: Undo::Unthrottle(target),
+        })
     }
 
     pub(super) fn confirm_slow(&self, member: usize) -> Result<String, String> {
@@ -52,22 +59,28 @@ impl Nemesis<'_> {
     pub(super) fn fill_disk(&mut self, leader: usize) -> Result<Injected, String> {
         let target = self.leader_or_follower(leader);
         let seen = self.disks[target].fill()?;
-        let how = format!("no space for {target}, leader {leader}; {seen}");
+        let description = format!("no space for {target}, leader {leader}; {seen}");
         // The member may continue while its files have space. The others must serve in any case.
-        let well = self.others(&[target]);
-        let should = well.len();
-        Ok(Injected { targets: vec![target], how, well, should, undo: Undo::Free(target) })
+        let healthy = self.others(&[target]);
+        let required = healthy.len();
+        Ok(Injected {
+            targets: vec![target],
+            description,
+            healthy,
+            required,
+            undo: Undo::FreeSpace(target),
+        })
     }
 
     pub(super) fn confirm_full(&mut self, member: usize) -> Result<String, String> {
         let seen = self.disks[member].fill()?;
-        let ended = self.members.ended(member);
+        let ended = self.members.exit_status(member);
         Ok(format!("{seen}; the member {}", ended.unwrap_or_else(|| "runs".to_owned())))
     }
 
     pub(super) fn free_disk(&mut self, member: usize) -> Result<String, String> {
         self.disks[member].free()?;
-        if self.members.ended(member).is_some() {
+        if self.members.exit_status(member).is_some() {
             self.members.start(member)?;
             return Ok(format!("space for {member}, which was started again"));
         }
@@ -76,7 +89,7 @@ impl Nemesis<'_> {
 
     /// Stops a follower, flips bits in its files or cuts them short, and starts it again.
     pub(super) async fn corrupt(&mut self, leader: usize) -> Result<Injected, String> {
-        let target = self.a_follower(leader);
+        let target = self.random_follower(leader);
         self.members.kill(target);
         let data = self.members.data(target).to_owned();
         let saved = data.with_extension("saved");
@@ -86,12 +99,13 @@ impl Nemesis<'_> {
         let mut files = Vec::new();
         find_files(&data, &mut files).map_err(|e| e.to_string())?;
         files.shuffle(&mut self.random);
-        let (wanted, mut how, mut damaged) = (self.random.random_range(1..4), vec![], vec![]);
+        let (wanted, mut description, mut damaged) =
+            (self.random.random_range(1..4), vec![], vec![]);
         for path in files {
             if damaged.len() < wanted
                 && let Some(done) = self.damage(&path)?
             {
-                how.push(done);
+                description.push(done);
                 damaged.push(path.to_string_lossy().into_owned());
             }
         }
@@ -99,21 +113,21 @@ impl Nemesis<'_> {
             return Err(format!("member {target} has nothing that could be damaged"));
         }
         self.members.start(target)?;
-        let deadline = tokio::time::Instant::now() + REFUSAL;
-        while self.members.ended(target).is_none() && tokio::time::Instant::now() < deadline {
+        let deadline = tokio::time::Instant::now() + REFUSAL_TIMEOUT;
+        while self.members.exit_status(target).is_none() && tokio::time::Instant::now() < deadline {
             if self.members.serves(target).await {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let well = self.others(&[target]);
-        let should = well.len();
-        let how = format!("member {target}: {}", how.join(", "));
+        let healthy = self.others(&[target]);
+        let required = healthy.len();
+        let description = format!("member {target}: {}", description.join(", "));
         Ok(Injected {
             targets: vec![target],
-            how,
-            well,
-            should,
+            description,
+            healthy,
+            required,
             undo: Undo::Restore(target, damaged, saved),
         })
     }
@@ -144,19 +158,19 @@ impl Nemesis<'_> {
     /// The files were damaged before the member started. Detection is judged over the whole run,
     /// because a single corruption may hit unused bytes.
     pub(super) fn confirm_corrupted(&mut self, member: usize, files: &[String]) -> String {
-        let refused = self.members.ended(member).is_some();
-        self.deeds.note(What::Damaged { files: files.to_vec(), refused });
+        let refused = self.members.exit_status(member).is_some();
+        self.log.record(EventKind::Damaged { files: files.to_vec(), refused });
         if !refused {
             return "it runs".to_owned();
         }
-        let printed = self.members.printed(member);
+        let printed = self.members.log(member);
         let last = printed.lines().rev().find(|l| !l.trim().is_empty());
         format!("it refused: {}", last.unwrap_or_default())
     }
 
     pub(super) fn restore(&mut self, member: usize, saved: &Path) -> Result<String, String> {
         let data = self.members.data(member).to_owned();
-        let refused = self.members.ended(member).is_some();
+        let refused = self.members.exit_status(member).is_some();
         let (from, to) = (saved.to_string_lossy(), data.to_string_lossy());
         if refused {
             // The mount stays, if it is one.
@@ -173,15 +187,15 @@ impl Nemesis<'_> {
 
     /// Stops a follower, advances the others until they have purged the entries it lacks, and
     /// compacts the history that the witnesses have seen.
-    pub(super) async fn leave_behind(&mut self, leader: usize) -> Result<Injected, String> {
-        let target = self.a_follower(leader);
+    pub(super) async fn force_snapshot(&mut self, leader: usize) -> Result<Injected, String> {
+        let target = self.random_follower(leader);
         let before = self.state_of(target)?;
         // The witnesses must have seen what is compacted, and the target's will see no more.
         let revision = self.witnesses.map_or(0, |w| w.seen_by_all());
         self.members.kill(target);
         let mut fillers = tokio::task::JoinSet::new();
         for _ in 0..FILLERS {
-            let wire = Wire::lazy(&self.members.endpoint(leader));
+            let wire = WireClient::lazy(&self.members.endpoint(leader));
             let mut client = connect(&self.members.endpoint(leader)).await;
             fillers.spawn(async move {
                 // Commands that arrive together share an entry, so the index counts, not the calls.
@@ -196,30 +210,33 @@ impl Nemesis<'_> {
         for filled in fillers.join_all().await {
             filled.map_err(|e| format!("the log could not be made longer: {e}"))?;
         }
-        let mut how = format!("{ENTRIES_BEHIND} entries without member {target}");
+        let mut description = format!("{ENTRIES_BEHIND} entries without member {target}");
         if revision > 1 {
-            let compacted = Wire::lazy(&self.members.endpoint(leader)).compact(revision).await;
+            let compacted =
+                WireClient::lazy(&self.members.endpoint(leader)).compact(revision).await;
             compacted.map_err(|e| format!("compaction: {e}"))?;
-            how += &format!(", compacted to {revision}");
+            description += &format!(", compacted to {revision}");
         }
         // The start of a member's log cannot be observed from outside.
-        tokio::time::sleep(UNTIL_PURGED).await;
+        tokio::time::sleep(PURGE_DELAY).await;
         // The leader may retain the entries that it still tries to send to the target. A former
         // follower has retained none.
         self.hand_over(leader).await?;
-        let well = self.others(&[target]);
-        let should = well.len();
+        let healthy = self.others(&[target]);
+        let required = healthy.len();
         let undo = Undo::Snapshot(target, before);
-        Ok(Injected { targets: vec![target], how, well, should, undo })
+        Ok(Injected { targets: vec![target], description, healthy, required, undo })
     }
 
     /// Stops the leader gracefully, so that it transfers leadership, and starts it again.
     async fn hand_over(&mut self, leader: usize) -> Result<(), String> {
         self.members.signal(leader, Signal::TERM)?;
-        let deadline = tokio::time::Instant::now() + RECOVERY;
-        while self.members.ended(leader).is_none() {
+        let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
+        while self.members.exit_status(leader).is_none() {
             if tokio::time::Instant::now() > deadline {
-                return Err(format!("leader {leader} did not end within {RECOVERY:?} of SIGTERM"));
+                return Err(format!(
+                    "leader {leader} did not end within {RECOVERY_TIMEOUT:?} of SIGTERM"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -229,7 +246,7 @@ impl Nemesis<'_> {
     /// The name of the member's current state. Installing a snapshot changes it.
     fn state_of(&self, member: usize) -> Result<String, String> {
         if target_is_etcd() {
-            let count = self.members.printed(member).matches("applied snapshot").count();
+            let count = self.members.log(member).matches("applied snapshot").count();
             return Ok(count.to_string());
         }
         let mut files = Vec::new();
@@ -240,19 +257,19 @@ impl Nemesis<'_> {
     }
 
     pub(super) fn confirm_snapshot(&self, member: usize, before: &str) {
-        self.note_shown(match self.state_of(member) {
+        self.record_confirmation(match self.state_of(member) {
             Ok(now) if now != before => {
                 Ok(format!("member {member} went from {} to {}", before.trim(), now.trim()))
             }
             Ok(_) => Err(format!("member {member} was sent no snapshot")),
-            Err(why) => Err(why),
+            Err(reason) => Err(reason),
         });
     }
 }
 
 async fn last_index(client: &mut etcd_client::Client) -> Result<u64, String> {
     let status =
-        tokio::time::timeout(RECOVERY, client.status()).await.map_err(|e| e.to_string())?;
+        tokio::time::timeout(RECOVERY_TIMEOUT, client.status()).await.map_err(|e| e.to_string())?;
     Ok(status.map_err(|e| e.to_string())?.raft_index())
 }
 

@@ -30,9 +30,15 @@ impl Nemesis<'_> {
         self.members.kill(target);
         self.members.change_program(target);
         let program = self.members.program(target).display();
-        let how = format!("member {target} restarts with {program}, leader {leader}");
-        let well = self.others(&[target]);
-        let should = well.len();
-        Injected { targets: vec![target], how, well, should, undo: Undo::Restart(vec![target]) }
+        let description = format!("member {target} restarts with {program}, leader {leader}");
+        let healthy = self.others(&[target]);
+        let required = healthy.len();
+        Injected {
+            targets: vec![target],
+            description,
+            healthy,
+            required,
+            undo: Undo::Restart(vec![target]),
+        }
     }
 }

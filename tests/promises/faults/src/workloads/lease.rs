@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcd_client::{Client, LeaseGrantOptions, PutOptions, ResponseHeader};
 use holdfast_client_tests::addresses::{Addresses, connect};
 use holdfast_client_tests::holders::keep_alive;
-use holdfast_client_tests::moment::now;
+use holdfast_client_tests::timestamp::now;
 use holdfast_rules::{Call, Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

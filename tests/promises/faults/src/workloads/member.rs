@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Error, MemberAddOptions};
 use holdfast_client_tests::addresses::{Addresses, connect};
-use holdfast_client_tests::moment::now;
-use holdfast_client_tests::wire::{self, Wire};
+use holdfast_client_tests::timestamp::now;
+use holdfast_client_tests::wire::{self, WireClient};
 use holdfast_rules::membership::{MAX_LEARNERS, NOT_FOUND};
 use holdfast_rules::{Call, Member, Request, Response};
 use rand::rngs::StdRng;
@@ -31,9 +31,9 @@ const BETWEEN_CHANGES_MS: std::ops::Range<u64> = 5..60;
 const BETWEEN_READS: Duration = Duration::from_millis(8);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 /// A joining member must name all members, so clients pause while one has not started, at most for this long.
-const JOINING: Duration = Duration::from_secs(8);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// All members agree this long after the last request. An abandoned change may still be applied for 7 s.
-const SETTLED: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The running clients.
 pub struct Clients {
@@ -90,11 +90,11 @@ impl Run {
         &self,
         member: usize,
         request: Request,
-        patience: Duration,
+        timeout: Duration,
         call: impl Future<Output = Result<Response, Status>>,
     ) -> Call {
         let began = now();
-        let response = match tokio::time::timeout(patience, call).await {
+        let response = match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => response,
             Ok(Err(status)) => refused(&status),
             Err(_) => Response::Unknown,
@@ -108,7 +108,7 @@ impl Run {
         response
     }
 
-    async fn list(&self, member: usize, wire: &Wire, request: Request) -> Call {
+    async fn list(&self, member: usize, wire: &WireClient, request: Request) -> Call {
         let linearizable = matches!(request, Request::ListMembers { linearizable: true });
         self.call(member, request, READ_TIMEOUT, async {
             let list = wire.member_list(linearizable).await?;
@@ -118,7 +118,7 @@ impl Run {
     }
 
     async fn read(self: Arc<Run>, member: usize, mut random: StdRng) {
-        let wire = Wire::lazy(&self.endpoints[member]);
+        let wire = WireClient::lazy(&self.endpoints[member]);
         while !self.stop.load(Ordering::Relaxed) {
             let call = if random.random_bool(0.1) {
                 let key = format!("{PREFIX}{}", self.keys.fetch_add(1, Ordering::Relaxed));
@@ -143,13 +143,15 @@ impl Run {
         loop {
             let mut last = Vec::new();
             for (member, endpoint) in self.endpoints.iter().enumerate() {
-                last.push(self.list(member, &Wire::lazy(endpoint), Request::FinalMembers).await);
+                last.push(
+                    self.list(member, &WireClient::lazy(endpoint), Request::FinalMembers).await,
+                );
             }
             let same = last.iter().all(|call| {
                 let list = call.list();
                 list.is_some_and(|list| list.iter().all(|m| !m.learner)) && list == last[0].list()
             });
-            if same || since.elapsed() > SETTLED {
+            if same || since.elapsed() > SETTLE_TIMEOUT {
                 return last;
             }
             // A change may have been applied after its client stopped.
@@ -193,25 +195,25 @@ impl<'a> Changer<'a> {
 
     async fn work(&mut self) {
         while !self.stopped() {
-            self.turn().await;
+            self.switch_member().await;
             // Remove learners from additions with unknown outcomes.
-            for id in self.own() {
+            for id in self.own_learners() {
                 self.remove(id).await;
             }
             let urls = vec![self.url()];
-            match self.ask(Request::AddLearner { urls: urls.clone(), taken: false }).await {
-                Response::Added { id, .. } => self.keep(id, urls).await,
+            match self.change(Request::AddLearner { urls: urls.clone(), taken: false }).await {
+                Response::Added { id, .. } => self.exercise(id, urls).await,
                 _ => tokio::time::sleep(PAUSE_AFTER_ERROR).await,
             }
         }
-        self.turn().await;
-        for id in self.own() {
+        self.switch_member().await;
+        for id in self.own_learners() {
             self.remove(id).await;
         }
     }
 
     /// Makes random changes to the learner, and then removes it.
-    async fn keep(&mut self, id: u64, mut urls: Vec<String>) {
+    async fn exercise(&mut self, id: u64, mut urls: Vec<String>) {
         for _ in 0..self.random.random_range(1..7) {
             let request = match self.random.random_range(0..10) {
                 0..5 => Request::UpdateMember { id, urls: vec![self.url()] },
@@ -223,10 +225,10 @@ impl<'a> Changer<'a> {
                 }
                 _ => {
                     let unknown_id = self.random.random();
-                    self.about(unknown_id)
+                    self.change_of_unknown(unknown_id)
                 }
             };
-            match (self.ask(request.clone()).await, request) {
+            match (self.change(request.clone()).await, request) {
                 (Response::Members { .. }, Request::UpdateMember { urls: new, .. }) => urls = new,
                 // The learner's URLs are now unknown.
                 (Response::Unknown, Request::UpdateMember { .. }) => break,
@@ -238,13 +240,13 @@ impl<'a> Changer<'a> {
         }
         self.remove(id).await;
         if self.random.random_bool(0.3) && !self.stopped() {
-            let request = self.about(id);
-            self.ask(request).await;
+            let request = self.change_of_unknown(id);
+            self.change(request).await;
         }
     }
 
     /// A change of a member that does not exist.
-    fn about(&mut self, id: u64) -> Request {
+    fn change_of_unknown(&mut self, id: u64) -> Request {
         match self.random.random_range(0..3) {
             0 => Request::UpdateMember { id, urls: vec![self.url()] },
             1 => Request::PromoteMember { id },
@@ -256,22 +258,23 @@ impl<'a> Changer<'a> {
     async fn remove(&mut self, id: u64) {
         let mut stopped = None;
         loop {
-            match self.ask(Request::RemoveMember { id }).await {
+            match self.change(Request::RemoveMember { id }).await {
                 Response::Members { .. } => return,
                 Response::Rejected { text, .. } if text == NOT_FOUND.1 => return,
                 _ => tokio::time::sleep(PAUSE_AFTER_ERROR).await,
             }
-            if self.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLED {
+            if self.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT
+            {
                 return;
             }
         }
     }
 
     /// Makes a change through some member.
-    async fn ask(&mut self, request: Request) -> Response {
+    async fn change(&mut self, request: Request) -> Response {
         let pause = self.random.random_range(BETWEEN_CHANGES_MS);
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        self.hold_still().await;
+        self.wait_for_joining_member().await;
         let client = &mut self.client;
         let call = async {
             match request.clone() {
@@ -301,19 +304,19 @@ impl<'a> Changer<'a> {
         }
         let response = self.run.record(call);
         if response == Response::Unknown {
-            self.turn().await;
+            self.switch_member().await;
         }
         response
     }
 
     /// Switches to a member that returns a member list.
-    async fn turn(&mut self) {
+    async fn switch_member(&mut self) {
         loop {
             self.member = self.random.random_range(0..self.run.endpoints.len());
             let endpoint = &self.run.endpoints[self.member];
             self.client = connect(endpoint).await;
             let request = Request::ListMembers { linearizable: true };
-            let call = self.run.list(self.member, &Wire::lazy(endpoint), request).await;
+            let call = self.run.list(self.member, &WireClient::lazy(endpoint), request).await;
             let list = call.list().map(<[Member]>::to_vec);
             self.run.record(call);
             if let Some(list) = list {
@@ -324,11 +327,11 @@ impl<'a> Changer<'a> {
         }
     }
 
-    async fn hold_still(&mut self) {
+    async fn wait_for_joining_member(&mut self) {
         let since = Instant::now();
-        while self.list.iter().any(|m| !m.learner && !m.started) && since.elapsed() < JOINING {
+        while self.list.iter().any(|m| !m.learner && !m.started) && since.elapsed() < JOIN_TIMEOUT {
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;
-            self.turn().await;
+            self.switch_member().await;
         }
     }
 
@@ -340,7 +343,7 @@ impl<'a> Changer<'a> {
     }
 
     /// The learners in the last list that have this client's URLs.
-    fn own(&self) -> Vec<u64> {
+    fn own_learners(&self) -> Vec<u64> {
         let host = format!(".{}:", 200 + self.number);
         let own = |m: &&Member| m.learner && m.urls.iter().any(|url| url.contains(&host));
         self.list.iter().filter(own).map(|m| m.id).collect()

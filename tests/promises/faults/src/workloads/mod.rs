@@ -4,11 +4,11 @@
 
 pub mod lease;
 pub mod member;
-pub mod observing;
+pub mod observers;
 pub mod txn;
 
 use holdfast_client_tests::addresses::Addresses;
-use holdfast_client_tests::holders::{Crowd, Method};
+use holdfast_client_tests::holders::{LockClients, Method};
 use holdfast_client_tests::load::{Load, Reads};
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_rules::Outcome;
@@ -38,8 +38,8 @@ pub enum Running {
     Txn(txn::Accounts),
     Watch(Watchers),
     Lease(lease::Clients),
-    Lock(Crowd),
-    Election(Crowd, observing::Observers),
+    Lock(LockClients),
+    Election(LockClients, observers::Observers),
     Member(member::Clients),
 }
 
@@ -59,12 +59,13 @@ impl Running {
             Workload::Lease => Running::Lease(lease::Clients::start(cluster, seed)),
             Workload::Lock => {
                 let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
-                Running::Lock(Crowd::unobserved(cluster, HOLDERS, NAMES, methods, seed))
+                Running::Lock(LockClients::without_witness(cluster, HOLDERS, NAMES, methods, seed))
             }
             Workload::Election => {
-                let observers = observing::Observers::start(cluster, NAMES);
-                let crowd = Crowd::unobserved(cluster, HOLDERS, NAMES, CANDIDATES, seed);
-                Running::Election(crowd, observers)
+                let observers = observers::Observers::start(cluster, NAMES);
+                let lock_clients =
+                    LockClients::without_witness(cluster, HOLDERS, NAMES, CANDIDATES, seed);
+                Running::Election(lock_clients, observers)
             }
             Workload::Member => Running::Member(member::Clients::start(cluster, seed)),
         })
@@ -77,8 +78,10 @@ impl Running {
             Running::Txn(accounts) => (accounts.stop().await, None),
             Running::Watch(watchers) => return watched(watchers).await,
             Running::Lease(clients) => (clients.stop().await, None),
-            Running::Lock(mut crowd) => (crowd.stop().await, None),
-            Running::Election(mut crowd, observers) => (crowd.stop().await, Some(observers)),
+            Running::Lock(mut lock_clients) => (lock_clients.stop().await, None),
+            Running::Election(mut lock_clients, observers) => {
+                (lock_clients.stop().await, Some(observers))
+            }
             Running::Member(clients) => (clients.stop().await, None),
         };
         let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp, TxnOpResponse};
 use holdfast_client_tests::addresses::{Addresses, connect};
 use holdfast_client_tests::history::pair;
-use holdfast_client_tests::moment::now;
+use holdfast_client_tests::timestamp::now;
 use holdfast_rules::transactions::amount;
 use holdfast_rules::{Call, Pair, Request, Response};
 use rand::rngs::StdRng;

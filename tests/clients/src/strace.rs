@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::check::{SOON, eventually_now, report};
+use crate::check::{SOON, eventually_blocking, report};
 use crate::program;
 
 /// The system calls that are interpreted, or that must not occur on the recorded files.
@@ -83,7 +83,7 @@ pub fn now() -> Duration {
 ///
 /// If something was done that this does not understand.
 pub fn read(file: &Path, pid: u32, root: &Path) -> Vec<Recorded> {
-    let text = eventually_now(SOON, "the recording ends", || {
+    let text = eventually_blocking(SOON, "the recording ends", || {
         let text = std::fs::read_to_string(file).ok()?;
         let last = text.lines().rfind(|line| line.starts_with(&format!("{pid} ")))?;
         last.contains(" +++ ").then_some(text)
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_several_threads_are_taken_apart() {
+    fn interleaved_calls_of_several_threads_are_parsed() {
         let (dir, file) = (hex("/d"), hex("/d/a"));
         let text = format!(
             "7  1.5 openat(AT_FDCWD<{cwd}>, \"{file}\", O_WRONLY|O_CREAT|O_CLOEXEC, 0666) = 3<{file}>\n\

@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::recording::Operation;
+use crate::strace::Operation;
 
 const SECTOR_BYTES: u64 = 512;
 
@@ -47,7 +47,7 @@ enum Node {
 #[derive(Debug, Clone, Default)]
 struct File {
     durable: Content,
-    since: Vec<Change>,
+    unsynced: Vec<Change>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -129,41 +129,41 @@ impl Disk {
         self.write_node(0, dir, survival, &mut StdRng::seed_from_u64(seed));
     }
 
-    fn write_node(&self, node: usize, path: &Path, survival: Survival, dice: &mut StdRng) {
+    fn write_node(&self, node: usize, path: &Path, survival: Survival, rng: &mut StdRng) {
         match &self.nodes[node] {
-            Node::Dir(moments) => {
+            Node::Dir(versions) => {
                 fs::create_dir_all(path).expect("a directory can be made");
-                let moment = chosen(survival, moments.len() - 1, dice);
-                for (name, node) in &moments[moment] {
-                    self.write_node(*node, &path.join(name), survival, dice);
+                let version = surviving_version(survival, versions.len() - 1, rng);
+                for (name, node) in &versions[version] {
+                    self.write_node(*node, &path.join(name), survival, rng);
                 }
             }
-            Node::File(file) => file.left(survival, dice).write_to(path),
+            Node::File(file) => file.surviving(survival, rng).write_to(path),
         }
     }
 
     /// The node of the directory and the name in it.
-    fn place<'a>(&self, path: &'a Path) -> (usize, &'a std::ffi::OsStr) {
+    fn parent_and_name<'a>(&self, path: &'a Path) -> (usize, &'a std::ffi::OsStr) {
         let dir = self.find(path.parent().expect("not the root")).expect("its directory is there");
         (dir, path.file_name().expect("it has a name"))
     }
 
     fn find(&self, path: &Path) -> Option<usize> {
-        self.way(path).last().copied().flatten()
+        self.resolve(path).last().copied().flatten()
     }
 
     /// The nodes on the way to a path, from the root on.
-    fn way(&self, path: &Path) -> Vec<Option<usize>> {
-        let mut way = vec![Some(0)];
+    fn resolve(&self, path: &Path) -> Vec<Option<usize>> {
+        let mut nodes = vec![Some(0)];
         for component in path.components() {
             let Component::Normal(name) = component else { panic!("{} is odd", path.display()) };
-            let next = way.last().copied().flatten().and_then(|node| match &self.nodes[node] {
-                Node::Dir(moments) => moments.last().expect("there is one").get(name).copied(),
+            let next = nodes.last().copied().flatten().and_then(|node| match &self.nodes[node] {
+                Node::Dir(versions) => versions.last().expect("there is one").get(name).copied(),
                 Node::File(_) => None,
             });
-            way.push(next);
+            nodes.push(next);
         }
-        way
+        nodes
     }
 
     fn add(&mut self, path: &Path, node: Node) {
@@ -176,41 +176,41 @@ impl Disk {
 
     /// Changes the names in the directory of `path`.
     fn rename(&mut self, path: &Path, change: impl FnOnce(&mut Names, &std::ffi::OsStr)) {
-        let (dir, name) = self.place(path);
-        let Node::Dir(moments) = &mut self.nodes[dir] else { unreachable!("it has entries") };
-        let mut names = moments.last().expect("there is one").clone();
+        let (dir, name) = self.parent_and_name(path);
+        let Node::Dir(versions) = &mut self.nodes[dir] else { unreachable!("it has entries") };
+        let mut names = versions.last().expect("there is one").clone();
         change(&mut names, name);
-        moments.push(names);
+        versions.push(names);
     }
 
     fn change(&mut self, path: &Path, change: Change) {
         let node = self.find(path).unwrap_or_else(|| panic!("{} is there", path.display()));
         let Node::File(file) = &mut self.nodes[node] else { panic!("a directory is not written") };
-        file.since.push(change);
+        file.unsynced.push(change);
     }
 
     fn sync(&mut self, path: &Path) {
-        let way: Vec<usize> = self.way(path).into_iter().flatten().collect();
-        for (step, name) in way.windows(2).zip(path.components()) {
+        let nodes: Vec<usize> = self.resolve(path).into_iter().flatten().collect();
+        for (step, name) in nodes.windows(2).zip(path.components()) {
             let [dir, node] = step else { unreachable!("windows of two") };
-            let Node::Dir(moments) = &mut self.nodes[*dir] else { unreachable!("it has entries") };
+            let Node::Dir(versions) = &mut self.nodes[*dir] else { unreachable!("it has entries") };
             // Keep only the directory's states since this name was created.
             let name = name.as_os_str();
-            let without = moments.iter().rposition(|names| names.get(name) != Some(node));
-            moments.drain(..without.map_or(0, |last| last + 1));
+            let without = versions.iter().rposition(|names| names.get(name) != Some(node));
+            versions.drain(..without.map_or(0, |last| last + 1));
         }
-        self.nodes[*way.last().expect("the root at least")].sync();
+        self.nodes[*nodes.last().expect("the root at least")].sync();
     }
 }
 
 impl Node {
     fn sync(&mut self) {
         match self {
-            Node::Dir(moments) => {
-                moments.drain(..moments.len() - 1);
+            Node::Dir(versions) => {
+                versions.drain(..versions.len() - 1);
             }
             Node::File(file) => {
-                for change in file.since.drain(..) {
+                for change in file.unsynced.drain(..) {
                     file.durable.apply(&change, |_| true);
                 }
             }
@@ -219,31 +219,34 @@ impl Node {
 }
 
 /// A moment between the last sync, which is 0, and now.
-fn chosen(survival: Survival, now: usize, dice: &mut StdRng) -> usize {
+fn surviving_version(survival: Survival, now: usize, rng: &mut StdRng) -> usize {
     match survival {
         Survival::Nothing => 0,
         Survival::All => now,
-        Survival::Some(_) => dice.random_range(0..=now),
+        Survival::Some(_) => rng.random_range(0..=now),
     }
 }
 
 impl File {
-    fn left(&self, survival: Survival, dice: &mut StdRng) -> Content {
-        let mut left = self.durable.clone();
-        let now = self.since.len();
-        let mut moments = BTreeMap::new();
-        let mut length = left.length;
-        let length_of = chosen(survival, now, dice);
-        for (moment, change) in self.since.iter().enumerate() {
-            left.apply(change, |sector| {
-                moment < *moments.entry(sector).or_insert_with(|| chosen(survival, now, dice))
+    fn surviving(&self, survival: Survival, rng: &mut StdRng) -> Content {
+        let mut surviving = self.durable.clone();
+        let now = self.unsynced.len();
+        let mut versions = BTreeMap::new();
+        let mut length = surviving.length;
+        let length_of = surviving_version(survival, now, rng);
+        for (version, change) in self.unsynced.iter().enumerate() {
+            surviving.apply(change, |sector| {
+                version
+                    < *versions
+                        .entry(sector)
+                        .or_insert_with(|| surviving_version(survival, now, rng))
             });
-            if moment < length_of {
+            if version < length_of {
                 length = change.length_after(length);
             }
         }
-        left.apply(&Change::Resize(length), |_| true);
-        left
+        surviving.apply(&Change::Resize(length), |_| true);
+        surviving
     }
 }
 

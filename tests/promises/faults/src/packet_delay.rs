@@ -29,16 +29,16 @@ pub const DEVICE: &str = "late";
 /// The one-way delay.
 const DELAY_MS: Range<u64> = 20..80;
 /// The minimum delay.
-pub const LEAST: Duration = Duration::from_millis(DELAY_MS.start);
+pub const MIN_DELAY: Duration = Duration::from_millis(DELAY_MS.start);
 /// How long a link keeps its delay before a new one is drawn. If it were drawn per frame, a busy
 /// link would always have the maximum delay.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(50);
 /// The fractions of frames that are duplicated, and that may overtake earlier ones.
-const DOUBLED: f64 = 0.01;
-const HURRIED: f64 = 0.04;
+const DUPLICATE_RATE: f64 = 0.01;
+const REORDER_RATE: f64 = 0.04;
 
 /// Frames that are held at most; further ones are lost, as in any switch.
-const MOST_HELD: usize = 20_000;
+const MAX_QUEUED_FRAMES: usize = 20_000;
 /// Larger than any frame: the kernel splits large segments for a device without offloads.
 const FRAME_BYTES: usize = 4096;
 
@@ -50,17 +50,20 @@ const TAP: u16 = 0x0002 | 0x1000;
 /// Frame statistics.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Counts {
-    pub late: u64,
-    pub doubled: u64,
+    pub delayed: u64,
+    pub duplicated: u64,
     /// Due before one that came earlier on the same link.
-    pub overtook: u64,
+    pub reordered: u64,
     pub lost: u64,
 }
 
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts { late, doubled, overtook, lost } = self;
-        write!(f, "{late} frames late, {doubled} of them twice, {overtook} overtook, {lost} lost")
+        let Counts { delayed, duplicated, reordered, lost } = self;
+        write!(
+            f,
+            "{delayed} frames late, {duplicated} of them twice, {reordered} overtook, {lost} lost"
+        )
     }
 }
 
@@ -110,7 +113,7 @@ impl Drop for Relay {
 }
 
 /// Whether this machine can delay frames.
-pub fn can_be_had() -> bool {
+pub fn is_supported() -> bool {
     Path::new(TUN).exists()
 }
 
@@ -135,8 +138,8 @@ fn relay(mut tap: File, mut links: Links, stop: &AtomicBool, counts: &Mutex<Coun
     let mut buffer = [0; FRAME_BYTES];
     while !stop.load(Ordering::SeqCst) {
         let now = Instant::now();
-        let rest = links.next_due().map_or(LEAST, |due| due.saturating_duration_since(now));
-        let rest = rest.min(LEAST);
+        let rest = links.next_due().map_or(MIN_DELAY, |due| due.saturating_duration_since(now));
+        let rest = rest.min(MIN_DELAY);
         let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(rest.subsec_nanos()) };
         // It ends early when there is a frame, and an error here shows again at the read.
         let _ = poll(&mut [PollFd::new(&tap, PollFlags::IN)], Some(&timeout));
@@ -161,7 +164,7 @@ fn relay(mut tap: File, mut links: Links, stop: &AtomicBool, counts: &Mutex<Coun
 
 /// Ordered by when it is due.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Held {
+struct QueuedFrame {
     due: Instant,
     number: u64,
     frame: Vec<u8>,
@@ -179,7 +182,7 @@ struct Link {
 #[derive(Debug)]
 struct Links {
     random: StdRng,
-    held: BinaryHeap<Reverse<Held>>,
+    held: BinaryHeap<Reverse<QueuedFrame>>,
     links: HashMap<[u8; 12], Link>,
     number: u64,
     counts: Counts,
@@ -204,7 +207,7 @@ impl Links {
         else {
             return;
         };
-        if self.held.len() >= MOST_HELD {
+        if self.held.len() >= MAX_QUEUED_FRAMES {
             self.counts.lost += 1;
             return;
         }
@@ -218,19 +221,23 @@ impl Links {
         if now.saturating_duration_since(link.drawn) >= REDRAW_INTERVAL {
             (link.delay, link.drawn) = (draw(random), now);
         }
-        let due = if random.random_bool(HURRIED) {
-            self.counts.overtook += u64::from(now + LEAST < link.last);
-            now + LEAST
+        let due = if random.random_bool(REORDER_RATE) {
+            self.counts.reordered += u64::from(now + MIN_DELAY < link.last);
+            now + MIN_DELAY
         } else {
             link.last = link.last.max(now + link.delay);
             link.last
         };
-        self.counts.late += 1;
-        let again = random.random_bool(DOUBLED).then(|| due + draw(random) / 2);
-        self.counts.doubled += u64::from(again.is_some());
+        self.counts.delayed += 1;
+        let again = random.random_bool(DUPLICATE_RATE).then(|| due + draw(random) / 2);
+        self.counts.duplicated += u64::from(again.is_some());
         for due in [Some(due), again].into_iter().flatten() {
             self.number += 1;
-            self.held.push(Reverse(Held { due, number: self.number, frame: frame.to_vec() }));
+            self.held.push(Reverse(QueuedFrame {
+                due,
+                number: self.number,
+                frame: frame.to_vec(),
+            }));
         }
     }
 
@@ -278,10 +285,14 @@ mod tests {
         while let Some(frame) = links.take(now + Duration::from_secs(1)) {
             arrived.push(u16::from_be_bytes([frame[14], frame[15]]));
         }
-        let Counts { late, doubled, overtook, lost } = links.counts;
-        assert_eq!((late, lost), (1000, 0));
-        assert_eq!(arrived.len() as u64, late + doubled);
-        assert!((3..30).contains(&doubled) && (10..60).contains(&overtook), "{:?}", links.counts);
+        let Counts { delayed, duplicated, reordered, lost } = links.counts;
+        assert_eq!((delayed, lost), (1000, 0));
+        assert_eq!(arrived.len() as u64, delayed + duplicated);
+        assert!(
+            (3..30).contains(&duplicated) && (10..60).contains(&reordered),
+            "{:?}",
+            links.counts
+        );
         let backwards = arrived.windows(2).filter(|w| w[1] < w[0]).count();
         assert!(backwards >= 10, "{backwards} of {arrived:?}");
         arrived.sort_unstable();
@@ -290,14 +301,14 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_holds_too_much_loses_the_rest() {
+    fn a_full_queue_drops_frames() {
         let now = Instant::now();
         let mut links = Links::new(7);
-        for _ in 0..MOST_HELD + 100 {
+        for _ in 0..MAX_QUEUED_FRAMES + 100 {
             links.hold(&frame(1, 0), now);
         }
         assert!(
-            links.held.len() <= MOST_HELD + 1 && links.counts.lost >= 100,
+            links.held.len() <= MAX_QUEUED_FRAMES + 1 && links.counts.lost >= 100,
             "{:?}",
             links.counts
         );

@@ -23,7 +23,7 @@ fn text(output: &Output) -> String {
 }
 
 /// All commands that ask members, in a form that succeeds.
-const ASKING: [&[&str]; 7] = [
+const CLIENT_COMMANDS: [&[&str]; 7] = [
     &["lock", "a", "--", "true"],
     &["elect", "a", "v", "--", "true"],
     &["locks"],
@@ -36,15 +36,15 @@ const ASKING: [&[&str]; 7] = [
 #[tokio::test]
 async fn every_command_finds_the_cluster_by_etcdctls_variables() {
     let (_cluster, at) = member().await;
-    for arguments in ASKING {
+    for arguments in CLIENT_COMMANDS {
         if is_etcd() && arguments[0] == "version" {
             continue;
         }
         let variables = [("ETCDCTL_ENDPOINTS", at.as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "1m30s")];
         let output = with(&variables, arguments).await;
         assert_eq!(code(&output), Some(0), "{arguments:?}");
-        let nobody = Port::reserve();
-        let nowhere = format!("127.0.0.1:{}", nobody.number());
+        let unused = Port::reserve();
+        let nowhere = format!("127.0.0.1:{}", unused.number());
         let variables =
             [("ETCDCTL_ENDPOINTS", nowhere.as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "200ms")];
         let output = with(&variables, arguments).await;
@@ -56,9 +56,9 @@ async fn every_command_finds_the_cluster_by_etcdctls_variables() {
 #[tokio::test]
 async fn output_is_json_on_request() {
     let (_cluster, at) = member().await;
-    let mut leading = Running::begin(&at, &["elect", "boss", "host:1", "--", "sh", "-c", WAITS]);
+    let mut leading = Running::spawn(&at, &["elect", "boss", "host:1", "--", "sh", "-c", WAITS]);
     leading.line().await.expect("it says that it runs");
-    for arguments in &ASKING[2..] {
+    for arguments in &CLIENT_COMMANDS[2..] {
         if is_etcd() && arguments[0] == "version" {
             continue;
         }
@@ -75,11 +75,11 @@ async fn output_is_json_on_request() {
     }
     let shown = run(&at, &["locks", "show", "boss"]).await;
     assert!(text(&shown).contains("value: host:1\n"), "{}", text(&shown));
-    let mut holding = Running::begin(&at, &["lock", "jobs", "-w", "json"]);
+    let mut holding = Running::spawn(&at, &["lock", "jobs", "-w", "json"]);
     let line = holding.line().await.expect("the key");
     let json: serde_json::Value = serde_json::from_str(&line).expect("an object");
     assert_eq!(json["fence"], format!("jobs={}", json["token"]));
-    leading.let_go().await;
+    leading.unblock().await;
     assert_eq!(leading.code().await, Some(0));
 }
 
@@ -113,7 +113,7 @@ async fn help_is_short_and_a_shell_can_complete_commands() {
 
 /// One of two members is left: it answers, and reports that it has no quorum.
 #[tokio::test]
-async fn without_a_quorum_commands_say_so() {
+async fn commands_report_a_lost_quorum() {
     if is_etcd() {
         return;
     }
@@ -166,7 +166,7 @@ async fn tls_mistakes_get_a_hint() {
     };
     tokio::time::timeout(LIMIT, serves).await.expect("it serves");
     let (_cluster, plain) = member().await;
-    for arguments in ASKING {
+    for arguments in CLIENT_COMMANDS {
         for (endpoint, hint) in [
             (&at, format!("{at}: it speaks TLS: write https://{at}")),
             (&format!("https://{plain}"), format!("it does not speak TLS: write http://{plain}")),

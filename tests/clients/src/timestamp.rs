@@ -1,6 +1,6 @@
 //! Recorded times, relative to an origin that all records of one process share.
 //!
-//! An `Instant` is meaningless outside its process. `#[serde(with = "crate::moment")]` writes it as microseconds
+//! An `Instant` is meaningless outside its process. `#[serde(with = "crate::timestamp")]` writes it as microseconds
 //! since the origin, so that another process reads back the same intervals.
 
 use std::sync::OnceLock;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 /// A shared handle. The workload requests a start or stop, and the simulation loop performs it.
 #[derive(Debug, Clone)]
-pub struct Spare(Rc<State>);
+pub struct ExtraMember(Rc<State>);
 
 #[derive(Debug)]
 struct State {
@@ -14,9 +14,9 @@ struct State {
     runs: Cell<bool>,
 }
 
-impl Spare {
-    pub fn new(number: usize) -> Spare {
-        Spare(Rc::new(State { number, wanted: Cell::new(false), runs: Cell::new(false) }))
+impl ExtraMember {
+    pub fn new(number: usize) -> ExtraMember {
+        ExtraMember(Rc::new(State { number, wanted: Cell::new(false), runs: Cell::new(false) }))
     }
 
     pub fn number(&self) -> usize {
@@ -36,7 +36,7 @@ impl Spare {
     }
 
     /// Whether it has to be started or stopped now.
-    pub fn take_turn(&self) -> Option<bool> {
+    pub fn take_request(&self) -> Option<bool> {
         let wanted = self.0.wanted.get();
         (self.0.runs.replace(wanted) != wanted).then_some(wanted)
     }

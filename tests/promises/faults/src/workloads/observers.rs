@@ -10,19 +10,19 @@ use etcd_client::Client;
 use holdfast_client_tests::addresses::{Addresses, connect};
 use holdfast_client_tests::history;
 use holdfast_client_tests::holders::QUEUES;
-use holdfast_client_tests::moment::now;
+use holdfast_client_tests::timestamp::now;
 use holdfast_rules::{Call, Request, Response};
 use tokio::task::JoinHandle;
 
 use crate::record::Line;
 
 /// A stream that is silent for this long may be on a paused member, so the observer moves on.
-const SILENCE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The limit for observing the final leader: the promised two seconds, plus one for a busy machine.
-const LAST_SEEN: Duration = Duration::from_secs(3);
+const FINAL_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Observers {
     seen: Arc<Mutex<Vec<Call>>>,
@@ -75,7 +75,7 @@ impl Observers {
             _ => false,
         };
         while !self.seen.lock().expect("not poisoned").iter().any(is_last) {
-            if since.elapsed() > LAST_SEEN {
+            if since.elapsed() > FINAL_LEADER_TIMEOUT {
                 return Err(format!("the observer of {name} does not see the last leader"));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -92,8 +92,9 @@ async fn observe(name: usize, endpoints: &[String], seen: &Mutex<Vec<Call>>) {
         let mut client = connect(&endpoints[member]).await;
         let (name, began) = (format!("{QUEUES}{name}"), now());
         let opened = client.observe(name.as_str());
-        if let Ok(Ok(mut answers)) = tokio::time::timeout(SILENCE, opened).await {
-            while let Ok(Ok(Some(answer))) = tokio::time::timeout(SILENCE, answers.message()).await
+        if let Ok(Ok(mut answers)) = tokio::time::timeout(IDLE_TIMEOUT, opened).await {
+            while let Ok(Ok(Some(answer))) =
+                tokio::time::timeout(IDLE_TIMEOUT, answers.message()).await
             {
                 let Some(response) = history::leader(&answer) else { continue };
                 let request =
