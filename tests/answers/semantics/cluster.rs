@@ -147,7 +147,7 @@ impl Cluster {
     #[allow(dead_code)]
     pub fn kill(&mut self, index: usize) {
         let child = &mut self.members[index].child;
-        child.kill().expect("it runs");
+        child.kill().expect("the process runs");
         child.wait().expect("it was killed");
     }
 
@@ -155,7 +155,7 @@ impl Cluster {
         let deadline = Instant::now() + START_LIMIT;
         for member in &mut self.members {
             while !serves(member.channel.clone()).await {
-                let ended = member.child.try_wait().expect("a child can be looked at");
+                let ended = member.child.try_wait().expect("a child can be waited for");
                 assert!(ended.is_none(), "{} ended at its start: {ended:?}", member.name);
                 assert!(Instant::now() < deadline, "{} does not serve", member.name);
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -177,7 +177,7 @@ impl Drop for Cluster {
             for member in &self.members {
                 let text = std::fs::read_to_string(&member.log).unwrap_or_default();
                 let lines: Vec<&str> = text.lines().collect();
-                eprintln!("--- the end of what {} printed:", member.name);
+                eprintln!("--- last log lines of {}:", member.name);
                 for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
                     eprintln!("{line}");
                 }

@@ -21,13 +21,13 @@ pub async fn enable_auth(channel: &Channel) {
         range_end: "jobt".into(),
     };
     let grant = AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
-    auth.role_grant_permission(grant).await.expect("the role is there");
+    auth.role_grant_permission(grant).await.expect("the role exists");
     for (user, role) in [("root", "root"), ("alice", "worker")] {
         let password = format!("{user}-secret");
         let add = AuthUserAddRequest { name: user.into(), password, ..Default::default() };
         auth.user_add(add).await.expect("a new user");
         let grant = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-        auth.user_grant_role(grant).await.expect("the user is there");
+        auth.user_grant_role(grant).await.expect("the user exists");
     }
     auth.auth_enable(AuthEnableRequest {}).await.expect("root has its role");
 }

@@ -13,7 +13,7 @@ use crate::{LIMIT, Running, WAITS, code, is_etcd, member, run};
 async fn with(variables: &[(&str, &str)], arguments: &[&str]) -> Output {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.args(arguments).envs(variables.iter().copied()).kill_on_drop(true);
-    let output = tokio::time::timeout(LIMIT, command.output()).await.expect("it ends");
+    let output = tokio::time::timeout(LIMIT, command.output()).await.expect("the process exits");
     output.expect("the program runs")
 }
 
@@ -57,7 +57,7 @@ async fn every_command_finds_the_cluster_by_etcdctls_variables() {
 async fn output_is_json_on_request() {
     let (_cluster, at) = member().await;
     let mut leading = Running::spawn(&at, &["elect", "boss", "host:1", "--", "sh", "-c", WAITS]);
-    leading.line().await.expect("it says that it runs");
+    leading.line().await.expect("the command prints its key");
     for arguments in &CLIENT_COMMANDS[2..] {
         if is_etcd() && arguments[0] == "version" {
             continue;

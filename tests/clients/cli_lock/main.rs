@@ -65,7 +65,7 @@ fn holdfast(endpoints: &str, arguments: &[&str]) -> Command {
 
 async fn run(endpoints: &str, arguments: &[&str]) -> Output {
     let output = holdfast(endpoints, arguments).output();
-    let output = tokio::time::timeout(LIMIT, output).await.expect("it ends");
+    let output = tokio::time::timeout(LIMIT, output).await.expect("the process exits");
     output.expect("the program runs")
 }
 
@@ -106,26 +106,27 @@ impl Running {
     }
 
     async fn code(mut self) -> Option<i32> {
-        let status = tokio::time::timeout(LIMIT, self.child.wait()).await.expect("it ends");
+        let status =
+            tokio::time::timeout(LIMIT, self.child.wait()).await.expect("the process exits");
         status.expect("it can be waited for").code()
     }
 }
 
 async fn lock(channel: &Channel, name: &str) -> Lock {
     let request = GetRequest { name: name.to_owned().into() };
-    let answer = LocksClient::new(channel.clone()).get(request).await.expect("it answers");
+    let answer = LocksClient::new(channel.clone()).get(request).await.expect("the member responds");
     answer.into_inner().lock.expect("a lock is always shown")
 }
 
 async fn holder(channel: &Channel, name: &str) -> Place {
-    lock(channel, name).await.holder.expect("somebody holds it")
+    lock(channel, name).await.holder.expect("the lock has a holder")
 }
 
 async fn revoke(channel: &Channel, key: &str) {
     let (_, lease) = key.rsplit_once('/').expect("the key names its lease");
     let id = i64::from_str_radix(lease, 16).expect("in hexadecimal");
     let revoked = LeaseClient::new(channel.clone()).lease_revoke(LeaseRevokeRequest { id }).await;
-    revoked.expect("the lease is there");
+    revoked.expect("the lease exists");
 }
 
 /// Prints its key, then TERM when it receives SIGTERM. Exits by itself if the test does not end it.
@@ -175,7 +176,7 @@ async fn a_failed_try_reports_the_holder_and_the_next_waiter_gets_the_lock() {
         ),
     ] {
         let mut holding = Running::spawn(&at, first);
-        let key = holding.line().await.expect("it says that it runs");
+        let key = holding.line().await.expect("the command prints its key");
         let output = run(&at, second).await;
         assert_eq!(code(&output), Some(75));
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -200,11 +201,11 @@ async fn a_command_gets_sigterm_when_its_lease_is_revoked() {
         &["elect", "jobs", "v", "--", "sh", "-c", PRINTS_TERM],
     ] {
         let mut running = Running::spawn(&at, arguments);
-        let key = running.line().await.expect("it says that it runs");
+        let key = running.line().await.expect("the command prints its key");
         let begun = Instant::now();
         revoke(&cluster.channel(0), &key).await;
         running.expect_line("TERM").await;
-        assert!(begun.elapsed() < Duration::from_secs(5), "told at once, not after the TTL");
+        assert!(begun.elapsed() < Duration::from_secs(5), "notified at once, not after the TTL");
         assert_eq!(running.code().await, Some(74));
     }
 }
@@ -215,7 +216,7 @@ async fn a_command_that_ignores_sigterm_is_killed_after_the_grace_period() {
     for options in [&["--grace", "300ms"][..], &["--on-lost", "kill", "--grace", "1h"]] {
         let arguments = [&["lock", "jobs"], options, &["--", "sh", "-c", IGNORES_TERM]].concat();
         let mut running = Running::spawn(&at, &arguments);
-        let key = running.line().await.expect("it says that it runs");
+        let key = running.line().await.expect("the command prints its key");
         revoke(&cluster.channel(0), &key).await;
         // Nothing of the group keeps the pipe open.
         assert_eq!(running.line().await, None);
@@ -233,7 +234,7 @@ async fn a_command_that_ignores_sigterm_does_not_outlive_a_revoked_lease() {
         &["elect", "jobs", "v", "--ttl", "3s", "--grace", "1h", "--", "sh", "-c", IGNORES_TERM],
     ] {
         let mut running = Running::spawn(&at, arguments);
-        let key = running.line().await.expect("it says that it runs");
+        let key = running.line().await.expect("the command prints its key");
         let begun = Instant::now();
         revoke(&cluster.channel(0), &key).await;
         assert_eq!(running.line().await, None);
@@ -247,7 +248,7 @@ async fn a_command_that_ignores_sigterm_does_not_outlive_a_revoked_lease() {
 async fn signals_are_passed_on_to_the_command() {
     let (_cluster, at) = member().await;
     let mut running = Running::spawn(&at, &["lock", "jobs", "--", "sh", "-c", PRINTS_TERM]);
-    running.line().await.expect("it says that it runs");
+    running.line().await.expect("the command prints its key");
     terminate(&running.child);
     running.expect_line("TERM").await;
     assert_eq!(running.code().await, Some(5));
@@ -312,7 +313,7 @@ async fn queued(channel: &Channel, name: &str, before: &[Bytes]) -> Bytes {
     let looked = tokio::time::timeout(LIMIT, async {
         loop {
             let found = KvClient::new(channel.clone()).range(request.clone()).await;
-            let found = found.expect("it answers").into_inner().kvs;
+            let found = found.expect("the member responds").into_inner().kvs;
             match found.first() {
                 Some(last) if !before.contains(&last.key) => return last.key.clone(),
                 _ => tokio::time::sleep(Duration::from_millis(20)).await,
@@ -330,7 +331,7 @@ async fn a_waiter_whose_lease_ends_queues_again() {
         [&["lock", "jobs", "--", "echo", "mine"][..], &["elect", "jobs", "v", "--", "echo", "mine"]]
     {
         let mut holding = Running::spawn(&at, &["lock", "jobs", "--", "sh", "-c", WAITS]);
-        let mut keys = vec![Bytes::from(holding.line().await.expect("it says that it runs"))];
+        let mut keys = vec![Bytes::from(holding.line().await.expect("the command prints its key"))];
         let mut waiting = Running::spawn(&at, arguments);
         keys.push(queued(&channel, "jobs", &keys).await);
         revoke(&channel, std::str::from_utf8(&keys[1]).expect("it is text")).await;
@@ -351,7 +352,7 @@ async fn a_waiter_keeps_its_place_when_its_member_dies() {
     let at = [0, 1].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
     let channel = cluster.channel(1);
     let mut holding = Running::spawn(&at[1], &["lock", "jobs", "--", "sh", "-c", WAITS]);
-    let mut keys = vec![Bytes::from(holding.line().await.expect("it says that it runs"))];
+    let mut keys = vec![Bytes::from(holding.line().await.expect("the command prints its key"))];
     let mut first = Running::spawn(&at.join(","), &["lock", "jobs", "--", "sh", "-c", WAITS]);
     keys.push(queued(&channel, "jobs", &keys).await);
     let mut second = Running::spawn(&at[1], &["lock", "jobs", "--", "echo", "second"]);
@@ -378,7 +379,7 @@ async fn a_waiter_reports_an_unreachable_cluster() {
     let (cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let mut holding = Running::spawn(&at, &["lock", name, "--", "sh", "-c", WAITS]);
-        let key = Bytes::from(holding.line().await.expect("it says that it runs"));
+        let key = Bytes::from(holding.line().await.expect("the command prints its key"));
         let proxy = Proxy::start(&at).await;
         let waiting = Running::spawn(&proxy.address(), arguments);
         queued(&cluster.channel(0), name, &[key]).await;
@@ -399,7 +400,7 @@ async fn a_lock_is_given_up_through_another_member_when_one_is_silent() {
     // The TTL is so long that only the release can end the lock, or detect the silent member.
     let arguments = ["lock", "jobs", "--ttl", "1h", "--", "sh", "-c", WAITS];
     let mut running = Running::spawn(&endpoints, &arguments);
-    running.line().await.expect("it says that it runs");
+    running.line().await.expect("the command prints its key");
     proxy.silence();
     running.unblock().await;
     assert_eq!(running.code().await, Some(0));
@@ -414,7 +415,7 @@ async fn a_lock_outlives_the_endpoint_it_was_taken_through() {
         let proxy = Proxy::start(&at).await;
         let endpoints = format!("{},{at}", proxy.address());
         let mut running = Running::spawn(&endpoints, arguments);
-        running.line().await.expect("it says that it runs");
+        running.line().await.expect("the command prints its key");
         proxy.silence();
         // Longer than the lease would last without a renewal.
         tokio::time::sleep(Duration::from_secs(8)).await;
@@ -434,7 +435,7 @@ async fn a_partitioned_holder_ends_its_command_before_its_lease_expires() {
     let ends = async |name: &str, arguments: &[&str]| {
         let proxy = Proxy::start(&at).await;
         let mut running = Running::spawn(&proxy.address(), arguments);
-        running.line().await.expect("it says that it runs");
+        running.line().await.expect("the command prints its key");
         proxy.silence();
         // The next in the queue begins when the lease has ended, and not before the other's end.
         let mut next = Running::spawn(&at, &["lock", name, "--", "echo", "mine"]);
@@ -459,7 +460,7 @@ async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
     let (_cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let mut running = Running::spawn(&at, arguments);
-        running.line().await.expect("it says that it runs");
+        running.line().await.expect("the command prints its key");
         signal(&running.child, Signal::STOP);
         let mut next = Running::spawn(&at, &["lock", name, "--", "echo", "mine"]);
         next.expect_line("mine").await;
@@ -483,7 +484,7 @@ async fn locks_are_listed_shown_watched_and_taken_by_force() {
     let channel = cluster.channel(0);
     let begin = ["lock", "jobs/a", "--owner", "me", "--", "sh", "-c", PRINTS_TERM];
     let mut running = Running::spawn(&at, &begin);
-    let key = running.line().await.expect("it says that it runs");
+    let key = running.line().await.expect("the command prints its key");
     if is_etcd() {
         return check_locks_on_etcd(&at, running, &key).await;
     }
@@ -571,7 +572,8 @@ async fn commands_log_in_and_do_not_leak_the_password() {
 
         let mut command = holdfast(&at, &[subcommand, &command].concat());
         command.env("ETCDCTL_USER", "alice").env("ETCDCTL_PASSWORD", "alice-secret");
-        let output = tokio::time::timeout(LIMIT, command.output()).await.expect("it ends");
+        let output =
+            tokio::time::timeout(LIMIT, command.output()).await.expect("the process exits");
         let output = output.expect("the program runs");
         assert_eq!(code(&output), Some(0));
         let seen = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -594,7 +596,7 @@ async fn an_expired_token_is_renewed() {
         let endpoints = format!("{},{at}", proxy.address());
         let command = ["--ttl=6s", user, "--", "sh", "-c", WAITS];
         let mut running = Running::spawn(&endpoints, &[subcommand, &command].concat());
-        running.line().await.expect("it says that it runs");
+        running.line().await.expect("the command prints its key");
         // Nothing uses the token meanwhile.
         tokio::time::sleep(Duration::from_secs(2)).await;
         proxy.silence();
@@ -614,7 +616,7 @@ fn terminate(child: &Child) {
 }
 
 fn signal(child: &Child, signal: Signal) {
-    let id = child.id().expect("it runs").cast_signed();
+    let id = child.id().expect("the process runs").cast_signed();
     let pid = Pid::from_raw(id).expect("a process has a number");
     kill_process(pid, signal).expect("it is ours");
 }

@@ -70,7 +70,7 @@ impl Terminal {
     }
 
     async fn code(mut self) -> Option<i32> {
-        self.code_within(LIMIT).await.expect("it ends")
+        self.code_within(LIMIT).await.expect("the process exits")
     }
 
     /// Presses Ctrl-C until the program ends. A shell that is about to start a command may lose the first one.
@@ -122,7 +122,7 @@ async fn a_waiter_prints_the_holder() {
     let (_cluster, at) = member().await;
     let begin = ["lock", "jobs", "--owner", "me", "--", "sh", "-c", WAITS];
     let mut holding = Running::spawn(&at, &begin);
-    let key = holding.line().await.expect("it says that it runs");
+    let key = holding.line().await.expect("the command prints its key");
     let mut waiting = Terminal::spawn(holdfast(&at, &["lock", "jobs", "--", "echo", "mine"]));
     let holder = if crate::is_etcd() { format!("key {key}") } else { "me for ".to_owned() };
     waiting.shows(&format!("waiting for jobs: held by {holder}")).await;

@@ -56,7 +56,7 @@ impl Fixture {
             .args(line.split_whitespace())
             .current_dir(self.folder.path())
             .output()
-            .expect("openssl is there");
+            .expect("openssl exists");
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
@@ -101,7 +101,8 @@ impl Fixture {
 
     /// What the member answers to this JSON, with its status line.
     pub fn post(&self, path: &str, token: &str, json: &str) -> String {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.client_port())).expect("it listens");
+        let mut stream =
+            TcpStream::connect(("127.0.0.1", self.client_port())).expect("the member listens");
         stream.set_read_timeout(Some(LIMIT)).expect("a socket");
         let length = json.len();
         let authorization =
@@ -112,7 +113,7 @@ impl Fixture {
         );
         stream.write_all(request.as_bytes()).expect("it reads");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("it answers");
+        stream.read_to_string(&mut answer).expect("the member responds");
         answer
     }
 }
@@ -157,7 +158,7 @@ impl Member {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        panic!("{} goes on: {}", self.line, self.log());
+        panic!("{} did not exit: {}", self.line, self.log());
     }
 
     /// Ends it as SIGTERM does.

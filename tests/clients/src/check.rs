@@ -1,6 +1,6 @@
 //! Waiting with a deadline, and reading errors.
 //!
-//! A test awaits the event itself. Where there is none to await, [`eventually`] asks again and again.
+//! A test awaits the event itself. Where there is none to await, [`eventually`] polls.
 //! Either way a deadline turns a hang into a failure that says what was waited for.
 
 use std::fmt::Debug;
@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 pub use tonic::Code;
 
-/// Enough for anything that should happen "now", on a machine busy with other tests.
+/// The timeout for anything that should happen at once, allowing for a busy machine.
 pub const SOON: Duration = Duration::from_secs(10);
 
-/// Enough for an election and whatever follows from it.
+/// The timeout for anything that needs an election first.
 pub const AFTER_ELECTION: Duration = Duration::from_secs(20);
 
-/// How often [`eventually`] asks.
+/// The polling interval of [`eventually`].
 const POLL: Duration = Duration::from_millis(20);
 
 /// The outcome of `future`, which must come within `limit`.
@@ -25,11 +25,11 @@ const POLL: Duration = Duration::from_millis(20);
 pub async fn within<F: Future>(limit: Duration, what: &str, future: F) -> F::Output {
     match tokio::time::timeout(limit, future).await {
         Ok(output) => output,
-        Err(_) => panic!("not within {limit:?}: {what}"),
+        Err(_) => panic!("timed out after {limit:?}: {what}"),
     }
 }
 
-/// The first `Some` that `attempt` gives, asking until `limit` has passed.
+/// The first `Some` that `attempt` returns, polling until `limit` has passed.
 ///
 /// An attempt may itself take time; one that hangs is cut off at the limit.
 ///
@@ -62,7 +62,7 @@ pub fn eventually_blocking<T>(
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not within {limit:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {limit:?}: {what}");
         std::thread::sleep(POLL);
     }
 }

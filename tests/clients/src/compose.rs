@@ -17,7 +17,7 @@ use crate::program::{command, program};
 /// The service names in the compose file.
 const MEMBERS: [&str; 3] = ["member1", "member2", "member3"];
 
-/// What is done to a container, and undone.
+/// A fault of a container, and how it is healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL; started again.
@@ -140,7 +140,7 @@ impl Drop for Compose {
             eprintln!("{}", logs.unwrap_or_else(|error| error.to_string()));
         }
         let mut down = self.compose_command();
-        // A test that fails has said why already.
+        // Do not panic here: that would hide the test's own failure.
         let down = down.args(["down", "--volumes", "--timeout=5", "--rmi=all"]).output();
         if let Err(error) = down {
             eprintln!("the containers of {} may be left behind: {error}", self.project);

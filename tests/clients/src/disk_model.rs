@@ -53,7 +53,7 @@ struct File {
 #[derive(Debug, Clone, Default)]
 struct Content {
     length: u64,
-    /// Those that are not all zeros, or were written.
+    /// The sectors that were written. All others read as zeros.
     sectors: BTreeMap<u64, [u8; SECTOR_BYTES as usize]>,
 }
 
@@ -71,7 +71,7 @@ impl Default for Disk {
 }
 
 impl Disk {
-    /// What lies below `dir`, all of it durable.
+    /// Loads the files under `dir` as durable.
     pub fn of(dir: &Path) -> Disk {
         let mut disk = Disk::default();
         let mut waiting = vec![dir.to_owned()];
@@ -108,8 +108,12 @@ impl Disk {
             Operation::Resize(path, length) => self.change(path, Change::Resize(*length)),
             Operation::Reserve(path, length) => self.change(path, Change::Reserve(*length)),
             Operation::Rename(from, to) => {
-                let node = self.find(from).expect("what is renamed is there");
-                assert_eq!(from.parent(), to.parent(), "a move elsewhere is not understood");
+                let node = self.find(from).expect("the source exists");
+                assert_eq!(
+                    from.parent(),
+                    to.parent(),
+                    "moves between directories are not modelled"
+                );
                 self.rename(from, |names, name| {
                     names.remove(name);
                     names.insert(to.file_name().expect("a name").to_owned(), node);
@@ -144,7 +148,7 @@ impl Disk {
 
     /// The node of the directory and the name in it.
     fn parent_and_name<'a>(&self, path: &'a Path) -> (usize, &'a std::ffi::OsStr) {
-        let dir = self.find(path.parent().expect("not the root")).expect("its directory is there");
+        let dir = self.find(path.parent().expect("not the root")).expect("its directory exists");
         (dir, path.file_name().expect("it has a name"))
     }
 
@@ -156,9 +160,11 @@ impl Disk {
     fn resolve(&self, path: &Path) -> Vec<Option<usize>> {
         let mut nodes = vec![Some(0)];
         for component in path.components() {
-            let Component::Normal(name) = component else { panic!("{} is odd", path.display()) };
+            let Component::Normal(name) = component else {
+                panic!("{} is not a plain relative path", path.display())
+            };
             let next = nodes.last().copied().flatten().and_then(|node| match &self.nodes[node] {
-                Node::Dir(versions) => versions.last().expect("there is one").get(name).copied(),
+                Node::Dir(versions) => versions.last().expect("not empty").get(name).copied(),
                 Node::File(_) => None,
             });
             nodes.push(next);
@@ -178,13 +184,13 @@ impl Disk {
     fn rename(&mut self, path: &Path, change: impl FnOnce(&mut Names, &std::ffi::OsStr)) {
         let (dir, name) = self.parent_and_name(path);
         let Node::Dir(versions) = &mut self.nodes[dir] else { unreachable!("it has entries") };
-        let mut names = versions.last().expect("there is one").clone();
+        let mut names = versions.last().expect("not empty").clone();
         change(&mut names, name);
         versions.push(names);
     }
 
     fn change(&mut self, path: &Path, change: Change) {
-        let node = self.find(path).unwrap_or_else(|| panic!("{} is there", path.display()));
+        let node = self.find(path).unwrap_or_else(|| panic!("{} does not exist", path.display()));
         let Node::File(file) = &mut self.nodes[node] else { panic!("a directory is not written") };
         file.unsynced.push(change);
     }
@@ -317,7 +323,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         disk.write_to(dir.path(), survival);
         let mut found = BTreeMap::new();
-        for entry in fs::read_dir(dir.path()).expect("it is there") {
+        for entry in fs::read_dir(dir.path()).expect("it exists") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
             found.insert(name, fs::read(path).expect("a file"));

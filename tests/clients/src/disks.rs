@@ -42,7 +42,7 @@ impl Disk {
             let dir = tempfile::tempdir().expect("a temporary directory can be made");
             let tried = Disk::make(&dir.path().join("disk"));
             if let Err(reason) = &tried {
-                report(&format!("left out: no loop-mounted disks here: {reason}"));
+                report(&format!("skipped: no loop-mounted disks here: {reason}"));
             }
             tried.is_ok()
         })
@@ -100,7 +100,7 @@ impl Disk {
         lost_unsynced_write(&self.mount)
     }
 
-    /// The kernel's answer to a broken disk: from now on it is read-only.
+    /// Makes the file system read-only, as the kernel does after a disk error.
     pub fn make_read_only(&self) {
         run("mount", &["-o", "remount,abort", &self.mount.to_string_lossy()]).expect("remounted");
         assert!(std::fs::write(self.mount.join("more"), "x").is_err(), "it can still be written");
@@ -112,7 +112,7 @@ impl Disk {
         self.mount().expect("the disk can be mounted");
     }
 
-    /// Takes all but about `left_mib` of what is free.
+    /// Allocates all free space except about `left_mib`.
     pub fn fill(&self, left_mib: u64) {
         let free = self.free_mib();
         assert!(free > left_mib, "only {free} MiB are free");
@@ -123,7 +123,7 @@ impl Disk {
         run("fallocate", &["-l", &length, &path.to_string_lossy()]).expect("filled");
     }
 
-    /// Gives back what [`Disk::fill`] took.
+    /// Frees the space that [`Disk::fill`] allocated.
     pub fn empty(&self) {
         for entry in std::fs::read_dir(&self.mount).expect("the disk is mounted") {
             let entry = entry.expect("the disk is readable");
@@ -202,7 +202,7 @@ fn unshare_mounts() -> Result<(), String> {
     }
     // SAFETY: only mounts are unshared; the files this process has open stay as they are.
     let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNS) };
-    unshared.map_err(|error| format!("no mounts of its own: {error}"))?;
+    unshared.map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     run("mount", &["--make-rprivate", "/"])?;
     DONE.set(true);
     Ok(())

@@ -42,7 +42,7 @@ impl Etcd {
         ];
         if let Some((restore, arguments)) = restored_from.split_first() {
             let mut restore = command(Path::new(restore));
-            let output = restore.args(arguments).args(&member).output().expect("it runs");
+            let output = restore.args(arguments).args(&member).output().expect("the process runs");
             assert!(output.status.success(), "{output:?}");
         }
         let log = File::create(dir.join("etcd.log")).expect("a log");

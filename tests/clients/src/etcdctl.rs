@@ -177,7 +177,7 @@ impl Running {
     /// Sends SIGINT, as a user's Ctrl-C does, and gives its exit code.
     pub fn interrupt(mut self) -> Option<i32> {
         let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it runs");
+        rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
         self.child.wait().expect("etcdctl can be waited for").code()
     }
 

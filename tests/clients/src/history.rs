@@ -20,7 +20,11 @@ pub async fn witness(client: &mut Client, prefix: &str, last: i64) -> Vec<Change
     let mut history: Vec<Change> = Vec::new();
     within(Duration::from_secs(60), "the watch from revision 1 catches up", async {
         while history.last().is_none_or(|change| change.revision < last) {
-            let response = stream.message().await.expect("the watch continues").expect("no end");
+            let response = stream
+                .message()
+                .await
+                .expect("the watch continues")
+                .expect("the stream stays open");
             history.extend(changes(&response));
         }
     })

@@ -34,7 +34,7 @@ use crate::timestamp::{self, since_origin};
 
 pub use self::renewing::keep_alive;
 
-/// All keys of the crowd are under this prefix.
+/// All keys of these clients are under this prefix.
 pub const PREFIX: &str = "h/";
 /// The queue of the lock `NAME` is `h/q/NAME/LEASE`.
 pub const QUEUES: &str = "h/q/";
@@ -182,7 +182,7 @@ impl Hold {
     }
 }
 
-/// A running crowd: see [`LockClients::start`].
+/// The running clients: see [`LockClients::start`].
 pub struct LockClients {
     pub run: Arc<Run>,
     clients: JoinSet<()>,
@@ -269,7 +269,7 @@ impl LockClients {
         std::mem::take(&mut *self.run.calls.lock().expect("not poisoned"))
     }
 
-    /// Like [`LockClients::stop`], but returns the whole record. The crowd must have a witness.
+    /// Like [`LockClients::stop`], but returns the whole record. Requires a witness.
     ///
     /// # Panics
     ///
@@ -284,12 +284,12 @@ impl LockClients {
         let client = cluster.client(0).await;
         let put = client.clone().put("h/end", "", None).await.expect("a put");
         let last = put.header().expect("a header").revision();
-        eventually(Duration::from_secs(60), "the observer sees the end", || async {
+        eventually(Duration::from_secs(60), "the witness reaches the last revision", || async {
             let changes = run.changes.lock().expect("not poisoned");
             changes.last().is_some_and(|c| c.revision >= last).then_some(())
         })
         .await;
-        self.witness.expect("it was observed").abort();
+        self.witness.expect("started with a witness").abort();
         let changes = std::mem::take(&mut *run.changes.lock().expect("not poisoned"));
         for member in 0..cluster.size() {
             let reported = witness(&mut cluster.client(member).await, PREFIX, last).await;
@@ -333,7 +333,7 @@ impl Run {
         Connection::to(&self.endpoints[random.random_range(0..self.endpoints.len())]).await
     }
 
-    /// Returns `manner`, or the hexadecimal recipe while the cluster ignores decimal keys. Even a new cluster
+    /// Returns `method`, or the hexadecimal recipe while the cluster ignores decimal keys. Even a new cluster
     /// starts at version 0.
     async fn supported(&self, method: Method, link: &Connection) -> Method {
         if method != Method::DecimalRecipe || self.supports_decimal.load(Ordering::Relaxed) {
@@ -385,7 +385,8 @@ impl Run {
     async fn run_witness(self: Arc<Self>) {
         let mut member = 0;
         loop {
-            let from = 1 + self.changes.lock().expect("no panic").last().map_or(0, |c| c.revision);
+            let from =
+                1 + self.changes.lock().expect("not poisoned").last().map_or(0, |c| c.revision);
             let mut client = connect(&self.endpoints[member]).await;
             let options = WatchOptions::new().with_prefix().with_start_revision(from);
             if let Ok(mut stream) = client.watch(PREFIX, Some(options)).await {
@@ -393,8 +394,8 @@ impl Run {
                     let now = timestamp::now();
                     let changes: Vec<Change> = history::changes(&answer).collect();
                     let seen = changes.iter().map(|change| (change.revision, now));
-                    self.seen.lock().expect("no panic").extend(seen);
-                    self.changes.lock().expect("no panic").extend(changes);
+                    self.seen.lock().expect("not poisoned").extend(seen);
+                    self.changes.lock().expect("not poisoned").extend(changes);
                 }
             }
             member = (member + 1) % self.endpoints.len();

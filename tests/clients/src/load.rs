@@ -61,7 +61,7 @@ impl RateLimiter {
     /// Waits until it is time for another call.
     async fn wait(&self) {
         let at = {
-            let mut next = self.next.lock().expect("counting does not panic");
+            let mut next = self.next.lock().expect("not poisoned");
             let at = Instant::now().max(*next);
             *next = at + self.interval;
             at

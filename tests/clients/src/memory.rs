@@ -76,8 +76,9 @@ fn file(pid: u32, name: &str) -> PathBuf {
 }
 
 fn field(pid: u32, name: &str) -> u64 {
-    let text = std::fs::read_to_string(file(pid, "status")).expect("the process is there");
-    let line = text.lines().find_map(|l| l.strip_prefix(name)).expect("Linux tells it");
+    let text = std::fs::read_to_string(file(pid, "status")).expect("the process exists");
+    let line =
+        text.lines().find_map(|l| l.strip_prefix(name)).expect("the field is in /proc/PID/status");
     let kib = line.trim().strip_suffix(" kB").expect("in kB").parse::<u64>().expect("a number");
     kib * 1024
 }

@@ -29,7 +29,7 @@ impl Port {
     /// If all 20,000 are taken.
     pub fn reserve() -> Port {
         static NEXT: Mutex<Option<u16>> = Mutex::new(None);
-        let mut next = NEXT.lock().expect("reserving does not panic halfway");
+        let mut next = NEXT.lock().expect("not poisoned");
         for _ in FIRST..LAST {
             let number = next.unwrap_or_else(|| rand::random_range(FIRST..LAST));
             *next = Some(if number + 1 < LAST { number + 1 } else { FIRST });

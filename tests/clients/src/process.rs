@@ -419,7 +419,7 @@ impl Cluster {
         for member in &self.members {
             let text = std::fs::read_to_string(&member.log).unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();
-            eprintln!("--- the end of what {} printed:", member.name);
+            eprintln!("--- last log lines of {}:", member.name);
             for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
                 eprintln!("{line}");
             }
@@ -508,7 +508,7 @@ fn exit_of(status: std::process::ExitStatus) -> Exit {
     }
 }
 
-/// Kills what it guards when the time is up.
+/// Kills the registered processes at a deadline.
 #[derive(Debug)]
 struct Watchdog {
     guarded: Arc<Mutex<Vec<Pid>>>,
@@ -530,7 +530,7 @@ impl Watchdog {
                 }
             }
             eprintln!("the test takes too long: killing its members");
-            for pid in watched.lock().expect("listing does not panic").drain(..) {
+            for pid in watched.lock().expect("not poisoned").drain(..) {
                 // A child is not reaped before it is released, so the pid is still its own.
                 kill_process(pid, Signal::KILL).expect("a child can be signalled");
             }
@@ -539,13 +539,13 @@ impl Watchdog {
     }
 
     fn guard(&self, pid: Pid) {
-        self.guarded.lock().expect("listing does not panic").push(pid);
+        self.guarded.lock().expect("not poisoned").push(pid);
     }
 
     /// Call this before reaping a child: afterwards its pid may be reused.
     fn release(&self, child: &Child) {
         let pid = Pid::from_child(child);
-        self.guarded.lock().expect("listing does not panic").retain(|p| *p != pid);
+        self.guarded.lock().expect("not poisoned").retain(|p| *p != pid);
     }
 
     fn postpone(&self, time: Duration) {
@@ -566,10 +566,10 @@ impl MemberPermit {
     ///
     /// This blocks the thread: each test has one of its own.
     fn take(wanted: usize) -> MemberPermit {
-        let running = RUNNING.lock().expect("counting does not panic");
+        let running = RUNNING.lock().expect("not poisoned");
         let mut running = FREED
             .wait_while(running, |running| *running > 0 && *running + wanted > MAX_RUNNING_MEMBERS)
-            .expect("counting does not panic");
+            .expect("not poisoned");
         *running += wanted;
         MemberPermit(wanted)
     }
@@ -577,7 +577,7 @@ impl MemberPermit {
 
 impl Drop for MemberPermit {
     fn drop(&mut self) {
-        *RUNNING.lock().expect("counting does not panic") -= self.0;
+        *RUNNING.lock().expect("not poisoned") -= self.0;
         FREED.notify_all();
     }
 }

@@ -57,7 +57,7 @@ pub fn available() -> bool {
         let tried = Command::new("strace").args(["-qq", "-e", "trace=sync", "true"]).output();
         let works = tried.as_ref().is_ok_and(|output| output.status.success());
         if !works {
-            report(&format!("left out: strace cannot be had: {tried:?}"));
+            report(&format!("skipped: strace is unavailable: {tried:?}"));
         }
         works
     })
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
             let (name, arguments) = begun.split_once('(').expect("a call");
             self.sync(name, arguments.trim_end())
         } else if let Some(resumed) = rest.strip_prefix("<... ") {
-            let (name, end) = resumed.split_once(" resumed>").expect("a call that goes on");
+            let (name, end) = resumed.split_once(" resumed>").expect("a resumed call");
             let begun = self.begun.remove(thread).expect("it had begun");
             let call = format!("{begun}{end}");
             if is_sync(name) { None } else { self.call(&call) }

@@ -167,11 +167,11 @@ impl Watchers {
             )
             .await
             {
-                Ok(read) => readers.extend(read.expect("there is one").expect("no panic")),
+                Ok(read) => readers.extend(read.expect("not empty").expect("no panic")),
                 Err(_) => {
                     run.give_up.store(true, Ordering::Relaxed);
                     let rest = std::mem::take(&mut self.readers).join_all();
-                    let rest = within(SOON, "the watches that see no end give up", rest).await;
+                    let rest = within(SOON, "the unfinished watches stop", rest).await;
                     readers.extend(rest.into_iter().flatten());
                 }
             }
@@ -555,7 +555,7 @@ impl Reader {
     async fn open(&mut self, member: usize) -> Result<WatchCall, Status> {
         let fragment = self.random.random_bool(0.3);
         let create = |(id, watch): (usize, &Watch)| -> WatchRequest {
-            let id = i64::try_from(id).expect("few") + 1;
+            let id = i64::try_from(id).expect("the number fits") + 1;
             history::watch_request(&watch.record.spec, id, watch.next, fragment)
         };
         // Progress covers a whole stream and is withheld until all its watches have started. A watch beyond the
@@ -594,12 +594,12 @@ impl Reader {
                 assert!(!answer.canceled && answer.events.is_empty(), "{answer:?}");
             } else if answer.canceled {
                 let revision = answer.compact_revision;
-                assert!(revision > 0, "cancelled without a reason to know: {answer:?}");
+                assert!(revision > 0, "cancelled without a compaction revision: {answer:?}");
                 assert!(
                     self.index.is_none(),
                     "cancelled although it is ahead of compaction: {answer:?}"
                 );
-                assert!(revision <= compacted, "not asked for yet: {answer:?}");
+                assert!(revision <= compacted, "compacted beyond any request: {answer:?}");
                 watch.record.steps.push(Step::Compacted { revision });
                 watch.next = revision;
             } else {

@@ -160,7 +160,7 @@ pub struct TxnRequest {
     pub failure: Vec<RequestOp>,
 }
 
-/// The answer to any write; of its content only the number of a transaction's answers is kept.
+/// The header of the response to any write.
 #[derive(Clone, PartialEq, Message)]
 pub struct WriteResponse {
     #[prost(message, optional, tag = "1")]
@@ -463,7 +463,7 @@ impl WireClient {
     pub async fn watch(&self, first: Vec<WatchRequest>) -> Result<WatchCall, Status> {
         let (requests, receiver) = mpsc::unbounded_channel();
         for request in first {
-            requests.send(request).expect("the other end is below");
+            requests.send(request).expect("the receiver exists");
         }
         let stream = UnboundedReceiverStream::new(receiver);
         let answers = raw::streaming(&self.channel, "/etcdserverpb.Watch/Watch", stream).await?;

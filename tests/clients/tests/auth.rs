@@ -141,7 +141,7 @@ async fn permissions_are_enforced_on_every_member() {
             Err(error) => error.to_string(),
             Ok(mut stream) => {
                 let first = within(SOON, "an answer", stream.message()).await.expect("an answer");
-                first.expect("the stream goes on").cancel_reason().to_owned()
+                first.expect("the stream stays open").cancel_reason().to_owned()
             }
         };
         assert!(reason.contains("permission denied"), "{reason}");
@@ -185,7 +185,7 @@ async fn users_and_their_rights_survive_members_that_are_killed() {
     root.auth_disable().await.expect("disabled");
     cluster.kill(0);
     cluster.restart(0).await;
-    cluster.client(0).await.put("other", "v", None).await.expect("nobody is asked");
+    cluster.client(0).await.put("other", "v", None).await.expect("no login is required");
 }
 
 /// etcd deletes the key in the caller's name, but with a call that has no token.
@@ -205,7 +205,7 @@ async fn a_cancelled_lock_leaves_no_key_with_auth_enabled() {
         let (mut client, key) = (client.clone(), key.clone());
         async move { client.get(key, None).await.expect("a range").count() }
     };
-    eventually(SOON, "the waiter stands in line", || {
+    eventually(SOON, "the waiter is queued", || {
         let count = count(&root);
         async move { (count.await == 1).then_some(()) }
     })

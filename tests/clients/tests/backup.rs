@@ -39,7 +39,7 @@ async fn run_for_member(
     let mut arguments = vec![what.to_owned(), file.display().to_string()];
     arguments.extend(cluster.identity(member));
     arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
-    run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("it ends")
+    run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("the process exits")
 }
 
 #[track_caller]
@@ -51,7 +51,7 @@ fn succeeded(finished: &Finished) {
 async fn status(dir: &Path, file: &Path) -> Value {
     let arguments = ["snapshot", "status", "-w", "json"].map(str::to_owned);
     let arguments = [arguments.as_slice(), &[file.display().to_string()]].concat();
-    let finished = run_to_end(dir, &arguments, RESTORE_TIMEOUT).await.expect("it ends");
+    let finished = run_to_end(dir, &arguments, RESTORE_TIMEOUT).await.expect("the process exits");
     succeeded(&finished);
     serde_json::from_str(&finished.stdout).expect("JSON")
 }
@@ -120,7 +120,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
 
     let saved = status(cluster.dir(), &file).await;
     let saved_at = saved["revision"].as_i64().expect("a revision");
-    assert!(saved_at < revision(&all), "writes went on");
+    assert!(saved_at < revision(&all), "writes continued after the save");
     let at = format!("--rev={saved_at}");
     let before = pairs(&all, &[&at]);
     assert_eq!(
@@ -148,7 +148,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    assert_pending(Duration::from_secs(4), "a member alone serves nobody", served).await;
+    assert_pending(Duration::from_secs(4), "a lone member has no quorum", served).await;
     cluster.kill(1);
     fs::remove_dir_all(cluster.data_dir(1)).expect("a folder");
     succeeded(&run_for_member(&cluster, 1, "restore", &file, &[]).await);
@@ -204,7 +204,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
     fs::remove_dir_all(cluster.data_dir(2)).expect("a folder");
     succeeded(&run_for_member(&cluster, 2, "restore", &file, &[]).await);
     let arguments = cluster.arguments(2).to_vec();
-    let again = run_to_end(cluster.dir(), &arguments, SOON).await.expect("it ends");
+    let again = run_to_end(cluster.dir(), &arguments, SOON).await.expect("the process exits");
     assert_eq!(again.exit, Exit::Code(2), "{again:?}");
     assert!(again.stderr.contains("it has lost its data"), "{again:?}");
     fs::remove_dir_all(cluster.data_dir(2)).expect("a folder");
@@ -297,7 +297,7 @@ async fn a_killed_save_or_restore_is_repeated() {
     let save = ["snapshot", "save", "--endpoints", &endpoint, &path].map(str::to_owned);
     let unfinished = cluster.dir().join("saved.unfinished");
     for kills in 0..4 {
-        let mut running = command(program()).args(&save).spawn().expect("it runs");
+        let mut running = command(program()).args(&save).spawn().expect("the process runs");
         let has_begun = || async { unfinished.exists().then_some(()) };
         eventually(SOON, "the file", has_begun).await;
         tokio::time::sleep(Duration::from_millis(20 * kills)).await;
@@ -308,7 +308,7 @@ async fn a_killed_save_or_restore_is_repeated() {
             break;
         }
     }
-    succeeded(&run_to_end(cluster.dir(), &save, RESTORE_TIMEOUT).await.expect("it ends"));
+    succeeded(&run_to_end(cluster.dir(), &save, RESTORE_TIMEOUT).await.expect("the process exits"));
     assert!(!unfinished.exists());
 
     let data = cluster.data_dir(0);
@@ -317,8 +317,11 @@ async fn a_killed_save_or_restore_is_repeated() {
     let mut restore = vec!["restore".to_owned(), path.clone()];
     restore.extend(cluster.identity(0));
     for kills in 0..4 {
-        let mut running =
-            command(program()).args(&restore).stdout(Stdio::null()).spawn().expect("it runs");
+        let mut running = command(program())
+            .args(&restore)
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("the process runs");
         let has_begun = || async { data.join("state").exists().then_some(()) };
         eventually(SOON, "the state", has_begun).await;
         tokio::time::sleep(Duration::from_millis(50 * kills)).await;
@@ -328,12 +331,16 @@ async fn a_killed_save_or_restore_is_repeated() {
             fs::remove_dir_all(&data).expect("a folder");
         }
     }
-    succeeded(&run_to_end(cluster.dir(), &restore, RESTORE_TIMEOUT).await.expect("it ends"));
+    succeeded(
+        &run_to_end(cluster.dir(), &restore, RESTORE_TIMEOUT).await.expect("the process exits"),
+    );
     cluster.spawn(0);
     cluster.wait_until_serving(0).await;
     let compare = ["compare", &path, &cluster.endpoint(0), "--ignore-revisions"];
     let compare = compare.map(str::to_owned);
-    succeeded(&run_to_end(cluster.dir(), &compare, RESTORE_TIMEOUT).await.expect("it ends"));
+    succeeded(
+        &run_to_end(cluster.dir(), &compare, RESTORE_TIMEOUT).await.expect("the process exits"),
+    );
 }
 
 #[tokio::test]
@@ -403,7 +410,8 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     let mut arguments =
         vec!["import".to_owned(), db.display().to_string(), "--bump-revision=0".to_owned()];
     arguments.extend(alone);
-    let imported = run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("it ends");
+    let imported =
+        run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("the process exits");
     succeeded(&imported);
     assert!(imported.stderr.contains("no hash was checked"), "{imported:?}");
     assert!(

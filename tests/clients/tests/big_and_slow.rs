@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-/// Enough for a large answer or a long row of small ones.
+/// The timeout for a large response or many small ones.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -56,14 +56,15 @@ fn under(prefix: &'static str) -> RangeRequest {
 
 /// Creates a watch on its own connection, which has a small flow-control window.
 async fn open_watch(cluster: &Cluster, create: WatchCreate) -> WatchCall {
-    let wire = WireClient::with_window(&cluster.endpoint(0), 64 << 10).await.expect("it listens");
+    let wire =
+        WireClient::with_window(&cluster.endpoint(0), 64 << 10).await.expect("the member listens");
     let mut call = wire.watch(vec![wire::create(create)]).await.expect("a stream");
     assert!(answer(&mut call).await.created);
     call
 }
 
 async fn answer(call: &mut WatchCall) -> wire::WatchResponse {
-    within(SOON, "an answer of the watch", call.next()).await.expect("the stream goes on")
+    within(SOON, "an answer of the watch", call.next()).await.expect("the stream stays open")
 }
 
 /// Reads events until revision `last` or a cancellation, and returns their revisions, which must
@@ -129,11 +130,11 @@ async fn a_watcher_that_never_reads_costs_little_and_loses_nothing() {
     let resident = MemoryMonitor::watch(cluster.pid(0));
     let probe = LatencyProbe::start(&cluster, 0).await;
     let mut slow = open_watch(&cluster, watch_under("big/", 0)).await;
-    // A while without compaction: the slow one gets all of it when it wakes up.
+    // A while without compaction: the slow watcher gets all of it when it wakes up.
     let written = overwrite(64, false).await;
     let last = *written.last().expect("some");
     let (got, cancelled) =
-        within(LONG_TIMEOUT, "the slow one catches up", read_until(&mut slow, last)).await;
+        within(LONG_TIMEOUT, "the slow watcher catches up", read_until(&mut slow, last)).await;
     assert!(got == written && cancelled.is_none(), "{got:?} of {written:?}, {cancelled:?}");
 
     let reading = open_watch(&cluster, watch_under("big/", 0)).await;
@@ -142,12 +143,12 @@ async fn a_watcher_that_never_reads_costs_little_and_loses_nothing() {
     let growth = resident.within(stream_bytes() + 64 * VALUE_BYTES as u64, "a slow watcher");
     let last = *written.last().expect("some");
     let (mut got, cancelled) =
-        within(LONG_TIMEOUT, "the slow one wakes", read_until(&mut slow, last)).await;
+        within(LONG_TIMEOUT, "the slow watcher wakes", read_until(&mut slow, last)).await;
     let before = got.len();
     if let Some(from) = cancelled {
         assert!(got.last().is_none_or(|r| *r < from), "it had {got:?} before {from}");
         let mut rest = open_watch(&cluster, watch_under("big/", from)).await;
-        let (rest, again) = within(LONG_TIMEOUT, "it goes on", read_until(&mut rest, last)).await;
+        let (rest, again) = within(LONG_TIMEOUT, "it resumes", read_until(&mut rest, last)).await;
         assert!(again.is_none(), "cancelled at its compact revision");
         // What compaction took is missing, and nothing else.
         got.extend(written.iter().filter(|r| **r < from).skip(before));
@@ -345,7 +346,7 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
     report(&format!("one answer of {} MiB in {took:?}: {growth}", bytes / MIB));
 
     let stamps = stamps.finish().await;
-    assert_eq!(whole.count, i64::try_from(keys).expect("few"));
+    assert_eq!(whole.count, i64::try_from(keys).expect("the number fits"));
     assert!(!whole.more);
     check_range(&whole.kvs, whole.header.expect("a header").revision, keys, &stamps);
     if let Some((revision, kvs)) = streamed {
@@ -373,10 +374,10 @@ async fn stream_all(
             stamps.wait_for(100).await;
         }
     }
-    assert!(answers > 2, "one answer is no stream");
-    assert_eq!(usize::try_from(count), Ok(kvs.len()), "the count is of another moment");
+    assert!(answers > 2, "the range was not split");
+    assert_eq!(usize::try_from(count), Ok(kvs.len()), "the count belongs to another revision");
     revisions.dedup();
-    assert_eq!(revisions.len(), 1, "not one moment: {revisions:?}");
+    assert_eq!(revisions.len(), 1, "several revisions: {revisions:?}");
     Ok((revisions[0], kvs))
 }
 
@@ -433,7 +434,10 @@ async fn a_transaction_at_each_limit_is_accepted_and_one_above_is_refused() {
     let each = taken.responses.iter().map(|r| r.txn.as_ref().expect("nested").responses.len());
     assert!(taken.responses.len() == outer && each.into_iter().all(|n| n == inner));
     let count = wire.range(RangeRequest { count_only: true, ..under("n/") }).await;
-    assert_eq!(count.expect("a range").count, i64::try_from(outer * inner).expect("few"));
+    assert_eq!(
+        count.expect("a range").count,
+        i64::try_from(outer * inner).expect("the number fits")
+    );
     for (outer, inner) in [(outer, inner + 1), (1, MAX_OPS)] {
         let status = wire.txn(many(outer, inner)).await.expect_err("a nested one above it");
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, TOO_MANY));
@@ -491,7 +495,7 @@ async fn keep_alive(wire: &WireClient, ids: &[i64], ttl: i64) {
     let mut answers = stream.await.expect("a stream");
     for id in ids {
         let answer = within(SOON, "a keep-alive", answers.message()).await;
-        let answer = answer.expect("no error").expect("no end");
+        let answer = answer.expect("no error").expect("the stream stays open");
         assert_eq!((answer.id, answer.ttl), (*id, ttl), "setting up took longer than the TTL");
     }
 }
@@ -514,7 +518,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     for batch in (0..leases).step_by(BATCH) {
         let batch = batch..leases.min(batch + BATCH);
         call_concurrently(&cluster, member, batch.clone(), |wire, n| async move {
-            let id = FIRST + i64::try_from(n).expect("few");
+            let id = FIRST + i64::try_from(n).expect("the number fits");
             assert_eq!(wire.lease_grant(TTL, id).await?.ttl, TTL);
             wire.put_leased(format!("lease/{id}"), "v", id).await.map(|_| ())
         })
@@ -537,7 +541,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let mut ended: HashMap<Bytes, Duration> = HashMap::new();
     let reading = async {
         while ended.len() < leases {
-            let answer = call.next().await.expect("the stream goes on");
+            let answer = call.next().await.expect("the stream stays open");
             let at = sent.elapsed();
             for event in &answer.events {
                 assert_eq!(event.kind, DELETE, "{event:?}");
@@ -686,7 +690,8 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
     let wire = WireClient::connect(&cluster.endpoint(0)).await;
     wire.lease_grant(TTL, LEASE).await.expect("a lease");
     // So little that the client's own guard against many small unread frames stays quiet.
-    let flood = WireClient::with_window(&cluster.endpoint(0), 1 << 10).await.expect("it listens");
+    let flood =
+        WireClient::with_window(&cluster.endpoint(0), 1 << 10).await.expect("the member listens");
     let probe = LatencyProbe::start(&cluster, 0).await;
     let resident = MemoryMonitor::watch(cluster.pid(0));
     let taken = Arc::new(AtomicUsize::new(0));

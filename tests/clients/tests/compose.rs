@@ -126,7 +126,7 @@ async fn fail(compose: &Compose, fault: Fault, leads: bool, progress: impl Async
     let role = if leads { "the leader" } else { "a follower" };
     report(&format!("{fault:?} of {role}: the others agree again after {:?}", began.elapsed()));
     progress().await;
-    assert!(!addresses.serves(member).await, "{fault:?} must have taken hold");
+    assert!(!addresses.serves(member).await, "{fault:?} must have taken effect");
     compose.heal(fault, member);
     compose.wait_until_serving(member).await;
 }

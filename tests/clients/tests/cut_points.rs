@@ -218,8 +218,8 @@ async fn record_restore(cluster: &mut Cluster) -> Vec<Recorded> {
     let file = cluster.dir().join("recording");
     let mut restore = strace::command(&file);
     restore.arg("restore").arg(&saved).args(cluster.identity(0)).stdout(Stdio::null());
-    let mut child = restore.spawn().expect("it runs");
-    assert!(child.wait().expect("it ends").success());
+    let mut child = restore.spawn().expect("the process runs");
+    assert!(child.wait().expect("the process exits").success());
     strace::read(&file, child.id(), &dir)
 }
 

@@ -201,7 +201,10 @@ async fn compaction() {
     let options = WatchOptions::new().with_start_revision(last - 2);
     let mut watch = client.watch("k", Some(options)).await.expect("a stream");
     let mut next = async || {
-        within(SOON, "an answer", watch.message()).await.expect("no error").expect("no end")
+        within(SOON, "an answer", watch.message())
+            .await
+            .expect("no error")
+            .expect("the stream stays open")
     };
     assert!(next().await.created());
     let cancelled = next().await;
@@ -219,7 +222,7 @@ async fn watch_creation() {
     for (options, reason) in cases {
         let mut watch = client.watch("b", Some(options)).await.expect("a stream");
         let answer = within(SOON, "an answer", watch.message()).await;
-        let answer = answer.expect("no error").expect("no end");
+        let answer = answer.expect("no error").expect("the stream stays open");
         assert!(answer.created() && answer.canceled(), "{answer:?}");
         assert_eq!((answer.watch_id(), answer.cancel_reason()), (-1, reason));
     }
@@ -230,7 +233,7 @@ async fn watch_creation() {
     let mut reason = String::new();
     for _ in 0..2 {
         let answer = within(SOON, "an answer", watch.message()).await;
-        let answer = answer.expect("no error").expect("no end");
+        let answer = answer.expect("no error").expect("the stream stays open");
         ids.push((answer.watch_id(), answer.created(), answer.canceled()));
         reason = answer.cancel_reason().to_owned();
     }
@@ -268,7 +271,10 @@ async fn lease() {
     let mut answers =
         raw::streaming::<_, KeepAliveResponse>(&channel, path, receiver).await.expect("a stream");
     let mut next = async || {
-        within(SOON, "an answer", answers.message()).await.expect("no error").expect("no end")
+        within(SOON, "an answer", answers.message())
+            .await
+            .expect("no error")
+            .expect("the stream stays open")
     };
     assert_eq!(next().await, KeepAliveResponse { id: UNKNOWN_LEASE, ttl: 0 });
     requests.send(KeepAliveRequest { id: 77 }).await.expect("the stream takes it");
@@ -362,7 +368,7 @@ async fn election() {
         let mut observer = client.observe("job").await.expect("a stream");
         observer.message().await
     };
-    assert_pending(Duration::from_millis(300), "nobody leads", first_leader).await;
+    assert_pending(Duration::from_millis(300), "there is no leader", first_leader).await;
 }
 
 #[tokio::test]

@@ -171,11 +171,11 @@ async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
     while other_expired.is_none_or(|at: std::time::Instant| at.elapsed() < Duration::from_secs(3)) {
         keeper.keep_alive().await.expect("the stream is up");
         let answer = within(SOON, "an answer", answers.message()).await;
-        let answer = answer.expect("no error").expect("no end");
+        let answer = answer.expect("no error").expect("the stream stays open");
         assert_eq!((answer.id(), answer.ttl()), (kept.id(), 2));
         let step = tokio::time::timeout(Duration::from_millis(500), watch.message()).await;
         if let Ok(message) = step {
-            let message = message.expect("no error").expect("no end");
+            let message = message.expect("no error").expect("the stream stays open");
             if !message.events().is_empty() {
                 other_expired = Some(std::time::Instant::now());
             }
@@ -204,7 +204,7 @@ fn seen(response: &WatchResponse) -> Vec<Seen> {
 /// The next answer of a watch stream, whatever it is.
 async fn answer(watch: &mut WatchStream) -> WatchResponse {
     let message = within(SOON, "an answer of the watch", watch.message()).await;
-    message.expect("no error").expect("no end")
+    message.expect("no error").expect("the stream stays open")
 }
 
 /// The events of the next `revisions` revisions, each in a list of its own.
@@ -293,7 +293,7 @@ async fn progress_is_reported_when_asked_and_never_overtakes_events() {
         // etcd ignores a request while the watch is still catching up.
         let next = tokio::time::timeout(Duration::from_secs(1), watch.message()).await;
         let Ok(message) = next else { continue };
-        let message = message.expect("no error").expect("no end");
+        let message = message.expect("no error").expect("the stream stays open");
         if message.events().is_empty() {
             if message.header().expect("a header").revision() == current {
                 break message;
@@ -355,7 +355,7 @@ async fn a_lock_is_granted_in_request_order() {
         let id = grant_lease(&mut client, 60).await;
         tokio::spawn(async move {
             let (key, revision) = locked(&mut waiting, "fifo", id).await;
-            granted.send((waiter, key, revision)).expect("the test listens");
+            granted.send((waiter, key, revision)).expect("the receiver exists");
         });
         // In the queue before the next one asks.
         wait_for_queue(&client, "fifo/", waiter + 2).await;
@@ -420,7 +420,10 @@ async fn an_election_has_one_leader_at_a_time() {
 
     let mut observer = client.observe("job").await.expect("a stream");
     let mut observed = async |what: &str| {
-        let next = within(SOON, what, observer.message()).await.expect("no error").expect("no end");
+        let next = within(SOON, what, observer.message())
+            .await
+            .expect("no error")
+            .expect("the stream stays open");
         let kv = next.kv().expect("a pair").clone();
         (kv.value_str().expect("text").to_owned(), kv.create_revision(), kv.mod_revision())
     };

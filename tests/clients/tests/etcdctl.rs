@@ -15,7 +15,7 @@ use holdfast_client_tests::program::{command, program};
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd};
 use serde_json::Value;
 
-/// Asks the members in turn.
+/// Sends each command to the next member.
 struct RoundRobin {
     members: Vec<Etcdctl>,
     all: Etcdctl,
@@ -156,7 +156,7 @@ fn get_options(ctl: &RoundRobin) {
 
     let old = ctl.json(&["get", "get/c", &format!("--rev={before}")]);
     assert_eq!(old["kvs"][0]["version"], 2);
-    assert!(revision(&old) > before, "the header tells the current revision");
+    assert!(revision(&old) > before, "the header has the current revision");
     let future = ctl.fails(&["get", "get/c", &format!("--rev={}", before + 1_000)]);
     assert!(future.contains("required revision is a future revision"), "{future}");
 
@@ -331,7 +331,7 @@ fn lost_leases_end_our_command(ctl: &RoundRobin) {
 }
 
 fn read(path: &Path) -> String {
-    std::fs::read_to_string(path).expect("the file is there")
+    std::fs::read_to_string(path).expect("the file exists")
 }
 
 fn elect(ctl: &RoundRobin) {

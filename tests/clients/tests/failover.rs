@@ -17,7 +17,7 @@ async fn a_killed_leader_is_replaced_before_any_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(8);
     const KILLS: usize = 5;
     if target_is_etcd() {
-        report("left out: etcd waits for the election timeout");
+        report("skipped: etcd waits for the election timeout");
         return;
     }
     let flags = ["--heartbeat-interval=100", "--election-timeout=10000"];
@@ -69,7 +69,7 @@ async fn a_paused_leader_is_replaced_only_after_a_timeout() {
     let time = within(AFTER_ELECTION, "a write without the old leader", time).await;
     report(&format!("leader stopped, time to the next acknowledged write: {time:?}"));
     assert!(time > MIN_FAILOVER_TIME, "succeeded after {time:?}");
-    assert!(cluster.term(others[0]).await > before, "the old leader has gone on");
+    assert!(cluster.term(others[0]).await > before, "the term did not change");
     cluster.resume(leader);
     cluster.wait_until_serving(leader).await;
     load.wait_for_writes(WRITES).await;

@@ -103,7 +103,7 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
             tokio::spawn(async move {
                 let options = LockOptions::new().with_lease(id);
                 let answer = caller.lock(name, Some(options)).await;
-                granted.send((waiter, answer)).expect("the test listens");
+                granted.send((waiter, answer)).expect("the receiver exists");
             });
             wait_for_queue(&client, &prefix, waiter + 2).await;
         }
@@ -121,7 +121,7 @@ async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
             let next = within(AFTER_ELECTION, "the next grant", grants.recv()).await;
             let (who, answer) = next.expect("the waiters are queued");
             let answer = answer.expect("no waiter sees an error");
-            assert_eq!(who, waiter, "not in the order of asking");
+            assert_eq!(who, waiter, "not granted in request order");
             held = answer.key().to_vec();
             let kv = client.get(held.clone(), None).await.expect("a range").take_kvs().remove(0);
             assert!(kv.create_revision() > newest, "tokens go up");
@@ -155,11 +155,13 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
                 let options = LockOptions::new().with_lease(id);
                 match caller.lock("many", Some(options)).await {
                     Ok(answer) => {
-                        reported.send((waiter, answer.key().to_vec())).expect("the test listens");
+                        reported
+                            .send((waiter, answer.key().to_vec()))
+                            .expect("the receiver exists");
                         return;
                     }
                     Err(error) => {
-                        failed.send((member, error)).expect("the test listens");
+                        failed.send((member, error)).expect("the receiver exists");
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
                 }
@@ -377,7 +379,7 @@ async fn a_member_far_behind_catches_up_by_a_snapshot() {
     let theirs = client.hash_kv(revision).await.expect("a hash").hash();
     assert_eq!(ours, theirs, "at revision {revision}");
     client.lease_revoke(id).await.expect("a revoke");
-    eventually(SOON, "the key of the revoked lease goes there too", || {
+    eventually(SOON, "the restarted member deletes the revoked key", || {
         let mut behind = behind.clone();
         async move { behind.get("leased", None).await.ok()?.kvs().is_empty().then_some(()) }
     })

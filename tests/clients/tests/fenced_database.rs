@@ -34,7 +34,7 @@ impl Postgres {
     fn start() -> Postgres {
         let programs = programs();
         let dir = TempDir::with_prefix("holdfast-test-").expect("a directory can be made");
-        if dir.path().metadata().expect("it is there").uid() == 0 {
+        if dir.path().metadata().expect("it exists").uid() == 0 {
             chown(dir.path(), Some(NOBODY), Some(NOBODY)).expect("root may give it away");
         }
         let mut make = command(&programs, "initdb", dir.path());
@@ -97,7 +97,7 @@ fn programs() -> PathBuf {
 fn command(programs: &Path, name: &str, dir: &Path) -> Command {
     let mut command = Command::new(programs.join(name));
     command.current_dir(dir).env("LC_ALL", "C");
-    if dir.metadata().expect("it is there").uid() == NOBODY {
+    if dir.metadata().expect("it exists").uid() == NOBODY {
         command.uid(NOBODY).gid(NOBODY);
     }
     command

@@ -57,7 +57,7 @@ fn pairs(pairs: &[(&'static str, &str)]) -> Vec<(Bytes, Bytes)> {
 fn all_refused<T: Debug>(answers: Vec<Result<T, Status>>, code: Code, starts: &str) {
     for answer in answers {
         if target_is_etcd() {
-            answer.expect("etcd passes over the header");
+            answer.expect("etcd ignores the header");
             continue;
         }
         let status = answer.expect_err("refused");

@@ -39,7 +39,7 @@ async fn a_candidate_without_a_lease_is_never_elected() {
         let leader = answer.expect("elected").leader().expect("a key").clone();
         assert_eq!(client.get(leader.key(), None).await.expect("a range").count(), 0);
     } else {
-        let answer = within(SOON, "the candidate hears of its lease", waits).await;
+        let answer = within(SOON, "the candidate fails when its lease ends", waits).await;
         refused(answer.expect("no panic"), Code::Unknown, "election: not leader");
     }
 }
@@ -57,7 +57,8 @@ async fn a_waiter_fails_at_once_when_its_lease_ends() {
         assert_pending(QUIET_PERIOD, "etcd lets it wait", &mut waits).await;
         client.unlock(held).await.expect("unlocked");
     }
-    let answer = within(SOON, "the waiter hears of its lease", waits).await.expect("no panic");
+    let answer =
+        within(SOON, "the waiter fails when its lease ends", waits).await.expect("no panic");
     refused(answer, Code::Unknown, "mutex: session is expired");
 }
 
@@ -235,7 +236,7 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
 #[tokio::test]
 async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
     if std::env::var_os("LONG_WAITS").is_none() {
-        report("a wait of more than a minute is left out: LONG_WAITS is not set");
+        report("a wait of more than a minute is skipped: LONG_WAITS is not set");
         return;
     }
     let flags: &[&str] = if target_is_etcd() { &[] } else { &["--holdfast-lease0=connection"] };

@@ -23,7 +23,7 @@ async fn lease(client: &mut Client, ttl: Duration) -> i64 {
 }
 
 async fn wait_until_queued(client: &Client, name: &str, length: i64) {
-    eventually(SOON, "the waiter stands in line", || {
+    eventually(SOON, "the waiter is queued", || {
         let (mut client, prefix) = (client.clone(), format!("{name}/"));
         async move {
             let options = etcd_client::GetOptions::new().with_prefix().with_count_only();

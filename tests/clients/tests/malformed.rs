@@ -306,14 +306,15 @@ async fn two_hundred_half_open_connections_block_no_client() {
     let mut open = Vec::new();
     for port in [cluster.client_port(0), cluster.peer_port(0)] {
         for n in 0..200 {
-            let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("it listens");
+            let mut stream =
+                TcpStream::connect(("127.0.0.1", port)).await.expect("the member listens");
             // Nothing, half a preface, or a call that is never finished.
             let begun = match n % 3 {
                 0 => Vec::new(),
                 1 => PREFACE[..12].to_vec(),
                 _ => after_preface(&[frame(HEADERS, 4, 1, &[0x83, 0x86, 0x84])]),
             };
-            stream.write_all(&begun).await.expect("the member is there");
+            stream.write_all(&begun).await.expect("the member exists");
             open.push(stream);
         }
         still_serves(&mut cluster, "opening half connections").await;

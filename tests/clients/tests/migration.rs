@@ -28,7 +28,7 @@ fn programs() -> Option<(&'static Path, PathBuf)> {
 
 async fn holdfast(cluster: &Cluster, arguments: &[&str]) -> Finished {
     let arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
-    run_to_end(cluster.dir(), &arguments, LIMIT).await.expect("it ends")
+    run_to_end(cluster.dir(), &arguments, LIMIT).await.expect("the process exits")
 }
 
 #[track_caller]

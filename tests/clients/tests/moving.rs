@@ -66,7 +66,7 @@ async fn a_member_announces_its_new_address_itself_before_or_after_it_restarts_t
     start_at(&mut cluster, moves, &ports[1].url());
     cluster.spawn(moves);
     // It serves without a leader after a while.
-    eventually(AFTER_ELECTION, "it answers", || async {
+    eventually(AFTER_ELECTION, "the member responds", || async {
         let status = async { cluster.client(moves).await.status().await.ok() };
         tokio::time::timeout(Duration::from_secs(1), status).await.ok().flatten().map(drop)
     })

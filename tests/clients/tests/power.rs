@@ -117,7 +117,7 @@ async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
 }
 
 async fn refuses_puts(client: &Client) {
-    eventually(SOON, "puts are refused for want of room", || async {
+    eventually(SOON, "puts are refused for lack of space", || async {
         let answer = client.clone().put("full/probe", "x", None).await;
         let refused =
             answer.is_err() && status_of(answer) == (Code::ResourceExhausted, NO_SPACE.to_owned());
@@ -127,7 +127,7 @@ async fn refuses_puts(client: &Client) {
 }
 
 async fn accepts_puts(client: &Client) {
-    eventually(SOON, "puts are taken", || async {
+    eventually(SOON, "puts are accepted", || async {
         client.clone().put("full/probe", "x", None).await.ok()
     })
     .await;
@@ -241,7 +241,7 @@ async fn a_disk_that_is_full_at_once_loses_nothing() {
         } else {
             assert_eq!(machines.cluster.wait_for_exit(victim, EXIT_TIMEOUT).await, Exit::Code(2));
             let output = machines.cluster.log(victim);
-            let last = output.lines().last().expect("it said why");
+            let last = output.lines().last().expect("an error message");
             report(last);
             assert!(last.contains("make room on the disk"), "{last}");
             machines.cluster.spawn(victim);
@@ -322,7 +322,7 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue(
             let arguments = cluster.arguments(victim).to_vec();
             let ended = run_to_end(cluster.dir(), &arguments, SOON).await;
             let ended = ended.unwrap_or_else(|| panic!("{part} {damage:?}: it started"));
-            let last = ended.stderr.lines().last().expect("it said why").to_owned();
+            let last = ended.stderr.lines().last().expect("an error message").to_owned();
             assert_eq!(ended.exit, Exit::Code(2), "{part} {damage:?}: {last}");
             let name = file.file_name().expect("a name").to_string_lossy();
             assert!(last.contains(&*name), "{part} {damage:?}: {last}");

@@ -44,7 +44,7 @@ impl Disk {
 
     fn thaw(&mut self) {
         if std::mem::take(&mut self.frozen) {
-            run("fsfreeze", &["--unfreeze", &self.mount.to_string_lossy()]).expect("it goes on");
+            run("fsfreeze", &["--unfreeze", &self.mount.to_string_lossy()]).expect("it resumes");
         }
     }
 }
@@ -69,7 +69,7 @@ fn unavailable() -> Option<String> {
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     if let Some(reason) = unavailable() {
-        report(&format!("left out: {reason}"));
+        report(&format!("skipped: {reason}"));
         return;
     }
     let mut cluster = Cluster::prepare(3, &[]);

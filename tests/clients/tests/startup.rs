@@ -217,5 +217,5 @@ async fn the_service_manager_is_notified_when_the_member_serves() {
     let mut message = [0; 256];
     let length = within(SOON, "READY=1", socket.recv(&mut message)).await.expect("a message");
     assert!(message[..length].starts_with(b"READY=1"), "{:?}", message[..length].escape_ascii());
-    assert!(cluster.serves(0).await, "ready is said only then");
+    assert!(cluster.serves(0).await, "READY=1 came before the member served");
 }

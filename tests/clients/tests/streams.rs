@@ -54,7 +54,7 @@ enum Kind {
     Lease,
     Lock,
     Observe,
-    /// Those of `holdfast.v1`.
+    /// This and the next are streams of `holdfast.v1`.
     Hold,
     WatchLock,
 }
@@ -185,12 +185,12 @@ impl Run {
     }
 
     fn record_violation(&self, what: String) {
-        self.violations.lock().expect("noting does not panic").push(what);
+        self.violations.lock().expect("not poisoned").push(what);
     }
 
     #[track_caller]
     fn check(&self) {
-        let violations = self.violations.lock().expect("noting does not panic");
+        let violations = self.violations.lock().expect("not poisoned");
         assert!(violations.is_empty(), "{violations:#?}");
     }
 
@@ -204,12 +204,12 @@ impl Run {
                 last_round.filter(|(_, last_round)| last_round.load(Ordering::SeqCst) < round);
             idle.map(|(n, _)| Client::new(n, self)).collect::<Vec<_>>()
         };
-        let all = eventually(2 * AFTER_ELECTION, "all clients go on", || async {
+        let all = eventually(2 * AFTER_ELECTION, "all clients resume", || async {
             idle().is_empty().then_some(())
         });
         if tokio::time::timeout(AFTER_ELECTION, all).await.is_err() {
             self.check();
-            panic!("{after}: these hear nothing: {:#?}", idle());
+            panic!("{after}: these clients receive nothing: {:#?}", idle());
         }
         self.check();
     }
@@ -282,7 +282,9 @@ impl Client {
             // etcd refuses a stream that requires a leader while there is none.
             let may_be_refused = target_is_etcd() && !was_open;
             if !run.is_excused(opened) && !may_be_refused {
-                run.record_violation(format!("{self:?}, told {before}, at {member}: {status:?}"));
+                run.record_violation(format!(
+                    "{self:?}, last message in round {before}, on member {member}: {status:?}"
+                ));
             }
             run.resumed.fetch_add(usize::from(was_open), Ordering::Relaxed);
             if self.knows_all {
@@ -426,7 +428,7 @@ impl Client {
         A: Message + Default + 'static,
     {
         let (requests, receiver) = mpsc::channel(1);
-        requests.send(first).await.expect("the other end is below");
+        requests.send(first).await.expect("the receiver exists");
         let request = self.request(ReceiverStream::new(receiver));
         Ok((raw::streaming_with(channel, path, request).await?, requests))
     }
@@ -622,7 +624,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     assert_eq!(lost, None);
     let (resumed, took) = (run.resumed.load(Ordering::Relaxed), began.elapsed());
     assert!(resumed > OWN_CLIENTS, "no faults have happened");
-    report(&format!("{delivered} events told, {resumed} streams resumed, in {took:?}"));
+    report(&format!("{delivered} events delivered, {resumed} streams resumed, in {took:?}"));
 }
 
 /// The keys that are held, each with the revision that made it.
@@ -673,7 +675,7 @@ async fn a_paused_member_keeps_its_clients_connections() {
         range_end: wire::prefix_end(b"job/"),
         ..RangeRequest::default()
     };
-    eventually(SOON, "both stand in line", || async {
+    eventually(SOON, "both are queued", || async {
         (wire.range(queue.clone()).await.expect("a range").count == 2).then_some(())
     })
     .await;
@@ -690,7 +692,8 @@ async fn a_paused_member_keeps_its_clients_connections() {
     cluster.resume(0);
 
     let put = wire.put("seen", "after").await.expect("a put");
-    let response = within(SOON, "the watch goes on", watch.next()).await.expect("the same stream");
+    let response =
+        within(SOON, "the watch continues", watch.next()).await.expect("the same stream");
     assert_eq!(response.events[0].revision(), put);
     let unlock = UnlockRequest { key: held.clone() };
     raw::unary::<_, AnyResponse>(wire.channel(), "/v3lockpb.Lock/Unlock", unlock)

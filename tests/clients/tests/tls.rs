@@ -124,16 +124,17 @@ async fn members_and_clients_ask_each_other_for_certificates() {
             command.args(["--key", &secure.authority.file("alice.key")]);
             command
         };
-        let health = run(&["health"]).output().expect("it runs");
+        let health = run(&["health"]).output().expect("the process runs");
         assert!(health.status.success(), "{health:?}");
-        let locked = run(&["lock", "jobs"]).args(["--", "true"]).output().expect("it runs");
+        let locked =
+            run(&["lock", "jobs"]).args(["--", "true"]).output().expect("the process runs");
         assert!(locked.status.success(), "{locked:?}");
         // The certificate is that of another host.
         let elsewhere = secure.endpoint(1).replace("127.0.0.1", "127.0.0.2");
         let health = Command::new(program())
             .args(["health", "--endpoints", &elsewhere, "--cacert", &ca])
             .output();
-        assert!(!health.expect("it runs").status.success());
+        assert!(!health.expect("the process runs").status.success());
     }
 }
 

@@ -264,7 +264,9 @@ async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
 
 async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
     let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
-    run_program_to_end(program, cluster.dir(), &arguments, COMMAND_TIMEOUT).await.expect("it ends")
+    run_program_to_end(program, cluster.dir(), &arguments, COMMAND_TIMEOUT)
+        .await
+        .expect("the process exits")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

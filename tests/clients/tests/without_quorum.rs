@@ -1,4 +1,4 @@
-//! Life without a quorum: what one member of three still answers when the two others are gone, and
+//! Loss of quorum: what one member of three still answers when the two others are gone, and
 //! how the rest fails.
 
 use std::time::Duration;
@@ -81,7 +81,7 @@ async fn local_reads_succeed_and_other_calls_time_out() {
     assert_eq!(status.errors(), ["etcdserver: no leader"]);
 
     let (mut putting, mut reading) = (client.clone(), client.clone());
-    assert_pending(Duration::from_secs(1), "nobody can agree", putting.put("a", "2", None)).await;
+    assert_pending(Duration::from_secs(1), "there is no quorum", putting.put("a", "2", None)).await;
     let put = putting.put("a", "2", Some(PutOptions::new().with_prev_key()));
     let range = reading.get("a", None);
     let both = async { tokio::join!(put, range) };
@@ -118,7 +118,7 @@ impl Streams {
         within(SOON, "the watch is made", watch.message()).await.expect("a watch");
         within(SOON, "the lease is renewed", keep_alive.message()).await.expect("a renewal");
         // etcd sends the response headers only once the election has a leader.
-        let observe = within(SOON, "somebody leads", observe).await.expect("a stream");
+        let observe = within(SOON, "a leader is elected", observe).await.expect("a stream");
         Streams { watch, observe, keep_alive }
     }
 }
@@ -132,7 +132,7 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let requiring = Streams::begin(&channel, lease, true).await;
     let mut not_requiring = Streams::begin(&channel, lease, false).await;
-    within(SOON, "the leader", not_requiring.observe.message()).await.expect("somebody leads");
+    within(SOON, "the leader", not_requiring.observe.message()).await.expect("a leader is elected");
     lose_the_quorum(&mut cluster).await;
 
     for end in [
@@ -144,7 +144,7 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     }
     let both =
         async { tokio::join!(not_requiring.watch.message(), not_requiring.observe.message()) };
-    assert_pending(Duration::from_secs(2), "they asked for no leader", both).await;
+    assert_pending(Duration::from_secs(2), "these streams do not require a leader", both).await;
     assert_pending(Duration::from_secs(1), "nothing was asked", not_requiring.keep_alive.message())
         .await;
 

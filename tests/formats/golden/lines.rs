@@ -28,10 +28,10 @@ pub fn compare(file: &str, written: &Lines) {
         let mut text = String::new();
         for (name, bytes) in written {
             let digits = bytes.iter().fold(String::new(), |mut digits, byte| {
-                write!(digits, "{byte:02x}").expect("text grows");
+                write!(digits, "{byte:02x}").expect("writing to a string");
                 digits
             });
-            writeln!(text, "{name} {digits}").expect("text grows");
+            writeln!(text, "{name} {digits}").expect("writing to a string");
         }
         std::fs::write(path(file), text).expect("written");
     }

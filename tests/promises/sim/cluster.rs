@@ -1,7 +1,7 @@
 //! A cluster with its clients, and one run of it.
 //!
 //! ```text
-//! start -> all well -> faults, one after the other -> healed: all must serve -> rest -> what all tell
+//! start -> all serve -> faults, one at a time -> heal: all must serve -> idle -> compare all members
 //! ```
 
 use std::cell::{Cell, RefCell};
@@ -260,7 +260,7 @@ async fn run_member(
     let may_end =
         starts.borrow()[number].disk_fails || (extra.is_some() && !record.extra_is_voter.get());
     if !disk_is_gone && !may_end {
-        record.violation(format!("m{number} gave up: {reason}"));
+        record.violation(format!("m{number} exited unexpectedly: {reason}"));
     }
     Ok(())
 }
@@ -394,7 +394,7 @@ impl Run {
         let until = sim.elapsed() + limit;
         while !done() {
             if sim.elapsed() > until {
-                return Err(format!("{what}: not within {limit:?}"));
+                return Err(format!("{what}: timed out after {limit:?}"));
             }
             self.step(sim)?;
         }

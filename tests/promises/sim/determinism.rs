@@ -4,7 +4,7 @@
 //! `select!`, openraft for election timeouts. Some also read its clock. This program defines the two libc functions
 //! that they all call, and the linker prefers these definitions. One process therefore runs one seed.
 
-#![allow(unsafe_code, reason = "they stand for two functions of libc and keep their contracts")]
+#![allow(unsafe_code, reason = "they replace two functions of libc and keep their contracts")]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

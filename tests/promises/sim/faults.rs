@@ -129,7 +129,7 @@ impl TimedFault {
             }
             15 => Fault::FullDisk(one, rng.random_range(FREE_BYTES)),
             16 | 17 => {
-                let operation = *OPERATIONS.choose(rng).expect("there are some");
+                let operation = *OPERATIONS.choose(rng).expect("not empty");
                 Fault::DiskError {
                     member: one,
                     operation,

@@ -115,7 +115,7 @@ async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -
     let is_disk_cut_off = disk.list(Path::new("/data")).is_err();
     let may_end = lost_disk && reason.contains("it has lost its data");
     if !is_disk_cut_off && !may_end {
-        record.violation(format!("m{number} gave up: {reason}"));
+        record.violation(format!("m{number} exited unexpectedly: {reason}"));
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ const PEER_PORT: u16 = 2380;
 /// The prefix of the reason if a member could not start.
 pub const NOT_STARTED: &str = "start: ";
 
-/// What the seed decides about all members.
+/// The seeded settings that all members share.
 #[derive(Debug, Clone)]
 pub struct ClusterSetup {
     pub members: usize,
@@ -33,7 +33,7 @@ pub struct ClusterSetup {
     pub sizes: Sizes,
 }
 
-/// What the seed decides about one start of one member.
+/// The seeded settings of one start of one member.
 #[derive(Debug, Clone)]
 pub struct StartConfig {
     pub number: usize,
@@ -107,7 +107,7 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
 
 async fn listen(port: u16) -> Incoming<TcpStream> {
     let any = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
-    let listener = TcpListener::bind(any).await.expect("a port of a host of its own");
+    let listener = TcpListener::bind(any).await.expect("the port is free on a simulated host");
     stream::unfold(listener, |listener| async move {
         let accepted = listener.accept().await;
         let accepted = accepted.map(|(stream, peer)| Tracked::from_peer(stream, Some(peer)));

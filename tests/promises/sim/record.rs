@@ -72,7 +72,7 @@ impl Record {
 
     pub fn note_at(&self, at: Duration, text: &str) {
         writeln!(self.trace.borrow_mut(), "{:>10.3} {text}", at.as_secs_f64() * 1e3)
-            .expect("a string takes all");
+            .expect("writing to a string");
     }
 
     /// Records that `member` need not respond to the calls that are open now.

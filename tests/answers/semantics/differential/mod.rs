@@ -3,7 +3,7 @@
 //! ```text
 //! generate    a seed becomes a sequence of operations     operation, show
 //! pair        does them on both clusters                  side: one cluster; watches: the streams
-//! answer      what of an answer must be the same         duplicates: what etcd is not asked
+//! answer      what must be equal in two responses        duplicates: what etcd is not asked
 //! shrink      makes a failing sequence short
 //! ```
 //!
@@ -82,7 +82,7 @@ async fn random_operations_get_the_answers_that_etcd_gives() {
 
 fn from_environment<T: FromStr>(variable: &str) -> Option<T> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number that fits")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a valid number")))
 }
 
 /// Rounds one after the other on the same clusters.
@@ -128,7 +128,7 @@ impl Run {
                             (no_answer(&interrupted), true)
                         }
                     };
-                    println!("a difference in the round of seed {seed}, to be made shorter");
+                    println!("a difference in the round of seed {seed}, shrinking it");
                     let long = format!("{SEED}={} {OPS}={}", self.seed, done + round.len());
                     let found = Failing { operations: round, shown, difference };
                     panic!("{}", report(found, pair, requires_response, seed, &long).await);
@@ -167,12 +167,8 @@ async fn report(
     let shortest = match again {
         Some(again) => {
             let shortest = shrinker.shrink(again).await;
-            writeln!(
-                text,
-                "Holdfast differs from etcd; found shorter in {} tries:",
-                shrinker.tries
-            )
-            .expect("a string takes all");
+            writeln!(text, "Holdfast differs from etcd; shrunk in {} tries:", shrinker.tries)
+                .expect("writing to a string");
             shortest
         }
         None => {
@@ -182,10 +178,10 @@ async fn report(
     };
     text.push('\n');
     for (nth, line) in (1..).zip(&shortest.shown) {
-        writeln!(text, "{nth:>4}  {line}").expect("a string takes all");
+        writeln!(text, "{nth:>4}  {line}").expect("writing to a string");
     }
     text.push_str(&described(&shortest.difference));
-    write!(text, "\nto see it again: {replay}\n").expect("a string takes all");
+    write!(text, "\nreplay: {replay}\n").expect("writing to a string");
     text
 }
 
@@ -199,15 +195,15 @@ fn described(difference: &Difference) -> String {
     let what: String = difference.what.chars().take(MAX_CHARACTERS).collect();
     let mut text = format!("\ndifferent: {what}\n");
     for line in &etcd[before.saturating_sub(CONTEXT_LINES)..before] {
-        writeln!(text, "             {line}").expect("a string takes all");
+        writeln!(text, "             {line}").expect("writing to a string");
     }
     for (name, lines) in [("etcd", &etcd), ("holdfast", &holdfast)] {
         let own = &lines[before..lines.len() - after];
         for line in own.iter().take(MAX_LINES) {
-            writeln!(text, "  {name:>9}: {line}").expect("a string takes all");
+            writeln!(text, "  {name:>9}: {line}").expect("writing to a string");
         }
         if own.len() > MAX_LINES {
-            writeln!(text, "  {name:>9}: ... {} lines", own.len()).expect("a string takes all");
+            writeln!(text, "  {name:>9}: ... {} lines", own.len()).expect("writing to a string");
         }
     }
     text

@@ -388,8 +388,7 @@ impl SideStream {
                 events.map(|event| WatchMessage::Event(comparable_event(event, &self.picked))),
             );
         } else if !is_progress(&answer) {
-            messages
-                .push(WatchMessage::Violation(format!("an answer that says nothing: {answer:?}")));
+            messages.push(WatchMessage::Violation(format!("an empty response: {answer:?}")));
         }
         answer
     }

@@ -58,7 +58,8 @@ impl Client {
 
     /// The status, and each line of the body.
     pub async fn execute(&mut self, step: &Step) -> Vec<String> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.expect("it listens");
+        let mut stream =
+            TcpStream::connect(("127.0.0.1", self.port)).await.expect("the member listens");
         let Step { method, path, body, .. } = step;
         let mut request =
             format!("{method} {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n");
@@ -71,7 +72,7 @@ impl Client {
         let mut answer = Answer::default();
         let read = async {
             loop {
-                let more = stream.read_buf(&mut received).await.expect("it answers");
+                let more = stream.read_buf(&mut received).await.expect("the member responds");
                 answer = parsed(&received);
                 let lines = answer.body.iter().filter(|byte| **byte == b'\n').count();
                 if more == 0 || answer.is_complete || step.lines.is_some_and(|most| lines >= most) {

@@ -35,7 +35,7 @@ async fn holdfast_answers_json_as_the_scripts_say() {
 #[tokio::test]
 async fn etcd_answers_json_as_the_scripts_say() {
     if Program::Etcd.path().is_none() {
-        assert!(!records("etcd"), "ETCD is to name the binary whose answers are recorded");
+        assert!(!records("etcd"), "ETCD must name the binary whose answers are recorded");
         println!("skipped: ETCD is not set");
         return;
     }

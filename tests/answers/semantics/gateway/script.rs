@@ -52,7 +52,7 @@ impl Step {
 /// All scripts, or those whose name contains the value of `HOLDFAST_SCRIPT`.
 pub fn all() -> Vec<Script> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/answers/gateway");
-    let files = fs::read_dir(folder).expect("the scripts are there");
+    let files = fs::read_dir(folder).expect("the scripts exist");
     let mut paths: Vec<PathBuf> = files.map(|file| file.expect("a name").path()).collect();
     paths.sort();
     let wanted = std::env::var("HOLDFAST_SCRIPT").unwrap_or_default();

@@ -48,7 +48,7 @@ async fn a_cluster_answers_as_the_scripts_say() {
 async fn etcd_answers_as_the_scripts_say() {
     let records = std::env::var("HOLDFAST_SCRIPTS").is_ok_and(|mode| mode == "record");
     if Program::Etcd.path().is_none() {
-        assert!(!records, "ETCD is to name the binary whose answers are recorded");
+        assert!(!records, "ETCD must name the binary whose answers are recorded");
         println!("skipped: ETCD is not set");
         return;
     }

@@ -223,7 +223,7 @@ fn step(verb: &str, words: &mut Words<'_>) -> Result<Step, String> {
             let service = if words.is_empty() { String::new() } else { words.owned()? };
             Step::Health { service }
         }
-        other => return Err(format!("{other:?} is no step")),
+        other => return Err(format!("{other:?} is not a step")),
     })
 }
 
@@ -353,7 +353,7 @@ fn operation(words: &mut Words<'_>, body: &[&str]) -> Result<RequestOp, String> 
         "delete" => Some(Request::RequestDeleteRange(delete(words)?)),
         "txn" => Some(Request::RequestTxn(txn(body, words.names)?)),
         "nothing" => None,
-        other => return Err(format!("{other:?} is no operation")),
+        other => return Err(format!("{other:?} is not an operation")),
     };
     Ok(RequestOp { request })
 }
@@ -374,7 +374,7 @@ fn compare(words: &mut Words<'_>) -> Result<Compare, String> {
         "!=" => CompareResult::NotEqual.into(),
         other => {
             let number = other.strip_prefix("op:").and_then(|number| number.parse().ok());
-            number.ok_or_else(|| format!("{other:?} is no operator"))?
+            number.ok_or_else(|| format!("{other:?} is not an operator"))?
         }
     };
     let target_union = if words.is_empty() {
@@ -399,7 +399,9 @@ fn compare(words: &mut Words<'_>) -> Result<Compare, String> {
 /// A name of the enum in lower case, or any number.
 fn enumeration(text: &str, known: impl Fn(&str) -> Option<i32>) -> Result<i32, String> {
     let named = known(&text.to_uppercase());
-    named.or_else(|| text.parse().ok()).ok_or_else(|| format!("{text:?} is none of its names"))
+    named
+        .or_else(|| text.parse().ok())
+        .ok_or_else(|| format!("{text:?} is not a value of the enum"))
 }
 
 fn assign<T>(place: &mut T, value: Result<T, String>) -> Result<(), String> {
@@ -470,7 +472,7 @@ impl<'a> Words<'a> {
 
     fn end(&mut self) -> Result<(), String> {
         match self.words.next() {
-            Some(word) => Err(format!("{word:?} is too much")),
+            Some(word) => Err(format!("unexpected word {word:?}")),
             None => Ok(()),
         }
     }

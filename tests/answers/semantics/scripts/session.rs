@@ -351,7 +351,7 @@ impl<T: Target> Session<'_, T> {
                 return Ok(lines);
             }
         }
-        Ok(vec![format!("{stream} tells no progress")])
+        Ok(vec![format!("{stream} reports no progress")])
     }
 
     async fn receive(&mut self, stream: &str, id: i64, events: usize) -> Lines {

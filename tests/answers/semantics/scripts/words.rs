@@ -69,13 +69,13 @@ impl Names {
                 _ => text.parse().ok(),
             },
         };
-        number.ok_or_else(|| format!("{text:?} is no number"))
+        number.ok_or_else(|| format!("{text:?} is not a number"))
     }
 
     pub fn parse_lease(&self, text: &str) -> Result<i64, String> {
         match self.leases.get(text) {
             Some(id) => Ok(*id),
-            None => self.parse_number(text).map_err(|_| format!("{text:?} is no lease")),
+            None => self.parse_number(text).map_err(|_| format!("{text:?} is not a lease")),
         }
     }
 }
@@ -126,7 +126,7 @@ pub fn parse_bytes(text: &str) -> Result<Bytes, String> {
         return Err(format!("{text:?} needs quotes"));
     }
     let times = match rest.strip_prefix('*') {
-        Some(times) => times.parse().map_err(|_| format!("{times:?} is no count"))?,
+        Some(times) => times.parse().map_err(|_| format!("{times:?} is not a count"))?,
         None if rest.is_empty() => 1,
         None => return Err(format!("{rest:?} behind {literal:?}")),
     };
@@ -147,7 +147,7 @@ fn unquote(text: &str) -> Result<(Vec<u8>, &str), String> {
                 Some((at, 'x')) => {
                     let digits = text.get(at + 1..at + 3).unwrap_or_default();
                     let byte = u8::from_str_radix(digits, 16);
-                    bytes.push(byte.map_err(|_| format!("{digits:?} is no byte"))?);
+                    bytes.push(byte.map_err(|_| format!("{digits:?} is not a byte"))?);
                     characters.next();
                     characters.next();
                 }

@@ -37,7 +37,7 @@ impl Run {
             let hold = Duration::from_millis(random.random_range(HOLD_MS));
             let (run, cluster, program) = (self.clone(), cluster.clone(), program.clone());
             let held = move || run.hold_by_command(&cluster, &program, client, &name, hold);
-            if !tokio::task::spawn_blocking(held).await.expect("a command is no reason to panic") {
+            if !tokio::task::spawn_blocking(held).await.expect("the task does not panic") {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
             }
         }

@@ -102,9 +102,10 @@ impl FromStr for Cell {
             text.split_once(':').ok_or("a cell is WORKLOAD:FAULT[@MEMBERS][+mixed]")?;
         let (fault, members) = match fault.split_once('@') {
             None => (fault, None),
-            Some((fault, members)) => {
-                (fault, Some(members.parse().map_err(|_| format!("{members}: how many?"))?))
-            }
+            Some((fault, members)) => (
+                fault,
+                Some(members.parse().map_err(|_| format!("{members} is not a number of members"))?),
+            ),
         };
         let workload = Workload::from_str(workload, false)?;
         Ok(Cell { workload, fault: Fault::from_str(fault, false)?, members, mixed })

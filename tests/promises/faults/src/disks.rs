@@ -51,7 +51,7 @@ impl Disk {
         let (image, mount_point) = (self.image.to_string_lossy(), self.mount.to_string_lossy());
         run("mount", &["-o", "loop,commit=300", &image, &mount_point])?;
         let device = run("findmnt", &["-n", "-o", "MAJ:MIN", "--mountpoint", &mount_point])?;
-        *self.device.lock().expect("nothing panics with it") = device.trim().to_owned();
+        *self.device.lock().expect("not poisoned") = device.trim().to_owned();
         if Path::new(THROTTLE).exists() {
             // A run that was killed may have left its limit on the same device.
             self.limit(0)?;
@@ -89,7 +89,7 @@ impl Disk {
 
     /// Limits the writes per second; 0 removes the limit.
     pub fn limit(&self, writes_per_second: u32) -> Result<(), String> {
-        let device = self.device.lock().expect("nothing panics with it").clone();
+        let device = self.device.lock().expect("not poisoned").clone();
         let text = format!("{device} {writes_per_second}");
         fs::write(THROTTLE, text).map_err(|e| format!("{THROTTLE}: {e}"))
     }
@@ -128,7 +128,7 @@ impl Disk {
         }
     }
 
-    /// Gives back what [`Disk::fill`] took.
+    /// Frees the space that [`Disk::fill`] allocated.
     pub fn free(&self) -> Result<(), String> {
         fs::remove_file(self.mount.join(BALLAST)).map_err(|e| e.to_string())
     }

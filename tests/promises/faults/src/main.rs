@@ -49,7 +49,7 @@ use resources::{RESOURCES, Sample};
 use soak::Soak;
 use verdict::{Judgement, VERDICT, Verdict};
 
-/// The exit code of what could not be run.
+/// The exit code if a run cannot be set up.
 const COULD_NOT_RUN: u8 = 4;
 
 #[derive(Parser)]
@@ -84,7 +84,7 @@ enum Command {
     Soak(Soak),
     /// Checks a record again.
     Check { dir: PathBuf },
-    /// Writes the page about a record again.
+    /// Regenerates the HTML report of a record.
     Report { dir: PathBuf },
 }
 

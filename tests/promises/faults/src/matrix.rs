@@ -83,7 +83,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
         for (at, code) in ended.into_iter().rev() {
             let (cell, again, _) = running.remove(at);
             if code == Some(i32::from(INVALID)) && !again {
-                println!("{cell}: no test, once more");
+                println!("{cell}: invalid run, repeating it");
                 waiting.push_back((cell, true));
             } else {
                 outcomes.push((cell, code, Judgement::read_from(&dir(cell, again))));
@@ -114,15 +114,15 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
         });
         let missed: Vec<String> = missed.map(|(cell, ..)| cell.to_string()).collect();
         match missed.is_empty() {
-            true => println!("all were found out, as expected"),
-            false => println!("NOT FOUND OUT: {}", missed.join(" ")),
+            true => println!("all expected violations were found"),
+            false => println!("EXPECTED VIOLATION NOT FOUND: {}", missed.join(" ")),
         }
         return Ok(u8::from(!missed.is_empty()));
     }
     let codes: Vec<Option<i32>> = outcomes.iter().map(|(_, code, _)| *code).collect();
     match worst(&codes) {
         0 if operations < matrix.least_operations => {
-            println!("INVALID: at least {} are asked for", matrix.least_operations);
+            println!("INVALID: at least {} are required", matrix.least_operations);
             Ok(INVALID)
         }
         worst => Ok(worst),
@@ -139,7 +139,8 @@ impl FromStr for Expected {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Expected, String> {
-        let (workload, rule) = text.split_once(':').ok_or("what is expected is WORKLOAD:RULE")?;
+        let (workload, rule) =
+            text.split_once(':').ok_or("--expect-violated takes WORKLOAD:RULE")?;
         Ok(Expected { workload: Workload::from_str(workload, false)?, rule: rule.to_owned() })
     }
 }
@@ -221,6 +222,6 @@ mod tests {
         assert!(!found(Workload::Lock, "Fencing: NoGhost"));
         assert!(found(Workload::Register, "stale: a read"));
         assert!(!found(Workload::Register, "NoGhost: h/q/3/7 stayed"));
-        assert!(!found(Workload::Election, "NoGhost: nobody said what to expect"));
+        assert!(!found(Workload::Election, "NoGhost: not expected of this workload"));
     }
 }

@@ -107,7 +107,7 @@ impl Net {
     /// Delays packets on these links from now on, and duplicates and reorders some.
     pub fn delay(&self, links: &[Link], seed: u64) -> Result<(), String> {
         let relay = Relay::start("bridge", seed)?;
-        *self.relay.lock().expect("nothing panics with it") = Some(relay);
+        *self.relay.lock().expect("not poisoned") = Some(relay);
         let mut rules = "add table netdev faults\n".to_owned();
         for (from, to) in links {
             let (chain, to) = (port(*from), address(*to));
@@ -123,7 +123,7 @@ impl Net {
 
     /// Frame statistics since the delay began.
     pub fn delay_counts(&self) -> packet_delay::Counts {
-        let relay = self.relay.lock().expect("nothing panics with it");
+        let relay = self.relay.lock().expect("not poisoned");
         relay.as_ref().map(Relay::counts).unwrap_or_default()
     }
 
@@ -169,7 +169,7 @@ impl Net {
 
     /// Removes all faults, and delivers delayed packets at once.
     pub fn heal(&self) -> Result<(), String> {
-        if let Some(relay) = self.relay.lock().expect("nothing panics with it").take() {
+        if let Some(relay) = self.relay.lock().expect("not poisoned").take() {
             run("nft", &["delete", "table", "netdev", "faults"])?;
             drop(relay);
         }

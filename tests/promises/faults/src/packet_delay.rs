@@ -37,7 +37,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(50);
 const DUPLICATE_RATE: f64 = 0.01;
 const REORDER_RATE: f64 = 0.04;
 
-/// Frames that are held at most; further ones are lost, as in any switch.
+/// The limit of queued frames; further ones are dropped, as in any switch.
 const MAX_QUEUED_FRAMES: usize = 20_000;
 /// Larger than any frame: the kernel splits large segments for a device without offloads.
 const FRAME_BYTES: usize = 4096;
@@ -52,7 +52,7 @@ const TAP: u16 = 0x0002 | 0x1000;
 pub struct Counts {
     pub delayed: u64,
     pub duplicated: u64,
-    /// Due before one that came earlier on the same link.
+    /// Frames that overtake an earlier one on the same link.
     pub reordered: u64,
     pub lost: u64,
 }
@@ -62,7 +62,7 @@ impl fmt::Display for Counts {
         let Counts { delayed, duplicated, reordered, lost } = self;
         write!(
             f,
-            "{delayed} frames late, {duplicated} of them twice, {reordered} overtook, {lost} lost"
+            "{delayed} frames delayed, {duplicated} duplicated, {reordered} reordered, {lost} lost"
         )
     }
 }
@@ -99,7 +99,7 @@ impl Relay {
     }
 
     pub fn counts(&self) -> Counts {
-        *self.counts.lock().expect("counting does not panic")
+        *self.counts.lock().expect("not poisoned")
     }
 }
 
@@ -155,7 +155,7 @@ fn relay(mut tap: File, mut links: Links, stop: &AtomicBool, counts: &Mutex<Coun
             // What the bridge does not take is lost.
             let _ = tap.write(&frame);
         }
-        *counts.lock().expect("counting does not panic") = links.counts;
+        *counts.lock().expect("not poisoned") = links.counts;
     }
     while let Some(Reverse(held)) = links.held.pop() {
         let _ = tap.write(&held.frame);

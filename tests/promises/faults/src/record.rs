@@ -199,7 +199,7 @@ impl EventLog {
 
     pub fn record(&self, kind: EventKind) {
         let event = Event { at: Instant::now(), kind };
-        let mut line = serde_json::to_string(&event).expect("it is plain data");
+        let mut line = serde_json::to_string(&event).expect("serializable");
         line.push('\n');
         let mut file = self.file.lock().expect("not poisoned");
         file.write_all(line.as_bytes()).expect("the record can be written");

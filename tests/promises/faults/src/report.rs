@@ -289,9 +289,9 @@ impl Page {
     }
 
     fn events(&mut self, events: &[Event]) {
-        self.put("<h2>What was done</h2><table>");
+        self.put("<h2>Events</h2><table>");
         for event in events.iter().filter(|d| !matches!(d.kind, EventKind::LeaderChanged { .. })) {
-            let what = serde_json::to_string(&event.kind).expect("it is plain data");
+            let what = serde_json::to_string(&event.kind).expect("serializable");
             let at = seconds(event.at);
             let _ = write!(self.html, "<tr><td>{at:.2} s</td><td>{}</td></tr>", escaped(&what));
         }

@@ -83,7 +83,7 @@ impl Sampler {
                     let Some(sample) = sample(member, &processes, &programs, data) else {
                         continue;
                     };
-                    let line = serde_json::to_string(&sample).expect("it is plain data");
+                    let line = serde_json::to_string(&sample).expect("serializable");
                     file.write_all(format!("{line}\n").as_bytes()).expect("it can be written");
                 }
             }
@@ -121,7 +121,7 @@ fn sample(
         at: Instant::now(),
         member,
         memory_bytes: kib << 10,
-        descriptors: u64::try_from(descriptors).expect("few"),
+        descriptors: u64::try_from(descriptors).expect("the number fits"),
         disk_bytes: allocated(data).ok()?,
     })
 }

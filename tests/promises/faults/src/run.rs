@@ -134,7 +134,7 @@ async fn run_workload(
     if let Some(witnesses) = witnesses {
         match last_revision(&addresses).await {
             Some(last) => lines.extend(witnesses.finish(last).await),
-            None => lines.push(Line::Failed { what: "no write in the end".to_owned() }),
+            None => lines.push(Line::Failed { what: "the final write failed".to_owned() }),
         }
     }
     polling.abort();

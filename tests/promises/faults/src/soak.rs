@@ -106,7 +106,7 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
         longest = longest.max(began.elapsed());
         let code = ended.code();
         if code == Some(i32::from(INVALID)) && !again {
-            println!("{cell}: no test, once more later");
+            println!("{cell}: invalid run, will be repeated");
             waiting.push_back((cell, true));
         }
         if code == Some(0) {

@@ -116,7 +116,7 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
         EventKind::Setup(setup) => Some(setup.clone()),
         _ => None,
     });
-    let setup = setup.ok_or("the record says nothing of what was run")?;
+    let setup = setup.ok_or("the record has no setup line")?;
     let mut judge = Judge {
         setup,
         lines,
@@ -211,7 +211,7 @@ impl Judge<'_> {
         let least = self.setup.least_rate;
         if rate < least {
             self.invalid.push(format!(
-                "{rate:.0} operations a second before the first fault, at least {least:.0} are asked for"
+                "{rate:.0} operations a second before the first fault, at least {least:.0} are required"
             ));
         }
         (rate, acknowledged)
@@ -224,7 +224,7 @@ impl Judge<'_> {
             match &event.kind {
                 EventKind::InjectionFailed { reason } => missed.push(reason.clone()),
                 EventKind::Unconfirmed { reason } => {
-                    missed.push(format!("a fault did not take hold: {reason}"));
+                    missed.push(format!("a fault did not take effect: {reason}"));
                 }
                 EventKind::Availability { serving, required, limit_ms } if serving < required => {
                     self.violations.push(format!(
@@ -267,14 +267,14 @@ impl Judge<'_> {
             (_, false) => 1,
         };
         if count < least {
-            self.invalid.push(format!("{count} faults took hold, at least {least} are asked for"));
+            self.invalid.push(format!("{count} faults took effect, at least {least} are required"));
         }
         if !self.events.iter().any(|d| matches!(d.kind, EventKind::Hashes { .. })) {
             self.invalid.push("the members' hashes were never compared".to_owned());
         }
         self.losses();
         if !self.events.iter().any(|d| matches!(d.kind, EventKind::Finished)) {
-            self.invalid.push("the run did not come to its end".to_owned());
+            self.invalid.push("the run did not finish".to_owned());
         }
         count
     }
@@ -403,7 +403,7 @@ impl Judge<'_> {
             }
         }
         if !ended {
-            self.invalid.push("the watches did not come to an end".to_owned());
+            self.invalid.push("the watches did not finish".to_owned());
             return;
         }
         match witnessed.check() {
@@ -475,8 +475,9 @@ impl Judge<'_> {
             ));
         }
         let overlap = millis(summary.locks.overlap);
-        self.facts
-            .push(format!("longest time in which two believed to hold the same: {overlap} ms"));
+        self.facts.push(format!(
+            "longest time in which two clients assumed they held the same lock: {overlap} ms"
+        ));
     }
 }
 

@@ -41,7 +41,7 @@ fn good() -> (Vec<Line>, Vec<Event>) {
     };
     let mut lines = Vec::new();
     for n in 0..500 {
-        let (began, revision) = (n * 10, i64::try_from(n).expect("few") + 2);
+        let (began, revision) = (n * 10, i64::try_from(n).expect("the number fits") + 2);
         let value = format!("v{n}");
         let request = Request::Put { key: KEY.to_owned(), value: value.clone(), lease: 0 };
         let response = Response::Done { revision };
@@ -135,11 +135,11 @@ fn an_outage_or_a_hash_mismatch_is_a_violation() {
 fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
     let (lines, good) = good();
     let without = |at: usize| [&good[..at], &good[at + 1..]].concat();
-    // No fault took hold; the hashes were never compared; it did not come to its end.
+    // No fault took effect; the hashes were never compared; it did not finish.
     assert_eq!(verdict(&lines, &without(5)), Verdict::Invalid);
     assert_eq!(verdict(&lines, &without(8)), Verdict::Invalid);
     assert_eq!(verdict(&lines, &without(9)), Verdict::Invalid);
-    // A fault that did not take hold beside one that did.
+    // A fault that did not take effect beside one that did.
     let weak = event(9000, EventKind::Unconfirmed { reason: String::new() });
     assert_eq!(verdict(&lines, &[&good[..9], &[weak], &good[9..]].concat()), Verdict::Invalid);
     // A quarter of the load.

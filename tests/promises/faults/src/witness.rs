@@ -91,11 +91,11 @@ impl Witnesses {
         }
         let mut witnessed = Vec::new();
         for (member, witness) in self.witnesses.iter().enumerate() {
-            for what in witness.errors.lock().expect("no panic").drain(..) {
+            for what in witness.errors.lock().expect("not poisoned").drain(..) {
                 lines
                     .push(Line::Failed { what: format!("the witness of member {member}: {what}") });
             }
-            witnessed.push(std::mem::take(&mut *witness.revisions.lock().expect("no panic")));
+            witnessed.push(std::mem::take(&mut *witness.revisions.lock().expect("not poisoned")));
         }
         lines.extend(merge(witnessed, last));
         lines
@@ -153,18 +153,18 @@ impl MemberWitness {
             if answer.canceled {
                 let revision = answer.compact_revision;
                 let what = format!("cancelled at {from}, compacted {revision}: {answer:?}");
-                self.errors.lock().expect("no panic").push(what);
+                self.errors.lock().expect("not poisoned").push(what);
                 self.last.fetch_max(revision - 1, Ordering::SeqCst);
                 return Err(tonic::Status::cancelled("the watch"));
             }
             let seen = timestamp::micros(Instant::now());
-            let mut revisions = self.revisions.lock().expect("no panic");
+            let mut revisions = self.revisions.lock().expect("not poisoned");
             for own in answer.events.chunk_by(|a, b| a.revision() == b.revision()) {
                 let revision = own[0].revision();
                 let changes = history::events(own).into_iter().map(|event| event.change).collect();
                 if revision <= self.last.load(Ordering::SeqCst) {
                     let what = format!("{revision} after {:?}: {own:?}", self.last);
-                    self.errors.lock().expect("no panic").push(what);
+                    self.errors.lock().expect("not poisoned").push(what);
                     continue;
                 }
                 revisions.insert(revision, (changes, seen));

@@ -342,7 +342,7 @@ impl Checker<'_> {
                 return broken(Guarantee::Unique, format!("twice in one answer: {event:?}"));
             }
             let Some(witnessed) = expected.iter().find(|e| e.change.key == *key) else {
-                return broken(Guarantee::Reliable, format!("this did not happen: {event:?}"));
+                return broken(Guarantee::Reliable, format!("not in the history: {event:?}"));
             };
             self.same(event, witnessed, compacted)?;
         }
@@ -367,7 +367,7 @@ impl Checker<'_> {
     fn missing(&self, to: i64, later: &[Step]) -> Result<(), WatchViolation> {
         let next = self.started();
         let Some(event) = self.witness.first(next, to, self.spec) else { return Ok(()) };
-        let details = format!("at {next}, before {}, this did not come: {event:?}", to + 1);
+        let details = format!("at {next}, before {}, missing event: {event:?}", to + 1);
         if arrives(event, later) {
             broken(Guarantee::Ordered, details)
         } else if self.resumed {

@@ -399,7 +399,7 @@ fn a_stale_response_is_found() {
     let mut scenario = in_turn();
     scenario.call(9, 12, Request::Revoke { lease: 9 }, Response::Done { revision: 12 });
     scenario.granted(13, B, 3, 11);
-    let call = scenario.calls.last_mut().expect("there is one");
+    let call = scenario.calls.last_mut().expect("not empty");
     call.ended = call.began + MS;
     scenario.finds(Rule::RealTime);
 }

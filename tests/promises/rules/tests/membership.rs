@@ -95,7 +95,7 @@ fn passes_with_started_learners(calls: &[Call]) -> bool {
 fn with(began: u64, request: Request, response: Response) -> Vec<Call> {
     let mut calls = good();
     let at = calls.iter().position(|c| c.began == Duration::from_secs(began));
-    calls[at.expect("there is one")] = call(began, request, response);
+    calls[at.expect("not empty")] = call(began, request, response);
     calls
 }
 

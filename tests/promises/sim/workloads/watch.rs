@@ -22,7 +22,7 @@ const RANGES: [(&str, &str); 4] =
 
 /// Runs until the final revision is set.
 pub async fn watchers(mut client: Client) {
-    let (key, end) = *RANGES.choose(&mut client.rng).expect("there are some");
+    let (key, end) = *RANGES.choose(&mut client.rng).expect("not empty");
     let (puts, deletes) =
         [(true, true), (true, false), (false, true)][client.rng.random_range(0..3)];
     let spec = WatchSpec {

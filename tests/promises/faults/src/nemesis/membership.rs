@@ -25,7 +25,7 @@ impl Nemesis<'_> {
         let target = self.leader_or_follower(leader);
         let via = self.random_follower(target);
         let url = self.members.peer_url(target);
-        let old = self.id_of(via, target).await.ok_or("it is no member")?;
+        let old = self.id_of(via, target).await.ok_or("the target is not in the member list")?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let mut client = self.members.client(via).await;
@@ -57,7 +57,7 @@ impl Nemesis<'_> {
                 break;
             }
             if Instant::now() > deadline + CHANGE_TIMEOUT {
-                return Err(format!("no member in the place of {target}: {response:?}"));
+                return Err(format!("cannot add a replacement for {target}: {response:?}"));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -89,7 +89,7 @@ impl Nemesis<'_> {
                 let ended = self.members.exit_status(target).is_some();
                 let listed = self.listed(via).await.unwrap_or_default();
                 let joined = listed.iter().any(|m| m.urls.contains(&url) && m.started);
-                // Whether it serves is looked at later.
+                // The caller checks that it serves.
                 if joined || Instant::now() > until {
                     return Ok(());
                 }
@@ -104,7 +104,7 @@ impl Nemesis<'_> {
                 return Ok(());
             }
         }
-        Err(format!("the members changed whenever one joined in the place of {target}"))
+        Err(format!("the membership changed during every attempt to replace {target}"))
     }
 
     /// Formats `listed` for `--initial-cluster`, with placeholder names for members that have not
@@ -125,7 +125,7 @@ impl Nemesis<'_> {
 
     pub(super) async fn confirm_replaced(&self, target: usize, old: u64) -> Result<String, String> {
         let url = self.members.peer_url(target);
-        let members = self.listed(target).await.ok_or("the new member does not tell")?;
+        let members = self.listed(target).await.ok_or("the new member returns no member list")?;
         match members.iter().find(|m| m.urls.contains(&url)) {
             Some(new) if new.id != old && !new.learner => {
                 Ok(format!("member {target} was {old:x} and is {:x}", new.id))

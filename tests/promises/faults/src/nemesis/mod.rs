@@ -2,7 +2,7 @@
 //! must serve again.
 //!
 //! ```text
-//! began -> took hold -> meanwhile -> healed -> serving -> quiet -> began ...
+//! inject -> check availability -> confirm -> heal -> all serve -> pause -> inject ...
 //! ```
 //!
 //! Every step is recorded as it happens. A fault that cannot be confirmed makes the run invalid.
@@ -106,16 +106,16 @@ enum Undo {
     Restart(Vec<usize>),
     Resume(Vec<usize>),
     Connect,
-    /// Packets between these two, and maybe others, come on time.
+    /// Stops delaying packets. The link between these two members is among the delayed ones.
     RemoveDelay(usize, usize),
-    /// The disk of this member is fast again.
+    /// Removes the write limit of this member's disk.
     Unthrottle(usize),
-    /// There is space again, for this member.
+    /// Frees the space on this member's disk.
     FreeSpace(usize),
     SetClock(usize),
-    /// These have power again.
+    /// Restores the power of these members.
     Power(Vec<usize>),
-    /// This member has a disk that works.
+    /// Remounts this member's failed disk.
     Repair(usize),
     /// Nothing to undo: this member, which had this id, was replaced.
     Replaced(usize, u64),
@@ -245,7 +245,7 @@ impl<'a> Nemesis<'a> {
     async fn inject(&mut self, fault: Fault, leader: usize) -> Result<Injected, String> {
         match fault {
             Fault::None | Fault::All => {
-                unreachable!("nothing is done under none, one of all at once")
+                unreachable!("`none` and `all` are not single faults")
             }
             Fault::Kill => Ok(self.kill(leader)),
             Fault::Pause => self.pause(leader),
@@ -321,11 +321,11 @@ impl<'a> Nemesis<'a> {
             Undo::Resume(members) => self.resume(&members)?,
             Undo::Connect => {
                 self.net.heal()?;
-                "everyone is connected".to_owned()
+                "all links restored".to_owned()
             }
             Undo::RemoveDelay(..) => {
                 self.net.heal()?;
-                "packets come on time".to_owned()
+                "packet delay removed".to_owned()
             }
             Undo::Unthrottle(member) => {
                 self.disks[member].limit(0)?;
@@ -336,14 +336,14 @@ impl<'a> Nemesis<'a> {
             Undo::Power(members) => {
                 let lost = self.restore_power(&members)?;
                 self.log.record(EventKind::PowerLost { members: members.len(), lost });
-                format!("power for {members:?}")
+                format!("restored power for {members:?}")
             }
             Undo::Repair(member) => {
                 self.members.kill(member);
                 self.restore_power(&[member])?;
-                format!("a disk that works for {member}")
+                format!("repaired the disk of {member}")
             }
-            Undo::Replaced(member, _) => format!("{member} is another member"),
+            Undo::Replaced(member, _) => format!("{member} was replaced"),
             Undo::Restore(member, _, saved) => self.restore(member, &saved)?,
             Undo::Snapshot(member, before) => {
                 self.members.start(member)?;

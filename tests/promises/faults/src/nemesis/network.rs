@@ -16,7 +16,7 @@ impl Nemesis<'_> {
         let (targets, links, description): (Vec<usize>, Vec<Link>, String) = match fault {
             Fault::PartitionLeader => {
                 let links = between(&[leader], &self.others(&[leader]));
-                (vec![leader], links, format!("leader {leader} is alone"))
+                (vec![leader], links, format!("leader {leader} is isolated"))
             }
             Fault::PartitionMinority => {
                 let mut targets = vec![self.random_follower(leader)];
@@ -25,14 +25,14 @@ impl Nemesis<'_> {
                     targets.push(self.others(&beside)[0]);
                 }
                 let links = between(&targets, &self.others(&targets));
-                let description = format!("{targets:?} are apart from leader {leader}");
+                let description = format!("{targets:?} are partitioned from leader {leader}");
                 (targets, links, description)
             }
             Fault::PartitionOneWay => {
                 let inbound = self.random.random_bool(0.5);
                 let to = |other: usize| if inbound { (other, leader) } else { (leader, other) };
                 let links = self.others(&[leader]).into_iter().map(to).collect();
-                let what = if inbound { "hears nobody" } else { "is heard by nobody" };
+                let what = if inbound { "receives no packets" } else { "cannot send packets" };
                 (vec![leader], links, format!("leader {leader} {what}"))
             }
             Fault::PartitionRing => {
@@ -54,7 +54,7 @@ impl Nemesis<'_> {
                     undo,
                 });
             }
-            other => unreachable!("{other:?} is no fault of the network"),
+            other => unreachable!("{other:?} is not a network fault"),
         };
         self.net.cut(&links)?;
         // In a ring the leader has a majority, but not every member reaches the leader.
@@ -69,7 +69,7 @@ impl Nemesis<'_> {
     pub(super) fn slow_net(&mut self, leader: usize) -> Result<Injected, String> {
         let all_members = self.others(&[]);
         let (targets, whose) = match self.random.random_range(0..3) {
-            0 => (all_members.clone(), "everybody's".to_owned()),
+            0 => (all_members.clone(), "all members'".to_owned()),
             1 => {
                 let target = self.random_follower(leader);
                 (vec![target], format!("follower {target}'s"))
@@ -81,7 +81,7 @@ impl Nemesis<'_> {
         links.sort_unstable();
         links.dedup();
         self.net.delay(&links, self.random.random())?;
-        let description = format!("{whose} packets come late, leader {leader}");
+        let description = format!("{whose} packets are delayed, leader {leader}");
         let (from, to) = links[0];
         let required = all_members.len();
         Ok(Injected {

@@ -161,7 +161,7 @@ impl Nemesis<'_> {
         let refused = self.members.exit_status(member).is_some();
         self.log.record(EventKind::Damaged { files: files.to_vec(), refused });
         if !refused {
-            return "it runs".to_owned();
+            return "the process runs".to_owned();
         }
         let printed = self.members.log(member);
         let last = printed.lines().rev().find(|l| !l.trim().is_empty());
@@ -180,8 +180,8 @@ impl Nemesis<'_> {
         }
         run("rm", &["-rf", &from])?;
         Ok(match refused {
-            true => format!("member {member} has its files back"),
-            false => format!("member {member} went on with what it had"),
+            true => format!("member {member} was restored from the copy"),
+            false => format!("member {member} kept running on the damaged files"),
         })
     }
 

@@ -55,7 +55,7 @@ impl Run {
         let mut turn = 0;
         while !self.stop.load(Ordering::Relaxed) {
             turn += 1;
-            let lease = i64::try_from(client * 1_000_000 + turn).expect("few") + 1;
+            let lease = i64::try_from(client * 1_000_000 + turn).expect("the number fits") + 1;
             let member = random.random_range(0..self.endpoints.len());
             let mut session = Session { run: &self, member, lease, random: &mut random };
             session.work().await;
