@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use holdfast_client_tests::shell::run;
 use rand::Rng;
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::members::Members;
 
 const LIBRARIES: [&str; 2] = [
@@ -58,7 +58,7 @@ fn offset_file(members: &Members, member: usize) -> PathBuf {
 }
 
 impl Nemesis<'_> {
-    pub(super) fn jump(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn jump(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         let pid = self.members.pid(target).ok_or("the member does not run")?;
         let maps =
@@ -71,14 +71,7 @@ impl Nemesis<'_> {
             .map_err(|e| e.to_string())?;
         let description = format!("the wall clock of {target} jumps by {jump} s, leader {leader}");
         let healthy = self.others(&[]);
-        let required = healthy.len();
-        Ok(Injected {
-            targets: vec![target],
-            description,
-            healthy,
-            required,
-            undo: Undo::SetClock(target),
-        })
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::SetClock(target)))
     }
 
     /// Confirms the jump by running `date` with the member's clock settings.

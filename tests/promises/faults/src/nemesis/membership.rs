@@ -8,7 +8,7 @@ use holdfast_rules::Member;
 use rand::Rng;
 use tokio::time::Instant;
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::members::name;
 use crate::workloads::member::members_of;
 
@@ -21,7 +21,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Nemesis<'_> {
-    pub(super) async fn replace(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) async fn replace(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         let via = self.random_follower(target);
         let url = self.members.peer_url(target);
@@ -63,9 +63,8 @@ impl Nemesis<'_> {
         }
         self.join(target, via).await?;
         let healthy = self.others(&[target]);
-        let required = healthy.len();
         let undo = Undo::Replaced(target, old);
-        Ok(Injected { targets: vec![target], description, healthy, required, undo })
+        Ok(ActiveFault::new(vec![target], description, healthy, undo))
     }
 
     /// Starts the member that replaces `target`. Its flags must list all members, including those

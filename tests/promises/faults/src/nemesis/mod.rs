@@ -92,7 +92,7 @@ pub struct Nemesis<'a> {
 }
 
 /// An active fault.
-struct Injected {
+struct ActiveFault {
     targets: Vec<usize>,
     description: String,
     /// At least `required` of these members must serve during the fault.
@@ -100,6 +100,18 @@ struct Injected {
     required: usize,
     /// How to heal the fault.
     undo: Undo,
+}
+
+impl ActiveFault {
+    /// A fault during which all of `healthy` must serve.
+    fn new(
+        targets: Vec<usize>,
+        description: String,
+        healthy: Vec<usize>,
+        undo: Undo,
+    ) -> ActiveFault {
+        ActiveFault { targets, description, required: healthy.len(), healthy, undo }
+    }
 }
 
 enum Undo {
@@ -160,7 +172,7 @@ impl<'a> Nemesis<'a> {
                 return self.recover().await;
             }
         };
-        let Injected { targets, description, healthy, required, undo } = injected;
+        let ActiveFault { targets, description, healthy, required, undo } = injected;
         self.log.record(EventKind::Injected { targets: targets.clone(), description });
         let hold = Duration::from_millis(self.random.random_range(HOLD_MS));
         let hold = tokio::time::sleep(hold);
@@ -242,7 +254,7 @@ impl<'a> Nemesis<'a> {
         self.left.pop().expect("just filled")
     }
 
-    async fn inject(&mut self, fault: Fault, leader: usize) -> Result<Injected, String> {
+    async fn inject(&mut self, fault: Fault, leader: usize) -> Result<ActiveFault, String> {
         match fault {
             Fault::None | Fault::All => {
                 unreachable!("`none` and `all` are not single faults")

@@ -2,7 +2,7 @@
 
 use rand::Rng;
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::cell::Fault;
 use crate::net::{Link, between, ring};
 use crate::packet_delay::MIN_DELAY;
@@ -10,7 +10,11 @@ use crate::packet_delay::MIN_DELAY;
 const LOST_PERCENT: u32 = 20;
 
 impl Nemesis<'_> {
-    pub(super) fn disconnect(&mut self, fault: Fault, leader: usize) -> Result<Injected, String> {
+    pub(super) fn disconnect(
+        &mut self,
+        fault: Fault,
+        leader: usize,
+    ) -> Result<ActiveFault, String> {
         let size = self.members.size();
         let all_members: Vec<usize> = (0..size).collect();
         let (targets, links, description): (Vec<usize>, Vec<Link>, String) = match fault {
@@ -46,13 +50,7 @@ impl Nemesis<'_> {
                 self.net.lose(LOST_PERCENT)?;
                 let description = format!("{LOST_PERCENT} % of all packets are lost");
                 let undo = Undo::Connect;
-                return Ok(Injected {
-                    targets: all_members,
-                    description,
-                    healthy: vec![],
-                    required: 0,
-                    undo,
-                });
+                return Ok(ActiveFault::new(all_members, description, Vec::new(), undo));
             }
             other => unreachable!("{other:?} is not a network fault"),
         };
@@ -62,11 +60,11 @@ impl Nemesis<'_> {
             Fault::PartitionRing => (all_members, size / 2 + 1),
             _ => (self.others(&targets), size - targets.len()),
         };
-        Ok(Injected { targets, description, healthy, required, undo: Undo::Connect })
+        Ok(ActiveFault { targets, description, healthy, required, undo: Undo::Connect })
     }
 
     /// Everything stays connected, so all must serve all the time.
-    pub(super) fn slow_net(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn slow_net(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let all_members = self.others(&[]);
         let (targets, whose) = match self.random.random_range(0..3) {
             0 => (all_members.clone(), "all members'".to_owned()),
@@ -83,14 +81,7 @@ impl Nemesis<'_> {
         self.net.delay(&links, self.random.random())?;
         let description = format!("{whose} packets are delayed, leader {leader}");
         let (from, to) = links[0];
-        let required = all_members.len();
-        Ok(Injected {
-            targets,
-            description,
-            healthy: all_members,
-            required,
-            undo: Undo::RemoveDelay(from, to),
-        })
+        Ok(ActiveFault::new(targets, description, all_members, Undo::RemoveDelay(from, to)))
     }
 
     pub(super) fn confirm_delayed(&self, from: usize, to: usize) -> Result<String, String> {

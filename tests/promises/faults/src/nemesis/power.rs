@@ -1,12 +1,12 @@
 //! Faults of power and of whole disks: a power cut of some or all members, and a disk on which every
 //! operation fails while its member runs.
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::cell::Fault;
 
 impl Nemesis<'_> {
     /// Cuts the power of the disks before it kills the processes.
-    pub(super) fn cut_power(&mut self, fault: Fault, leader: usize) -> Result<Injected, String> {
+    pub(super) fn cut_power(&mut self, fault: Fault, leader: usize) -> Result<ActiveFault, String> {
         let targets = match fault {
             Fault::PowerCutAll => self.others(&[]),
             _ => vec![self.leader_or_follower(leader)],
@@ -18,9 +18,8 @@ impl Nemesis<'_> {
             self.members.kill(*member);
         }
         let healthy = self.others(&targets);
-        let required = healthy.len();
         let description = format!("no power for {targets:?}, leader {leader}");
-        Ok(Injected { undo: Undo::Power(targets.clone()), targets, description, healthy, required })
+        Ok(ActiveFault::new(targets.clone(), description, healthy, Undo::Power(targets)))
     }
 
     /// Restarts `members`. Returns how many of them lost an unsynced write.
@@ -34,19 +33,12 @@ impl Nemesis<'_> {
     }
 
     /// Every operation of a disk fails from now on. Its member must end by itself.
-    pub(super) fn break_disk(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn break_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         self.disks[target].cut_power()?;
         let healthy = self.others(&[target]);
-        let required = healthy.len();
         let description = format!("the disk of {target} fails, leader {leader}");
-        Ok(Injected {
-            targets: vec![target],
-            description,
-            healthy,
-            required,
-            undo: Undo::Repair(target),
-        })
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::Repair(target)))
     }
 
     pub(super) fn confirm_broken(&mut self, member: usize) -> Result<String, String> {

@@ -3,11 +3,11 @@
 use rand::Rng;
 use rustix::process::Signal;
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 
 impl Nemesis<'_> {
     /// Kills the leader, a follower, or all members at once.
-    pub(super) fn kill(&mut self, leader: usize) -> Injected {
+    pub(super) fn kill(&mut self, leader: usize) -> ActiveFault {
         let all = self.rounds > 0 && self.random.random_range(0..4) == 0;
         let targets: Vec<usize> = match all {
             true => (0..self.members.size()).collect(),
@@ -17,9 +17,8 @@ impl Nemesis<'_> {
             self.members.kill(*member);
         }
         let healthy = self.others(&targets);
-        let required = healthy.len();
         let description = format!("SIGKILL to {targets:?}, leader {leader}");
-        Injected { undo: Undo::Restart(targets.clone()), targets, description, healthy, required }
+        ActiveFault::new(targets.clone(), description, healthy, Undo::Restart(targets))
     }
 
     pub(super) fn confirm_killed(&mut self, targets: &[usize]) -> Result<String, String> {
@@ -30,7 +29,7 @@ impl Nemesis<'_> {
     }
 
     /// Stops the leader, a follower, or a majority with SIGSTOP.
-    pub(super) fn pause(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn pause(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let many = self.rounds > 0 && self.random.random_range(0..4) == 0;
         let mut targets = vec![self.leader_or_follower(leader)];
         if many {
@@ -41,15 +40,8 @@ impl Nemesis<'_> {
             self.members.signal(*member, Signal::STOP)?;
         }
         let healthy = if many { Vec::new() } else { self.others(&targets) };
-        let required = healthy.len();
         let description = format!("SIGSTOP to {targets:?}, leader {leader}");
-        Ok(Injected {
-            undo: Undo::Resume(targets.clone()),
-            targets,
-            description,
-            healthy,
-            required,
-        })
+        Ok(ActiveFault::new(targets.clone(), description, healthy, Undo::Resume(targets)))
     }
 
     pub(super) fn confirm_paused(&self, targets: &[usize]) -> Result<String, String> {

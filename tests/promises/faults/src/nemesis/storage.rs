@@ -12,7 +12,7 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use rustix::process::Signal;
 
-use super::{Injected, Nemesis, RECOVERY_TIMEOUT, Undo};
+use super::{ActiveFault, Nemesis, RECOVERY_TIMEOUT, Undo};
 use crate::record::EventKind;
 
 /// The write limit of a slow disk.
@@ -30,7 +30,7 @@ const FILLERS: usize = 4;
 const PURGE_DELAY: Duration = Duration::from_millis(2500);
 
 impl Nemesis<'_> {
-    pub(super) fn slow_disk(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn slow_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
         if !crate::disks::can_throttle() {
             return Err("there is no blkio controller of cgroup v1".to_owned());
         }
@@ -40,14 +40,7 @@ impl Nemesis<'_> {
             format!("{WRITES_PER_SECOND} writes a second for {target}, leader {leader}");
         // With a slow leader everything may be slow.
         let healthy = if target == leader { vec![] } else { self.others(&[target]) };
-        let required = healthy.len();
-        Ok(Injected {
-            targets: vec![target],
-            description,
-            healthy,
-            required,
-            undo: Undo::Unthrottle(target),
-        })
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::Unthrottle(target)))
     }
 
     pub(super) fn confirm_slow(&self, member: usize) -> Result<String, String> {
@@ -56,20 +49,13 @@ impl Nemesis<'_> {
         if took >= SLOW_SYNC { Ok(text) } else { Err(text) }
     }
 
-    pub(super) fn fill_disk(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn fill_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         let seen = self.disks[target].fill()?;
         let description = format!("no space for {target}, leader {leader}; {seen}");
         // The member may continue while its files have space. The others must serve in any case.
         let healthy = self.others(&[target]);
-        let required = healthy.len();
-        Ok(Injected {
-            targets: vec![target],
-            description,
-            healthy,
-            required,
-            undo: Undo::FreeSpace(target),
-        })
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::FreeSpace(target)))
     }
 
     pub(super) fn confirm_full(&mut self, member: usize) -> Result<String, String> {
@@ -88,7 +74,7 @@ impl Nemesis<'_> {
     }
 
     /// Stops a follower, flips bits in its files or cuts them short, and starts it again.
-    pub(super) async fn corrupt(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) async fn corrupt(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.random_follower(leader);
         self.members.kill(target);
         let data = self.members.data(target).to_owned();
@@ -121,15 +107,13 @@ impl Nemesis<'_> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let healthy = self.others(&[target]);
-        let required = healthy.len();
         let description = format!("member {target}: {}", description.join(", "));
-        Ok(Injected {
-            targets: vec![target],
+        Ok(ActiveFault::new(
+            vec![target],
             description,
             healthy,
-            required,
-            undo: Undo::Restore(target, damaged, saved),
-        })
+            Undo::Restore(target, damaged, saved),
+        ))
     }
 
     /// Flips some bits of a file, or truncates it, before its trailing zeros. `None` if it has only
@@ -187,7 +171,7 @@ impl Nemesis<'_> {
 
     /// Stops a follower, advances the others until they have purged the entries it lacks, and
     /// compacts the history that the witnesses have seen.
-    pub(super) async fn force_snapshot(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) async fn force_snapshot(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.random_follower(leader);
         let before = self.state_of(target)?;
         // The witnesses must have seen what is compacted, and the target's will see no more.
@@ -223,9 +207,8 @@ impl Nemesis<'_> {
         // follower has retained none.
         self.hand_over(leader).await?;
         let healthy = self.others(&[target]);
-        let required = healthy.len();
         let undo = Undo::Snapshot(target, before);
-        Ok(Injected { targets: vec![target], description, healthy, required, undo })
+        Ok(ActiveFault::new(vec![target], description, healthy, undo))
     }
 
     /// Stops the leader gracefully, so that it transfers leadership, and starts it again.

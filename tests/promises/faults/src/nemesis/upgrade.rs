@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::members::Members;
 
 /// Gives half of the members, chosen by the seed, the other program. The cluster version is held,
@@ -25,20 +25,13 @@ pub fn mix(members: &mut Members, seed: u64) {
 
 impl Nemesis<'_> {
     /// Kills the leader or a follower, which is then started with the other program.
-    pub(super) fn change_program(&mut self, leader: usize) -> Injected {
+    pub(super) fn change_program(&mut self, leader: usize) -> ActiveFault {
         let target = self.leader_or_follower(leader);
         self.members.kill(target);
         self.members.change_program(target);
         let program = self.members.program(target).display();
         let description = format!("member {target} restarts with {program}, leader {leader}");
         let healthy = self.others(&[target]);
-        let required = healthy.len();
-        Injected {
-            targets: vec![target],
-            description,
-            healthy,
-            required,
-            undo: Undo::Restart(vec![target]),
-        }
+        ActiveFault::new(vec![target], description, healthy, Undo::Restart(vec![target]))
     }
 }
