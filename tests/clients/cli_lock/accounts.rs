@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 /// Turns authentication on. Beside root there is alice, whose password is `alice-secret`: she may read
 /// and write whatever begins with `jobs`.
-pub async fn guard(channel: &Channel) {
+pub async fn enable_auth(channel: &Channel) {
     let mut auth = AuthClient::new(channel.clone());
     let role = "worker".to_owned();
     auth.role_add(AuthRoleAddRequest { name: role.clone() }).await.expect("a new role");
@@ -21,13 +21,13 @@ pub async fn guard(channel: &Channel) {
         range_end: "jobt".into(),
     };
     let grant = AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
-    auth.role_grant_permission(grant).await.expect("the role is there");
+    auth.role_grant_permission(grant).await.expect("the role exists");
     for (user, role) in [("root", "root"), ("alice", "worker")] {
         let password = format!("{user}-secret");
         let add = AuthUserAddRequest { name: user.into(), password, ..Default::default() };
         auth.user_add(add).await.expect("a new user");
         let grant = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-        auth.user_grant_role(grant).await.expect("the user is there");
+        auth.user_grant_role(grant).await.expect("the user exists");
     }
     auth.auth_enable(AuthEnableRequest {}).await.expect("root has its role");
 }

@@ -1,6 +1,6 @@
 //! Waiting with a deadline, and reading errors.
 //!
-//! A test awaits the event itself. Where there is none to await, [`eventually`] asks again and again.
+//! A test awaits the event itself. Where there is none to await, [`eventually`] polls.
 //! Either way a deadline turns a hang into a failure that says what was waited for.
 
 use std::fmt::Debug;
@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 pub use tonic::Code;
 
-/// Enough for anything that should happen "now", on a machine busy with other tests.
+/// The timeout for anything that should happen at once, allowing for a busy machine.
 pub const SOON: Duration = Duration::from_secs(10);
 
-/// Enough for an election and whatever follows from it.
+/// The timeout for anything that needs an election first.
 pub const AFTER_ELECTION: Duration = Duration::from_secs(20);
 
-/// How often [`eventually`] asks.
+/// The polling interval of [`eventually`].
 const POLL: Duration = Duration::from_millis(20);
 
 /// The outcome of `future`, which must come within `limit`.
@@ -25,11 +25,11 @@ const POLL: Duration = Duration::from_millis(20);
 pub async fn within<F: Future>(limit: Duration, what: &str, future: F) -> F::Output {
     match tokio::time::timeout(limit, future).await {
         Ok(output) => output,
-        Err(_) => panic!("not within {limit:?}: {what}"),
+        Err(_) => panic!("timed out after {limit:?}: {what}"),
     }
 }
 
-/// The first `Some` that `attempt` gives, asking until `limit` has passed.
+/// The first `Some` that `attempt` returns, polling until `limit` has passed.
 ///
 /// An attempt may itself take time; one that hangs is cut off at the limit.
 ///
@@ -52,13 +52,17 @@ where
 }
 
 /// As [`eventually`], for a test that is not asynchronous.
-pub fn eventually_now<T>(limit: Duration, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+pub fn eventually_blocking<T>(
+    limit: Duration,
+    what: &str,
+    mut attempt: impl FnMut() -> Option<T>,
+) -> T {
     let deadline = Instant::now() + limit;
     loop {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not within {limit:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {limit:?}: {what}");
         std::thread::sleep(POLL);
     }
 }
@@ -68,7 +72,7 @@ pub fn eventually_now<T>(limit: Duration, what: &str, mut attempt: impl FnMut() 
 /// # Panics
 ///
 /// If it completes.
-pub async fn silent<F: Future>(time: Duration, what: &str, future: F)
+pub async fn assert_pending<F: Future>(time: Duration, what: &str, future: F)
 where
     F::Output: Debug,
 {
@@ -101,7 +105,7 @@ pub fn refused<T: Debug>(result: Result<T, etcd_client::Error>, code: Code, mess
 /// # Panics
 ///
 /// If there are none.
-pub fn spread(times: &[Duration]) -> String {
+pub fn min_median_max(times: &[Duration]) -> String {
     let mut times = times.to_vec();
     times.sort_unstable();
     let middle = times[times.len() / 2];

@@ -17,7 +17,7 @@ use crate::program::{command, program};
 /// The service names in the compose file.
 const MEMBERS: [&str; 3] = ["member1", "member2", "member3"];
 
-/// What is done to a container, and undone.
+/// A fault of a container, and how it is healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL; started again.
@@ -43,19 +43,18 @@ impl Compose {
     pub async fn up() -> Compose {
         let context = context();
         let ports: Vec<Port> = MEMBERS.iter().map(|_| Port::reserve()).collect();
-        let url = |port: &Port| format!("http://127.0.0.1:{}", port.number());
-        let addresses = Addresses::new(ports.iter().map(url).collect());
+        let addresses = Addresses::new(ports.iter().map(Port::url).collect());
         let project = format!("holdfast-test-{}", ports[0].number());
         let compose = Compose { addresses, project, context, ports };
         compose.compose(&["up", "--detach", "--build"]);
         for member in 0..MEMBERS.len() {
-            compose.serving(member).await;
+            compose.wait_until_serving(member).await;
         }
         compose
     }
 
     /// Waits until a member answers a linearizable read.
-    pub async fn serving(&self, member: usize) {
+    pub async fn wait_until_serving(&self, member: usize) {
         let what = format!("{} serves", MEMBERS[member]);
         eventually(AFTER_ELECTION + SOON, &what, || async move {
             self.addresses.serves(member).await.then_some(())
@@ -100,7 +99,7 @@ impl Compose {
         self.compose(&["down"]);
         self.compose(&["up", "--detach"]);
         for member in 0..MEMBERS.len() {
-            self.serving(member).await;
+            self.wait_until_serving(member).await;
         }
     }
 
@@ -141,7 +140,7 @@ impl Drop for Compose {
             eprintln!("{}", logs.unwrap_or_else(|error| error.to_string()));
         }
         let mut down = self.compose_command();
-        // A test that fails has said why already.
+        // Do not panic here: that would hide the test's own failure.
         let down = down.args(["down", "--volumes", "--timeout=5", "--rmi=all"]).output();
         if let Err(error) = down {
             eprintln!("the containers of {} may be left behind: {error}", self.project);
@@ -186,7 +185,7 @@ fn docker(arguments: &[&str]) -> String {
 /// If it fails.
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?} failed, {}: {said}", output.status);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?} failed, {}: {stderr}", output.status);
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -5,16 +5,16 @@
 //! takes root and loop mounts: where there are none, [`Disk::available`] says so and why.
 
 use std::cell::Cell;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::OnceLock;
 
 use rustix::ioctl::{Setter, ioctl};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use crate::check::{SOON, eventually_now, report};
+use crate::check::{SOON, eventually_blocking, report};
 use crate::process::Cluster;
+use crate::shell::run;
 
 /// The size of a disk: enough for any member. The file is sparse, so only written data takes space.
 const DISK_MIB: u64 = 1024;
@@ -42,7 +42,7 @@ impl Disk {
             let dir = tempfile::tempdir().expect("a temporary directory can be made");
             let tried = Disk::make(&dir.path().join("disk"));
             if let Err(reason) = &tried {
-                report(&format!("left out: no loop-mounted disks here: {reason}"));
+                report(&format!("skipped: no loop-mounted disks here: {reason}"));
             }
             tried.is_ok()
         })
@@ -59,7 +59,7 @@ impl Disk {
     }
 
     fn make(mount: &Path) -> Result<Disk, String> {
-        own_mounts()?;
+        unshare_mounts()?;
         let image = mount.with_extension("img");
         let file = std::fs::File::create(&image).map_err(|e| e.to_string())?;
         file.set_len(DISK_MIB << 20).map_err(|e| e.to_string())?;
@@ -97,10 +97,10 @@ impl Disk {
     pub fn restore_power(&mut self) -> bool {
         self.unmount();
         self.mount().expect("the disk can be mounted");
-        has_lost(&self.mount)
+        lost_unsynced_write(&self.mount)
     }
 
-    /// The kernel's answer to a broken disk: from now on it is read-only.
+    /// Makes the file system read-only, as the kernel does after a disk error.
     pub fn make_read_only(&self) {
         run("mount", &["-o", "remount,abort", &self.mount.to_string_lossy()]).expect("remounted");
         assert!(std::fs::write(self.mount.join("more"), "x").is_err(), "it can still be written");
@@ -112,7 +112,7 @@ impl Disk {
         self.mount().expect("the disk can be mounted");
     }
 
-    /// Takes all but about `left_mib` of what is free.
+    /// Allocates all free space except about `left_mib`.
     pub fn fill(&self, left_mib: u64) {
         let free = self.free_mib();
         assert!(free > left_mib, "only {free} MiB are free");
@@ -123,7 +123,7 @@ impl Disk {
         run("fallocate", &["-l", &length, &path.to_string_lossy()]).expect("filled");
     }
 
-    /// Gives back what [`Disk::fill`] took.
+    /// Frees the space that [`Disk::fill`] allocated.
     pub fn empty(&self) {
         for entry in std::fs::read_dir(&self.mount).expect("the disk is mounted") {
             let entry = entry.expect("the disk is readable");
@@ -141,12 +141,12 @@ impl Disk {
     fn unmount(&mut self) {
         let mount = self.mount.to_string_lossy().into_owned();
         // A child of a killed member may still be between fork and exec.
-        eventually_now(SOON, "the disk is not in use", || run("umount", &[&mount]).ok());
+        eventually_blocking(SOON, "the disk is not in use", || run("umount", &[&mount]).ok());
         self.mounted = false;
         // While anything still holds it, in whichever mount namespace, mounting it again would give
         // the dead file system back.
         let image = self.image.to_string_lossy().into_owned();
-        eventually_now(SOON, "the loop device is released", || {
+        eventually_blocking(SOON, "the loop device is released", || {
             let output = Command::new("losetup").args(["-j", &image]).output().ok()?;
             (output.status.success() && output.stdout.is_empty()).then_some(())
         });
@@ -168,7 +168,7 @@ impl Drop for Disk {
 }
 
 /// Shuts down the ext4 file system at `mount`: unsynced data is lost, and every later operation
-/// fails. Writes a canary file for [`has_lost`] first.
+/// fails. Writes a canary file for [`lost_unsynced_write`] first.
 ///
 /// # Errors
 ///
@@ -187,13 +187,13 @@ pub fn shut_down(mount: &Path) -> Result<(), String> {
 
 /// Whether [`shut_down`] lost an unsynced write; call it after mounting again. Usually it did, but
 /// another process's sync may have made the write durable.
-pub fn has_lost(mount: &Path) -> bool {
+pub fn lost_unsynced_write(mount: &Path) -> bool {
     std::fs::remove_file(mount.join(CANARY)).is_err()
 }
 
 /// Gives this thread and its children a private mount namespace. Otherwise a namespace that another
 /// process creates would copy our mounts, and keep a file system alive after we unmount it.
-fn own_mounts() -> Result<(), String> {
+fn unshare_mounts() -> Result<(), String> {
     thread_local! {
         static DONE: Cell<bool> = const { Cell::new(false) };
     }
@@ -202,26 +202,10 @@ fn own_mounts() -> Result<(), String> {
     }
     // SAFETY: only mounts are unshared; the files this process has open stay as they are.
     let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNS) };
-    unshared.map_err(|error| format!("no mounts of its own: {error}"))?;
+    unshared.map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     run("mount", &["--make-rprivate", "/"])?;
     DONE.set(true);
     Ok(())
-}
-
-/// Runs a program to completion. The error contains its standard error.
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    match output {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            Err(format!("{program}: {said}"))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(format!("{program} is not installed"))
-        }
-        Err(error) => Err(format!("{program}: {error}")),
-    }
 }
 
 /// A cluster whose members have a disk each.
@@ -239,12 +223,7 @@ impl Machines {
         let cluster = Cluster::prepare(size, &[]);
         let disks = (0..size).map(|member| Disk::new(&cluster.data_dir(member))).collect();
         let mut machines = Machines { cluster, disks, cuts: 0, losses: 0 };
-        for member in 0..size {
-            machines.cluster.spawn(member);
-        }
-        for member in 0..size {
-            machines.cluster.serving(member).await;
-        }
+        machines.cluster.start_all().await;
         machines
     }
 

@@ -30,8 +30,7 @@ impl Etcd {
     /// If a program does not run, or the snapshot is refused.
     pub fn start(program: &Path, dir: &Path, restored_from: &[&str]) -> Etcd {
         let ports = [Port::reserve(), Port::reserve()];
-        let url = |port: &Port| format!("http://127.0.0.1:{}", port.number());
-        let (client, peer) = (url(&ports[0]), url(&ports[1]));
+        let (client, peer) = (ports[0].url(), ports[1].url());
         let data = dir.join("etcd-data");
         let member = [
             "--data-dir".to_owned(),
@@ -43,7 +42,7 @@ impl Etcd {
         ];
         if let Some((restore, arguments)) = restored_from.split_first() {
             let mut restore = command(Path::new(restore));
-            let output = restore.args(arguments).args(&member).output().expect("it runs");
+            let output = restore.args(arguments).args(&member).output().expect("the process runs");
             assert!(output.status.success(), "{output:?}");
         }
         let log = File::create(dir.join("etcd.log")).expect("a log");
@@ -60,7 +59,7 @@ impl Etcd {
     }
 
     /// Waits until etcd answers, even if only to demand authentication.
-    pub async fn serving(&self) {
+    pub async fn wait_until_serving(&self) {
         let ready = || async {
             match connect(&self.endpoint).await.get("x", None).await {
                 Err(Error::GRpcStatus(status)) => {

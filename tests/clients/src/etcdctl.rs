@@ -40,7 +40,7 @@ impl Etcdctl {
 
     /// For all members of a cluster.
     pub fn all(cluster: &Cluster) -> Etcdctl {
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         Etcdctl { endpoints: endpoints.join(",") }
     }
 
@@ -174,16 +174,10 @@ impl Running {
         }
     }
 
-    /// Writes `text` to its standard input and closes it.
-    pub fn finish_input(&mut self, text: &str) {
-        let mut stdin = self.stdin.take().expect("the input is closed once");
-        stdin.write_all(text.as_bytes()).expect("it reads its input");
-    }
-
     /// Sends SIGINT, as a user's Ctrl-C does, and gives its exit code.
     pub fn interrupt(mut self) -> Option<i32> {
         let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it runs");
+        rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
         self.child.wait().expect("etcdctl can be waited for").code()
     }
 

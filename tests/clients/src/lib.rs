@@ -11,10 +11,11 @@
 //! target. No test is skipped.
 
 pub mod addresses;
+pub mod calls;
 pub mod certificates;
 pub mod check;
 pub mod compose;
-pub mod crowd;
+pub mod disk_model;
 pub mod disks;
 pub mod etcd_server;
 pub mod etcdctl;
@@ -23,13 +24,15 @@ pub mod holders;
 pub mod load;
 pub mod lock_command;
 pub mod memory;
-pub mod moment;
 pub mod ports;
 pub mod process;
 pub mod program;
 pub mod raw;
-pub mod recording;
-pub mod remains;
+pub mod shell;
+pub mod strace;
+pub mod timestamp;
+pub mod traffic;
+pub mod variables;
 pub mod watchers;
 pub mod wire;
 

@@ -20,7 +20,7 @@ pub struct LockCommand {
 impl LockCommand {
     /// Runs `program` with these arguments, such as `lock NAME`, against all members.
     pub fn start(program: &Path, cluster: &Addresses, arguments: &[&str]) -> LockCommand {
-        let endpoints: Vec<String> = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let mut child = command(program)
             .args(arguments)
             .args(["--endpoints", &endpoints.join(",")])
@@ -42,14 +42,14 @@ impl LockCommand {
     }
 
     /// Whether the command has not ended yet.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("a child can be waited for").is_none()
     }
 
     /// Sends SIGTERM, waits for the command, and returns its exit code: 0 if it held the lock until
     /// then.
     pub fn release(mut self) -> Option<i32> {
-        if self.runs() {
+        if self.is_running() {
             kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it can be signalled");
         }
         self.child.wait().expect("a child can be waited for").code()

@@ -4,7 +4,6 @@
 //! and writes what it prints to a file there. A test that fails gets the end of each of these files
 //! printed; one that passes leaves nothing behind.
 
-use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read;
@@ -23,18 +22,18 @@ use crate::addresses::Addresses;
 use crate::check::{AFTER_ELECTION, SOON, within};
 use crate::ports::Port;
 use crate::program::{command, program};
-use crate::recording;
+use crate::strace;
 
 /// How many members may run at once in one test process. More would make elections late on a
 /// machine of two cores, which is not what these tests look for.
-const MEMBERS_AT_ONCE: usize = 4;
+const MAX_RUNNING_MEMBERS: usize = 4;
 
 /// How much of each member's output a failing test prints.
 const LOG_LINES: usize = 30;
 
 /// How long a cluster may live before its members are killed, so that a call without a deadline of
-/// its own fails instead of hanging. See [`Cluster::may_live`].
-const LIFE: Duration = Duration::from_secs(120);
+/// its own fails instead of hanging. See [`Cluster::extend_deadline`].
+const MAX_LIFETIME: Duration = Duration::from_secs(120);
 
 /// How a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +51,7 @@ pub struct Cluster {
     members: Vec<Member>,
     dir: TempDir,
     watchdog: Watchdog,
-    _places: Places,
+    _permit: MemberPermit,
 }
 
 #[derive(Debug)]
@@ -74,6 +73,13 @@ impl Cluster {
         Cluster::start_with(size, &[]).await
     }
 
+    /// Starts a cluster of one member, and returns it with a client.
+    pub async fn single() -> (Cluster, etcd_client::Client) {
+        let cluster = Cluster::start(1).await;
+        let client = cluster.client(0).await;
+        (cluster, client)
+    }
+
     /// As [`Cluster::start`], with further flags for each member.
     pub async fn start_with(size: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(size, flags);
@@ -87,13 +93,13 @@ impl Cluster {
             self.spawn(member);
         }
         for member in 0..self.size() {
-            self.serving(member).await;
+            self.wait_until_serving(member).await;
         }
     }
 
     /// Chooses ports, directories and flags, and starts nothing.
     pub fn prepare(size: usize, flags: &[&str]) -> Cluster {
-        let places = Places::take(size);
+        let permit = MemberPermit::take(size);
         let dir =
             TempDir::with_prefix("holdfast-test-").expect("a temporary directory can be made");
         let names: Vec<String> = (1..=size).map(|n| format!("m{n}")).collect();
@@ -111,8 +117,8 @@ impl Cluster {
             .zip(ports)
             .map(|(name, (client, peer))| {
                 let data = dir.path().join(&name);
-                let client_url = format!("http://127.0.0.1:{}", client.number());
-                let peer_url = format!("http://127.0.0.1:{}", peer.number());
+                let client_url = client.url();
+                let peer_url = peer.url();
                 let mut arguments = Vec::new();
                 for (flag, value) in [
                     ("name", name.as_str()),
@@ -133,19 +139,19 @@ impl Cluster {
                 Member { name, program, client, peer, arguments, environment, log, child: None }
             })
             .collect();
-        let url = |member: &Member| format!("http://127.0.0.1:{}", member.client.number());
+        let url = |member: &Member| member.client.url();
         let addresses = Addresses::new(members.iter().map(url).collect());
         let watchdog = Watchdog::start();
-        Cluster { addresses, members, dir, watchdog, _places: places }
+        Cluster { addresses, members, dir, watchdog, _permit: permit }
     }
 
     /// Chooses ports and a directory for one more member, and starts nothing.
-    /// [`Cluster::introduce`] sets its name and initial cluster.
+    /// [`Cluster::set_environment`] sets its name and initial cluster.
     pub fn prepare_another(&mut self, flags: &[&str]) -> usize {
         let name = format!("m{}", self.members.len() + 1);
         let (client, peer) = (Port::reserve(), Port::reserve());
-        let client_url = format!("http://127.0.0.1:{}", client.number());
-        let peer_url = format!("http://127.0.0.1:{}", peer.number());
+        let client_url = client.url();
+        let peer_url = peer.url();
         let data = self.dir.path().join(&name);
         let mut arguments = Vec::new();
         for (flag, value) in [
@@ -173,7 +179,7 @@ impl Cluster {
     }
 
     /// Starts `member` with these variables from now on, such as `etcdctl member add` prints.
-    pub fn introduce(&mut self, member: usize, variables: Vec<(String, String)>) {
+    pub fn set_environment(&mut self, member: usize, variables: Vec<(String, String)>) {
         self.members[member].environment = variables;
     }
 
@@ -200,10 +206,10 @@ impl Cluster {
     }
 
     /// Waits until a member's process exits by itself, and returns its status.
-    pub async fn ended(&mut self, member: usize, limit: Duration) -> Exit {
+    pub async fn wait_for_exit(&mut self, member: usize, limit: Duration) -> Exit {
         let what = format!("{} ends by itself", self.members[member].name);
         within(limit, &what, async {
-            while self.runs(member) {
+            while self.is_running(member) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
@@ -213,13 +219,13 @@ impl Cluster {
     }
 
     /// What a member has printed so far.
-    pub fn printed(&self, member: usize) -> String {
+    pub fn log(&self, member: usize) -> String {
         std::fs::read_to_string(&self.members[member].log).unwrap_or_default()
     }
 
     /// Lets the cluster live this long from now, for a test that takes longer than two minutes.
-    pub fn may_live(&self, time: Duration) {
-        self.watchdog.put_off(time);
+    pub fn extend_deadline(&self, time: Duration) {
+        self.watchdog.postpone(time);
     }
 
     /// The port that a member serves clients on.
@@ -270,7 +276,7 @@ impl Cluster {
     }
 
     /// Whether a member's process is running.
-    pub fn runs(&mut self, member: usize) -> bool {
+    pub fn is_running(&mut self, member: usize) -> bool {
         let Some(child) = self.members[member].child.as_mut() else { return false };
         let runs = child.try_wait().expect("a child can be waited for").is_none();
         if !runs {
@@ -293,7 +299,7 @@ impl Cluster {
 
     /// As [`Cluster::spawn`], and records in `file` what it does to files.
     pub fn spawn_recorded(&mut self, member: usize, file: &Path) {
-        self.spawn_by(recording::command(file), member);
+        self.spawn_by(strace::command(file), member);
     }
 
     fn spawn_by(&mut self, mut command: Command, member: usize) {
@@ -319,17 +325,17 @@ impl Cluster {
     /// # Panics
     ///
     /// If its process ends instead, or it takes too long.
-    pub async fn serving(&mut self, member: usize) {
-        let serves = self.serves_or_ends(member).await;
+    pub async fn wait_until_serving(&mut self, member: usize) {
+        let serves = self.serves_or_exits(member).await;
         assert!(serves, "{} ended at start", self.members[member].name);
     }
 
-    /// As [`Cluster::serving`], but returns false if the process exits instead.
-    pub async fn serves_or_ends(&mut self, member: usize) -> bool {
+    /// As [`Cluster::wait_until_serving`], but returns false if the process exits instead.
+    pub async fn serves_or_exits(&mut self, member: usize) -> bool {
         let what = format!("{} serves linearizable reads", self.members[member].name);
         let serves = within(AFTER_ELECTION + SOON, &what, async {
             loop {
-                if !self.runs(member) {
+                if !self.is_running(member) {
                     return false;
                 }
                 if self.serves(member).await {
@@ -369,7 +375,7 @@ impl Cluster {
     /// Starts a killed member again on its data, and waits until it serves.
     pub async fn restart(&mut self, member: usize) {
         self.spawn(member);
-        self.serving(member).await;
+        self.wait_until_serving(member).await;
     }
 
     /// Pauses a member with SIGSTOP.
@@ -393,15 +399,7 @@ impl Cluster {
         let pid = Pid::from_child(&child);
         self.watchdog.release(&child);
         kill_process(pid, Signal::TERM).expect("a child can be signalled");
-        let exited = tokio::time::timeout(limit, async {
-            loop {
-                if let Some(status) = child.try_wait().expect("a child can be waited for") {
-                    return status;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        let exited = tokio::time::timeout(limit, wait_for(&mut child)).await;
         match exited {
             Ok(status) => exit_of(status),
             Err(_) => {
@@ -413,22 +411,16 @@ impl Cluster {
 
     /// The member that leads, once all running members agree on one that runs.
     pub async fn leader(&mut self) -> usize {
-        let running: Vec<usize> = (0..self.size()).filter(|m| self.runs(*m)).collect();
+        let running: Vec<usize> = (0..self.size()).filter(|m| self.is_running(*m)).collect();
         self.addresses.leader_among(&running).await
     }
 
     fn print_logs(&self) {
         for member in &self.members {
             let text = std::fs::read_to_string(&member.log).unwrap_or_default();
-            let mut end: VecDeque<&str> = VecDeque::new();
-            for line in text.lines() {
-                if end.len() == LOG_LINES {
-                    end.pop_front();
-                }
-                end.push_back(line);
-            }
-            eprintln!("--- the end of what {} printed:", member.name);
-            for line in end {
+            let lines: Vec<&str> = text.lines().collect();
+            eprintln!("--- last log lines of {}:", member.name);
+            for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
                 eprintln!("{line}");
             }
         }
@@ -490,21 +482,22 @@ pub async fn run_program_to_end(
     };
     let stdout = drain(Box::new(child.stdout.take().expect("piped")));
     let stderr = drain(Box::new(child.stderr.take().expect("piped")));
-    let ended = tokio::time::timeout(limit, async {
-        loop {
-            if let Some(status) = child.try_wait().expect("a child can be waited for") {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let ended = tokio::time::timeout(limit, wait_for(&mut child)).await;
     if ended.is_err() {
         child.kill().expect("a child can be killed");
         child.wait().expect("a child can be waited for");
     }
     let (stdout, stderr) = (stdout.join().expect("no panic"), stderr.join().expect("no panic"));
     ended.ok().map(|status| Finished { exit: exit_of(status), stdout, stderr })
+}
+
+async fn wait_for(child: &mut Child) -> std::process::ExitStatus {
+    loop {
+        if let Some(status) = child.try_wait().expect("a child can be waited for") {
+            return status;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 fn exit_of(status: std::process::ExitStatus) -> Exit {
@@ -515,20 +508,20 @@ fn exit_of(status: std::process::ExitStatus) -> Exit {
     }
 }
 
-/// Kills what it guards when the time is up.
+/// Kills the registered processes at a deadline.
 #[derive(Debug)]
 struct Watchdog {
     guarded: Arc<Mutex<Vec<Pid>>>,
-    put_off: Sender<Duration>,
+    postpone: Sender<Duration>,
 }
 
 impl Watchdog {
     fn start() -> Watchdog {
         let guarded = Arc::new(Mutex::new(Vec::new()));
-        let (put_off, times) = channel::<Duration>();
+        let (postpone, times) = channel::<Duration>();
         let watched: Arc<Mutex<Vec<Pid>>> = guarded.clone();
         std::thread::spawn(move || {
-            let mut left = LIFE;
+            let mut left = MAX_LIFETIME;
             loop {
                 match times.recv_timeout(left) {
                     Ok(time) => left = time,
@@ -537,54 +530,54 @@ impl Watchdog {
                 }
             }
             eprintln!("the test takes too long: killing its members");
-            for pid in watched.lock().expect("listing does not panic").drain(..) {
+            for pid in watched.lock().expect("not poisoned").drain(..) {
                 // A child is not reaped before it is released, so the pid is still its own.
                 kill_process(pid, Signal::KILL).expect("a child can be signalled");
             }
         });
-        Watchdog { guarded, put_off }
+        Watchdog { guarded, postpone }
     }
 
     fn guard(&self, pid: Pid) {
-        self.guarded.lock().expect("listing does not panic").push(pid);
+        self.guarded.lock().expect("not poisoned").push(pid);
     }
 
     /// Call this before reaping a child: afterwards its pid may be reused.
     fn release(&self, child: &Child) {
         let pid = Pid::from_child(child);
-        self.guarded.lock().expect("listing does not panic").retain(|p| *p != pid);
+        self.guarded.lock().expect("not poisoned").retain(|p| *p != pid);
     }
 
-    fn put_off(&self, time: Duration) {
+    fn postpone(&self, time: Duration) {
         // The send fails if the watchdog has already fired.
-        let _ = self.put_off.send(time);
+        let _ = self.postpone.send(time);
     }
 }
 
 /// A permit to run some members, returned on drop.
 #[derive(Debug)]
-struct Places(usize);
+struct MemberPermit(usize);
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static FREED: Condvar = Condvar::new();
 
-impl Places {
+impl MemberPermit {
     /// Waits until `wanted` more members may run, or until none runs at all.
     ///
     /// This blocks the thread: each test has one of its own.
-    fn take(wanted: usize) -> Places {
-        let running = RUNNING.lock().expect("counting does not panic");
+    fn take(wanted: usize) -> MemberPermit {
+        let running = RUNNING.lock().expect("not poisoned");
         let mut running = FREED
-            .wait_while(running, |running| *running > 0 && *running + wanted > MEMBERS_AT_ONCE)
-            .expect("counting does not panic");
+            .wait_while(running, |running| *running > 0 && *running + wanted > MAX_RUNNING_MEMBERS)
+            .expect("not poisoned");
         *running += wanted;
-        Places(wanted)
+        MemberPermit(wanted)
     }
 }
 
-impl Drop for Places {
+impl Drop for MemberPermit {
     fn drop(&mut self) {
-        *RUNNING.lock().expect("counting does not panic") -= self.0;
+        *RUNNING.lock().expect("not poisoned") -= self.0;
         FREED.notify_all();
     }
 }

@@ -10,12 +10,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
-/// Only the fields that tests look at; a decoder passes over the others.
-#[derive(Clone, PartialEq, Message)]
-pub struct Header {
-    #[prost(int64, tag = "3")]
-    pub revision: i64,
-}
+use crate::wire::Header;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct LockRequest {
@@ -43,24 +38,6 @@ pub struct UnlockRequest {
 pub struct UnlockResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct PutRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    pub value: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct RangeRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-    #[prost(int32, tag = "5")]
-    pub sort_order: i32,
-    #[prost(int32, tag = "6")]
-    pub sort_target: i32,
 }
 
 /// Any response of which only success matters.
@@ -93,7 +70,7 @@ pub async fn channel(endpoint: &str) -> Channel {
 /// # Errors
 ///
 /// If the member does not listen.
-pub async fn narrow_channel(endpoint: &str, bytes: u32) -> Result<Channel, Status> {
+pub async fn channel_with_window(endpoint: &str, bytes: u32) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
     let endpoint = endpoint.initial_stream_window_size(bytes).initial_connection_window_size(bytes);
     endpoint.connect().await.map_err(|e| Status::unavailable(e.to_string()))
@@ -395,7 +372,7 @@ pub fn grpc_frame(message: &[u8]) -> Bytes {
 }
 
 /// How long a raw call may take before the test fails.
-pub const RAW_CALL: Duration = Duration::from_secs(20);
+pub const RAW_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {

@@ -79,6 +79,10 @@ pub struct RangeRequest {
     pub limit: i64,
     #[prost(int64, tag = "4")]
     pub revision: i64,
+    #[prost(int32, tag = "5")]
+    pub sort_order: i32,
+    #[prost(int32, tag = "6")]
+    pub sort_target: i32,
     #[prost(bool, tag = "9")]
     pub count_only: bool,
 }
@@ -156,9 +160,9 @@ pub struct TxnRequest {
     pub failure: Vec<RequestOp>,
 }
 
-/// The answer to any write; of its content only the number of a transaction's answers is kept.
+/// The header of the response to any write.
 #[derive(Clone, PartialEq, Message)]
-pub struct Written {
+pub struct WriteResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
 }
@@ -348,28 +352,28 @@ pub fn create(create: WatchCreate) -> WatchRequest {
 
 /// Calls over one connection.
 #[derive(Debug, Clone)]
-pub struct Wire {
+pub struct WireClient {
     channel: Channel,
 }
 
-impl Wire {
+impl WireClient {
     /// Connects to one member.
-    pub async fn connect(endpoint: &str) -> Wire {
-        Wire { channel: raw::channel(endpoint).await }
+    pub async fn connect(endpoint: &str) -> WireClient {
+        WireClient { channel: raw::channel(endpoint).await }
     }
 
-    /// As [`Wire::connect`], for a client that buffers at most `bytes` of unread data.
+    /// As [`WireClient::connect`], for a client that buffers at most `bytes` of unread data.
     ///
     /// # Errors
     ///
     /// If the member does not listen.
-    pub async fn narrow(endpoint: &str, bytes: u32) -> Result<Wire, Status> {
-        Ok(Wire { channel: raw::narrow_channel(endpoint, bytes).await? })
+    pub async fn with_window(endpoint: &str, bytes: u32) -> Result<WireClient, Status> {
+        Ok(WireClient { channel: raw::channel_with_window(endpoint, bytes).await? })
     }
 
-    /// As [`Wire::connect`], made when first used: the member may be down.
-    pub fn lazy(endpoint: &str) -> Wire {
-        Wire { channel: raw::lazy_channel(endpoint) }
+    /// As [`WireClient::connect`], made when first used: the member may be down.
+    pub fn lazy(endpoint: &str) -> WireClient {
+        WireClient { channel: raw::lazy_channel(endpoint) }
     }
 
     /// The connection, for other calls.
@@ -382,7 +386,7 @@ impl Wire {
         self.put_leased(key, value, 0).await
     }
 
-    /// As [`Wire::put`], attached to a lease.
+    /// As [`WireClient::put`], attached to a lease.
     pub async fn put_leased(
         &self,
         key: impl Into<Bytes>,
@@ -459,7 +463,7 @@ impl Wire {
     pub async fn watch(&self, first: Vec<WatchRequest>) -> Result<WatchCall, Status> {
         let (requests, receiver) = mpsc::unbounded_channel();
         for request in first {
-            requests.send(request).expect("the other end is below");
+            requests.send(request).expect("the receiver exists");
         }
         let stream = UnboundedReceiverStream::new(receiver);
         let answers = raw::streaming(&self.channel, "/etcdserverpb.Watch/Watch", stream).await?;
@@ -467,7 +471,7 @@ impl Wire {
     }
 
     async fn write<Q: Message + 'static>(&self, path: &str, request: Q) -> Result<i64, Status> {
-        let answer: Written = self.call(path, request).await?;
+        let answer: WriteResponse = self.call(path, request).await?;
         Ok(answer.header.map_or(0, |h| h.revision))
     }
 
@@ -489,7 +493,7 @@ pub struct WatchCall {
 
 impl WatchCall {
     /// Sends a request. If the stream has ended, the next read reports that.
-    pub fn ask(&self, union: WatchUnion) {
+    pub fn send(&self, union: WatchUnion) {
         // A stream that has ended takes nothing more.
         let _ = self.requests.send(WatchRequest { union: Some(union) });
     }

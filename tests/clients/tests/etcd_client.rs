@@ -7,36 +7,21 @@ use etcd_client::{
     LockOptions, ProclaimOptions, PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp,
     TxnOpResponse, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
 };
-use holdfast_client_tests::check::{SOON, eventually, silent};
+use holdfast_client_tests::calls::{grant_lease, keys, wait_for_queue};
+use holdfast_client_tests::check::{SOON, assert_pending};
 use holdfast_client_tests::{Cluster, within};
 
 /// How long a test waits to show that something does not happen.
-const A_WHILE: Duration = Duration::from_millis(300);
-
-async fn one_member() -> (Cluster, Client) {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.client(0).await;
-    (cluster, client)
-}
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 async fn put(client: &mut Client, key: &str, value: &str) -> i64 {
     let answer = client.put(key, value, None).await.expect("a put");
     answer.header().expect("a header").revision()
 }
 
-async fn keys(client: &mut Client, prefix: &str) -> Vec<String> {
-    let options = GetOptions::new().with_prefix().with_keys_only();
-    let answer = client.get(prefix, Some(options)).await.expect("a range");
-    answer.kvs().iter().map(|kv| kv.key_str().expect("text").to_owned()).collect()
-}
-
-async fn lease(client: &mut Client, ttl: i64) -> i64 {
-    client.lease_grant(ttl, None).await.expect("a lease").id()
-}
-
 #[tokio::test]
-async fn a_pair_carries_its_history() {
-    let (_cluster, mut client) = one_member().await;
+async fn a_key_has_revisions_and_a_version() {
+    let (_cluster, mut client) = Cluster::single().await;
     let first = put(&mut client, "k", "a").await;
     let options = PutOptions::new().with_prev_key();
     let answer = client.put("k", "b", Some(options)).await.expect("a put");
@@ -62,7 +47,7 @@ async fn a_pair_carries_its_history() {
 
 #[tokio::test]
 async fn ranges_are_limited_sorted_and_filtered() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let mut revisions = Vec::new();
     for (key, value) in [("r/c", "2"), ("r/a", "3"), ("r/b", "1"), ("s", "0")] {
         revisions.push(put(&mut client, key, value).await);
@@ -90,7 +75,7 @@ async fn ranges_are_limited_sorted_and_filtered() {
 
 #[tokio::test]
 async fn a_transaction_takes_one_branch_in_one_revision() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "t/a", "1").await;
     let inner = Txn::new()
         .when([Compare::version("t/new", CompareOp::Equal, 0)])
@@ -131,8 +116,8 @@ async fn a_transaction_takes_one_branch_in_one_revision() {
 }
 
 #[tokio::test]
-async fn a_lease_takes_its_keys_along_in_one_revision() {
-    let (_cluster, mut client) = one_member().await;
+async fn a_revoke_deletes_all_keys_of_the_lease_in_one_revision() {
+    let (_cluster, mut client) = Cluster::single().await;
     let granted = client.lease_grant(60, None).await.expect("a lease");
     assert!(granted.id() > 0 && granted.ttl() == 60);
     let id = granted.id();
@@ -140,7 +125,7 @@ async fn a_lease_takes_its_keys_along_in_one_revision() {
         let options = PutOptions::new().with_lease(id);
         client.put(key, "v", Some(options)).await.expect("a put");
     }
-    let other = lease(&mut client, 60).await;
+    let other = grant_lease(&mut client, 60).await;
     let options = PutOptions::new().with_lease(other);
     client.put("l/moved", "v", Some(options)).await.expect("a put");
     let before = put(&mut client, "l/detached", "v").await;
@@ -170,11 +155,11 @@ async fn a_lease_takes_its_keys_along_in_one_revision() {
 
 #[tokio::test]
 async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let kept = client.lease_grant(1, None).await.expect("a lease");
-    let left_alone = client.lease_grant(1, None).await.expect("a lease").id();
+    let unrenewed = client.lease_grant(1, None).await.expect("a lease").id();
     assert_eq!(kept.ttl(), 2, "raised to the smallest TTL");
-    for (key, id) in [("kept", kept.id()), ("alone", left_alone)] {
+    for (key, id) in [("kept", kept.id()), ("alone", unrenewed)] {
         let options = PutOptions::new().with_lease(id);
         client.put(key, "v", Some(options)).await.expect("a put");
     }
@@ -182,22 +167,22 @@ async fn a_lease_lives_as_long_as_it_is_kept_alive_and_not_much_longer() {
     let (mut keeper, mut answers) = client.lease_keep_alive(kept.id()).await.expect("kept alive");
     let began = std::time::Instant::now();
     // Kept alive until the other one is gone, and its TTL once more.
-    let mut other_went = None;
-    while other_went.is_none_or(|at: std::time::Instant| at.elapsed() < Duration::from_secs(3)) {
+    let mut other_expired = None;
+    while other_expired.is_none_or(|at: std::time::Instant| at.elapsed() < Duration::from_secs(3)) {
         keeper.keep_alive().await.expect("the stream is up");
         let answer = within(SOON, "an answer", answers.message()).await;
-        let answer = answer.expect("no error").expect("no end");
+        let answer = answer.expect("no error").expect("the stream stays open");
         assert_eq!((answer.id(), answer.ttl()), (kept.id(), 2));
         let step = tokio::time::timeout(Duration::from_millis(500), watch.message()).await;
         if let Ok(message) = step {
-            let message = message.expect("no error").expect("no end");
+            let message = message.expect("no error").expect("the stream stays open");
             if !message.events().is_empty() {
-                other_went = Some(std::time::Instant::now());
+                other_expired = Some(std::time::Instant::now());
             }
         }
         assert!(began.elapsed() < Duration::from_secs(30), "a lease of 2 s never ended");
     }
-    let lived = other_went.expect("it went").duration_since(began);
+    let lived = other_expired.expect("it went").duration_since(began);
     assert!(lived > Duration::from_millis(1_500), "ended early, after {lived:?}");
     assert!(lived < Duration::from_secs(5), "ended late, after {lived:?}");
     assert_eq!(keys(&mut client, "kept").await, ["kept"]);
@@ -219,7 +204,7 @@ fn seen(response: &WatchResponse) -> Vec<Seen> {
 /// The next answer of a watch stream, whatever it is.
 async fn answer(watch: &mut WatchStream) -> WatchResponse {
     let message = within(SOON, "an answer of the watch", watch.message()).await;
-    message.expect("no error").expect("no end")
+    message.expect("no error").expect("the stream stays open")
 }
 
 /// The events of the next `revisions` revisions, each in a list of its own.
@@ -237,8 +222,8 @@ async fn events(watch: &mut WatchStream, revisions: usize) -> Vec<Vec<Seen>> {
 }
 
 #[tokio::test]
-async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
-    let (_cluster, mut client) = one_member().await;
+async fn a_watch_sends_past_and_new_events_until_it_is_cancelled() {
+    let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "w/a", "1").await;
     put(&mut client, "w/a", "2").await;
     put(&mut client, "x", "not watched").await;
@@ -266,8 +251,8 @@ async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
     let created = answer(&mut watch).await;
     assert!(created.created() && created.watch_id() == 1);
     put(&mut client, "x", "watched").await;
-    let news = answer(&mut watch).await;
-    assert_eq!((news.watch_id(), news.events().len()), (1, 1));
+    let response = answer(&mut watch).await;
+    assert_eq!((response.watch_id(), response.events().len()), (1, 1));
     watch.cancel(0).await.expect("asked");
     let cancelled = answer(&mut watch).await;
     assert!(cancelled.canceled() && cancelled.watch_id() == 0);
@@ -278,8 +263,8 @@ async fn a_watch_sends_history_then_news_then_stops_when_cancelled() {
 }
 
 #[tokio::test]
-async fn filters_keep_puts_or_deletes_away() {
-    let (_cluster, mut client) = one_member().await;
+async fn filters_drop_puts_or_deletes() {
+    let (_cluster, mut client) = Cluster::single().await;
     let start = put(&mut client, "f", "1").await;
     client.delete("f", None).await.expect("a delete");
     put(&mut client, "f", "2").await;
@@ -292,12 +277,12 @@ async fn filters_keep_puts_or_deletes_away() {
     assert_eq!((found[0][0].0, found[0][0].3), (EventType::Delete, start + 1));
     let found: Vec<_> = events(&mut puts, 2).await.concat().iter().map(|e| (e.0, e.3)).collect();
     assert_eq!(found, [(EventType::Put, start), (EventType::Put, start + 2)]);
-    silent(A_WHILE, "puts are filtered", deletes.message()).await;
+    assert_pending(QUIET_PERIOD, "puts are filtered", deletes.message()).await;
 }
 
 #[tokio::test]
 async fn progress_is_reported_when_asked_and_never_overtakes_events() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let mut watch = client.watch("p", None).await.expect("a watch");
     assert!(answer(&mut watch).await.created());
     put(&mut client, "p", "1").await;
@@ -308,7 +293,7 @@ async fn progress_is_reported_when_asked_and_never_overtakes_events() {
         // etcd ignores a request while the watch is still catching up.
         let next = tokio::time::timeout(Duration::from_secs(1), watch.message()).await;
         let Ok(message) = next else { continue };
-        let message = message.expect("no error").expect("no end");
+        let message = message.expect("no error").expect("the stream stays open");
         if message.events().is_empty() {
             if message.header().expect("a header").revision() == current {
                 break message;
@@ -323,16 +308,16 @@ async fn progress_is_reported_when_asked_and_never_overtakes_events() {
 
 #[tokio::test]
 async fn a_transaction_reaches_a_watch_in_one_answer() {
-    let (_cluster, mut client) = one_member().await;
+    let (_cluster, mut client) = Cluster::single().await;
     let options = WatchOptions::new().with_prefix();
     let mut watch = client.watch("m/", Some(options)).await.expect("a watch");
     assert!(answer(&mut watch).await.created());
     let ops = ["m/c", "m/a", "m/b"].map(|key| TxnOp::put(key, "v", None));
     client.txn(Txn::new().and_then(ops)).await.expect("a transaction");
-    let news = seen(&answer(&mut watch).await);
-    let order: Vec<&str> = news.iter().map(|e| e.1.as_str()).collect();
+    let response = seen(&answer(&mut watch).await);
+    let order: Vec<&str> = response.iter().map(|e| e.1.as_str()).collect();
     assert_eq!(order, ["m/c", "m/a", "m/b"], "all of it, in the order of the operations");
-    assert!(news.iter().all(|e| e.3 == news[0].3));
+    assert!(response.iter().all(|e| e.3 == response[0].3));
 }
 
 async fn locked(client: &mut Client, name: &str, lease: i64) -> (String, i64) {
@@ -344,8 +329,8 @@ async fn locked(client: &mut Client, name: &str, lease: i64) -> (String, i64) {
 
 #[tokio::test]
 async fn a_lock_is_one_key_bound_to_its_lease() {
-    let (_cluster, mut client) = one_member().await;
-    let id = lease(&mut client, 60).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let id = grant_lease(&mut client, 60).await;
     let (key, revision) = locked(&mut client, "jobs", id).await;
     assert_eq!(key, format!("jobs/{id:x}"));
     let kv = client.get(key.as_str(), None).await.expect("a range").take_kvs().remove(0);
@@ -360,22 +345,22 @@ async fn a_lock_is_one_key_bound_to_its_lease() {
 }
 
 #[tokio::test]
-async fn a_lock_passes_in_the_order_of_asking() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client, 60).await;
+async fn a_lock_is_granted_in_request_order() {
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 60).await;
     let (mut held, _) = locked(&mut client, "fifo", holder).await;
     let (granted, mut grants) = tokio::sync::mpsc::unbounded_channel();
     for waiter in 0..5 {
         let (mut waiting, granted) = (client.clone(), granted.clone());
-        let id = lease(&mut client, 60).await;
+        let id = grant_lease(&mut client, 60).await;
         tokio::spawn(async move {
             let (key, revision) = locked(&mut waiting, "fifo", id).await;
-            granted.send((waiter, key, revision)).expect("the test listens");
+            granted.send((waiter, key, revision)).expect("the receiver exists");
         });
         // In the queue before the next one asks.
         wait_for_queue(&client, "fifo/", waiter + 2).await;
     }
-    silent(A_WHILE, "the lock is held", grants.recv()).await;
+    assert_pending(QUIET_PERIOD, "the lock is held", grants.recv()).await;
     for waiter in 0..5 {
         let released = client.unlock(held.as_str()).await.expect("unlocked");
         let (who, key, revision) =
@@ -389,10 +374,10 @@ async fn a_lock_passes_in_the_order_of_asking() {
 
 #[tokio::test]
 async fn a_waiting_lock_that_is_cancelled_leaves_no_key() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client, 60).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 60).await;
     let (held, _) = locked(&mut client, "quit", holder).await;
-    let (first, second) = (lease(&mut client, 60).await, lease(&mut client, 60).await);
+    let (first, second) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let spawn = |id| {
         let mut client = client.clone();
         tokio::spawn(async move { locked(&mut client, "quit", id).await })
@@ -410,20 +395,12 @@ async fn a_waiting_lock_that_is_cancelled_leaves_no_key() {
     assert_eq!(key, format!("quit/{second:x}"));
 }
 
-async fn wait_for_queue(client: &Client, prefix: &str, length: usize) {
-    eventually(SOON, &format!("{length} keys under {prefix}"), || {
-        let mut client = client.clone();
-        async move { (keys(&mut client, prefix).await.len() == length).then_some(()) }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn a_lock_is_free_when_its_holders_lease_ends() {
-    let (_cluster, mut client) = one_member().await;
-    let holder = lease(&mut client, 2).await;
+    let (_cluster, mut client) = Cluster::single().await;
+    let holder = grant_lease(&mut client, 2).await;
     locked(&mut client, "dies", holder).await;
-    let next = lease(&mut client, 60).await;
+    let next = grant_lease(&mut client, 60).await;
     let began = std::time::Instant::now();
     let waits = locked(&mut client, "dies", next);
     let (key, _) = within(SOON, "the next holder", waits).await;
@@ -433,8 +410,8 @@ async fn a_lock_is_free_when_its_holders_lease_ends() {
 
 #[tokio::test]
 async fn an_election_has_one_leader_at_a_time() {
-    let (_cluster, mut client) = one_member().await;
-    let (alice, bob) = (lease(&mut client, 60).await, lease(&mut client, 60).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (alice, bob) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     let won = client.campaign("job", "alice", alice).await.expect("elected");
     let leader = won.leader().expect("a leader key").clone();
     assert_eq!(leader.name(), b"job");
@@ -443,7 +420,10 @@ async fn an_election_has_one_leader_at_a_time() {
 
     let mut observer = client.observe("job").await.expect("a stream");
     let mut observed = async |what: &str| {
-        let next = within(SOON, what, observer.message()).await.expect("no error").expect("no end");
+        let next = within(SOON, what, observer.message())
+            .await
+            .expect("no error")
+            .expect("the stream stays open");
         let kv = next.kv().expect("a pair").clone();
         (kv.value_str().expect("text").to_owned(), kv.create_revision(), kv.mod_revision())
     };
@@ -476,8 +456,8 @@ async fn an_election_has_one_leader_at_a_time() {
 
 #[tokio::test]
 async fn a_candidate_that_gives_up_leaves_no_key() {
-    let (_cluster, mut client) = one_member().await;
-    let (alice, bob) = (lease(&mut client, 60).await, lease(&mut client, 60).await);
+    let (_cluster, mut client) = Cluster::single().await;
+    let (alice, bob) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
     client.campaign("give", "alice", alice).await.expect("elected");
     let mut candidate = client.clone();
     let waits = tokio::spawn(async move { candidate.campaign("give", "bob", bob).await });

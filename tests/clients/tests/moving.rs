@@ -8,7 +8,7 @@ use holdfast_client_tests::process::{Exit, run_to_end};
 use holdfast_client_tests::{Cluster, Etcdctl, target_is_etcd};
 
 /// The timeout for a start that must fail.
-const REFUSAL: Duration = Duration::from_secs(15);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 async fn member_id(cluster: &Cluster, member: usize) -> u64 {
     let status = cluster.client(member).await.status().await.expect("a status");
@@ -54,27 +54,25 @@ fn start_at(cluster: &mut Cluster, member: usize, url: &str) {
 async fn a_member_announces_its_new_address_itself_before_or_after_it_restarts_there() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (ports, url) = ([Port::reserve(), Port::reserve()], |port: &Port| {
-        format!("http://127.0.0.1:{}", port.number())
-    });
+    let ports = [Port::reserve(), Port::reserve()];
     let moves = cluster.others(leader)[0];
-    announce(&cluster, moves, &url(&ports[0])).await;
+    announce(&cluster, moves, &ports[0].url()).await;
     writes(&cluster, moves).await;
     cluster.terminate(moves, AFTER_ELECTION).await;
-    start_at(&mut cluster, moves, &url(&ports[0]));
+    start_at(&mut cluster, moves, &ports[0].url());
     cluster.restart(moves).await;
 
     cluster.terminate(moves, AFTER_ELECTION).await;
-    start_at(&mut cluster, moves, &url(&ports[1]));
+    start_at(&mut cluster, moves, &ports[1].url());
     cluster.spawn(moves);
     // It serves without a leader after a while.
-    eventually(AFTER_ELECTION, "it answers", || async {
+    eventually(AFTER_ELECTION, "the member responds", || async {
         let status = async { cluster.client(moves).await.status().await.ok() };
         tokio::time::timeout(Duration::from_secs(1), status).await.ok().flatten().map(drop)
     })
     .await;
-    announce(&cluster, moves, &url(&ports[1])).await;
-    cluster.serving(moves).await;
+    announce(&cluster, moves, &ports[1].url()).await;
+    cluster.wait_until_serving(moves).await;
     // It counts: without it there would be no quorum.
     cluster.kill(cluster.others(moves)[0]);
     eventually(AFTER_ELECTION, "a write", || async {
@@ -91,7 +89,7 @@ async fn a_replaced_member_starts_on_a_disk_that_was_tried_before() {
     let id = member_id(&cluster, 2).await;
     cluster.kill(2);
     std::fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
-    let refused = run_to_end(cluster.dir(), cluster.arguments(2), REFUSAL).await;
+    let refused = run_to_end(cluster.dir(), cluster.arguments(2), REFUSAL_TIMEOUT).await;
     let refused = refused.expect("it has lost its data");
     assert!(matches!(refused.exit, Exit::Code(1..)), "{refused:?}");
 
@@ -125,17 +123,17 @@ async fn a_member_of_a_new_cluster_waits_for_an_address_that_an_old_cluster_has(
     new.spawn(1);
     if target_is_etcd() {
         eventually(SOON, "it has found the other", || async {
-            new.printed(1).contains("cluster ID mismatch").then_some(())
+            new.log(1).contains("cluster ID mismatch").then_some(())
         })
         .await;
     } else {
         eventually(SOON, "it has found the other", || async {
-            new.printed(1).contains("a member of another cluster").then_some(())
+            new.log(1).contains("a member of another cluster").then_some(())
         })
         .await;
     }
     old.kill(0);
     new.spawn(0);
-    new.serving(0).await;
-    new.serving(1).await;
+    new.wait_until_serving(0).await;
+    new.wait_until_serving(1).await;
 }

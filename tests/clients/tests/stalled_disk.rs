@@ -4,34 +4,24 @@
 //! stops one of them. That takes root; where it does not work, the test says so and passes.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use etcd_client::GetOptions;
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
 use holdfast_client_tests::load::Load;
+use holdfast_client_tests::shell::run;
 use holdfast_client_tests::{Cluster, target_is_etcd, within};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 const DISK_BYTES: u64 = 1 << 30;
 const WRITES: usize = 100;
 
 /// The others may be without a leader while they detect the stall, and for one election.
-const SERVICE_IS_BACK: Duration = Duration::from_secs(5);
+const MAX_OUTAGE: Duration = Duration::from_secs(5);
 
 /// A file system, unmounted when dropped.
 struct Disk {
     mount: PathBuf,
     frozen: bool,
-}
-
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(arguments).output().map_err(|e| e.to_string())?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 impl Disk {
@@ -54,7 +44,7 @@ impl Disk {
 
     fn thaw(&mut self) {
         if std::mem::take(&mut self.frozen) {
-            run("fsfreeze", &["--unfreeze", &self.mount.to_string_lossy()]).expect("it goes on");
+            run("fsfreeze", &["--unfreeze", &self.mount.to_string_lossy()]).expect("it resumes");
         }
     }
 }
@@ -76,18 +66,10 @@ fn unavailable() -> Option<String> {
     tried.err()
 }
 
-async fn metrics(port: u16) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("connected");
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.expect("asked");
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await.expect("an answer");
-    page
-}
-
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     if let Some(reason) = unavailable() {
-        report(&format!("left out: {reason}"));
+        report(&format!("skipped: {reason}"));
         return;
     }
     let mut cluster = Cluster::prepare(3, &[]);
@@ -98,14 +80,14 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
         cluster.spawn(member);
     }
     for member in 0..3 {
-        cluster.serving(member).await;
+        cluster.wait_until_serving(member).await;
     }
     let mut load = Load::start(&cluster);
-    load.flows(WRITES).await;
+    load.wait_for_writes(WRITES).await;
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
     load.probe(&cluster, &others).await;
-    load.flows(WRITES).await;
+    load.wait_for_writes(WRITES).await;
 
     disks[leader].freeze().expect("it has worked before");
     let frozen = Instant::now();
@@ -120,10 +102,10 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let next = next.await;
     assert_ne!(next, leader);
     report(&format!("disk of the leader frozen, another leads after {:?}", frozen.elapsed()));
-    load.flows(3 * WRITES).await;
+    load.wait_for_writes(3 * WRITES).await;
     let gap = load.longest_gap(&others, frozen);
     report(&format!("longest time without an acknowledged write on the others: {gap:?}"));
-    assert!(gap < SERVICE_IS_BACK);
+    assert!(gap < MAX_OUTAGE);
     // It still reads what it has.
     let serializable = GetOptions::new().with_serializable().with_count_only().with_prefix();
     let read = cluster.client(leader).await;
@@ -131,13 +113,13 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let found = within(SOON, "a serializable read", read).await.expect("a range");
     assert!(found.count() > 0);
     if !target_is_etcd() {
-        let page = within(SOON, "the metrics", metrics(cluster.client_port(leader))).await;
+        let page = within(SOON, "the metrics", cluster.metrics(leader)).await.expect("metrics");
         assert!(page.contains("\nholdfast_disk_stalled 1\n"), "{page}");
     }
 
     disks[leader].thaw();
-    cluster.serving(leader).await;
-    load.flows(WRITES).await;
+    cluster.wait_until_serving(leader).await;
+    load.wait_for_writes(WRITES).await;
     report(&format!("{:?}", load.finish(&cluster).await));
     cluster.kill_all();
 }

@@ -1,33 +1,27 @@
-//! Life without a quorum: what one member of three still answers when the two others are gone, and
+//! Loss of quorum: what one member of three still answers when the two others are gone, and
 //! how the rest fails.
 
 use std::time::Duration;
 
 use etcd_client::{GetOptions, PutOptions};
-use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, refused, silent};
+use holdfast_client_tests::check::{AFTER_ELECTION, SOON, assert_pending, eventually, refused};
 use holdfast_client_tests::raw::{
-    self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest, PutRequest, RangeRequest,
+    self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest,
 };
+use holdfast_client_tests::wire::{self, PutRequest, RangeRequest, WatchCreate, WatchRequest};
 use holdfast_client_tests::{Cluster, within};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// etcd gives a call up after five seconds and two election timeouts.
-const GIVEN_UP: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// `WatchRequest { create_request: WatchCreateRequest { key: "a" } }` as bytes of field 1.
-#[derive(Clone, PartialEq, prost::Message)]
-struct WatchA {
-    #[prost(bytes = "vec", tag = "1")]
-    create: Vec<u8>,
-}
-
-fn watch_a() -> WatchA {
-    WatchA { create: b"\x0a\x01a".to_vec() }
+fn watch_a() -> WatchRequest {
+    wire::create(WatchCreate { key: "a".into(), ..WatchCreate::default() })
 }
 
 fn requiring_leader<T>(message: T) -> Request<T> {
@@ -72,7 +66,7 @@ async fn end_of<A>(mut stream: Streaming<A>) -> Status {
 }
 
 #[tokio::test]
-async fn what_needs_no_quorum_is_answered_and_the_rest_is_given_up() {
+async fn local_reads_succeed_and_other_calls_time_out() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0).await;
     client.put("a", "1", None).await.expect("a put");
@@ -87,11 +81,11 @@ async fn what_needs_no_quorum_is_answered_and_the_rest_is_given_up() {
     assert_eq!(status.errors(), ["etcdserver: no leader"]);
 
     let (mut putting, mut reading) = (client.clone(), client.clone());
-    silent(Duration::from_secs(1), "nobody can agree", putting.put("a", "2", None)).await;
+    assert_pending(Duration::from_secs(1), "there is no quorum", putting.put("a", "2", None)).await;
     let put = putting.put("a", "2", Some(PutOptions::new().with_prev_key()));
     let range = reading.get("a", None);
     let both = async { tokio::join!(put, range) };
-    let (put, range) = within(GIVEN_UP, "the server gives up", both).await;
+    let (put, range) = within(REQUEST_TIMEOUT, "the server gives up", both).await;
     refused(put, Code::DeadlineExceeded, "context deadline exceeded");
     refused(range, Code::Unavailable, "etcdserver: request timed out");
 }
@@ -124,7 +118,7 @@ impl Streams {
         within(SOON, "the watch is made", watch.message()).await.expect("a watch");
         within(SOON, "the lease is renewed", keep_alive.message()).await.expect("a renewal");
         // etcd sends the response headers only once the election has a leader.
-        let observe = within(SOON, "somebody leads", observe).await.expect("a stream");
+        let observe = within(SOON, "a leader is elected", observe).await.expect("a stream");
         Streams { watch, observe, keep_alive }
     }
 }
@@ -137,8 +131,8 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     client.campaign("e", "me", lease).await.expect("elected");
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let requiring = Streams::begin(&channel, lease, true).await;
-    let mut patient = Streams::begin(&channel, lease, false).await;
-    within(SOON, "the leader", patient.observe.message()).await.expect("somebody leads");
+    let mut not_requiring = Streams::begin(&channel, lease, false).await;
+    within(SOON, "the leader", not_requiring.observe.message()).await.expect("a leader is elected");
     lose_the_quorum(&mut cluster).await;
 
     for end in [
@@ -148,16 +142,18 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
     ] {
         no_leader::<()>(Err(end));
     }
-    let both = async { tokio::join!(patient.watch.message(), patient.observe.message()) };
-    silent(Duration::from_secs(2), "they asked for no leader", both).await;
-    silent(Duration::from_secs(1), "nothing was asked", patient.keep_alive.message()).await;
+    let both =
+        async { tokio::join!(not_requiring.watch.message(), not_requiring.observe.message()) };
+    assert_pending(Duration::from_secs(2), "these streams do not require a leader", both).await;
+    assert_pending(Duration::from_secs(1), "nothing was asked", not_requiring.keep_alive.message())
+        .await;
 
     // New calls fail at once.
-    let put = PutRequest { key: b"a".to_vec(), value: b"1".to_vec() };
+    let put = PutRequest { key: "a".into(), value: "1".into(), lease: 0 };
     let put =
         raw::unary_with::<_, AnyResponse>(&channel, "/etcdserverpb.KV/Put", requiring_leader(put));
     no_leader(within(SOON, "a put", put).await);
-    let range = RangeRequest { key: b"a".to_vec(), ..RangeRequest::default() };
+    let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
     let range = raw::unary_with::<_, AnyResponse>(
         &channel,
         "/etcdserverpb.KV/Range",

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use holdfast_rules::membership::roles;
-use holdfast_rules::watches::{self, Event, Interest, Note, Witness};
+use holdfast_rules::membership::{self, Assumptions};
+use holdfast_rules::watches::{self, Event, Step, WatchSpec, Witness};
 use holdfast_rules::{Call, Change, History, Request, Response};
 
 use crate::client::now;
@@ -16,7 +16,7 @@ use crate::timeline::Timeline;
 /// One stream of a watcher on one member.
 #[derive(Debug)]
 pub struct WatchStream {
-    pub interest: Interest,
+    pub spec: WatchSpec,
     pub from: i64,
     pub responses: Vec<Vec<Event>>,
     pub began: Duration,
@@ -51,8 +51,8 @@ pub struct Record {
     pub stops: RefCell<Vec<(usize, Duration)>>,
     /// The last observed Raft leader.
     pub leader: Cell<Option<usize>>,
-    /// Set from the promotion of the spare member until its removal is requested.
-    pub spare_votes: Cell<bool>,
+    /// Set from the promotion of the extra member until its removal is requested.
+    pub extra_is_voter: Cell<bool>,
     /// Set after the last fault; it stops membership changes and leadership transfers. A new leader could depend on
     /// connections that are still dead although all members have served.
     pub faults_over: Cell<bool>,
@@ -72,7 +72,7 @@ impl Record {
 
     pub fn note_at(&self, at: Duration, text: &str) {
         writeln!(self.trace.borrow_mut(), "{:>10.3} {text}", at.as_secs_f64() * 1e3)
-            .expect("a string takes all");
+            .expect("writing to a string");
     }
 
     /// Records that `member` need not respond to the calls that are open now.
@@ -113,7 +113,10 @@ impl Record {
         if let Some(violation) = holdfast_rules::check(&history, &timeline).1.first() {
             return Err(violation.to_string());
         }
-        roles::check(&calls, &(0..founders).map(member::peer_url).collect::<Vec<_>>())?;
+        let founders: Vec<String> = (0..founders).map(member::peer_url).collect();
+        let assumptions =
+            Assumptions { permanent_voters: &founders, learners_start: true, final_lists: 0 };
+        membership::check(&calls, assumptions).map_err(|mut found| found.swap_remove(0))?;
         self.check_watches(&witness, &timeline)
     }
 
@@ -124,11 +127,11 @@ impl Record {
             _ => None,
         });
         let compacted = compactions.max().unwrap_or(0);
-        for WatchStream { interest, from, responses, began, ended } in
+        for WatchStream { spec, from, responses, began, ended } in
             self.watch_streams.borrow().iter()
         {
-            let mut record = watches::Record::new(interest.clone());
-            record.notes.push(Note::Began { from: *from });
+            let mut record = watches::Record::new(spec.clone());
+            record.steps.push(Step::Began { from: *from });
             let mut due = witness.due(timeline, *began, *ended);
             for mut events in responses.iter().cloned() {
                 // An event that is ahead of the witness cannot be checked, but all earlier ones must precede it.
@@ -136,10 +139,10 @@ impl Record {
                     events.retain(|event| event.change.revision <= last);
                     due = last;
                 }
-                record.notes.push(Note::Events { events, fragment: false, compacted });
+                record.steps.push(Step::Events { events, fragment: false, compacted });
             }
             record.check(witness, due).map_err(|broken| {
-                format!("{broken}: {interest:?} from {from}, {began:?} to {ended:?}")
+                format!("{broken}: {spec:?} from {from}, {began:?} to {ended:?}")
             })?;
         }
         Ok(())

@@ -3,7 +3,7 @@
 //! ```text
 //! generate    a seed becomes a sequence of operations     operation, show
 //! pair        does them on both clusters                  side: one cluster; watches: the streams
-//! answer      what of an answer must be the same         duplicates: what etcd is not asked
+//! answer      what must be equal in two responses        duplicates: what etcd is not asked
 //! shrink      makes a failing sequence short
 //! ```
 //!
@@ -31,8 +31,8 @@ use rand::rngs::OsRng;
 use crate::cluster::Program;
 use generate::operations;
 use pair::{Pair, Stopped};
-use shrink::{Bench, Failing, no_answer};
-use watches::{Different, Trouble};
+use shrink::{Failing, Shrinker, no_answer};
+use watches::{Difference, Failure};
 
 /// Replays rounds from this seed on; each round's is one more than the last one's.
 const SEED: &str = "HOLDFAST_DIFFERENTIAL_SEED";
@@ -50,15 +50,15 @@ const ROUND_OPS: usize = 250;
 
 /// How often in one test a round may be repeated because a member gave no comparable answer, as
 /// after a leader change on an overloaded machine.
-const MOST_INTERRUPTIONS: usize = 3;
+const MAX_INTERRUPTIONS: usize = 3;
 
 /// The number of operations between progress lines.
 const REPORT_EVERY: usize = 10_000;
 
 /// Limits on the context and on the differing text that are shown of two answers.
 const CONTEXT_LINES: usize = 12;
-const MOST_LINES: usize = 40;
-const MOST_CHARACTERS: usize = 300;
+const MAX_LINES: usize = 40;
+const MAX_CHARACTERS: usize = 300;
 
 #[tokio::test]
 async fn random_operations_get_the_answers_that_etcd_gives() {
@@ -82,7 +82,7 @@ async fn random_operations_get_the_answers_that_etcd_gives() {
 
 fn from_environment<T: FromStr>(variable: &str) -> Option<T> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number that fits")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a valid number")))
 }
 
 /// Rounds one after the other on the same clusters.
@@ -114,13 +114,13 @@ impl Run {
                         println!("{done} of {} operations", self.ops);
                     }
                 }
-                Err(Stopped { operations: shown, trouble }) => {
-                    let (difference, wants_answers) = match trouble {
-                        Trouble::Different(difference) => (difference, false),
-                        Trouble::Interrupted(interrupted) => {
+                Err(Stopped { operations: shown, failure }) => {
+                    let (difference, requires_response) = match failure {
+                        Failure::Difference(difference) => (difference, false),
+                        Failure::Interrupted(interrupted) => {
                             println!("interrupted in the round of seed {seed}: {interrupted}");
                             interruptions += 1;
-                            if interruptions <= MOST_INTERRUPTIONS {
+                            if interruptions <= MAX_INTERRUPTIONS {
                                 pair = Pair::start().await;
                                 is_empty = true;
                                 continue;
@@ -128,10 +128,10 @@ impl Run {
                             (no_answer(&interrupted), true)
                         }
                     };
-                    println!("a difference in the round of seed {seed}, to be made shorter");
+                    println!("a difference in the round of seed {seed}, shrinking it");
                     let long = format!("{SEED}={} {OPS}={}", self.seed, done + round.len());
                     let found = Failing { operations: round, shown, difference };
-                    panic!("{}", report(found, pair, wants_answers, seed, &long).await);
+                    panic!("{}", report(found, pair, requires_response, seed, &long).await);
                 }
             }
         }
@@ -140,29 +140,35 @@ impl Run {
 
 /// Shrinks a round that showed a difference, and describes how to replay it: with the round's seed
 /// or, if it depends on earlier rounds, as in `long`.
-async fn report(found: Failing, pair: Pair, wants_answers: bool, seed: u64, long: &str) -> String {
+async fn report(
+    found: Failing,
+    pair: Pair,
+    requires_response: bool,
+    seed: u64,
+    long: &str,
+) -> String {
     let round = &found.operations;
     let mut replay = format!("{SEED}={seed} {OPS}={}", round.len());
-    let mut bench = Bench::new(None).wants_answers(wants_answers);
-    let again = match bench.try_out(round).await {
+    let mut shrinker = Shrinker::new(None).requires_response(requires_response);
+    let again = match shrinker.reproduce(round).await {
         Some(again) => {
-            if bench.try_out(round).await.is_none() {
-                bench = bench.always_fresh();
+            if shrinker.reproduce(round).await.is_none() {
+                shrinker = shrinker.always_fresh();
             }
             Some(again)
         }
         None => {
             long.clone_into(&mut replay);
-            bench = Bench::new(Some(pair)).wants_answers(wants_answers);
-            bench.try_out(round).await
+            shrinker = Shrinker::new(Some(pair)).requires_response(requires_response);
+            shrinker.reproduce(round).await
         }
     };
     let mut text = String::new();
     let shortest = match again {
         Some(again) => {
-            let shortest = bench.shrink(again).await;
-            writeln!(text, "Holdfast differs from etcd; found shorter in {} tries:", bench.tries)
-                .expect("a string takes all");
+            let shortest = shrinker.shrink(again).await;
+            writeln!(text, "Holdfast differs from etcd; shrunk in {} tries:", shrinker.tries)
+                .expect("writing to a string");
             shortest
         }
         None => {
@@ -172,32 +178,32 @@ async fn report(found: Failing, pair: Pair, wants_answers: bool, seed: u64, long
     };
     text.push('\n');
     for (nth, line) in (1..).zip(&shortest.shown) {
-        writeln!(text, "{nth:>4}  {line}").expect("a string takes all");
+        writeln!(text, "{nth:>4}  {line}").expect("writing to a string");
     }
     text.push_str(&described(&shortest.difference));
-    write!(text, "\nto see it again: {replay}\n").expect("a string takes all");
+    write!(text, "\nreplay: {replay}\n").expect("writing to a string");
     text
 }
 
 /// The lines of the two answers from the first that differs to the last.
-fn described(difference: &Different) -> String {
+fn described(difference: &Difference) -> String {
     let etcd: Vec<&str> = difference.etcd.lines().collect();
     let holdfast: Vec<&str> = difference.holdfast.lines().collect();
     let before = etcd.iter().zip(&holdfast).take_while(|(a, b)| a == b).count();
     let ends = etcd[before..].iter().rev().zip(holdfast[before..].iter().rev());
     let after = ends.take_while(|(a, b)| a == b).count();
-    let what: String = difference.what.chars().take(MOST_CHARACTERS).collect();
+    let what: String = difference.what.chars().take(MAX_CHARACTERS).collect();
     let mut text = format!("\ndifferent: {what}\n");
     for line in &etcd[before.saturating_sub(CONTEXT_LINES)..before] {
-        writeln!(text, "             {line}").expect("a string takes all");
+        writeln!(text, "             {line}").expect("writing to a string");
     }
     for (name, lines) in [("etcd", &etcd), ("holdfast", &holdfast)] {
         let own = &lines[before..lines.len() - after];
-        for line in own.iter().take(MOST_LINES) {
-            writeln!(text, "  {name:>9}: {line}").expect("a string takes all");
+        for line in own.iter().take(MAX_LINES) {
+            writeln!(text, "  {name:>9}: {line}").expect("writing to a string");
         }
-        if own.len() > MOST_LINES {
-            writeln!(text, "  {name:>9}: ... {} lines", own.len()).expect("a string takes all");
+        if own.len() > MAX_LINES {
+            writeln!(text, "  {name:>9}: ... {} lines", own.len()).expect("writing to a string");
         }
     }
     text
@@ -205,7 +211,7 @@ fn described(difference: &Different) -> String {
 
 #[test]
 fn a_difference_is_described_by_the_lines_that_differ() {
-    let difference = Different {
+    let difference = Difference {
         what: "get".to_owned(),
         etcd: "a\nb\nc\nd".to_owned(),
         holdfast: "a\nx\nd".to_owned(),

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 /// The default cluster size.
-pub const USUAL_MEMBERS: usize = 3;
+pub const DEFAULT_MEMBERS: usize = 3;
 
 /// The name suffix of a cell whose members run two versions.
 const MIXED: &str = "+mixed";
@@ -102,9 +102,10 @@ impl FromStr for Cell {
             text.split_once(':').ok_or("a cell is WORKLOAD:FAULT[@MEMBERS][+mixed]")?;
         let (fault, members) = match fault.split_once('@') {
             None => (fault, None),
-            Some((fault, members)) => {
-                (fault, Some(members.parse().map_err(|_| format!("{members}: how many?"))?))
-            }
+            Some((fault, members)) => (
+                fault,
+                Some(members.parse().map_err(|_| format!("{members} is not a number of members"))?),
+            ),
         };
         let workload = Workload::from_str(workload, false)?;
         Ok(Cell { workload, fault: Fault::from_str(fault, false)?, members, mixed })
@@ -187,7 +188,7 @@ pub struct Setup {
 
 impl Setup {
     pub fn cell(&self) -> Cell {
-        let members = (self.members != USUAL_MEMBERS).then_some(self.members);
+        let members = (self.members != DEFAULT_MEMBERS).then_some(self.members);
         let mixed = self.released.is_some() && self.fault != Fault::Upgrade;
         Cell { workload: self.workload, fault: self.fault, members, mixed }
     }

@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use holdfast_client_tests::addresses::Addresses;
-use holdfast_client_tests::wire::Wire;
-use holdfast_client_tests::{history, moment};
+use holdfast_client_tests::wire::WireClient;
+use holdfast_client_tests::{history, timestamp};
 use holdfast_rules::Change;
-use holdfast_rules::watches::Interest;
+use holdfast_rules::revisions::check_no_gaps;
+use holdfast_rules::watches::WatchSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::record::Line;
@@ -21,7 +22,7 @@ use crate::record::Line;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a healthy member may take to deliver the final revision.
-const END: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The changes of one revision, and when each member delivered them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -71,7 +72,7 @@ impl Witnesses {
 
     /// Waits until all witnesses have reached `last`, and returns their record.
     pub async fn finish(self, last: i64) -> Vec<Line> {
-        let deadline = Instant::now() + END;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut lines = Vec::new();
         for (member, witness) in self.witnesses.iter().enumerate() {
             while witness.last.load(Ordering::SeqCst) < last {
@@ -90,11 +91,11 @@ impl Witnesses {
         }
         let mut witnessed = Vec::new();
         for (member, witness) in self.witnesses.iter().enumerate() {
-            for what in witness.errors.lock().expect("no panic").drain(..) {
+            for what in witness.errors.lock().expect("not poisoned").drain(..) {
                 lines
                     .push(Line::Failed { what: format!("the witness of member {member}: {what}") });
             }
-            witnessed.push(std::mem::take(&mut *witness.revisions.lock().expect("no panic")));
+            witnessed.push(std::mem::take(&mut *witness.revisions.lock().expect("not poisoned")));
         }
         lines.extend(merge(witnessed, last));
         lines
@@ -108,15 +109,8 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
     let mut lines = Vec::new();
     let revisions: std::collections::BTreeSet<i64> =
         witnessed.iter().flat_map(|t| t.range(..=last).map(|(revision, _)| *revision)).collect();
-    // The store begins at revision 1, with nothing in it.
-    let mut before = 1;
-    for revision in revisions.iter().copied().chain([last + 1]) {
-        if revision > before + 1 {
-            let what =
-                format!("no member reports the revisions after {before} and before {revision}");
-            lines.push(Line::Failed { what });
-        }
-        before = revision;
+    if let Err(gap) = check_no_gaps(revisions.iter().copied().chain([last + 1])) {
+        lines.push(Line::Failed { what: gap.to_string() });
     }
     for revision in revisions {
         let mut reports: Vec<Option<(Vec<Change>, u64)>> =
@@ -150,27 +144,27 @@ impl MemberWitness {
     }
 
     async fn stream(&self, endpoint: &str) -> Result<(), tonic::Status> {
-        let everything = Interest { prev_kv: false, ..Interest::everything() };
+        let everything = WatchSpec { prev_kv: false, ..WatchSpec::everything() };
         let from = 1 + self.last.load(Ordering::SeqCst);
         let create = history::watch_request(&everything, 1, from, false);
-        let mut call = Wire::lazy(endpoint).watch(vec![create]).await?;
+        let mut call = WireClient::lazy(endpoint).watch(vec![create]).await?;
         loop {
             let answer = call.next().await?;
             if answer.canceled {
                 let revision = answer.compact_revision;
                 let what = format!("cancelled at {from}, compacted {revision}: {answer:?}");
-                self.errors.lock().expect("no panic").push(what);
+                self.errors.lock().expect("not poisoned").push(what);
                 self.last.fetch_max(revision - 1, Ordering::SeqCst);
                 return Err(tonic::Status::cancelled("the watch"));
             }
-            let seen = moment::micros(Instant::now());
-            let mut revisions = self.revisions.lock().expect("no panic");
+            let seen = timestamp::micros(Instant::now());
+            let mut revisions = self.revisions.lock().expect("not poisoned");
             for own in answer.events.chunk_by(|a, b| a.revision() == b.revision()) {
                 let revision = own[0].revision();
                 let changes = history::events(own).into_iter().map(|event| event.change).collect();
                 if revision <= self.last.load(Ordering::SeqCst) {
                     let what = format!("{revision} after {:?}: {own:?}", self.last);
-                    self.errors.lock().expect("no panic").push(what);
+                    self.errors.lock().expect("not poisoned").push(what);
                     continue;
                 }
                 revisions.insert(revision, (changes, seen));

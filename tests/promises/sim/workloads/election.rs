@@ -23,7 +23,7 @@ const BRIEF_TTL_SECONDS: i64 = 2;
 const STREAM_LIFETIME: Duration = Duration::from_secs(4);
 
 pub async fn candidates(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
         let wait_limit = wait_limit(&mut client);
@@ -44,7 +44,7 @@ pub async fn candidates(mut client: Client) {
 }
 
 /// Wins an uncontested election and resigns. Returns whether both succeeded.
-pub async fn lead_alone(client: &mut Client) -> bool {
+pub async fn win_free_election(client: &mut Client) -> bool {
     let name = format!("elections/free{}", client.member());
     let Some(lease) = grant(client, BRIEF_TTL_SECONDS).await else { return false };
     let Some(leader) = campaign(client, &name, lease, LONG_WAIT).await else { return false };
@@ -53,7 +53,7 @@ pub async fn lead_alone(client: &mut Client) -> bool {
 
 /// Alternates between Leader and Observe, on random members.
 pub async fn observers(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         leader(&mut client).await;
         let until = STREAM_LIFETIME.mul_f64(client.rng.random());
         // After any error, continue on another member.
@@ -86,7 +86,7 @@ async fn campaign(
         let range = RangeRequest { key: leader.key.clone(), ..RangeRequest::default() };
         let found = KvClient::new(channel).range(range).await?.into_inner();
         let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == leader.rev);
-        let key = String::from_utf8_lossy(&leader.key).into_owned();
+        let key = text(&leader.key);
         let token = Some(leader.rev);
         elected = Some(leader);
         // Its lease may have ended meanwhile.
@@ -107,7 +107,7 @@ async fn campaign(
 
 async fn proclaim(client: &mut Client, leader: &LeaderKey) {
     let value = client.unique();
-    let owner = String::from_utf8_lossy(&leader.key).into_owned();
+    let owner = text(&leader.key);
     let request =
         ProclaimRequest { leader: Some(leader.clone()), value: Bytes::from(value.clone()) };
     let mut elections = ElectionClient::new(client.channel());
@@ -117,7 +117,7 @@ async fn proclaim(client: &mut Client, leader: &LeaderKey) {
 }
 
 async fn resign(client: &mut Client, leader: LeaderKey) -> bool {
-    let key = String::from_utf8_lossy(&leader.key).into_owned();
+    let key = text(&leader.key);
     let request = ResignRequest { leader: Some(leader) };
     let mut elections = ElectionClient::new(client.channel());
     let call = async { Ok(done(elections.resign(request).await?.into_inner().header)) };

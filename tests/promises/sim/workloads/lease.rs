@@ -3,22 +3,21 @@
 use std::time::Duration;
 
 use futures::stream;
-use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use holdfast_rules::{Request, Response};
 use rand::Rng;
 use tonic::Status;
 
-use super::kv::put_request;
-use crate::client::{Client, done, now};
+use super::kv::put;
+use crate::client::{Client, now};
 
 const LATE_RENEWAL_TTL_SECONDS: i64 = 2;
 /// The maximum commit latency without faults.
 const LATE_RENEWAL_MARGIN: Duration = Duration::from_millis(60);
 
 pub async fn leases(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let ttl_seconds = client.rng.random_range(2..5);
         if let Some(id) = grant(&mut client, ttl_seconds).await {
             attach(&mut client, id).await;
@@ -34,12 +33,12 @@ pub async fn leases(mut client: Client) {
 /// Repeatedly renews just before expiry. The renewal is often in the log but not yet applied when the leader
 /// proposes the expiry, and only one of the two may take effect.
 pub async fn renew_late(mut client: Client) {
-    while !client.is_over() {
+    while !client.is_stopping() {
         let mut renewed = now();
         if let Some(id) = grant(&mut client, LATE_RENEWAL_TTL_SECONDS).await {
             attach(&mut client, id).await;
             let mut alive = true;
-            while alive && !client.is_over() {
+            while alive && !client.is_stopping() {
                 let over = renewed + Duration::from_secs(LATE_RENEWAL_TTL_SECONDS.unsigned_abs());
                 let early = LATE_RENEWAL_MARGIN.mul_f64(client.rng.random());
                 tokio::time::sleep(over.saturating_sub(now() + early)).await;
@@ -65,12 +64,7 @@ pub async fn grant(client: &mut Client, ttl_seconds: i64) -> Option<i64> {
 }
 
 async fn attach(client: &mut Client, lease: i64) {
-    let key = format!("lease/{lease:x}");
-    let value = client.unique();
-    let request = put_request(&key, &value, lease);
-    let mut kv = KvClient::new(client.channel());
-    let call = async { Ok(done(kv.put(request).await?.into_inner().header)) };
-    client.call(Request::Put { key, value, lease }, call).await;
+    put(client, format!("lease/{lease:x}"), lease).await;
 }
 
 /// Renews once on a new stream, and returns whether the lease exists.

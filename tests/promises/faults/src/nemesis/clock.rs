@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client_tests::shell::run;
 use rand::Rng;
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::members::Members;
-use crate::shell::run;
 
 const LIBRARIES: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
@@ -58,7 +58,7 @@ fn offset_file(members: &Members, member: usize) -> PathBuf {
 }
 
 impl Nemesis<'_> {
-    pub(super) fn jump(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn jump(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         let pid = self.members.pid(target).ok_or("the member does not run")?;
         let maps =
@@ -69,10 +69,9 @@ impl Nemesis<'_> {
         let jump = if self.random.random_bool(0.5) { JUMP_SECONDS } else { -JUMP_SECONDS };
         std::fs::write(offset_file(self.members, target), format!("{jump:+}"))
             .map_err(|e| e.to_string())?;
-        let how = format!("the wall clock of {target} jumps by {jump} s, leader {leader}");
-        let well = self.others(&[]);
-        let should = well.len();
-        Ok(Injected { targets: vec![target], how, well, should, undo: Undo::SetClock(target) })
+        let description = format!("the wall clock of {target} jumps by {jump} s, leader {leader}");
+        let healthy = self.others(&[]);
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::SetClock(target)))
     }
 
     /// Confirms the jump by running `date` with the member's clock settings.
@@ -90,7 +89,7 @@ impl Nemesis<'_> {
         }
     }
 
-    pub(super) fn set_clock_right(&self, member: usize) -> Result<String, String> {
+    pub(super) fn reset_clock(&self, member: usize) -> Result<String, String> {
         let file = offset_file(self.members, member);
         std::fs::write(file, "+0").map_err(|e| e.to_string())?;
         Ok(format!("the clock of {member} is right"))

@@ -1,12 +1,12 @@
 //! Faults of power and of whole disks: a power cut of some or all members, and a disk on which every
 //! operation fails while its member runs.
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 use crate::cell::Fault;
 
 impl Nemesis<'_> {
     /// Cuts the power of the disks before it kills the processes.
-    pub(super) fn cut_power(&mut self, fault: Fault, leader: usize) -> Result<Injected, String> {
+    pub(super) fn cut_power(&mut self, fault: Fault, leader: usize) -> Result<ActiveFault, String> {
         let targets = match fault {
             Fault::PowerCutAll => self.others(&[]),
             _ => vec![self.leader_or_follower(leader)],
@@ -17,10 +17,9 @@ impl Nemesis<'_> {
         for member in &targets {
             self.members.kill(*member);
         }
-        let well = self.others(&targets);
-        let should = well.len();
-        let how = format!("no power for {targets:?}, leader {leader}");
-        Ok(Injected { undo: Undo::Power(targets.clone()), targets, how, well, should })
+        let healthy = self.others(&targets);
+        let description = format!("no power for {targets:?}, leader {leader}");
+        Ok(ActiveFault::new(targets.clone(), description, healthy, Undo::Power(targets)))
     }
 
     /// Restarts `members`. Returns how many of them lost an unsynced write.
@@ -34,17 +33,16 @@ impl Nemesis<'_> {
     }
 
     /// Every operation of a disk fails from now on. Its member must end by itself.
-    pub(super) fn break_disk(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn break_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         self.disks[target].cut_power()?;
-        let well = self.others(&[target]);
-        let should = well.len();
-        let how = format!("the disk of {target} fails, leader {leader}");
-        Ok(Injected { targets: vec![target], how, well, should, undo: Undo::Repair(target) })
+        let healthy = self.others(&[target]);
+        let description = format!("the disk of {target} fails, leader {leader}");
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::Repair(target)))
     }
 
     pub(super) fn confirm_broken(&mut self, member: usize) -> Result<String, String> {
-        match self.members.ended(member) {
+        match self.members.exit_status(member) {
             Some(status) => Ok(format!("member {member} ended: {status}")),
             None => Err(format!("member {member} runs although its disk fails")),
         }

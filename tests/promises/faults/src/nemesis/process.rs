@@ -3,11 +3,11 @@
 use rand::Rng;
 use rustix::process::Signal;
 
-use super::{Injected, Nemesis, Undo};
+use super::{ActiveFault, Nemesis, Undo};
 
 impl Nemesis<'_> {
     /// Kills the leader, a follower, or all members at once.
-    pub(super) fn kill(&mut self, leader: usize) -> Injected {
+    pub(super) fn kill(&mut self, leader: usize) -> ActiveFault {
         let all = self.rounds > 0 && self.random.random_range(0..4) == 0;
         let targets: Vec<usize> = match all {
             true => (0..self.members.size()).collect(),
@@ -16,10 +16,9 @@ impl Nemesis<'_> {
         for member in &targets {
             self.members.kill(*member);
         }
-        let well = self.others(&targets);
-        let should = well.len();
-        let how = format!("SIGKILL to {targets:?}, leader {leader}");
-        Injected { undo: Undo::Restart(targets.clone()), targets, how, well, should }
+        let healthy = self.others(&targets);
+        let description = format!("SIGKILL to {targets:?}, leader {leader}");
+        ActiveFault::new(targets.clone(), description, healthy, Undo::Restart(targets))
     }
 
     pub(super) fn confirm_killed(&mut self, targets: &[usize]) -> Result<String, String> {
@@ -30,7 +29,7 @@ impl Nemesis<'_> {
     }
 
     /// Stops the leader, a follower, or a majority with SIGSTOP.
-    pub(super) fn pause(&mut self, leader: usize) -> Result<Injected, String> {
+    pub(super) fn pause(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let many = self.rounds > 0 && self.random.random_range(0..4) == 0;
         let mut targets = vec![self.leader_or_follower(leader)];
         if many {
@@ -40,10 +39,9 @@ impl Nemesis<'_> {
         for member in &targets {
             self.members.signal(*member, Signal::STOP)?;
         }
-        let well = if many { Vec::new() } else { self.others(&targets) };
-        let should = well.len();
-        let how = format!("SIGSTOP to {targets:?}, leader {leader}");
-        Ok(Injected { undo: Undo::Resume(targets.clone()), targets, how, well, should })
+        let healthy = if many { Vec::new() } else { self.others(&targets) };
+        let description = format!("SIGSTOP to {targets:?}, leader {leader}");
+        Ok(ActiveFault::new(targets.clone(), description, healthy, Undo::Resume(targets)))
     }
 
     pub(super) fn confirm_paused(&self, targets: &[usize]) -> Result<String, String> {

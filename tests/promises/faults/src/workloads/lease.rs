@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcd_client::{Client, LeaseGrantOptions, PutOptions, ResponseHeader};
 use holdfast_client_tests::addresses::{Addresses, connect};
 use holdfast_client_tests::holders::keep_alive;
-use holdfast_client_tests::moment::now;
+use holdfast_client_tests::timestamp::now;
 use holdfast_rules::{Call, Request, Response};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -31,7 +31,7 @@ struct Run {
 
 impl Clients {
     pub fn start(cluster: &Addresses, seed: u64) -> Clients {
-        let endpoints = (0..cluster.size()).map(|m| cluster.endpoint(m)).collect();
+        let endpoints = cluster.endpoints();
         let run =
             Arc::new(Run { endpoints, calls: Mutex::default(), stop: AtomicBool::new(false) });
         let mut clients = JoinSet::new();
@@ -55,7 +55,7 @@ impl Run {
         let mut turn = 0;
         while !self.stop.load(Ordering::Relaxed) {
             turn += 1;
-            let lease = i64::try_from(client * 1_000_000 + turn).expect("few") + 1;
+            let lease = i64::try_from(client * 1_000_000 + turn).expect("the number fits") + 1;
             let member = random.random_range(0..self.endpoints.len());
             let mut session = Session { run: &self, member, lease, random: &mut random };
             session.work().await;

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::check::{SOON, eventually_now, report};
+use crate::check::{SOON, eventually_blocking, report};
 use crate::program;
 
 /// The system calls that are interpreted, or that must not occur on the recorded files.
@@ -57,7 +57,7 @@ pub fn available() -> bool {
         let tried = Command::new("strace").args(["-qq", "-e", "trace=sync", "true"]).output();
         let works = tried.as_ref().is_ok_and(|output| output.status.success());
         if !works {
-            report(&format!("left out: strace cannot be had: {tried:?}"));
+            report(&format!("skipped: strace is unavailable: {tried:?}"));
         }
         works
     })
@@ -83,7 +83,7 @@ pub fn now() -> Duration {
 ///
 /// If something was done that this does not understand.
 pub fn read(file: &Path, pid: u32, root: &Path) -> Vec<Recorded> {
-    let text = eventually_now(SOON, "the recording ends", || {
+    let text = eventually_blocking(SOON, "the recording ends", || {
         let text = std::fs::read_to_string(file).ok()?;
         let last = text.lines().rfind(|line| line.starts_with(&format!("{pid} ")))?;
         last.contains(" +++ ").then_some(text)
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
             let (name, arguments) = begun.split_once('(').expect("a call");
             self.sync(name, arguments.trim_end())
         } else if let Some(resumed) = rest.strip_prefix("<... ") {
-            let (name, end) = resumed.split_once(" resumed>").expect("a call that goes on");
+            let (name, end) = resumed.split_once(" resumed>").expect("a resumed call");
             let begun = self.begun.remove(thread).expect("it had begun");
             let call = format!("{begun}{end}");
             if is_sync(name) { None } else { self.call(&call) }
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_several_threads_are_taken_apart() {
+    fn interleaved_calls_of_several_threads_are_parsed() {
         let (dir, file) = (hex("/d"), hex("/d/a"));
         let text = format!(
             "7  1.5 openat(AT_FDCWD<{cwd}>, \"{file}\", O_WRONLY|O_CREAT|O_CLOEXEC, 0666) = 3<{file}>\n\
