@@ -214,11 +214,12 @@ fn every_interface_includes_ipv6() {
     let script = "ip link set lo up || exit 9
         PROGRAM --data-dir DIR/data --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls \
             http://127.0.0.1:2379 2> DIR/stderr & member=$!
+        served=1
         for attempt in $(seq 100); do
-            PROGRAM health --endpoints http://127.0.0.1:2379,http://[::1]:2379 && break
+            PROGRAM health --endpoints http://127.0.0.1:2379,http://[::1]:2379 && { served=0; break; }
             sleep 0.2
         done
-        served=$?; kill $member; wait $member; exit $served";
+        kill $member; wait $member; exit $served";
     let run = |script: &str| {
         let mut command = std::process::Command::new("unshare");
         let script = fixture.expand(script).replace("PROGRAM", HOLDFAST);
