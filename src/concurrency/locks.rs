@@ -80,12 +80,13 @@ pub async fn list(
     let read_at = node.read_time().await?;
     let (max_queues, max_keys) = (QUEUES_CHECKED, 1 + WAITERS_LISTED);
     let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
-    let state = |(name, QueueFront { keys: queue, length, now })| LockState {
+    let now = read_at.max(node.cluster_time());
+    let state = |(name, QueueFront { keys: queue, length, .. })| LockState {
         name,
         queue,
         length,
         forced: Vec::new(),
-        now: now.max(read_at),
+        now,
     };
     let locks = page.locks.into_iter().map(state).collect();
     Ok(LockList { locks, next: page.next, revision: page.revision })
@@ -376,8 +377,10 @@ impl LockWatch {
     pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
         let failed = WatchFailure::Failed;
         let begun_at = node.read_time().await.map_err(failed)?;
-        let (names, revision) = match &scope {
-            Scope::Name(name) => (vec![name.clone()], node.store().revision()),
+        // Read before the scan, so that the watch reports what changes during it.
+        let revision = node.store().revision();
+        let names = match &scope {
+            Scope::Name(name) => vec![name.clone()],
             Scope::Prefix(prefix) => {
                 let query = LockQuery {
                     prefix: prefix.clone(),
@@ -386,11 +389,7 @@ impl LockWatch {
                     max_queues: 10 * QUEUES_CHECKED,
                     max_keys: 0,
                 };
-                let page = node.lock_page(query).await;
-                if page.next.is_some() {
-                    return Err(WatchFailure::TooManyLocks(LOCKS_WATCHED));
-                }
-                (page.locks.into_keys().collect(), page.revision)
+                node.lock_names(query).await.ok_or(WatchFailure::TooManyLocks(LOCKS_WATCHED))?
             }
         };
         let mut watch = node.hub().stream(Duration::from_secs(600));

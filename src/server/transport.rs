@@ -1,6 +1,6 @@
 //! Serves HTTP/1 and HTTP/2 on incoming connections, with the limits for clients or for other members.
 //!
-//! hyper calls the services directly. tonic's server would wrap each call in six layers, and add a `date` header.
+//! hyper calls the services directly. tonic's server would wrap each call in six layers.
 
 use std::convert::Infallible;
 use std::io;
@@ -95,7 +95,6 @@ impl Transport {
         builder
             .http2()
             .timer(TokioTimer::new())
-            .auto_date_header(false)
             .max_pending_accept_reset_streams(PENDING_CANCELLED_CALLS)
             // This limit counts over the whole life of a connection, which would end with its watches and locks.
             .max_local_error_reset_streams(None);

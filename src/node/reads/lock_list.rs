@@ -11,11 +11,11 @@ use std::sync::Mutex;
 use bytes::Bytes;
 
 use super::queries::QueueFront;
-use crate::machine::{Effect, Machine, Outcome, queue_name};
+use crate::machine::{Effect, Machine, Outcome, Reply, queue_name};
 use crate::node::{Node, locked};
 
 /// The maximum of new locks that one step reads, and of queues that it visits to find them.
-const LOCKS_PER_STEP: usize = 64;
+const LOCKS_PER_STEP: usize = 128;
 const QUEUES_PER_STEP: usize = 256;
 
 /// Selects a page of locks.
@@ -93,6 +93,19 @@ impl Node {
             }
         }
     }
+
+    /// The names of all locks that match `query`. `None` if they exceed its limits.
+    ///
+    /// Waits for no other reader, and follows no changes: it finds each lock that exists for the whole time.
+    pub async fn lock_names(&self, query: LockQuery) -> Option<Vec<Bytes>> {
+        let mut scan = Scan::new(query);
+        loop {
+            if let Some(page) = scan.step(&self.machine()) {
+                return page.next.is_none().then(|| page.locks.into_keys().collect());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
 }
 
 struct Scan {
@@ -120,12 +133,18 @@ impl Scan {
             | Effect::QueueLeft { key, .. } => Some(&key[..]),
             Effect::LeaseHeld { .. } | Effect::LeaseEnded { .. } => None,
         });
+        // A call that finds its place already queued may change the client's address.
+        let joined = match &outcome.reply {
+            Ok(Reply::Enqueued(queued)) => Some(&queued.key[..]),
+            _ => None,
+        };
         let was_visited = |name: &&[u8]| {
             name.starts_with(&self.query.prefix)
                 && self.query.after.as_deref() < Some(name)
                 && Some(*name) <= self.page.next.as_deref()
         };
-        let names = written.chain(affected).filter_map(queue_name).filter(was_visited);
+        let names =
+            written.chain(affected).chain(joined).filter_map(queue_name).filter(was_visited);
         self.changed.extend(names.map(Bytes::copy_from_slice));
     }
 
@@ -190,7 +209,7 @@ mod tests {
                 member.apply(change(&mut random, 400));
             }
             let after = random.pick(&[None, Some("a"), Some("b13")]).map(Bytes::from);
-            let max_locks = random.pick(&[70, 130, 1_000]);
+            let max_locks = random.pick(&[130, 160, 1_000]);
             let mut scan = Scan::new(LockQuery {
                 prefix: "b".into(),
                 after: after.clone(),
@@ -219,6 +238,6 @@ mod tests {
                 assert_eq!((front.keys, front.length), machine.queue(&name, 3), "seed {seed}");
             }
         }
-        assert!(interrupted >= 12, "pages take several steps");
+        assert!(interrupted >= 6, "pages take several steps");
     }
 }
