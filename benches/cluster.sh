@@ -20,6 +20,14 @@ for member in 0 1 2; do
         >>"$work_dir/m$member.log" 2>&1 &
     pids+=($!)
 done
+deadline=$((SECONDS + 60))
 for member in 0 1 2; do
-    until "$holdfast_bin" health --endpoints "$(client "$member")" --timeout 1s >/dev/null 2>&1; do sleep 0.1; done
+    until "$holdfast_bin" health --endpoints "$(client "$member")" --timeout 1s >/dev/null 2>&1; do
+        if ((SECONDS > deadline)); then
+            echo "the members do not start:" >&2
+            tail -n 5 "$work_dir"/m?.log >&2
+            exit 1
+        fi
+        sleep 0.1
+    done
 done
