@@ -134,7 +134,8 @@ fn return_memory() {
     };
     let started = std::thread::Builder::new().name("memory".to_owned()).spawn(collect);
     if let Err(error) = started {
-        tracing::warn!(%error, "cannot start the thread that returns unused memory to the system; memory usage may fall late");
+        tracing::warn!(%error, "cannot start the thread that returns unused memory to the system; memory \
+            may be released late");
     }
 }
 
@@ -155,7 +156,8 @@ fn main() -> ExitCode {
     let CommandLine { words, called } = config::command_line(std::env::args_os());
     if called == Called::OtherEtcdctl {
         return refuse(
-            "called as etcdctl, this program has the command `endpoint health` only; run etcd's own etcdctl for others",
+            "when called as etcdctl, this program supports only `endpoint health`; run etcd's own etcdctl \
+             for others",
         );
     }
     if called == Called::Etcd && words.get(2).is_some_and(|word| word == "--version") {
@@ -181,7 +183,7 @@ fn main() -> ExitCode {
         None => {
             if words.len() == 1 && io::stderr().is_terminal() {
                 eprintln!(
-                    "holdfast: runs a server; `holdfast --help` lists the commands to use with it"
+                    "holdfast: starting a server; run `holdfast --help` to list the other commands"
                 );
             }
             arguments.server
@@ -229,7 +231,7 @@ fn serve(config: Config) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(ServerError::Restart) => {
             let error = re_exec();
-            tracing::error!(%error, "the program cannot be started again by itself");
+            tracing::error!(%error, "automatic restart failed; start this member again");
             refuse(ServerError::Restart)
         }
         Err(error) => {

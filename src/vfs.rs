@@ -43,8 +43,7 @@ pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replac
 
 /// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could vote
 /// against its earlier votes and confirmations.
-pub const RESTORE_DIRECTORY: &str = "bring back the very directory that this member last wrote to, \
-    never an earlier copy or a backup";
+pub const RESTORE_DIRECTORY: &str = "bring back the same directory that this member last wrote to, never an earlier copy or a backup";
 
 /// Advice for a disk error of this kind, if no acknowledged data was lost.
 pub fn remedy(kind: io::ErrorKind) -> &'static str {

@@ -290,7 +290,7 @@ impl Calls {
                 family.sample(&method.labels(), count(method).get());
             }
         }
-        let help = "Calls ended, by how.";
+        let help = "Calls completed, by status code.";
         let mut family = page.family("grpc_server_handled_total", Kind::Counter, help);
         for method in &self.methods {
             let [name, service, shape] = method.labels();

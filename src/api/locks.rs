@@ -485,7 +485,7 @@ pub(super) async fn released(
     if released == Released::OwnedByOther {
         tracing::warn!(
             lock = %name.escape_ascii(), fence, client, user,
-            "a lock was released by another client than its holder"
+            "a lock was released by a client other than its holder"
         );
     }
     Ok(released != Released::Gone)

@@ -26,7 +26,7 @@ pub fn page(queues: &Queues, calls: &Calls, timings: &Timings, send_times: &Send
     store(&mut page, node, calls, &facts);
     leases(&mut page, node);
     let name = "holdfast_server_made_leases_total";
-    let help = "Leases that the server made for a Lock or Campaign without one.";
+    let help = "Leases that the server created for Lock or Campaign calls without a lease.";
     page.counter(name, help, queues.server_leases.made());
     disk(&mut page, node);
     peers(&mut page, node, &facts);
@@ -45,7 +45,7 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
     let is_learner = u8::from(facts.is_learner);
     page.gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner);
     let changes = meters.leader_changes.get();
-    page.counter("etcd_server_leader_changes_seen_total", "Leaders that took over.", changes);
+    page.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", changes);
     let name = "etcd_server_proposals_committed_total";
     page.gauge(name, "Index of the newest entry known to be committed.", facts.committed_index);
     let name = "etcd_server_proposals_applied_total";
@@ -53,7 +53,7 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
     let name = "etcd_server_proposals_pending";
     page.gauge(name, "Proposals that wait for their outcome.", facts.proposals_pending);
     let name = "holdfast_writes_waiting";
-    page.gauge(name, "Writes that wait because too many are under way.", facts.writes_waiting);
+    page.gauge(name, "Writes queued because too many are in flight.", facts.writes_waiting);
     let name = "holdfast_writes_rejected_total";
     let help = "Writes rejected because they would have waited too long.";
     page.counter(name, help, meters.writes_rejected.get());
@@ -75,7 +75,7 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
     ];
     write_counters(page, &counters);
     let name = "etcd_server_learner_promote_successes";
-    let help = "Learners that became voters by this member as the leader.";
+    let help = "Learners promoted while this member was the leader.";
     page.counter(name, help, meters.promotions.get());
     let name = "etcd_server_learner_promote_failures";
     let help = "Promotions that this member has refused as the leader.";
@@ -85,16 +85,16 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
         family.sample(&[("Reason", reason.message())], count);
     }
     let name = "etcd_server_apply_duration_seconds";
-    let mut family = page.family(name, Kind::Histogram, "Applying entries, by what they do.");
+    let mut family = page.family(name, Kind::Histogram, "Time to apply an entry, by operation.");
     for (operation, times) in meters.apply_times.all() {
         family.attempts(&[("version", "v3"), ("op", operation)], times);
     }
     let name = "etcd_server_snapshot_apply_in_progress_total";
-    let help = "Snapshots from the leader that replace the state now.";
+    let help = "Snapshots from the leader that are being installed.";
     page.gauge(name, help, meters.installing.get());
     let counts = node.failover();
     let name = "holdfast_leader_gone_total";
-    let help = "Leaders found gone before an election timeout.";
+    let help = "Leader failures detected before the election timeout.";
     page.counter(name, help, counts.dead_leaders.get());
     let id = hex(node.identity().member_id);
     labelled(page, "etcd_server_id", "This member's id.", ("server_id", &id));
@@ -112,7 +112,7 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
         );
     }
     let name = "holdfast_cluster_version";
-    let help = "What all members support; it rises after an upgrade.";
+    let help = "The cluster version, which all members support. It rises after an upgrade.";
     page.gauge(name, help, node.cluster_version().number);
     let label = ("cluster_version", cluster_version());
     labelled(page, "etcd_cluster_version", "The cluster's version.", label);
@@ -121,15 +121,15 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
 fn store(page: &mut Page, node: &Node, calls: &Calls, facts: &Facts) {
     let meters = node.meters();
     let name = "etcd_mvcc_db_total_size_in_bytes";
-    let help = "The state's size: on disk, or what is in use where that is more.";
+    let help = "Size of the state: the larger of bytes on disk and bytes in use.";
     page.gauge(name, help, facts.db_size_bytes);
     let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
-    let help = "What keys, history and leases take; the quota bounds it.";
+    let help = "Bytes used by keys, history and leases. The quota applies to this size.";
     page.gauge(name, help, facts.db_size_in_use_bytes);
     let name = "etcd_server_quota_backend_bytes";
     page.gauge(name, "The quota; zero for none.", facts.quota_bytes.unwrap_or(0));
     let name = "holdfast_state_disk_bytes";
-    page.gauge(name, "What the state's files take, compressed.", facts.disk_bytes);
+    page.gauge(name, "Compressed size of the state on disk.", facts.disk_bytes);
     let help = "1 for each alarm that is raised, with the member it was raised for.";
     let mut family = page.family("holdfast_alarm", Kind::Gauge, help);
     for alarm in &facts.alarms {
@@ -137,7 +137,7 @@ fn store(page: &mut Page, node: &Node, calls: &Calls, facts: &Facts) {
         family.sample(&[("alarm", name), ("member_id", &hex(alarm.member))], 1);
     }
     let name = "holdfast_disk_free_bytes";
-    page.gauge(name, "What the disk of the data directory has room for.", facts.disk.free_bytes);
+    page.gauge(name, "Free space on the data directory's disk.", facts.disk.free_bytes);
     let name = "holdfast_disk_low";
     let low = u8::from(facts.disk.room < Room::Enough);
     page.gauge(name, "Whether this member refuses writes because its disk is nearly full.", low);
@@ -164,7 +164,7 @@ fn store(page: &mut Page, node: &Node, calls: &Calls, facts: &Facts) {
     let name = "etcd_debugging_mvcc_slow_watcher_total";
     page.gauge(name, "Watches that are behind.", watches.slow_watchers);
     let name = "etcd_debugging_mvcc_pending_events_total";
-    page.gauge(name, "Events that wait for their streams.", watches.pending_events);
+    page.gauge(name, "Events waiting to be sent to watch streams.", watches.pending_events);
     let name = "etcd_debugging_mvcc_events_total";
     page.counter(name, "Events handed to streams.", watches.events);
 }
@@ -175,7 +175,7 @@ fn leases(page: &mut Page, node: &Node) {
         ("etcd_debugging_lease_granted_total", "Leases granted.", &meters.leases_granted),
         ("etcd_debugging_lease_revoked_total", "Leases ended.", &meters.leases_revoked),
         ("etcd_debugging_lease_renewed_total", "Leases renewed.", &meters.leases_renewed),
-        ("etcd_debugging_server_lease_expired_total", "Leases run out.", &meters.leases_expired),
+        ("etcd_debugging_server_lease_expired_total", "Leases expired.", &meters.leases_expired),
     ];
     write_counters(page, &counters);
 }
@@ -185,14 +185,14 @@ fn disk(page: &mut Page, node: &Node) {
     let name = "etcd_disk_wal_write_bytes_total";
     page.gauge(name, "Bytes written into the log.", meters.log_bytes.get());
     let name = "etcd_disk_wal_fsync_duration_seconds";
-    page.histogram(name, "Syncs of the log.", &meters.log_sync);
+    page.histogram(name, "Time to sync the raft log to disk.", &meters.log_sync);
     let name = "etcd_disk_backend_commit_duration_seconds";
-    page.histogram(name, "Syncs of the state behind the log.", &meters.state_flush);
+    page.histogram(name, "Time to flush the state to disk.", &meters.state_flush);
     let name = "holdfast_disk_stalled";
     let help = "Whether the disk has made no progress for longer than an election takes.";
     page.gauge(name, help, u8::from(node.disk_stalled()));
     let name = "holdfast_disk_stalls_total";
-    let help = "How often it was; this member then lets others lead.";
+    let help = "Disk stalls detected. During a stall, this member gives up leadership.";
     page.counter(name, help, meters.disk_stalls.get());
 }
 
@@ -232,7 +232,7 @@ fn peers(page: &mut Page, node: &Node, facts: &Facts) {
     let mut family = page.family(
         "etcd_network_peer_sent_failures_total",
         Kind::Counter,
-        "Calls to another member that broke or did not get there.",
+        "Failed calls to another member.",
     );
     for (id, traffic) in &peers {
         family.sample(&[("To", id)], traffic.sent_failures.get());
@@ -240,7 +240,7 @@ fn peers(page: &mut Page, node: &Node, facts: &Facts) {
     let mut family = page.family(
         "etcd_network_peer_round_trip_time_seconds",
         Kind::Histogram,
-        "From a heartbeat to its answer.",
+        "Round-trip time of heartbeats.",
     );
     for (id, traffic) in &peers {
         family.histogram(&[("To", id)], &traffic.round_trip);
@@ -266,8 +266,8 @@ fn process(page: &mut Page, process: &Process) {
     gauge("process_open_fds", "Open files and connections.", files);
     gauge("os_fd_used", "Open files and connections.", files);
     let files = max_files.as_ref().map(|files| files as &dyn Display);
-    gauge("process_max_fds", "How many may be open.", files);
-    gauge("os_fd_limit", "How many may be open.", files);
+    gauge("process_max_fds", "Limit on open file descriptors.", files);
+    gauge("os_fd_limit", "Limit on open file descriptors.", files);
     let seconds = start_seconds.as_ref().map(|seconds| seconds as &dyn Display);
     gauge("process_start_time_seconds", "When the process started.", seconds);
 }

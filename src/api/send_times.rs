@@ -49,22 +49,22 @@ impl SendTimes {
         let histograms = [
             (
                 "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-                "Sending events of a watch.",
+                "Time to send watch events.",
                 &self.events,
             ),
             (
                 "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-                "Sending events of a watch, for each event.",
+                "Time to send watch events, per event.",
                 &self.each_event,
             ),
             (
                 "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
-                "Answering the creation or the end of a watch.",
+                "Time to send the response to a watch creation or cancellation.",
                 &self.control,
             ),
             (
                 "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
-                "Sending the progress of a watch.",
+                "Time to send a watch progress notification.",
                 &self.progress,
             ),
         ];

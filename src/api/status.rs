@@ -257,8 +257,8 @@ impl From<Failure> for Status {
             Failure::DiskFull => (Code::ResourceExhausted, NO_SPACE),
             Failure::NotYetSupported => (
                 Code::FailedPrecondition,
-                "holdfast: not before every member runs a release that supports this, and the cluster \
-                 version has risen",
+                "holdfast: this feature requires a higher cluster version: upgrade every member to a \
+                 release that supports it, and check `holdfast version`",
             ),
         };
         Status::new(code, text)
@@ -491,8 +491,8 @@ pub fn too_many_fences(max: usize) -> Status {
 pub fn downgrade_not_enabled() -> Status {
     Status::unimplemented(
         "holdfast: a downgrade needs no preparation while the cluster version has not risen: start the \
-         members with the earlier release, one by one; --holdfast-hold-version keeps it from rising; see \
-         `holdfast version`",
+         members with the earlier release, one by one; --holdfast-hold-version keeps the cluster version \
+         unchanged; see `holdfast version`",
     )
 }
 

@@ -55,15 +55,23 @@ impl Timings {
     pub fn write(&self, page: &mut Page) {
         let name = "etcd_server_range_duration_seconds";
         let mut family =
-            page.family(name, Kind::Histogram, "Ranges read from this member's state.");
+            page.family(name, Kind::Histogram, "Time to read a range from this member's state.");
         family.attempts(&[], &self.ranges);
         let histograms = [
-            ("etcd_mvcc_hash_duration_seconds", "Calls of Hash.", &self.hashes),
-            ("etcd_mvcc_hash_rev_duration_seconds", "Calls of HashKV.", &self.hashes_by_revision),
-            ("etcd_disk_backend_snapshot_duration_seconds", "Snapshots sent.", &self.snapshots),
+            ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &self.hashes),
+            (
+                "etcd_mvcc_hash_rev_duration_seconds",
+                "Duration of HashKV calls.",
+                &self.hashes_by_revision,
+            ),
+            (
+                "etcd_disk_backend_snapshot_duration_seconds",
+                "Time to send a snapshot.",
+                &self.snapshots,
+            ),
             (
                 "etcd_disk_backend_defrag_duration_seconds",
-                "Calls of Defragment.",
+                "Duration of Defragment calls.",
                 &self.defragmentations,
             ),
         ];
@@ -75,7 +83,7 @@ impl Timings {
             let help = "When a client last received a whole snapshot from this member.";
             page.gauge("holdfast_last_snapshot_timestamp_seconds", help, last_snapshot);
         }
-        let help = "Calls of Defragment under way.";
+        let help = "Defragment calls in progress.";
         page.gauge("etcd_disk_defrag_inflight", help, self.defragmenting.get());
     }
 }

@@ -20,9 +20,7 @@ pub enum ArchiveError {
     Snapshot(#[from] ReadError),
     #[error(transparent)]
     Etcd(#[from] EtcdError),
-    #[error(
-        "the content is not what the hash at the end says: the file is damaged; use another copy"
-    )]
+    #[error("the content does not match the trailing hash: the file is damaged; use another copy")]
     WrongHash,
     #[error("the hash at the end is missing: the file is truncated; use another copy")]
     MissingHash,

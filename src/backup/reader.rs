@@ -22,15 +22,15 @@ pub enum ReadError {
     #[error("this is not a snapshot of Holdfast 0.1")]
     NotHoldfast,
     #[error(
-        "the snapshot is in format {found}, this is a program for format {FORMAT}: use the program \
-         that wrote it, or a newer one"
+        "the snapshot is in format {found}, but this program reads format {FORMAT}: use the program that \
+         wrote it, or a newer one"
     )]
     UnsupportedFormat { found: u32 },
     #[error("the file has no hash at its end: {bytes} bytes are not a complete snapshot")]
     NoHash { bytes: u64 },
     #[error("damaged at byte {at}: {what}")]
     Damaged { at: u64, what: String },
-    #[error("the content is not what the hash at the end says")]
+    #[error("the content does not match the trailing hash")]
     WrongHash,
 }
 
@@ -171,7 +171,7 @@ impl<R: Read + Seek> Reader<R> {
     fn check_end(&mut self, at: u64, payload: &[u8]) -> Result<(), ReadError> {
         let pairs = u64::from_le_bytes(payload.try_into().expect("it was read with eight bytes"));
         if pairs != self.pairs {
-            return Err(damaged(at, format!("{} pairs where there were {pairs}", self.pairs)));
+            return Err(damaged(at, format!("found {} pairs, expected {pairs}", self.pairs)));
         }
         let at = self.at;
         if self.end - at >= 512 {

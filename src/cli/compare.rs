@@ -28,7 +28,7 @@ pub struct Options {
     second: String,
 
     /// Compare keys, values, leases, users and roles, but no revisions and no history: for clusters that
-    /// have their keys from a mirror or from a restore that skipped revisions
+    /// were populated by a mirror or by a restore that skipped revisions
     #[arg(long)]
     ignore_revisions: bool,
 

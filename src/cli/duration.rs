@@ -12,7 +12,8 @@ use crate::config::go_duration;
 pub fn parse(text: &str) -> Result<Duration, String> {
     match text.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string()),
-        Err(_) => go_duration(text).ok_or_else(|| "it is not like 500ms, 30s or 1m30s".to_owned()),
+        Err(_) => go_duration(text)
+            .ok_or_else(|| "expected a duration such as 500ms, 30s or 1m30s".to_owned()),
     }
 }
 

@@ -30,8 +30,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The command line of `health`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Each endpoint is asked. No user is needed.\n\n\
-                  Exit codes: 0 when each endpoint is healthy, 1 otherwise, 2 wrong usage.")]
+#[command(
+    after_help = "Checks every endpoint. No login is required.\n\nExit codes: 0 when each endpoint \
+    is healthy, 1 otherwise, 2 wrong usage."
+)]
 pub struct Options {
     #[command(flatten)]
     cluster: ClusterOptions,

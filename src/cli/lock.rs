@@ -56,13 +56,13 @@ pub struct ElectOptions {
 const HELP: &str = "\
 Examples:
   holdfast lock deploy -- ./deploy.sh              wait for the lock, then run
-  holdfast lock deploy --try -- ./deploy.sh        now or not at all
+  holdfast lock deploy --try -- ./deploy.sh        fail at once if the lock is held
   holdfast elect primary 10.0.0.7:5432 -- ./serve  run while leading
 
-The command finds in its environment: ETCD_LOCK_KEY, the key; ETCD_LOCK_REV, the revision of the
+The command receives these variables: ETCD_LOCK_KEY, the key; ETCD_LOCK_REV, the revision of the
 grant; HOLDFAST_FENCE, NAME=TOKEN for the metadata holdfast-fence.
 
-Exit codes: that of the command (128 and the signal that ended it), 74 lost, 75 not acquired,
+Exit codes: the command's own (128 + N if signal N killed it), 74 lost, 75 not acquired,
 76 cluster out of reach, 126 and 127 the command cannot be run, 1 refused, 2 wrong usage.";
 
 /// The options that `lock` and `elect` have in common.
@@ -199,7 +199,7 @@ async fn hold(name: &str, mut place: HeldPlace, guard: &Guard, signals: &mut Sig
         ReleaseResult::Released => ExitCode::from(code),
         ReleaseResult::Gone(_) if code == LOST => ExitCode::from(LOST),
         ReleaseResult::Gone(reason) => {
-            eprintln!("holdfast: {name} was lost before the end: {reason}");
+            eprintln!("holdfast: {name} was lost before it was released: {reason}");
             ExitCode::from(LOST)
         }
         ReleaseResult::Unknown(reason) => {

@@ -129,7 +129,8 @@ fn report(restored: &Restored, member: &NewMember) {
     match summary.locks {
         0 => println!("no locks are held"),
         locks => println!(
-            "{locks} locks are held, also those released since the file was made: --forget-leases leaves them behind"
+            "{locks} locks are held, including any released since the file was saved: use --forget-leases \
+             to drop them"
         ),
     }
 }
@@ -144,7 +145,8 @@ fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
     {
         eprintln!(
             "holdfast: the file is from etcd or of cluster version 0. To restore it a second time, give \
-             --bump-revision {}, and more each further time: otherwise fencing tokens repeat",
+             --bump-revision {}, and a larger value for each later restore: otherwise fencing tokens \
+             repeat",
             bump_revision.saturating_mul(2)
         );
     }

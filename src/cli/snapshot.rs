@@ -118,7 +118,7 @@ async fn save(options: &SaveOptions) -> ExitCode {
     let is_dated = options.file.is_dir();
     let file = if is_dated { options.file.join(dated_name()) } else { options.file.clone() };
     if options.keep.is_some() && !is_dated {
-        eprintln!("holdfast: --keep is for files in a directory, which {} is not", file.display());
+        eprintln!("holdfast: --keep requires a directory, but {} is not one", file.display());
         return ExitCode::from(2);
     }
     let is_json = options.output.is_json();

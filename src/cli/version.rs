@@ -37,9 +37,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The command line of `version`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Without --endpoints and ETCDCTL_ENDPOINTS no member is asked. With them, each is: list all.\n\n\
-                  Exit codes, with endpoints: 0 when the next member of an upgrade may be replaced, \
-                  1 when it must wait, 2 wrong usage."
+    after_help = "Queries members only if --endpoints or ETCDCTL_ENDPOINTS is set. List every member \
+        there.\n\nExit codes, with endpoints: 0 when the next member of an upgrade may be replaced, 1 \
+        when it must wait, 2 wrong usage."
 )]
 pub struct Options {
     #[command(flatten)]
@@ -266,7 +266,7 @@ fn table(report: &Report) -> String {
             &format!("cluster version {version}: members can run release {earliest} or later\n");
     }
     for row in report.members.iter().filter(|row| row.holds_version) {
-        text += &format!("{} keeps it from rising (--holdfast-hold-version)\n", row.name);
+        text += &format!("{} holds the cluster version back (--holdfast-hold-version)\n", row.name);
     }
     text += match report.ready {
         true => "the next member may be replaced\n",
@@ -307,7 +307,7 @@ a     127.0.0.1:1  0.2.0    1         leader  ready
 -     127.0.0.1:2  -        -                 connection refused
 
 cluster version 0: members can run release 0.1.0 or later
-a keeps it from rising (--holdfast-hold-version)
+a holds the cluster version back (--holdfast-hold-version)
 wait: not every member is ready
 ";
         assert_eq!(table(&report), expected);

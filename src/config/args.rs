@@ -14,7 +14,7 @@ use super::tls::TlsArgs;
 /// The section of the help text about environment variables.
 pub const ENVIRONMENT_HELP: &str = "\
 Every flag can also be set in the environment: --initial-cluster as ETCD_INITIAL_CLUSTER,
---holdfast-worker-threads as HOLDFAST_WORKER_THREADS. A flag beats the environment.";
+--holdfast-worker-threads as HOLDFAST_WORKER_THREADS. Flags take precedence.";
 
 /// The names of the flags in [`ServerArgs`], used in errors and for environment variables.
 pub(super) mod flag {

@@ -52,14 +52,16 @@ pub enum ConfigError {
     NoAuthority { wants: String, flag: &'static str },
     #[error("--{one} and --{other} exclude each other; remove one")]
     ConflictingAllowLists { one: &'static str, other: &'static str },
-    #[error("--tls-max-version is older than --tls-min-version; choose TLS1.3 as the newest")]
+    #[error("--tls-max-version is older than --tls-min-version; set --tls-max-version=TLS1.3")]
     EmptyTlsVersionRange,
     #[error("--cipher-suites: {name:?} is not one of {known}; choose some of them")]
     CipherSuite { name: String, known: String },
 
     #[error("--{flag}: {url:?} {problem}")]
     Url { flag: &'static str, url: String, problem: UrlError },
-    #[error("--cors: {0:?} is not a site; write it like https://admin.example:8443, or * for all")]
+    #[error(
+        "--cors: {0:?} is not an origin; write it like https://admin.example:8443, or * for all"
+    )]
     NotAnOrigin(String),
     #[error("--{flag} is empty; give at least one URL, like --{flag}={example}")]
     NoUrl { flag: &'static str, example: &'static str },

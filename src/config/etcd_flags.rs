@@ -72,24 +72,24 @@ const GROUPS: &[Group] = &[
     },
     Group {
         verdict: Verdict::Ignore,
-        reason: "no member calls itself as a client",
+        reason: "members never connect to their own client port",
         flags: &[value("client-cert-file"), value("client-key-file")],
     },
     Group {
         verdict: Verdict::Ignore,
-        reason: "where a member calls from is not compared with its certificate",
+        reason: "a peer's source address is never checked against its certificate",
         flags: &[switch("experimental-peer-skip-client-san-verification")
             .formerly_experimental()
             .unless(&["true"])],
     },
     Group {
         verdict: Verdict::Ignore,
-        reason: "members always ask for pre-votes",
+        reason: "pre-vote is always enabled",
         flags: &[switch("pre-vote").unless(&["true"])],
     },
     Group {
         verdict: Verdict::Ignore,
-        reason: "there is one logger, and it leaves nothing out",
+        reason: "there is only one logger, and it never drops messages",
         flags: &[
             value("logger").unless(&["", "zap"]),
             switch("disable-log-sampling").unless(&["true", "false"]),
@@ -123,7 +123,7 @@ const GROUPS: &[Group] = &[
     },
     Group {
         verdict: Verdict::Ignore,
-        reason: "members always compare what they have applied, at the start and while they run",
+        reason: "members always check their state for divergence, at startup and while running",
         flags: &[
             switch("experimental-initial-corrupt-check")
                 .formerly_experimental()

@@ -355,8 +355,8 @@ impl ServerArgs {
         let syncs = !switch(flag::NO_FSYNC, self.unsafe_no_fsync, false)?;
         if !syncs {
             warnings.push(format!(
-                "--{}: what this member confirms is not on its disk yet; a crash of the machine can lose it, and \
-                 with it data that clients rely on",
+                "--{}: writes are acknowledged before they are synced to disk; a crash of the machine can \
+                 lose acknowledged writes",
                 flag::NO_FSYNC
             ));
         }
@@ -589,7 +589,7 @@ fn odd_size_warning(members: usize) -> Option<String> {
             members - 1
         ))
     } else if members > 7 {
-        Some(format!("a cluster of {members} is slow to agree; use 3, 5 or 7 members"))
+        Some(format!("a cluster of {members} commits writes slowly; use 3, 5 or 7 members"))
     } else {
         None
     }

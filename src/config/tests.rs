@@ -385,7 +385,7 @@ fn an_even_cluster_warns_and_an_odd_one_does_not() {
         warnings(4),
         ["a cluster of 4 survives no more failures than one of 3; use an odd number"]
     );
-    assert_eq!(warnings(9), ["a cluster of 9 is slow to agree; use 3, 5 or 7 members"]);
+    assert_eq!(warnings(9), ["a cluster of 9 commits writes slowly; use 3, 5 or 7 members"]);
 }
 
 #[test]

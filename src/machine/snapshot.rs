@@ -184,7 +184,7 @@ impl RestoreRebase {
         // Half of all revisions remain for the new cluster.
         let revision = meta.revision.checked_add(self.bump_revision);
         let revision = revision.filter(|revision| *revision <= i64::MAX / 2).ok_or_else(|| {
-            let reason = format!("{} more is beyond all revisions", self.bump_revision);
+            let reason = format!("adding {} would exceed the maximum revision", self.bump_revision);
             codec::corrupt(format!("revision {}", meta.revision), reason)
         })?;
         let compacted = if self.mark_compacted { revision } else { meta.compacted };

@@ -85,7 +85,7 @@ impl ConsistencyCheck {
             fault.get_or_insert_with(|| {
                 format!(
                     "it has led in term {term} and has no record of that: it was set back to an earlier \
-                     state, or its disk has lost what was written; {REPLACE_MEMBER}"
+                     state, or its disk has lost writes; {REPLACE_MEMBER}"
                 )
             });
             is_first
@@ -109,8 +109,8 @@ impl ConsistencyCheck {
             Some((by, since)) if by == term => {
                 if since.elapsed() >= CONTRADICTION_TIMEOUT {
                     let reason = format!(
-                        "it has committed entry {own}, where the leader {leader}, which a majority \
-                         follows, has {other}; {REPLACE_MEMBER}"
+                        "it has committed entry {own}, but the leader {leader}, which a majority follows, \
+                         has {other} at that index; {REPLACE_MEMBER}"
                     );
                     self.fault.send_replace(Some(reason));
                 }
@@ -119,7 +119,7 @@ impl ConsistencyCheck {
                 *contradicted = Some((term, Instant::now()));
                 tracing::error!(
                     %leader, %own, %other,
-                    "the leader's log has another entry where this member has committed one; refusing \
+                    "the leader's log conflicts with an entry that this member has committed; refusing \
                      its entries"
                 );
             }

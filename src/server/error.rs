@@ -17,14 +17,15 @@ pub enum ServerError {
     )]
     Listen { address: Address, source: std::io::Error, flag: &'static str },
     #[error(
-        "{} has the data of an etcd member, and this start would begin an empty cluster: take the data over \
-         with `holdfast import {} --data-dir {}` and start with that --data-dir, or remove them",
+        "{} has the data of an etcd member, and starting now would create an empty cluster: import the \
+         data with `holdfast import {} --data-dir {}` and start with that --data-dir, or remove the etcd \
+         data",
         file.display(), file.display(), wanted.display()
     )]
     EtcdData { file: PathBuf, wanted: PathBuf },
     #[error(
-        "data dir {}: user {user} may not write there: give it the folder (`chown {user}`), or run this as another \
-         user (`--user` for a container)", path.display()
+        "data dir {}: user {user} may not write there: make that user the owner (`chown {user}`), or run \
+         this as another user (`--user` for a container)", path.display()
     )]
     DataDirDenied { path: PathBuf, user: u32 },
     #[error(transparent)]

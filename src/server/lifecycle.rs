@@ -108,8 +108,8 @@ impl<S: Stream + 'static> Server<S> {
             },
             () = self.member.wants_restart() => {
                 tracing::info!(
-                    "this member has been sent the whole state, and its memory has no room for both that and the old \
-                     one: starting again with the new state"
+                    "this member received a snapshot that does not fit into memory beside its current \
+                     state: restarting with the new state"
                 );
                 // What clients read until now is the old state, which was valid.
                 self.clients.drain().await;

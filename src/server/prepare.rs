@@ -45,8 +45,8 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
             tracing::warn!(
                 data_dir = %config.data_dir.display(),
                 other = %default.display(),
-                "this member begins without data, but the default data directory has data of a member of this \
-                 name: if they are its own, move them to --data-dir"
+                "this member is starting without data, but the default data directory has data of a \
+                 member with the same name: if it belongs to this member, move it to --data-dir"
             );
         }
     }
@@ -107,12 +107,12 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
             cluster_id = %restored_member.cluster_id,
             revision = restored_member.summary.revision,
             keys = restored_member.summary.keys,
-            "made a new cluster of this member and its data; what it had is in before-new-cluster/. Remove \
-             --force-new-cluster, and add the other members again, with empty data directories"
+            "made a new cluster of this member and its data; the previous data is in before-new-cluster/. \
+             Remove --force-new-cluster, and add the other members again, with empty data directories"
         ),
         None => tracing::warn!(
-            "--force-new-cluster has no effect: this member made a new cluster before; remove the flag, or \
-             before-new-cluster/ in its data directory to do it again"
+            "--force-new-cluster has no effect: this member made a new cluster before; remove the flag. \
+             To force a new cluster again, remove before-new-cluster/ from its data directory"
         ),
     }
     Ok(())

@@ -28,8 +28,8 @@ impl CertificateInfo {
         let key = tbs.subject_public_key_info();
         if tbs.version() != Version::V3 {
             return Some(
-                "it is of X.509 version 1; sign it again with an extension, as by `openssl x509 -req \
-                 -extfile FILE` with subjectAltName=DNS:HOST in FILE",
+                "it is of X.509 version 1; sign it again with an extension, for example with `openssl \
+                 x509 -req -extfile FILE` with subjectAltName=DNS:HOST in FILE",
             );
         }
         let is_short = key.subject_public_key.raw_bytes().len() < SHORT_RSA_KEY_BYTES;

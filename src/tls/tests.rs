@@ -264,7 +264,7 @@ async fn a_self_signed_certificate_is_accepted_wherever_it_is_trusted() {
     let strict = Acceptor::new(ours.server_tls()).unwrap();
     let careless = ClientTls { unverified: true, ..client_tls };
     let refused = handshake(&strict, careless).await.unwrap_err();
-    assert!(refused.contains("is an authority's"), "{refused}");
+    assert!(refused.contains("is a CA certificate"), "{refused}");
 }
 
 #[test]

@@ -262,13 +262,13 @@ pub fn with_remedy(error: std::io::Error) -> std::io::Error {
     let remedies = [
         (
             "CaUsedAsEndEntity",
-            "the certificate shown is an authority's (CA:TRUE) and not itself in the file of trusted authorities; \
-             add it there, or sign one with basicConstraints=CA:FALSE",
+            "the presented certificate is a CA certificate (CA:TRUE) that is not in the file of trusted \
+             authorities; add it there, or sign one with basicConstraints=CA:FALSE",
         ),
         (
             "UnsupportedCertVersion",
-            "the certificate shown is of X.509 version 1; sign it again with an extension, as by `openssl x509 \
-             -req -extfile FILE`",
+            "the presented certificate is of X.509 version 1; sign it again with an extension, for \
+             example with `openssl x509 -req -extfile FILE`",
         ),
     ];
     match remedies.iter().find(|(rule, _)| text.contains(rule)) {

@@ -254,7 +254,7 @@ fn read_leaf<E: From<BoltError>>(
 fn element_at(number: u64, page: &[u8], at: usize) -> Result<&[u8], BoltError> {
     let element = page.get(PAGE_HEAD_BYTES + at * ELEMENT_BYTES..);
     let element = element.filter(|rest| rest.len() >= ELEMENT_BYTES);
-    element.ok_or_else(|| damaged(number, "it has more elements than room"))
+    element.ok_or_else(|| damaged(number, "its elements do not fit into the page"))
 }
 
 fn flags_of(page: &[u8]) -> u16 {

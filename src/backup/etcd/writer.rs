@@ -94,7 +94,7 @@ impl Encoder {
         }
         let missing = || Fault::Corrupt {
             what: "the image".to_owned(),
-            reason: "it does not begin with its numbers".to_owned(),
+            reason: "it does not begin with its metadata record".to_owned(),
         };
         let numbers = numbers.ok_or_else(missing)?;
         let next = Step::Internal { pair: 0, entries: 0 };

@@ -88,7 +88,7 @@ async fn read(
     while tally.operations < count {
         let answer = tokio::time::timeout(EVENT_TIMEOUT, answers.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no event for a while"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for an event"))??;
         let answer = answer.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
         if answer.canceled {
             return Err(Status::cancelled(answer.cancel_reason));
@@ -97,7 +97,7 @@ async fn read(
         for event in answer.events {
             let revision = event.kv.map_or(0, |kv| kv.mod_revision);
             if revision <= last_revision {
-                return Err(Status::data_loss("an event out of its order"));
+                return Err(Status::data_loss("an event arrived out of order"));
             }
             last_revision = revision;
             tally.record(window, window.opens, now, Ok(()));

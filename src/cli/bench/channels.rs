@@ -79,7 +79,7 @@ async fn with_role(
         let mut member = MaintenanceClient::new(channels.of(number));
         let status = member.status(StatusRequest::default()).await;
         let status = status
-            .map_err(|source| BenchError::Prepare { what: "asking who leads", source })?
+            .map_err(|source| BenchError::Prepare { what: "finding the leader", source })?
             .into_inner();
         let id = status.header.map_or(0, |header| header.member_id);
         if (id == status.leader) == is_leader {

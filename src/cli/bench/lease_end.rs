@@ -118,7 +118,9 @@ async fn await_deletes(
             }
             let key = event.kv.map(|kv| kv.key).unwrap_or_default();
             match waiting.remove(&key) {
-                None => tally.errors.add(&Status::data_loss("a delete of no waiting key")),
+                None => {
+                    tally.errors.add(&Status::data_loss("a delete event for an unexpected key"))
+                }
                 Some(end) if now < end => tally.errors.add(&Status::aborted("a lease ended early")),
                 Some(end) => tally.record(&window, end, now, Ok(())),
             }

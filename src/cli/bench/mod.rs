@@ -58,7 +58,7 @@ pub enum Case {
     Range,
     /// Read a random key, serializable
     RangeSerializable,
-    /// Read 1,000 keys from a random one on, with the total count of the following keys, linearizable
+    /// Read 1,000 keys starting at a random key, with the total count of the following keys, linearizable
     Page,
     /// Count the whole key space, linearizable
     Count,

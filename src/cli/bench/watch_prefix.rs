@@ -111,9 +111,9 @@ impl Watcher {
         let newest = self
             .newest
             .get_mut(client)
-            .ok_or_else(|| Status::data_loss("an event of no client of this run"))?;
+            .ok_or_else(|| Status::data_loss("an event from a client outside this run"))?;
         if number <= *newest {
-            return Err(Status::data_loss("an event twice or out of its order"));
+            return Err(Status::data_loss("a duplicate or out-of-order event"));
         }
         *newest = number;
         self.seen.fetch_add(1, Ordering::Relaxed);

@@ -47,7 +47,7 @@ pub struct Options {
 const LOCKS_HELP: &str = "\
 Examples:
   holdfast locks                  all locks and elections: the same as holdfast locks ls
-  holdfast locks show deploy      one lock, with those who wait for it
+  holdfast locks show deploy      one lock, with its holder and waiters
   holdfast locks release deploy --token 52 --reason 'host is gone'";
 
 #[derive(Debug, Clone, Subcommand)]

@@ -104,6 +104,6 @@ fn http_access_can_be_restricted() {
     assert_eq!(cors("https://Admin.example:443/, http://a:8080"), Origins::Listed(listed.into()));
     for wrong in ["a.example", "*,http://a", "http://a/b", "ftp://a", "http://a?b"] {
         let refusal = refusal(&[&format!("--cors={wrong}")]);
-        assert!(refusal.contains("is not a site"), "{refusal}");
+        assert!(refusal.contains("is not an origin"), "{refusal}");
     }
 }

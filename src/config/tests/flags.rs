@@ -70,7 +70,7 @@ fn flags_that_cannot_change_safety_warn() {
         &[("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2"), ("ETCD_MAX_SNAPSHOTS", "5")],
     )
     .unwrap();
-    assert_eq!(config.warnings[0], "--pre-vote has no effect: members always ask for pre-votes");
+    assert_eq!(config.warnings[0], "--pre-vote has no effect: pre-vote is always enabled");
     let warned: Vec<&str> = config
         .warnings
         .iter()

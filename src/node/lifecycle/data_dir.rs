@@ -93,8 +93,8 @@ pub enum DataDirError {
     #[error("{path}: damaged: {reason}; {REPLACE_MEMBER}")]
     Damaged { path: PathBuf, reason: String },
     #[error(
-        "data dir {path}: the raft log that this member has written is not there: mount it, if it is elsewhere; \
-         otherwise {REPLACE_MEMBER}"
+        "data dir {path}: the raft log that this member has written is missing: mount it if it is on \
+         another volume; otherwise {REPLACE_MEMBER}"
     )]
     LogMissing { path: PathBuf },
     #[error(
@@ -197,8 +197,8 @@ impl DataDir {
             if !is_known {
                 tracing::warn!(
                     cluster_id = self.file.cluster_id,
-                    "--initial-cluster is not that of the first start; it is ignored, and the members are those in \
-                     the data"
+                    "--initial-cluster has changed since the first start; it is ignored, and the stored \
+                     membership is used"
                 );
             }
             return Ok(());

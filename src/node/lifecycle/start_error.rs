@@ -40,8 +40,8 @@ pub enum StartError {
     #[error("--initial-cluster lists members of several clusters: correct their URLs")]
     SeveralClusters,
     #[error(
-        "--initial-cluster-state=existing, but no member of the cluster has the peer URLs \
-         {peer_urls}: add it first, as by etcdctl member add"
+        "--initial-cluster-state=existing, but no member of the cluster has the peer URLs {peer_urls}: \
+         add it first with `etcdctl member add`"
     )]
     NotAdded { peer_urls: String },
     #[error(

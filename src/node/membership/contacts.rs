@@ -178,9 +178,10 @@ impl Node {
             other_member = %member,
             other_urls = node.peer_urls.join(","),
             other_incarnation = %theirs,
-            "two clusters have begun with the same flags, and this member and other_member have the data of different \
-             ones. They refuse each other, and no data is changed. Decide which data to keep, and replace the members \
-             that have the other data: see \"Two clusters with the same flags\" in docs/recovery.md"
+            "two clusters have begun with the same flags, and this member and other_member belong to \
+             different ones. They refuse each other, and no data is changed. Decide which data to keep, \
+             and replace the members that have the other data: see \"Two clusters with the same flags\" \
+             in docs/recovery.md"
         );
     }
 

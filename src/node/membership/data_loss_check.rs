@@ -296,9 +296,9 @@ impl DataLossCheck {
             Obstacle::Missing => tracing::warn!(
                 missing,
                 wait_left_s = left.as_secs(),
-                "a majority of the founders has no data and waits for the missing ones, which may have it: start \
-                 them. After the wait a new cluster begins without them. To begin it now, restart the founders \
-                 that run with --holdfast-wait-for-founders=0s"
+                "a majority of the founders has no data and waits for the missing ones, which may have \
+                 it: start them. When the wait ends, a new cluster is bootstrapped without them. To \
+                 bootstrap it now, restart the running founders with --holdfast-wait-for-founders=0s"
             ),
             Obstacle::NoMajority => tracing::warn!(
                 missing,
@@ -311,8 +311,8 @@ impl DataLossCheck {
             ),
             Obstacle::OtherCluster => tracing::warn!(
                 missing,
-                "this member has no data, and begins no cluster while a member of another one is at a founder's \
-                 address"
+                "this member has no data and will not bootstrap a cluster while a founder's address is \
+                 used by a member of another cluster"
             ),
         }
     }
@@ -336,8 +336,9 @@ impl DataLossCheck {
                 Absence::Down(_) => {}
                 Absence::Tls(error) => tracing::warn!(
                     member = name, %urls, error,
-                    "cannot connect to this founder: one of the two members refuses the other's certificate; \
-                     see the log of that one, and check the --peer-... flags for certificates of both"
+                    "cannot connect to this founder: one of the two members refuses the other's \
+                     certificate; check the founder's log and the --peer-... certificate flags of both \
+                     members"
                 ),
                 Absence::OtherCluster => tracing::warn!(
                     member = name, %urls,

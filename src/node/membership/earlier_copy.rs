@@ -100,8 +100,8 @@ impl EarlierCopyCheck {
 /// The reason for which a member must stop if it lacks entries that it has confirmed.
 pub fn lost_entries_reason() -> String {
     format!(
-        "it lacks entries that it has confirmed: its data dir is an earlier copy, or its disk has lost what was \
-         written; {REPLACE_MEMBER}"
+        "it lacks entries that it has confirmed: its data dir is an earlier copy, or its disk has lost \
+         writes; {REPLACE_MEMBER}"
     )
 }
 

@@ -73,7 +73,7 @@ pub(in crate::node) fn check_flags(
     if is_founding && (settings.founder_id)(&node.peer_urls) != me {
         tracing::warn!(
             member_id = %me,
-            "--initial-cluster-token is not that of the first start; it is ignored"
+            "--initial-cluster-token has changed since the first start; it is ignored"
         );
         return;
     }
@@ -82,8 +82,8 @@ pub(in crate::node) fn check_flags(
         tracing::warn!(
             member_id = %me,
             known_urls = node.peer_urls.join(","),
-            "--initial-advertise-peer-urls is not where the other members connect to this one: announce the new \
-             URLs with `member update`"
+            "--initial-advertise-peer-urls differs from the peer URLs registered for this member: \
+             announce the new URLs with `member update`"
         );
     }
 }

@@ -45,7 +45,7 @@ impl LogMeta {
         match self.next_index() {
             Some(next) if next != id.index => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("entry {id} does not follow the last one, whose successor is {next}"),
+                format!("entry {id} does not follow the last one: expected index {next}"),
             )),
             _ => {
                 self.last = Some(id);

@@ -37,8 +37,8 @@ impl LogStore {
         if purged > applied.map(|applied| applied.index) {
             let applied = applied.map_or("nothing".to_owned(), |id| format!("entry {}", id.index));
             let text = format!(
-                "it begins after entry {}, but the state beside it holds {applied}, so it is an older \
-                 one; {REPLACE_MEMBER}",
+                "it begins after entry {}, but the state beside it holds {applied}, so the state is an \
+                 outdated copy; {REPLACE_MEMBER}",
                 purged.unwrap_or(0)
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));

@@ -131,7 +131,7 @@ impl Replay<'_> {
                 }
             }
             Header::Good { .. } => {
-                return Err(self.damage(0, "the header is that of another file"));
+                return Err(self.damage(0, "the header belongs to another file"));
             }
             Header::Other { version } => return Err(self.other(version)),
             Header::Damaged => return Err(self.damage(0, "the header is damaged")),
@@ -142,7 +142,7 @@ impl Replay<'_> {
             synced = frame.synced as usize;
             let record = frame.decode().map_err(|error| match error.kind() {
                 io::ErrorKind::Unsupported => self.later(at, &error),
-                _ => self.damage(at, &format!("{error}, checksum right")),
+                _ => self.damage(at, &format!("{error}, although the checksum is valid")),
             })?;
             let length = frame.len();
             self.replay(at, length, record)?;

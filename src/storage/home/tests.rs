@@ -325,7 +325,7 @@ fn a_state_is_never_removed_because_current_is_missing() {
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             let text = error.to_string();
             assert!(text.contains("/data/state/CURRENT: missing"), "{text}");
-            assert!(text.contains("bring back the very directory"), "{text}");
+            assert!(text.contains("bring back the same directory"), "{text}");
         }
         vfs.create(file).and_then(|file| file.write_at(0, &bytes)).expect("brought back");
         assert_eq!(value(home.open().expect("open").as_ref()), "kept");

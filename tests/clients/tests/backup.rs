@@ -259,7 +259,7 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
     let text = cluster.dir().join("text");
     fs::write(&text, "some text").expect("a file");
     for (what, file, message) in [
-        ("restore", &damaged, "not what the hash at the end says"),
+        ("restore", &damaged, "does not match the trailing hash"),
         ("restore", &cluster.dir().join("absent"), "No such file"),
         ("import", &text, "neither a snapshot of Holdfast or etcd nor a member's db"),
     ] {

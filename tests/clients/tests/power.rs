@@ -338,7 +338,7 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue(
     let arguments = cluster.arguments(victim).to_vec();
     let ended = run_to_end(cluster.dir(), &arguments, SOON).await.expect("it does not start");
     assert_eq!(ended.exit, Exit::Code(2));
-    assert!(ended.stderr.contains("is not there"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("has written is missing"), "{}", ended.stderr);
     std::fs::rename(&away, &log).expect("renamed");
 
     load.wait_for_writes(WRITES_PER_ROUND).await;
