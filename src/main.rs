@@ -11,7 +11,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use holdfast::clock::SystemClock;
 use holdfast::config::{self, Called, CommandLine, Config, ENVIRONMENT_HELP, ServerArgs, one_line};
-use holdfast::metrics::use_huge_pages;
+use holdfast::metrics::{return_expired_memory, use_huge_pages};
 use holdfast::server::{self, ServerError};
 use holdfast::{cli, telemetry};
 
@@ -129,8 +129,7 @@ fn delay_libc_memory_purge() {
 fn return_memory() {
     let collect = || loop {
         std::thread::sleep(RETURN_INTERVAL);
-        // SAFETY: allowed at any time, from any thread.
-        unsafe { libmimalloc_sys::mi_collect(false) }
+        return_expired_memory();
     };
     let started = std::thread::Builder::new().name("memory".to_owned()).spawn(collect);
     if let Err(error) = started {

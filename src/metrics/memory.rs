@@ -1,6 +1,7 @@
 //! The memory that this process uses, and its limit.
 
 use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::process::word;
 
@@ -25,6 +26,20 @@ pub fn anonymous_memory_bytes() -> Option<u64> {
 pub fn return_unused_memory() {
     // SAFETY: allowed at any time, from any thread.
     unsafe { libmimalloc_sys::mi_collect(true) }
+}
+
+static IS_RETURN_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Makes the next [`return_expired_memory`] return all unused memory. Does not block.
+pub fn request_memory_return() {
+    IS_RETURN_REQUESTED.store(true, Ordering::Relaxed);
+}
+
+/// Returns to the system what the allocator has kept for long enough.
+pub fn return_expired_memory() {
+    let returns_all = IS_RETURN_REQUESTED.swap(false, Ordering::Relaxed);
+    // SAFETY: allowed at any time, from any thread.
+    unsafe { libmimalloc_sys::mi_collect(returns_all) }
 }
 
 /// Whether the kernel gives this process its next memory in huge pages.

@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use memory::{
-    anonymous_memory_bytes, memory_limit_bytes, return_unused_memory, use_huge_pages,
+    anonymous_memory_bytes, memory_limit_bytes, request_memory_return, return_expired_memory,
+    return_unused_memory, use_huge_pages,
 };
 pub use page::{CONTENT_TYPE, Kind, Page};
 pub use process::Process;

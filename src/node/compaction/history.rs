@@ -1,13 +1,14 @@
 //! Removes compacted history from memory and disk, in small batches between applied entries.
 //!
 //! Batches are small at first, so that clients' writes are not delayed. They grow the longer the removal
-//! takes, so that it finishes under any write load.
+//! takes, so that it finishes under any write load. While nothing is written they have their full size.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::metrics::request_memory_return;
 use crate::node::{Node, until_true};
 use crate::raft::applier::{Applier, Scrubbed};
 
@@ -21,6 +22,8 @@ const SCRUB_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::
 /// After each such period the batches get larger and the pauses shorter, up to a factor of [`SCRUB_MAX_SPEED_UP`].
 const SCRUB_SPEED_UP_INTERVAL: Duration = Duration::from_secs(10);
 const SCRUB_MAX_SPEED_UP: u32 = 10;
+/// After this time without an applied entry, the removal runs at its highest speed.
+const SCRUB_IDLE_AFTER: Duration = Duration::from_millis(100);
 /// Nothing can be removed while a snapshot, a backup or a long read needs the history. This is the time
 /// between two attempts.
 const SCRUB_BLOCKED_PAUSE: Duration = Duration::from_millis(250);
@@ -29,6 +32,8 @@ const SCRUB_BLOCKED_PAUSE: Duration = Duration::from_millis(250);
 struct ScrubPace {
     /// When the present removal started, or was last blocked.
     since: Duration,
+    /// When an entry was last applied.
+    applied_at: Duration,
 }
 
 impl ScrubPace {
@@ -39,7 +44,8 @@ impl ScrubPace {
             self.since = now + SCRUB_BLOCKED_PAUSE;
             return (SCRUB_BATCH, SCRUB_BLOCKED_PAUSE);
         }
-        scrub_pace(now.saturating_sub(self.since), written_in)
+        let is_idle = now.saturating_sub(self.applied_at) >= SCRUB_IDLE_AFTER;
+        scrub_pace(if is_idle { Duration::MAX } else { now.saturating_sub(self.since) }, written_in)
     }
 }
 
@@ -61,7 +67,8 @@ impl Node {
                 () = wanted.notified() => {}
                 () = until_true(&mut stopping) => return,
             }
-            let mut pace = ScrubPace { since: self.clock.monotonic() };
+            let (since, mut applied) = (self.clock.monotonic(), self.applied_index());
+            let mut pace = ScrubPace { since, applied_at: since };
             let (mut batch, mut rest) = (SCRUB_BATCH, Duration::ZERO);
             loop {
                 tokio::time::sleep(rest).await;
@@ -80,8 +87,12 @@ impl Node {
                     return;
                 }
                 let now = self.clock.monotonic();
+                if applied != self.applied_index() {
+                    (applied, pace.applied_at) = (self.applied_index(), now);
+                }
                 (batch, rest) = pace.after(step, now, now.saturating_sub(began));
             }
+            request_memory_return();
         }
     }
 }
@@ -103,7 +114,7 @@ mod tests {
     #[test]
     fn a_blocked_removal_waits_and_restarts_with_small_batches() {
         let (seconds, ms) = (Duration::from_secs, Duration::from_millis);
-        let mut pace = ScrubPace { since: seconds(100) };
+        let mut pace = ScrubPace { since: seconds(100), applied_at: Duration::MAX };
         assert_eq!(pace.after(Scrubbed::Some, seconds(115), ms(1)), (400, ms(2)));
         for held in 115..4_000 {
             let next = pace.after(Scrubbed::Held, seconds(held), Duration::ZERO);
@@ -111,5 +122,14 @@ mod tests {
         }
         assert_eq!(pace.after(Scrubbed::Some, seconds(4_000), ms(1)), (200, ms(4)));
         assert_eq!(pace.after(Scrubbed::Some, seconds(4_015), ms(1)), (400, ms(2)));
+    }
+
+    #[test]
+    fn removal_runs_at_its_highest_speed_only_while_nothing_is_written() {
+        let mut pace = ScrubPace { since: Duration::ZERO, applied_at: Duration::ZERO };
+        let (batch, _) = pace.after(Scrubbed::Some, SCRUB_IDLE_AFTER, Duration::ZERO);
+        assert_eq!(batch, SCRUB_BATCH * SCRUB_MAX_SPEED_UP as usize);
+        pace.applied_at = SCRUB_IDLE_AFTER;
+        assert_eq!(pace.after(Scrubbed::Some, SCRUB_IDLE_AFTER, Duration::ZERO).0, SCRUB_BATCH);
     }
 }
