@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What upkeep costs those who write meanwhile: puts per second and their latency, quiet, then while a new
+# How background work affects writes: puts per second and their latency, quiet, then while a new
 # learner is brought up to date, then while 900,000 revisions are compacted and the store defragmented.
 # Three members on this machine, etcd first, then Holdfast; a table in Markdown.
 #
