@@ -170,8 +170,8 @@ async fn lock(channel: &Channel, name: String, lease: i64, limit: Duration) -> R
 /// The locks are released at different moments around the deadline of the calls that wait for them.
 #[tokio::test]
 async fn a_caller_with_an_expired_deadline_has_no_lock() {
-    const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-    const HAND_OVERS: u32 = 30;
+    const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+    const HAND_OVERS: u32 = 75;
     let cluster = cluster(1, &[]).await;
     let (node, near) = (cluster[0].node(), cluster[0].connect().await);
     let link = SlowLink::to(&cluster[0], Duration::from_millis(25)).await;
@@ -183,7 +183,7 @@ async fn a_caller_with_an_expired_deadline_has_no_lock() {
         let began = Instant::now();
         let waits = lock(&far, name.clone(), waiter, CALL_TIMEOUT);
         let hands_over = async {
-            // In most cases the grant would arrive too late.
+            // Dense near the deadline. The earliest leave seconds, so a slow sync cannot make all grants late.
             let early = Duration::from_micros(500) * nth * nth;
             tokio::time::sleep_until(began + CALL_TIMEOUT - early).await;
             let key = format!("{name}/{holder:x}").into();
