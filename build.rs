@@ -72,7 +72,7 @@ fn tables(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
             writeln!(
                 text,
                 "Method {{ service: {:?}, name: {:?}, input: &{}, output: &{}, \
-                 takes_stream: {}, answers_stream: {} }},",
+                 client_streaming: {}, server_streaming: {} }},",
                 service.full_name(),
                 method.name(),
                 table_name(&method.input()),

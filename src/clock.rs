@@ -17,16 +17,16 @@ pub trait Clock: Send + Sync {
     fn wall_ms(&self) -> u64;
 }
 
-/// How long to sleep for a task that runs every `interval`, if such tasks are to run together: until about the next
-/// multiple of `interval` on the wall clock.
+/// The time until about the next multiple of `interval` on the wall clock. Periodic tasks sleep this long so that
+/// they all wake together.
 ///
-/// Waking an idle process costs more than most periodic tasks do. The wall clock also brings together the tasks of
-/// members whose clocks agree, so that a message finds its receiver awake. A clock that jumps delays no task: the result
-/// is between an eighth and nine eighths of `interval`.
+/// Waking an idle process costs more than most periodic tasks do. The wall clock also aligns members whose clocks
+/// are synchronized, so that messages arrive while the receiver is awake. A clock jump cannot stall a task: the
+/// result is always between 1/8 and 9/8 of `interval`.
 pub fn until_shared_tick(clock: &dyn Clock, interval: Duration) -> Duration {
     let interval_ms = whole_ms(interval).max(1);
     let rest_ms = interval_ms - clock.wall_ms() % interval_ms;
-    // A timer may end a moment before the wall clock shows the full interval.
+    // A timer may fire just before the wall clock reaches the tick. Do not run the same tick twice.
     let is_early = rest_ms < interval_ms / 8;
     Duration::from_millis(if is_early { rest_ms + interval_ms } else { rest_ms })
 }

@@ -15,13 +15,13 @@ use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
 /// The initial size of a buffer. A larger message reserves its encoded length.
-const FIRST_BYTES: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 
 /// A stream buffers this many bytes before it passes them to HTTP/2.
 const YIELD_BYTES: usize = 32 * 1024;
 
 pub fn buffers() -> BufferSettings {
-    BufferSettings::new(FIRST_BYTES, YIELD_BYTES)
+    BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES)
 }
 
 /// A message whose type is erased.

@@ -22,13 +22,13 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A future connection.
-pub type Dialled = BoxFuture<'static, io::Result<Box<dyn Stream>>>;
+/// A connection attempt in progress.
+pub type DialFuture = BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
 /// Opens connections.
 pub trait Dial: Send + Sync {
     /// Connects to the server at `url`.
-    fn dial(&self, url: &Uri) -> Dialled;
+    fn dial(&self, url: &Uri) -> DialFuture;
 }
 
 /// Connections over TCP.
@@ -38,7 +38,7 @@ pub struct Tcp;
 impl Tcp {
     /// # Errors
     ///
-    /// Errors of the network, also if the host of `url` does not exist.
+    /// Any network error, including a failure to resolve the host of `url`.
     pub async fn connect(url: &Uri) -> io::Result<TcpStream> {
         // The connector tries all addresses of a name.
         let mut connector = HttpConnector::new();
@@ -53,13 +53,13 @@ impl Tcp {
 }
 
 impl Dial for Tcp {
-    fn dial(&self, url: &Uri) -> Dialled {
+    fn dial(&self, url: &Uri) -> DialFuture {
         let url = url.clone();
         async move { Ok(Box::new(Tcp::connect(&url).await?) as Box<dyn Stream>) }.boxed()
     }
 }
 
-/// Connections that report their end.
+/// A dialer that runs a callback when one of its connections closes.
 pub struct WatchedDial {
     pub dial: Arc<dyn Dial>,
     /// Called when a connection is closed, by either side.
@@ -67,7 +67,7 @@ pub struct WatchedDial {
 }
 
 impl Dial for WatchedDial {
-    fn dial(&self, url: &Uri) -> Dialled {
+    fn dial(&self, url: &Uri) -> DialFuture {
         let (dialled, on_end) = (self.dial.dial(url), self.on_end.clone());
         async move {
             Ok(Box::new(WatchedStream { stream: dialled.await?, on_end }) as Box<dyn Stream>)
@@ -76,7 +76,7 @@ impl Dial for WatchedDial {
     }
 }
 
-/// HTTP/2 drops the stream as soon as the connection has ended.
+/// Calls `on_end` when dropped. HTTP/2 drops the stream as soon as the connection has ended.
 struct WatchedStream {
     stream: Box<dyn Stream>,
     on_end: Arc<dyn Fn() + Send + Sync>,

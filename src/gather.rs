@@ -2,8 +2,7 @@
 //!
 //! The HTTP/2 library copies small frames into a buffer of 16 KiB, and flushes when that buffer is full or a
 //! large frame follows. So a watch event or a read value may cost three system calls. When the library has
-//! nothing more to send, it flushes once more. So [`CoalescedWrites`] postpones the write after a flush that
-//! another flush will probably follow.
+//! nothing more to send, it flushes once more. So [`CoalescedWrites`] skips a flush if another is likely to follow.
 
 use std::io;
 use std::pin::Pin;
@@ -18,7 +17,7 @@ const MAX_BYTES: usize = 64 << 10;
 const FULL_BYTES: usize = 15_000;
 
 /// An idle connection keeps a buffer of at most this size.
-const KEPT_BYTES: usize = 1 << 10;
+const MAX_IDLE_BUFFER_BYTES: usize = 1 << 10;
 
 /// A connection that writes on the last flush, or when its buffer is full.
 pub struct CoalescedWrites<S> {
@@ -48,7 +47,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
         }
         self.written = 0;
         self.buffer.clear();
-        if self.buffer.capacity() > KEPT_BYTES {
+        if self.buffer.capacity() > MAX_IDLE_BUFFER_BYTES {
             self.buffer = Vec::new();
         }
         Poll::Ready(Ok(()))
@@ -169,6 +168,6 @@ mod tests {
         }
         gathered.shutdown().await.unwrap();
         assert!(gathered.connection.writes.concat() == sent);
-        assert!(gathered.buffer.capacity() <= KEPT_BYTES);
+        assert!(gathered.buffer.capacity() <= MAX_IDLE_BUFFER_BYTES);
     }
 }

@@ -10,7 +10,9 @@ use std::time::Duration;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use holdfast::clock::SystemClock;
-use holdfast::config::{self, Called, CommandLine, Config, ENVIRONMENT_HELP, ServerArgs, one_line};
+use holdfast::config::{
+    self, CommandLine, Config, ENVIRONMENT_HELP, InvokedAs, ServerArgs, one_line,
+};
 use holdfast::metrics::{return_expired_memory, use_huge_pages};
 use holdfast::server::{self, ServerError};
 use holdfast::{cli, telemetry};
@@ -80,7 +82,7 @@ fn complete(shell: Shell) -> ExitCode {
     clap_complete::generate(shell, &mut command_line(), "holdfast", &mut script);
     match io::stdout().write_all(&script) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => refuse(error),
+        Err(error) => exit_with_error(error),
     }
 }
 
@@ -89,7 +91,7 @@ fn print_etcd_version() -> ExitCode {
     let (etcd, own) = (holdfast::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
     match writeln!(io::stdout(), "etcd Version: {etcd}\nHoldfast Version: {own}") {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => refuse(error),
+        Err(error) => exit_with_error(error),
     }
 }
 
@@ -98,8 +100,8 @@ const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 /// How long the allocator keeps unused memory.
 const MEMORY_RETENTION: Duration = Duration::from_secs(30);
-/// How often memory that was kept so long is returned.
-const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+/// How often memory that has been unused for [`MEMORY_RETENTION`] is returned to the system.
+const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Makes the allocator keep freed memory for a while before it returns it to the system.
 ///
@@ -109,7 +111,7 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 fn delay_memory_purge() {
     delay_libc_memory_purge();
     let milliseconds = MEMORY_RETENTION.as_millis().try_into().expect("the delay is a few seconds");
-    // SAFETY: sets one of the allocator's numbers; allowed at any time, from any thread.
+    // SAFETY: sets a numeric allocator option; allowed at any time, from any thread.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
 }
 
@@ -118,7 +120,7 @@ fn delay_memory_purge() {
 fn delay_libc_memory_purge() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     for (number, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 8 << 20)] {
-        // SAFETY: sets one of the allocator's numbers, before there are other threads.
+        // SAFETY: sets a numeric allocator option, before there are other threads.
         unsafe { libc::mallopt(number, bytes) };
     }
 }
@@ -126,9 +128,9 @@ fn delay_libc_memory_purge() {
 /// Returns unused memory regularly. The allocator itself does so only when it is called, which is rare in an
 /// idle member. No result depends on the timing of this thread.
 #[allow(clippy::disallowed_methods)]
-fn return_memory() {
+fn spawn_memory_purger() {
     let collect = || loop {
-        std::thread::sleep(RETURN_INTERVAL);
+        std::thread::sleep(PURGE_INTERVAL);
         return_expired_memory();
     };
     let started = std::thread::Builder::new().name("memory".to_owned()).spawn(collect);
@@ -148,18 +150,18 @@ fn hide_sync_program() {
 
 fn main() -> ExitCode {
     delay_memory_purge();
-    // A member uses them once it stores more than a few of them hold: `node/health/memory.rs`.
+    // A member enables huge pages later, once its data would fill several of them: `node/health/memory.rs`.
     use_huge_pages(false);
     // SAFETY: no other threads exist yet.
-    unsafe { cli::forget_empty_variables() }
-    let CommandLine { words, called } = config::command_line(std::env::args_os());
-    if called == Called::OtherEtcdctl {
-        return refuse(
+    unsafe { cli::remove_empty_env_vars() }
+    let CommandLine { words, invoked_as } = config::command_line(std::env::args_os());
+    if invoked_as == InvokedAs::OtherEtcdctl {
+        return exit_with_error(
             "when called as etcdctl, this program supports only `endpoint health`; run etcd's own etcdctl \
              for others",
         );
     }
-    if called == Called::Etcd && words.get(2).is_some_and(|word| word == "--version") {
+    if invoked_as == InvokedAs::Etcd && words.get(2).is_some_and(|word| word == "--version") {
         return print_etcd_version();
     }
     let arguments = match parse(&words) {
@@ -169,7 +171,7 @@ fn main() -> ExitCode {
             let first = words.get(1).map(|first| first.as_encoded_bytes()).unwrap_or_default();
             let is_server = first.starts_with(b"-");
             let help = if is_server { "see holdfast server --help" } else { "see --help" };
-            return refuse(one_line(&error).replace("see --help", help));
+            return exit_with_error(one_line(&error).replace("see --help", help));
         }
     };
     let server = match arguments.command {
@@ -190,11 +192,11 @@ fn main() -> ExitCode {
     };
     match server.check() {
         Ok(config) => serve(config),
-        Err(error) => refuse(error),
+        Err(error) => exit_with_error(error),
     }
 }
 
-fn refuse(reason: impl std::fmt::Display) -> ExitCode {
+fn exit_with_error(reason: impl std::fmt::Display) -> ExitCode {
     eprintln!("holdfast: {reason}");
     ExitCode::from(2)
 }
@@ -202,7 +204,7 @@ fn refuse(reason: impl std::fmt::Display) -> ExitCode {
 fn serve(config: Config) -> ExitCode {
     hide_sync_program();
     if let Err(error) = telemetry::init(&config.log, Arc::new(SystemClock::new())) {
-        return refuse(error);
+        return exit_with_error(error);
     }
     tracing::info!(
         data_dir = %config.data_dir.display(),
@@ -213,7 +215,7 @@ fn serve(config: Config) -> ExitCode {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    return_memory();
+    spawn_memory_purger();
     let runtime = if config.worker_threads == 1 {
         tokio::runtime::Builder::new_current_thread().enable_all().build()
     } else {
@@ -224,24 +226,24 @@ fn serve(config: Config) -> ExitCode {
     };
     let runtime = match runtime {
         Ok(runtime) => runtime,
-        Err(error) => return refuse(error),
+        Err(error) => return exit_with_error(error),
     };
     match runtime.block_on(server::run(config)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(ServerError::Restart) => {
             let error = re_exec();
             tracing::error!(%error, "automatic restart failed; start this member again");
-            refuse(ServerError::Restart)
+            exit_with_error(ServerError::Restart)
         }
         Err(error) => {
             tracing::error!("{error}");
-            refuse(error)
+            exit_with_error(error)
         }
     }
 }
 
-/// Replaces this process by a new one of the same program, with the same id, arguments and variables. Returns only if
-/// that fails.
+/// Replaces this process by a new one of the same program, with the same PID, arguments and environment. Returns
+/// only if that fails.
 fn re_exec() -> io::Error {
     let mut words = std::env::args_os();
     let mut program = process::Command::new("/proc/self/exe");

@@ -25,12 +25,12 @@ pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// The service Lock.
+/// The Lock service.
 pub mod v3lockpb {
     tonic::include_proto!("v3lockpb");
 }
 
-/// The service Election.
+/// The Election service.
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }

@@ -35,7 +35,7 @@ use self::listeners::{Listener, Listeners};
 use crate::clock::{SystemClock, SystemEntropy};
 use crate::config::Config;
 use crate::metrics::memory_limit_bytes;
-use crate::node::{Jwt, Limits, World, bootstrap, data_memory_limit, process_memory_limit};
+use crate::node::{Jwt, Limits, Platform, bootstrap, data_memory_limit, process_memory_limit};
 use crate::storage;
 use crate::tls::{Connector, Dialer};
 use crate::vfs::{OsVfs, UnsyncedVfs, Vfs};
@@ -73,15 +73,16 @@ async fn run_on(
     terminated: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
     let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?;
-    let vfs: Arc<dyn Vfs> = if config.syncs { Arc::new(OsVfs) } else { Arc::new(UnsyncedVfs) };
-    let world = World { dial: Arc::new(Dialer(connector.map(Arc::new))), vfs, ..world() };
+    let vfs: Arc<dyn Vfs> =
+        if config.fsync_enabled { Arc::new(OsVfs) } else { Arc::new(UnsyncedVfs) };
+    let platform = Platform { dial: Arc::new(Dialer(connector.map(Arc::new))), vfs, ..platform() };
     let mut settings = settings(config);
     settings.auth.jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
     let limit_bytes = memory_limit_bytes();
     settings.limits.memory_bytes = limit_bytes.map(data_memory_limit);
     settings.limits.process_bytes = limit_bytes.map(process_memory_limit);
     warn_of_quota(&settings.limits);
-    let server = Server::start(config, &settings, world, ports(listeners, limit)).await?;
+    let server = Server::start(config, &settings, platform, ports(listeners, limit)).await?;
     server.run(terminated).await
 }
 
@@ -119,8 +120,8 @@ fn warn_of_quota(limits: &Limits) {
 }
 
 /// The real clock, files and network, without TLS.
-fn world() -> World {
-    World {
+fn platform() -> Platform {
+    Platform {
         dial: Arc::new(Dialer(None)),
         clock: Arc::new(SystemClock::new()),
         entropy: Arc::new(SystemEntropy),

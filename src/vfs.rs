@@ -34,15 +34,15 @@ use crate::mutant;
 
 pub use mem::{MemVfs, Operation, Survival};
 pub use unsynced::UnsyncedVfs;
-pub use work::DiskWork;
+pub use work::DiskActivity;
 
 /// Advice for damaged or missing files, the same for all of them.
 pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replace the member: \
     `etcdctl member remove`, an empty data dir, `etcdctl member add`; do not delete or edit single \
     files, nor put back an earlier copy or a backup: acknowledged writes would be lost";
 
-/// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could vote
-/// against its earlier votes and confirmations.
+/// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could
+/// contradict its earlier votes and acknowledgements.
 pub const RESTORE_DIRECTORY: &str = "bring back the same directory that this member last wrote to, never an earlier copy or a backup";
 
 /// Advice for a disk error of this kind, if no acknowledged data was lost.
@@ -90,8 +90,8 @@ pub trait Vfs: Debug + Send + Sync {
     /// The free space in the file system of `dir` for this process.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 
-    /// `None` for a real disk, whose calls block and therefore run on separate threads. A simulated disk has no
-    /// threads, and returns the duration of the next batch of the log.
+    /// How long the next log batch takes on a simulated disk, which needs no I/O threads. `None` for a real
+    /// disk, whose calls block and therefore run on separate threads.
     fn simulated_time(&self) -> Option<Duration> {
         None
     }
@@ -134,9 +134,9 @@ pub fn create_dir_durably(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
             result => result?,
         }
     }
-    for made in missing.into_iter().rev() {
-        vfs.create_dir_all(made)?;
-        if let Some(parent) = made.parent() {
+    for new_dir in missing.into_iter().rev() {
+        vfs.create_dir_all(new_dir)?;
+        if let Some(parent) = new_dir.parent() {
             vfs.sync_dir(parent)?;
         }
     }
@@ -146,14 +146,14 @@ pub fn create_dir_durably(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
 /// Replaces the content of the file `path` atomically and durably: after a crash it has the old or the new
 /// content. May leave behind `path` with the extension `new`, which the next call overwrites.
 pub fn replace_file(vfs: &dyn Vfs, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let draft = path.with_extension("new");
-    if vfs.exists(&draft)? {
-        vfs.remove_file(&draft)?;
+    let temp_path = path.with_extension("new");
+    if vfs.exists(&temp_path)? {
+        vfs.remove_file(&temp_path)?;
     }
-    let file = vfs.create(&draft)?;
+    let file = vfs.create(&temp_path)?;
     file.write_at(0, bytes)?;
     file.sync()?;
-    vfs.rename(&draft, path)?;
+    vfs.rename(&temp_path, path)?;
     if mutant::is("renamed-file-unsynced") {
         return Ok(());
     }

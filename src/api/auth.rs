@@ -1,4 +1,4 @@
-//! The service Auth: users, roles and logins.
+//! The Auth service: users, roles and logins.
 //!
 //! Changes of users and roles are proposed like any write, and the permission for them is checked when they are
 //! applied. The member that receives a password hashes it before the proposal. Reads are answered from this
@@ -11,7 +11,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::machine::{
-    AuthChange, AuthRefusal, Command, Permission, PermissionKind, ROOT, Rejection,
+    AuthChange, AuthRejection, Command, Permission, PermissionKind, ROOT, Rejection,
 };
 use crate::node::{Caller, Node};
 use crate::pb::authpb;
@@ -81,7 +81,7 @@ impl AuthService {
     }
 }
 
-fn refused(refusal: AuthRefusal) -> Status {
+fn refused(refusal: AuthRejection) -> Status {
     Rejection::from(refusal).into()
 }
 
@@ -91,7 +91,7 @@ fn permission(permission: Option<authpb::Permission>) -> Result<Permission, Stat
     let kind = kind(permission.perm_type);
     let range = owned_range(&permission.key, &permission.range_end);
     if range.start().is_empty() || range.is_empty() {
-        return Err(refused(AuthRefusal::InvalidManagement));
+        return Err(refused(AuthRejection::InvalidManagement));
     }
     Ok(Permission { range, kind })
 }
@@ -127,8 +127,8 @@ fn permission_response(permission: &Permission) -> authpb::Permission {
     authpb::Permission { perm_type, key: permission.range.start().clone(), range_end }
 }
 
-/// The permission of the role root, whatever was granted to it.
-fn everything() -> Permission {
+/// The root role has this permission, regardless of what was granted to it.
+fn root_permission() -> Permission {
     Permission { range: KeyRange::From(Bytes::new()), kind: PermissionKind::ReadWrite }
 }
 
@@ -204,7 +204,7 @@ impl Auth for AuthService {
         if caller.user() != Some(name.as_str()) {
             caller.check_admin()?;
         }
-        let user = tables.user(&name).ok_or_else(|| refused(AuthRefusal::UserNotFound))?;
+        let user = tables.user(&name).ok_or_else(|| refused(AuthRejection::UserNotFound))?;
         let roles = user.roles.iter().cloned().collect();
         Ok(Response::new(AuthUserGetResponse { header: self.header(), roles }))
     }
@@ -280,13 +280,13 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
         let (tables, caller) = self.tables(request.metadata()).await?;
         let name = request.into_inner().role;
-        let own = caller.user().and_then(|user| tables.user(user));
-        if !own.is_some_and(|user| user.roles.contains(&name)) {
+        let calling_user = caller.user().and_then(|user| tables.user(user));
+        if !calling_user.is_some_and(|user| user.roles.contains(&name)) {
             caller.check_admin()?;
         }
-        let role = tables.role(&name).ok_or_else(|| refused(AuthRefusal::RoleNotFound))?;
+        let role = tables.role(&name).ok_or_else(|| refused(AuthRejection::RoleNotFound))?;
         let perm = match name.as_str() {
-            ROOT => vec![permission_response(&everything())],
+            ROOT => vec![permission_response(&root_permission())],
             _ => role.permissions().iter().map(permission_response).collect(),
         };
         Ok(Response::new(AuthRoleGetResponse { header: self.header(), perm }))
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn the_role_root_may_do_everything() {
-        assert_eq!(permission_response(&everything()), asked("", "\0", 2));
+        assert_eq!(permission_response(&root_permission()), asked("", "\0", 2));
     }
 
     #[test]

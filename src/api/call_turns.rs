@@ -1,8 +1,8 @@
 //! Starts calls in small groups, so that thousands of them do not delay the rest of the member.
 //!
-//! By default all tasks of a member run on one thread, each after those that were ready before it. A renewal or a
-//! heartbeat passes through about ten tasks. If all clients call at once, it would wait for all these calls at each of
-//! the ten. So only [`CALLS_PER_TURN`] calls start in one turn of the thread, and the others wait here.
+//! By default a member runs all its tasks on one thread, in FIFO order. A renewal or a heartbeat passes through
+//! about ten tasks, and during a burst it would queue behind every client call at each of them. So only
+//! [`CALLS_PER_TURN`] calls start per *turn*, one pass through the scheduler's run queue. The others wait here.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 
 use crate::mutant;
 
-/// Calls that start before the other tasks have their turn. They take some milliseconds.
+/// How many calls may start before other tasks get to run. This many take a few milliseconds.
 const CALLS_PER_TURN: usize = 64;
-/// Turns are counted after this many calls, because that costs a task.
-const UNCOUNTED: usize = 8;
+/// Detecting the end of a turn needs a background task, so it is spawned only after this many calls.
+const SPAWN_AFTER_CALLS: usize = 8;
 
 #[derive(Clone, Default)]
 pub struct CallTurns {
@@ -25,19 +25,19 @@ pub struct CallTurns {
 #[derive(Default)]
 struct Turn {
     calls: usize,
-    /// Whether a task notices the end of this turn.
-    is_counted: bool,
+    /// Whether the task that starts new turns is running.
+    has_task: bool,
     waiting: VecDeque<oneshot::Sender<()>>,
 }
 
 impl CallTurns {
-    /// Whether a call may start now. If not, it may when the future completes.
+    /// Returns `Ok` if a call may start now, or else a future that completes when it may.
     pub fn next(&self) -> Result<(), impl Future<Output = ()> + use<>> {
         let mut turn = self.lock();
         if turn.calls < CALLS_PER_TURN && turn.waiting.is_empty() || mutant::is("calls-at-once") {
             turn.calls += 1;
-            if turn.calls >= UNCOUNTED && !std::mem::replace(&mut turn.is_counted, true) {
-                tokio::spawn(self.clone().count());
+            if turn.calls >= SPAWN_AFTER_CALLS && !std::mem::replace(&mut turn.has_task, true) {
+                tokio::spawn(self.clone().run_turns());
             }
             return Ok(());
         }
@@ -52,12 +52,12 @@ impl CallTurns {
     }
 
     /// Begins a new turn whenever all tasks that were ready have run, until there are no more calls.
-    async fn count(self) {
+    async fn run_turns(self) {
         loop {
             tokio::task::yield_now().await;
             let mut turn = self.lock();
             if turn.calls == 0 && turn.waiting.is_empty() {
-                turn.is_counted = false;
+                turn.has_task = false;
                 return;
             }
             turn.calls = 0;

@@ -29,7 +29,7 @@ pub fn set_certificate_user<B>(request: &mut Request<B>) {
     }
 }
 
-fn shown(metadata: &MetadataMap) -> Credentials<'_> {
+fn credentials(metadata: &MetadataMap) -> Credentials<'_> {
     let certified = metadata.get(CERTIFICATE_USER.as_str());
     let certified = certified.map(|user| std::str::from_utf8(user.as_bytes()).unwrap_or_default());
     Credentials { token: token(metadata), certified }
@@ -42,7 +42,7 @@ fn token(metadata: &MetadataMap) -> Option<&str> {
     Some(text.strip_prefix("Bearer ").unwrap_or(text))
 }
 
-/// Returns the caller that sent `metadata`, as far as this member knows.
+/// Returns the caller that sent `metadata`, according to this member's possibly stale auth state.
 ///
 /// # Errors
 ///
@@ -51,7 +51,7 @@ pub async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failu
     if !node.auth_enabled() {
         return Ok(Caller::default());
     }
-    node.caller(shown(metadata)).await
+    node.caller(credentials(metadata)).await
 }
 
 /// As [`caller`], with permissions that are not older than the call. For reads without a proposal; call
@@ -65,7 +65,7 @@ pub async fn up_to_date(node: &Node, metadata: &MetadataMap) -> Result<Caller, F
 
 /// As [`caller`], but without waiting. For calls that have already waited with [`wait_for_token`].
 pub fn caller_now(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
-    node.caller_now(shown(metadata))
+    node.caller_now(credentials(metadata))
 }
 
 /// Waits briefly for a token that this member does not know yet.
@@ -96,7 +96,7 @@ mod tests {
         set_certificate_user(&mut request);
         let metadata = MetadataMap::from_headers(request.headers().clone());
         assert!(metadata.get_all(CERTIFICATE_USER.as_str()).iter().count() <= 1);
-        shown(&metadata).certified.map(str::to_owned)
+        credentials(&metadata).certified.map(str::to_owned)
     }
 
     #[test]

@@ -15,132 +15,132 @@ use crate::clock::Clock;
 use crate::metrics::{Attempts, CALL_BOUNDS_US, Counter, DISK_BOUNDS_US, Histogram, Kind, Page};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub enum RpcKind {
     Unary,
     ServerStream,
     BidiStream,
 }
 
-impl Shape {
+impl RpcKind {
     pub fn is_stream(self) -> bool {
-        self != Shape::Unary
+        self != RpcKind::Unary
     }
 
     fn label(self) -> &'static str {
         match self {
-            Shape::Unary => "unary",
-            Shape::ServerStream => "server_stream",
-            Shape::BidiStream => "bidi_stream",
+            RpcKind::Unary => "unary",
+            RpcKind::ServerStream => "server_stream",
+            RpcKind::BidiStream => "bidi_stream",
         }
     }
 }
 
 /// Every method of every service on the client port, grouped by service.
-const METHODS: &[(&str, &[(&str, Shape)])] = &[
+const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
     (
         "etcdserverpb.KV",
         &[
-            ("Put", Shape::Unary),
-            ("Range", Shape::Unary),
-            ("Txn", Shape::Unary),
-            ("DeleteRange", Shape::Unary),
-            ("Compact", Shape::Unary),
-            ("RangeStream", Shape::ServerStream),
+            ("Put", RpcKind::Unary),
+            ("Range", RpcKind::Unary),
+            ("Txn", RpcKind::Unary),
+            ("DeleteRange", RpcKind::Unary),
+            ("Compact", RpcKind::Unary),
+            ("RangeStream", RpcKind::ServerStream),
         ],
     ),
-    ("etcdserverpb.Watch", &[("Watch", Shape::BidiStream)]),
+    ("etcdserverpb.Watch", &[("Watch", RpcKind::BidiStream)]),
     (
         "etcdserverpb.Lease",
         &[
-            ("LeaseKeepAlive", Shape::BidiStream),
-            ("LeaseGrant", Shape::Unary),
-            ("LeaseRevoke", Shape::Unary),
-            ("LeaseTimeToLive", Shape::Unary),
-            ("LeaseLeases", Shape::Unary),
+            ("LeaseKeepAlive", RpcKind::BidiStream),
+            ("LeaseGrant", RpcKind::Unary),
+            ("LeaseRevoke", RpcKind::Unary),
+            ("LeaseTimeToLive", RpcKind::Unary),
+            ("LeaseLeases", RpcKind::Unary),
         ],
     ),
-    ("v3lockpb.Lock", &[("Lock", Shape::Unary), ("Unlock", Shape::Unary)]),
+    ("v3lockpb.Lock", &[("Lock", RpcKind::Unary), ("Unlock", RpcKind::Unary)]),
     (
         "v3electionpb.Election",
         &[
-            ("Campaign", Shape::Unary),
-            ("Proclaim", Shape::Unary),
-            ("Leader", Shape::Unary),
-            ("Observe", Shape::ServerStream),
-            ("Resign", Shape::Unary),
+            ("Campaign", RpcKind::Unary),
+            ("Proclaim", RpcKind::Unary),
+            ("Leader", RpcKind::Unary),
+            ("Observe", RpcKind::ServerStream),
+            ("Resign", RpcKind::Unary),
         ],
     ),
     (
         "etcdserverpb.Cluster",
         &[
-            ("MemberList", Shape::Unary),
-            ("MemberAdd", Shape::Unary),
-            ("MemberRemove", Shape::Unary),
-            ("MemberUpdate", Shape::Unary),
-            ("MemberPromote", Shape::Unary),
+            ("MemberList", RpcKind::Unary),
+            ("MemberAdd", RpcKind::Unary),
+            ("MemberRemove", RpcKind::Unary),
+            ("MemberUpdate", RpcKind::Unary),
+            ("MemberPromote", RpcKind::Unary),
         ],
     ),
     (
         "etcdserverpb.Maintenance",
         &[
-            ("Status", Shape::Unary),
-            ("Alarm", Shape::Unary),
-            ("HashKV", Shape::Unary),
-            ("Hash", Shape::Unary),
-            ("Snapshot", Shape::ServerStream),
-            ("Defragment", Shape::Unary),
-            ("MoveLeader", Shape::Unary),
-            ("Downgrade", Shape::Unary),
+            ("Status", RpcKind::Unary),
+            ("Alarm", RpcKind::Unary),
+            ("HashKV", RpcKind::Unary),
+            ("Hash", RpcKind::Unary),
+            ("Snapshot", RpcKind::ServerStream),
+            ("Defragment", RpcKind::Unary),
+            ("MoveLeader", RpcKind::Unary),
+            ("Downgrade", RpcKind::Unary),
         ],
     ),
     (
         "etcdserverpb.Auth",
         &[
-            ("Authenticate", Shape::Unary),
-            ("AuthStatus", Shape::Unary),
-            ("AuthEnable", Shape::Unary),
-            ("AuthDisable", Shape::Unary),
-            ("UserAdd", Shape::Unary),
-            ("UserGet", Shape::Unary),
-            ("UserList", Shape::Unary),
-            ("UserDelete", Shape::Unary),
-            ("UserChangePassword", Shape::Unary),
-            ("UserGrantRole", Shape::Unary),
-            ("UserRevokeRole", Shape::Unary),
-            ("RoleAdd", Shape::Unary),
-            ("RoleGet", Shape::Unary),
-            ("RoleList", Shape::Unary),
-            ("RoleDelete", Shape::Unary),
-            ("RoleGrantPermission", Shape::Unary),
-            ("RoleRevokePermission", Shape::Unary),
+            ("Authenticate", RpcKind::Unary),
+            ("AuthStatus", RpcKind::Unary),
+            ("AuthEnable", RpcKind::Unary),
+            ("AuthDisable", RpcKind::Unary),
+            ("UserAdd", RpcKind::Unary),
+            ("UserGet", RpcKind::Unary),
+            ("UserList", RpcKind::Unary),
+            ("UserDelete", RpcKind::Unary),
+            ("UserChangePassword", RpcKind::Unary),
+            ("UserGrantRole", RpcKind::Unary),
+            ("UserRevokeRole", RpcKind::Unary),
+            ("RoleAdd", RpcKind::Unary),
+            ("RoleGet", RpcKind::Unary),
+            ("RoleList", RpcKind::Unary),
+            ("RoleDelete", RpcKind::Unary),
+            ("RoleGrantPermission", RpcKind::Unary),
+            ("RoleRevokePermission", RpcKind::Unary),
         ],
     ),
     (
         "holdfast.v1.Locks",
         &[
-            ("Acquire", Shape::Unary),
-            ("Release", Shape::Unary),
-            ("Hold", Shape::BidiStream),
-            ("Check", Shape::Unary),
-            ("List", Shape::Unary),
-            ("Get", Shape::Unary),
-            ("Watch", Shape::ServerStream),
-            ("RequestRelease", Shape::Unary),
-            ("ForceRelease", Shape::Unary),
+            ("Acquire", RpcKind::Unary),
+            ("Release", RpcKind::Unary),
+            ("Hold", RpcKind::BidiStream),
+            ("Check", RpcKind::Unary),
+            ("List", RpcKind::Unary),
+            ("Get", RpcKind::Unary),
+            ("Watch", RpcKind::ServerStream),
+            ("RequestRelease", RpcKind::Unary),
+            ("ForceRelease", RpcKind::Unary),
         ],
     ),
     (
         "holdfast.v1.Elections",
         &[
-            ("Campaign", Shape::Unary),
-            ("Proclaim", Shape::Unary),
-            ("Resign", Shape::Unary),
-            ("Candidates", Shape::Unary),
-            ("Observe", Shape::ServerStream),
+            ("Campaign", RpcKind::Unary),
+            ("Proclaim", RpcKind::Unary),
+            ("Resign", RpcKind::Unary),
+            ("Candidates", RpcKind::Unary),
+            ("Observe", RpcKind::ServerStream),
         ],
     ),
-    ("holdfast.v1.Upgrade", &[("Support", Shape::Unary)]),
-    ("grpc.health.v1.Health", &[("Check", Shape::Unary), ("Watch", Shape::ServerStream)]),
+    ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
+    ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
 ];
 
 /// The status codes in numerical order, with Go's names.
@@ -168,24 +168,24 @@ const CODES: [&str; 17] = [
 struct Method {
     service: &'static str,
     name: &'static str,
-    shape: Shape,
+    rpc_kind: RpcKind,
     started: Counter,
     received: Counter,
     sent: Counter,
     handled: [Counter; CODES.len()],
-    request: Option<Request>,
+    request: Option<RequestMetrics>,
     /// Only set if extensive metrics are enabled.
     seconds: Option<Histogram>,
 }
 
-/// The metrics for which etcd has its own names: requests that read or change replicated state.
-struct Request {
+/// The latency of a request type that reads or changes replicated state, under etcd's name for that type.
+struct RequestMetrics {
     name: String,
-    took: Attempts,
+    duration: Attempts,
 }
 
-impl Request {
-    fn of(service: &str, method: &str) -> Option<Request> {
+impl RequestMetrics {
+    fn for_method(service: &str, method: &str) -> Option<RequestMetrics> {
         let name = match (service, method) {
             ("etcdserverpb.KV", "Compact") => "Compaction".to_owned(),
             ("etcdserverpb.KV", "Range" | "Put" | "DeleteRange" | "Txn")
@@ -195,7 +195,7 @@ impl Request {
             ("etcdserverpb.Auth", _) => format!("Auth{method}"),
             _ => return None,
         };
-        Some(Request { name, took: Attempts::new(DISK_BOUNDS_US) })
+        Some(RequestMetrics { name, duration: Attempts::new(DISK_BOUNDS_US) })
     }
 }
 
@@ -210,20 +210,20 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// `extensive`: also measures the duration of each call.
+    /// If `extensive` is set, the duration of every call is measured too.
     pub fn new(clock: Arc<dyn Clock>, extensive: bool) -> Calls {
         let all = METHODS.iter().flat_map(|(service, methods)| {
-            methods.iter().map(move |(name, shape)| (*service, *name, *shape))
+            methods.iter().map(move |(name, rpc_kind)| (*service, *name, *rpc_kind))
         });
-        let methods = all.map(|(service, name, shape)| Method {
+        let methods = all.map(|(service, name, rpc_kind)| Method {
             service,
             name,
-            shape,
+            rpc_kind,
             started: Counter::default(),
             received: Counter::default(),
             sent: Counter::default(),
             handled: std::array::from_fn(|_| Counter::default()),
-            request: Request::of(service, name),
+            request: RequestMetrics::for_method(service, name),
             seconds: extensive.then(|| Histogram::new(CALL_BOUNDS_US)),
         });
         let (received_bytes, sent_bytes, clients) = Default::default();
@@ -256,7 +256,7 @@ impl Calls {
         let at = first + self.methods[service].iter().position(|method| method.name == name)?;
         let method = &self.methods[at];
         method.started.increment();
-        self.clients.count(headers, method.shape);
+        self.clients.count(headers, method.rpc_kind);
         let timeout = grpc_timeout(headers);
         let timed = timeout.is_some() || method.request.is_some() || method.seconds.is_some();
         let started_at = if timed { self.clock.monotonic() } else { Duration::ZERO };
@@ -268,7 +268,7 @@ impl Calls {
         let name = "etcd_server_request_duration_seconds";
         let mut family = page.family(name, Kind::Histogram, "How long requests took, by type.");
         for request in self.methods.iter().filter_map(|method| method.request.as_ref()) {
-            family.attempts(&[("type", &request.name)], &request.took);
+            family.attempts(&[("type", &request.name)], &request.duration);
         }
         self.clients.write(page);
     }
@@ -293,9 +293,9 @@ impl Calls {
         let help = "Calls completed, by status code.";
         let mut family = page.family("grpc_server_handled_total", Kind::Counter, help);
         for method in &self.methods {
-            let [name, service, shape] = method.labels();
+            let [name, service, rpc_kind] = method.labels();
             for (code, handled) in CODES.iter().zip(&method.handled) {
-                family.sample(&[("grpc_code", code), name, service, shape], handled.get());
+                family.sample(&[("grpc_code", code), name, service, rpc_kind], handled.get());
             }
         }
         if self.methods.iter().any(|method| method.seconds.is_some()) {
@@ -315,7 +315,7 @@ impl Method {
         [
             ("grpc_method", self.name),
             ("grpc_service", self.service),
-            ("grpc_type", self.shape.label()),
+            ("grpc_type", self.rpc_kind.label()),
         ]
     }
 }
@@ -332,19 +332,19 @@ pub struct Call {
 }
 
 impl Call {
-    pub fn shape(&self) -> Shape {
-        self.method().shape
+    pub fn rpc_kind(&self) -> RpcKind {
+        self.method().rpc_kind
     }
 
     /// Returns a counter for the messages from the client. It may outlive the call.
-    pub fn receiver(&self) -> Receiver {
+    pub fn receive_counter(&self) -> ReceiveCounter {
         let (calls, method) = (self.calls.clone(), self.method);
-        Receiver { calls, method, frames: Frames::default() }
+        ReceiveCounter { calls, method, frames: MessageScanner::default() }
     }
 
-    pub fn sent(&self, passed: Passed) {
-        self.method().sent.add(passed.messages);
-        self.calls.sent_bytes.add(passed.bytes);
+    pub fn sent(&self, counts: MessageCounts) {
+        self.method().sent.add(counts.messages);
+        self.calls.sent_bytes.add(counts.bytes);
     }
 
     /// Records the end of the call. Later calls of this function have no effect.
@@ -357,12 +357,12 @@ impl Call {
         if method.request.is_none() && method.seconds.is_none() {
             return;
         }
-        let took = self.took();
+        let duration = self.duration();
         if let Some(request) = &method.request {
-            request.took.observe(took, code == Code::Ok);
+            request.duration.observe(duration, code == Code::Ok);
         }
         if let Some(seconds) = &method.seconds {
-            seconds.observe(took);
+            seconds.observe(duration);
         }
     }
 
@@ -371,11 +371,11 @@ impl Call {
     }
 
     /// Whether the client's deadline has passed.
-    pub fn is_late(&self) -> bool {
-        self.timeout.is_some_and(|timeout| self.took() >= timeout)
+    pub fn is_past_deadline(&self) -> bool {
+        self.timeout.is_some_and(|timeout| self.duration() >= timeout)
     }
 
-    fn took(&self) -> Duration {
+    fn duration(&self) -> Duration {
         self.calls.clock.monotonic().saturating_sub(self.started_at)
     }
 }
@@ -385,29 +385,29 @@ impl Drop for Call {
         if self.ended {
             return;
         }
-        self.end(if self.is_late() { Code::DeadlineExceeded } else { Code::Cancelled });
+        self.end(if self.is_past_deadline() { Code::DeadlineExceeded } else { Code::Cancelled });
     }
 }
 
 /// Counts the messages that a client sends in one call.
-pub struct Receiver {
+pub struct ReceiveCounter {
     calls: Arc<Calls>,
     method: usize,
-    frames: Frames,
+    frames: MessageScanner,
 }
 
-impl Receiver {
-    pub fn pass(&mut self, data: &[u8]) {
-        let passed = self.frames.pass(data);
-        self.calls.methods[self.method].received.add(passed.messages);
-        self.calls.received_bytes.add(passed.bytes);
+impl ReceiveCounter {
+    pub fn scan(&mut self, data: &[u8]) {
+        let counts = self.frames.scan(data);
+        self.calls.methods[self.method].received.add(counts.messages);
+        self.calls.received_bytes.add(counts.bytes);
     }
 }
 
-/// The messages in a piece of a body.
+/// The message and byte counts of one chunk of a body.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Passed {
-    /// The number of messages that begin in this piece.
+pub struct MessageCounts {
+    /// The number of messages that begin in this chunk.
     pub messages: u64,
     /// The size of message contents, without frames.
     pub bytes: u64,
@@ -416,22 +416,22 @@ pub struct Passed {
 /// Finds the messages in a body that arrives in pieces. Each message begins with a compression flag of one byte
 /// and its length in four bytes.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct MessageScanner {
     /// The received part of the next message's prefix.
     prefix: [u8; 5],
     prefix_len: usize,
-    /// The missing bytes of the current message.
-    left: usize,
+    /// The number of bytes remaining in the current message.
+    remaining: usize,
 }
 
-impl Frames {
-    pub fn pass(&mut self, mut data: &[u8]) -> Passed {
-        let mut passed = Passed::default();
+impl MessageScanner {
+    pub fn scan(&mut self, mut data: &[u8]) -> MessageCounts {
+        let mut counts = MessageCounts::default();
         while !data.is_empty() {
-            if self.left > 0 {
-                let taken = self.left.min(data.len());
-                self.left -= taken;
-                passed.bytes += taken as u64;
+            if self.remaining > 0 {
+                let taken = self.remaining.min(data.len());
+                self.remaining -= taken;
+                counts.bytes += taken as u64;
                 data = &data[taken..];
                 continue;
             }
@@ -441,17 +441,17 @@ impl Frames {
             data = &data[taken..];
             if self.prefix_len == self.prefix.len() {
                 let [_, length @ ..] = self.prefix;
-                self.left = u32::from_be_bytes(length) as usize;
+                self.remaining = u32::from_be_bytes(length) as usize;
                 self.prefix_len = 0;
-                passed.messages += 1;
+                counts.messages += 1;
             }
         }
-        passed
+        counts
     }
 }
 
 /// The status code in the headers or trailers of a call.
-pub fn code_of(headers: &HeaderMap) -> Option<Code> {
+pub fn grpc_code(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|value| Code::from_bytes(value.as_bytes()))
 }
 
@@ -520,12 +520,12 @@ mod tests {
                 }
                 let Some(method) = line.trim_start().strip_prefix("rpc ") else { continue };
                 let (name, types) = method.split_once('(').unwrap();
-                let shape = match types.matches("stream ").count() {
+                let rpc_kind = match types.matches("stream ").count() {
                     0 => "unary",
                     1 => "server_stream",
                     _ => "bidi_stream",
                 };
-                declared.insert((service.clone(), name.to_owned(), shape));
+                declared.insert((service.clone(), name.to_owned(), rpc_kind));
             }
         }
         let counted: BTreeSet<_> = calls()
@@ -533,7 +533,9 @@ mod tests {
             .methods
             .iter()
             .filter(|method| !method.service.starts_with("grpc."))
-            .map(|method| (method.service.to_owned(), method.name.to_owned(), method.shape.label()))
+            .map(|method| {
+                (method.service.to_owned(), method.name.to_owned(), method.rpc_kind.label())
+            })
             .collect();
         assert_eq!(counted, declared);
     }
@@ -562,7 +564,7 @@ mod tests {
 
     #[test]
     fn requests_are_timed_under_etcds_names() {
-        let name = |service, method| Some(Request::of(service, method)?.name);
+        let name = |service, method| Some(RequestMetrics::for_method(service, method)?.name);
         assert_eq!(name("etcdserverpb.KV", "Compact").as_deref(), Some("Compaction"));
         assert_eq!(name("etcdserverpb.Auth", "UserAdd").as_deref(), Some("AuthUserAdd"));
         assert_eq!(name("etcdserverpb.Auth", "Authenticate").as_deref(), Some("Authenticate"));
@@ -605,14 +607,14 @@ mod tests {
     fn messages_are_counted_across_any_frame_boundaries() {
         let body = b"\0\0\0\0\x03abc\0\0\0\0\0\x01\0\0\0\x02de";
         for size in 1..=body.len() {
-            let mut frames = Frames::default();
-            let mut sum = Passed::default();
+            let mut frames = MessageScanner::default();
+            let mut sum = MessageCounts::default();
             for piece in body.chunks(size) {
-                let passed = frames.pass(piece);
-                sum.messages += passed.messages;
-                sum.bytes += passed.bytes;
+                let counts = frames.scan(piece);
+                sum.messages += counts.messages;
+                sum.bytes += counts.bytes;
             }
-            assert_eq!(sum, Passed { messages: 3, bytes: 5 }, "in pieces of {size}");
+            assert_eq!(sum, MessageCounts { messages: 3, bytes: 5 }, "in pieces of {size}");
         }
     }
 

@@ -1,21 +1,21 @@
-//! Requests by the API version that clients report: finds old clients before an upgrade.
+//! Counts requests by the client's reported API version, so that operators can find old clients before an upgrade.
 
 use std::sync::OnceLock;
 
 use http::HeaderMap;
 
-use super::calls::Shape;
+use super::calls::RpcKind;
 use crate::metrics::{Counter, Kind, Page};
 
 /// The metadata in which etcd's clients report their version.
 const VERSION: &str = "client-api-version";
 
-/// The maximum of versions with their own counter. Other versions and longer names count as `other`, because
+/// The maximum number of versions with their own counter. Other versions and longer names count as `other`, because
 /// clients can send any text.
 const MAX_VERSIONS: usize = 32;
-const MAX_NAME: usize = 32;
+const MAX_NAME_BYTES: usize = 32;
 
-/// In the order of their first request.
+/// Request counters per client version, in order of first appearance.
 #[derive(Default)]
 pub struct ClientVersions {
     known: [(OnceLock<String>, Requests); MAX_VERSIONS],
@@ -29,22 +29,22 @@ struct Requests {
 }
 
 impl Requests {
-    fn of(&self, shape: Shape) -> &Counter {
-        if shape.is_stream() { &self.streams } else { &self.unary }
+    fn counter(&self, rpc_kind: RpcKind) -> &Counter {
+        if rpc_kind.is_stream() { &self.streams } else { &self.unary }
     }
 }
 
 impl ClientVersions {
-    pub fn count(&self, headers: &HeaderMap, shape: Shape) {
+    pub fn count(&self, headers: &HeaderMap, rpc_kind: RpcKind) {
         let name = match headers.get(VERSION) {
             None => "unknown",
             Some(version) => version.to_str().unwrap_or("other"),
         };
-        self.requests(name).of(shape).increment();
+        self.requests(name).counter(rpc_kind).increment();
     }
 
     fn requests(&self, name: &str) -> &Requests {
-        if name.len() <= MAX_NAME {
+        if name.len() <= MAX_NAME_BYTES {
             for (known, requests) in &self.known {
                 if known.get_or_init(|| name.to_owned()) == name {
                     return requests;
@@ -61,9 +61,10 @@ impl ClientVersions {
         let known = self.known.iter().filter_map(|(name, requests)| Some((name.get()?, requests)));
         let known = known.map(|(name, requests)| (name.as_str(), requests));
         for (name, requests) in known.chain([("other", &self.other)]) {
-            for (shape, counter) in [("unary", &requests.unary), ("stream", &requests.streams)] {
+            for (rpc_kind, counter) in [("unary", &requests.unary), ("stream", &requests.streams)] {
                 if counter.get() > 0 {
-                    family.sample(&[("type", shape), ("client_api_version", name)], counter.get());
+                    family
+                        .sample(&[("type", rpc_kind), ("client_api_version", name)], counter.get());
                 }
             }
         }
@@ -74,10 +75,10 @@ impl ClientVersions {
 mod tests {
     use super::*;
 
-    fn count(versions: &ClientVersions, version: &str, shape: Shape) {
+    fn count(versions: &ClientVersions, version: &str, rpc_kind: RpcKind) {
         let mut headers = HeaderMap::new();
         headers.insert(VERSION, version.parse().unwrap());
-        versions.count(&headers, shape);
+        versions.count(&headers, rpc_kind);
     }
 
     fn samples(versions: &ClientVersions) -> Vec<String> {
@@ -90,11 +91,11 @@ mod tests {
     #[test]
     fn requests_are_counted_by_version_and_type() {
         let versions = ClientVersions::default();
-        count(&versions, "3.5", Shape::Unary);
-        count(&versions, "3.5", Shape::BidiStream);
-        count(&versions, "3.6", Shape::Unary);
-        count(&versions, "3.5", Shape::Unary);
-        versions.count(&HeaderMap::new(), Shape::Unary);
+        count(&versions, "3.5", RpcKind::Unary);
+        count(&versions, "3.5", RpcKind::BidiStream);
+        count(&versions, "3.6", RpcKind::Unary);
+        count(&versions, "3.5", RpcKind::Unary);
+        versions.count(&HeaderMap::new(), RpcKind::Unary);
         assert_eq!(
             samples(&versions),
             [
@@ -109,9 +110,9 @@ mod tests {
     #[test]
     fn client_version_labels_are_bounded() {
         let versions = ClientVersions::default();
-        count(&versions, &"9".repeat(MAX_NAME + 1), Shape::Unary);
+        count(&versions, &"9".repeat(MAX_NAME_BYTES + 1), RpcKind::Unary);
         for number in 0..2 * MAX_VERSIONS {
-            count(&versions, &number.to_string(), Shape::Unary);
+            count(&versions, &number.to_string(), RpcKind::Unary);
         }
         let samples = samples(&versions);
         assert_eq!(samples.len(), MAX_VERSIONS + 1);

@@ -1,4 +1,4 @@
-//! The service Cluster: lists and changes the members.
+//! The Cluster service: lists and changes the members.
 
 use std::sync::Arc;
 
@@ -87,7 +87,7 @@ impl Cluster for ClusterService {
     }
 
     /// Returns the members that this member knows, even without a quorum, unless the caller requests a
-    /// linearizable answer.
+    /// linearizable response.
     async fn member_list(
         &self,
         request: Request<MemberListRequest>,

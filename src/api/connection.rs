@@ -15,18 +15,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::answers::Answers;
+use super::grant_tracker::GrantTracker;
 
 /// The connection of a call. Empty for streams that are not wrapped in [`Tracked`].
 #[derive(Debug, Clone, Default)]
 pub struct Connection {
     pub peer: Option<SocketAddr>,
     /// Closes when the connection does.
-    pub life: Option<watch::Receiver<()>>,
+    pub lifetime: Option<watch::Receiver<()>>,
     /// The round-trip time of the connection.
     pub round_trip: RoundTrip,
-    /// Which answers did not reach the client.
-    pub answers: Answers,
+    /// Tracks grants that may not have reached the client.
+    pub grant_tracker: GrantTracker,
     /// Whether the connection uses TLS.
     pub is_secure: bool,
     /// The user in the client's certificate. Empty if the certificate names none.
@@ -34,12 +34,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn of(extensions: &http::Extensions) -> Connection {
+    pub fn from_extensions(extensions: &http::Extensions) -> Connection {
         extensions.get::<Connection>().cloned().unwrap_or_default()
     }
 
     /// The client's address as text. Empty if it is unknown.
-    pub fn peer_text(&self) -> String {
+    pub fn peer_address(&self) -> String {
         self.peer.map(|peer| peer.to_string()).unwrap_or_default()
     }
 }
@@ -54,7 +54,7 @@ impl RoundTrip {
     }
 
     /// Sets the round-trip time. Later calls have no effect.
-    pub fn note(&self, round_trip: Duration) {
+    pub fn record(&self, round_trip: Duration) {
         self.0.get_or_init(|| round_trip);
     }
 }
@@ -65,7 +65,7 @@ pub struct Tracked<S = TcpStream> {
     connection: Connection,
     /// Dropped together with the stream.
     _alive: watch::Sender<()>,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Tracked {
@@ -78,28 +78,32 @@ impl Tracked {
 impl<S> Tracked<S> {
     /// Wraps a stream of any type from `peer`.
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
-        let (alive, life) = watch::channel(());
-        let connection = Connection { peer, life: Some(life), ..Connection::default() };
-        Tracked { stream, connection, _alive: alive, _place: None }
+        let (alive, lifetime) = watch::channel(());
+        let connection = Connection { peer, lifetime: Some(lifetime), ..Connection::default() };
+        Tracked { stream, connection, _alive: alive, _permit: None }
     }
 
     /// Marks the connection as encrypted, with the user in the client's certificate.
-    pub fn secured(mut self, user: Option<String>) -> Tracked<S> {
+    pub fn with_tls(mut self, user: Option<String>) -> Tracked<S> {
         self.connection.is_secure = true;
         self.connection.user = user.map(Arc::from);
         self
     }
 
-    /// Sets what the filter in the stream reports.
-    pub fn filtered(mut self, round_trip: RoundTrip, answers: Answers) -> Tracked<S> {
+    /// Attaches the state that the stream's frame filter updates.
+    pub fn with_filter_state(
+        mut self,
+        round_trip: RoundTrip,
+        grant_tracker: GrantTracker,
+    ) -> Tracked<S> {
         self.connection.round_trip = round_trip;
-        self.connection.answers = answers;
+        self.connection.grant_tracker = grant_tracker;
         self
     }
 
     /// Holds a permit of the connection limit until the stream is closed.
-    pub fn holding(self, place: OwnedSemaphorePermit) -> Tracked<S> {
-        Tracked { _place: Some(place), ..self }
+    pub fn with_permit(self, permit: OwnedSemaphorePermit) -> Tracked<S> {
+        Tracked { _permit: Some(permit), ..self }
     }
 
     pub fn connection(&self) -> Connection {
@@ -160,13 +164,13 @@ mod tests {
         let tracked = Tracked::new(accepted.unwrap().0);
         let mut extensions = http::Extensions::new();
         extensions.insert(tracked.connection());
-        let connection = Connection::of(&extensions);
-        assert_eq!(connection.peer_text(), client.local_addr().unwrap().to_string());
-        let mut life = connection.life.unwrap();
+        let connection = Connection::from_extensions(&extensions);
+        assert_eq!(connection.peer_address(), client.local_addr().unwrap().to_string());
+        let mut lifetime = connection.lifetime.unwrap();
         drop(extensions);
-        assert!(futures::poll!(Box::pin(life.changed())).is_pending());
+        assert!(futures::poll!(Box::pin(lifetime.changed())).is_pending());
         drop(tracked);
-        life.changed().await.unwrap_err();
-        assert_eq!(Connection::of(&http::Extensions::new()).peer_text(), "");
+        lifetime.changed().await.unwrap_err();
+        assert_eq!(Connection::from_extensions(&http::Extensions::new()).peer_address(), "");
     }
 }

@@ -1,11 +1,11 @@
-//! Turns for clients that change the same key at the same time.
+//! Makes clients take turns when their optimistic writes to one key conflict.
 //!
 //! An optimistic change reads a key and writes it only if it is unchanged. If several clients do this at the
 //! same time, one of them succeeds and the others retry. All of them read the same version again, and all but
 //! one fail again. So nine clients need eight attempts per change, and some clients need dozens.
 //!
-//! To avoid this, clients that compete for a key take turns after the first lost write. Each client reads the
-//! key after the previous client has written it:
+//! To avoid this, clients that compete for a key take turns after the first conflict. Each client reads the key
+//! after the previous client has written it:
 //!
 //! ```text
 //! client 1   read v7  write v8
@@ -13,9 +13,9 @@
 //! client 3   read v7  write (lost)  waits  ...............  read v9  write v10
 //! ```
 //!
-//! Correctness does not depend on the turns. A client that does not write within [`TURN_DURATION`] loses its turn, and a
-//! client that has waited for [`MAX_TURN_WAIT`] reads without one. Reads by clients that do not write the key never
-//! wait, and no read waits unless a write has lost.
+//! Correctness does not depend on the turns. A client that does not write within [`TURN_DURATION`] loses its turn,
+//! and a client that has waited for [`MAX_TURN_WAIT`] reads without one. Reads by clients that do not write the key
+//! never wait, and no read waits unless there has been a conflict.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -34,34 +34,34 @@ use crate::types::KeyRange;
 const TURN_DURATION: Duration = Duration::from_millis(5);
 /// The maximum time that a read waits for its turn.
 const MAX_TURN_WAIT: Duration = Duration::from_millis(100);
-/// How long a key is remembered after the last lost write.
+/// How long a key stays contested after the last conflict.
 const FORGET_AFTER: Duration = Duration::from_secs(1);
 
-/// The maximum of contested keys. Clients of further keys compete without turns.
+/// The maximum number of contested keys. Clients of further keys compete without turns.
 const MAX_KEYS: usize = 1_000;
 const MAX_CLIENTS: usize = 1_000;
 
 #[derive(Default)]
 pub struct Contention {
-    keys: Mutex<HashMap<Bytes, Contested>>,
+    keys: Mutex<HashMap<Bytes, ContestedKey>>,
     /// The number of contested keys. It is nearly always zero, and then no call takes the lock.
     contested: AtomicUsize,
 }
 
-struct Contested {
+struct ContestedKey {
     /// Held by the client whose turn it is. Waiting clients get it in the order of their requests.
-    line: Arc<tokio::sync::Mutex<()>>,
+    turn_lock: Arc<tokio::sync::Mutex<()>>,
     /// The client that has read the key in its turn and has not written it yet.
     reader: Option<(SocketAddr, Turn)>,
     /// How many reads are expected from each client: one after each of its writes.
-    expected: HashMap<SocketAddr, usize>,
+    expected_reads: HashMap<SocketAddr, usize>,
     forget_at: Instant,
 }
 
-/// Empty after the end of the turn, by a write or by the timeout.
+/// Holds the key's lock during a turn. The client's write or the timeout takes the guard out.
 type Turn = Arc<Mutex<Option<OwnedMutexGuard<()>>>>;
 
-/// A running optimistic write. Its end also ends the turn of its client.
+/// An optimistic write in progress. Dropping it ends its client's turn.
 pub struct GuardedWrite<'a> {
     contention: &'a Contention,
     key: Bytes,
@@ -85,8 +85,10 @@ impl Contention {
     /// Call this before `client` reads the current value of `key`. Waits for the client's turn if it competes
     /// for the key.
     pub async fn turn(&self, key: &Bytes, client: SocketAddr) {
-        let Some(line) = self.join(key, client) else { return };
-        let Ok(turn) = tokio::time::timeout(MAX_TURN_WAIT, line.lock_owned()).await else { return };
+        let Some(turn_lock) = self.join(key, client) else { return };
+        let Ok(turn) = tokio::time::timeout(MAX_TURN_WAIT, turn_lock.lock_owned()).await else {
+            return;
+        };
         let turn: Turn = Arc::new(Mutex::new(Some(turn)));
         if let Some(contested) = self.locked().get_mut(key) {
             contested.reader = Some((client, turn.clone()));
@@ -101,15 +103,15 @@ impl Contention {
     fn join(&self, key: &Bytes, client: SocketAddr) -> Option<Arc<tokio::sync::Mutex<()>>> {
         let mut keys = self.locked();
         let contested = keys.get_mut(key)?;
-        let expected = contested.expected.get_mut(&client)?;
-        *expected -= 1;
-        if *expected == 0 {
-            contested.expected.remove(&client);
+        let expected_reads = contested.expected_reads.get_mut(&client)?;
+        *expected_reads -= 1;
+        if *expected_reads == 0 {
+            contested.expected_reads.remove(&client);
         }
-        if contested.line.try_lock().is_err() {
+        if contested.turn_lock.try_lock().is_err() {
             contested.forget_at = Instant::now() + FORGET_AFTER;
         }
-        Some(contested.line.clone())
+        Some(contested.turn_lock.clone())
     }
 
     fn take_turn(&self, key: &Bytes, client: SocketAddr) -> Option<OwnedMutexGuard<()>> {
@@ -120,49 +122,49 @@ impl Contention {
     }
 
     /// Records that a write of `client` has ended.
-    fn written(&self, key: &Bytes, client: SocketAddr, has_lost: bool) {
-        if !has_lost && !self.any_contested() {
+    fn record_write(&self, key: &Bytes, client: SocketAddr, had_conflict: bool) {
+        if !had_conflict && !self.any_contested() {
             return;
         }
         let mut keys = self.locked();
         let now = Instant::now();
         keys.retain(|_, contested| contested.forget_at > now);
-        if has_lost && !keys.contains_key(key) && keys.len() < MAX_KEYS {
+        if had_conflict && !keys.contains_key(key) && keys.len() < MAX_KEYS {
             // A copy, so that the map does not keep the whole request in memory.
-            keys.insert(Bytes::copy_from_slice(key), Contested::new(now));
+            keys.insert(Bytes::copy_from_slice(key), ContestedKey::new(now));
         }
         if let Some(contested) = keys.get_mut(key) {
-            if has_lost {
+            if had_conflict {
                 contested.forget_at = now + FORGET_AFTER;
             }
-            let clients = contested.expected.len();
-            if clients < MAX_CLIENTS || contested.expected.contains_key(&client) {
-                *contested.expected.entry(client).or_default() += 1;
+            let clients = contested.expected_reads.len();
+            if clients < MAX_CLIENTS || contested.expected_reads.contains_key(&client) {
+                *contested.expected_reads.entry(client).or_default() += 1;
             }
         }
         self.contested.store(keys.len(), Ordering::Relaxed);
     }
 
-    fn locked(&self) -> MutexGuard<'_, HashMap<Bytes, Contested>> {
+    fn locked(&self) -> MutexGuard<'_, HashMap<Bytes, ContestedKey>> {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Contested {
-    fn new(now: Instant) -> Contested {
-        Contested {
-            line: Arc::default(),
+impl ContestedKey {
+    fn new(now: Instant) -> ContestedKey {
+        ContestedKey {
+            turn_lock: Arc::default(),
             reader: None,
-            expected: HashMap::new(),
+            expected_reads: HashMap::new(),
             forget_at: now + FORGET_AFTER,
         }
     }
 }
 
 impl GuardedWrite<'_> {
-    /// Ends the write after it was applied. `has_lost`: the key had changed.
-    pub fn end(self, has_lost: bool) {
-        self.contention.written(&self.key, self.client, has_lost);
+    /// Ends the write after it was applied. `had_conflict` means that its comparison failed.
+    pub fn end(self, had_conflict: bool) {
+        self.contention.record_write(&self.key, self.client, had_conflict);
     }
 }
 
@@ -170,8 +172,8 @@ fn end(turn: &Turn) -> Option<OwnedMutexGuard<()>> {
     turn.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
-/// The key that `txn` writes if it is unchanged. `None` if the transaction reads the key in the other case,
-/// because the client then need not read it again.
+/// The key of a compare-and-swap transaction. `None` if `txn` has a failure branch: that branch usually reads the
+/// current value, so the client needs no separate read.
 fn guarded_key(txn: &Txn) -> Option<&Bytes> {
     let KeyRange::One(key) = &txn.compares.first()?.range else { return None };
     let writes = |op: &TxnOp| matches!(op, TxnOp::Put(put) if put.key == *key);

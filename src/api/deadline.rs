@@ -9,8 +9,8 @@
 //! member                 |--------- may wait ---------|
 //! ```
 //!
-//! That is an estimate. A grant that arrives too late all the same is undone when the client cancels the call
-//! ([`answers`](super::answers)).
+//! This is only an estimate. A grant that still arrives too late is undone when the client cancels the call
+//! ([`grant_tracker`](super::grant_tracker)).
 
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ const SLACK: Duration = Duration::from_millis(30);
 /// When a call that arrives now must stop waiting; `None` for a caller without a deadline.
 pub fn wait_until(metadata: &MetadataMap, extensions: &Extensions) -> Option<Instant> {
     let timeout = calls::grpc_timeout(metadata.as_ref())?;
-    let round_trip = Connection::of(extensions).round_trip.measured().unwrap_or_default();
+    let round_trip =
+        Connection::from_extensions(extensions).round_trip.measured().unwrap_or_default();
     Instant::now().checked_add(timeout.saturating_sub(reserve(timeout, round_trip)))
 }
 

@@ -1,7 +1,7 @@
 //! Dispatches each gRPC call to the service in its path, and all other requests to plain HTTP.
 //!
-//! A general router would compare each path with all known patterns, and allocate another box for the call and
-//! its bodies. That costs a twentieth of a small call.
+//! A general router would compare each path with all known patterns, and allocate another box for the call and its
+//! bodies. That adds about 5% to the cost of a small call.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -66,11 +66,11 @@ impl<S: Services> Service<Request<Body>> for Dispatch<S> {
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         // Cloning the URI is cheap, and the request cannot be moved while it is borrowed.
         let uri = request.uri().clone();
-        let called = match service_name(uri.path()) {
+        let result = match service_name(uri.path()) {
             Some(name) => self.services.call(name, request),
             None => Err(Box::new(request)),
         };
-        match called {
+        match result {
             Ok(call) => ResponseFuture::Grpc(call),
             Err(request) => {
                 let request = request.map(axum::body::Body::new);

@@ -1,4 +1,4 @@
-//! The service Election.
+//! The Election service.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ impl ElectionService {
     }
 
     /// Authenticates a caller and checks that it may read the queue of an election.
-    async fn reader(&self, metadata: &MetadataMap, name: &[u8]) -> Result<Caller, Status> {
+    async fn authorize_read(&self, metadata: &MetadataMap, name: &[u8]) -> Result<Caller, Status> {
         let caller = callers::up_to_date(&self.node, metadata).await.map_err(as_unknown)?;
         let access = caller.access().map_err(as_unknown)?;
         access.queue(Right::Read, name).map_err(as_unknown)?;
@@ -64,10 +64,10 @@ impl Election for ElectionService {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         lock::check_size(&self.node, request.get_ref())?;
-        let connection = Connection::of(request.extensions());
-        let client = connection.peer_text();
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
         let until = deadline::wait_until(request.metadata(), request.extensions());
-        let keep_while = lock::lease0_lifetime(self.queues.rules, &request);
+        let renew_while = lock::lease0_lifetime(self.queues.rules, &request);
         let caller = self.caller(request.metadata()).await?;
         let request = request.into_inner();
         let enter = client::Request {
@@ -78,7 +78,7 @@ impl Election for ElectionService {
             rewrite: true,
             client,
             until,
-            keep_while,
+            renew_while,
             options: None,
         };
         let (granted, undo) =
@@ -94,8 +94,8 @@ impl Election for ElectionService {
         };
         let header = Some(header::at(&self.node, granted.joined_revision));
         let mut response = Response::new(CampaignResponse { header, leader: Some(leader) });
-        lock::describe(response.metadata_mut(), &granted);
-        connection.answers.mark(response.metadata_mut().as_mut(), || undo.start());
+        lock::add_grant_metadata(response.metadata_mut(), &granted);
+        connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
         Ok(response)
     }
 
@@ -114,8 +114,8 @@ impl Election for ElectionService {
             lease: LeaseId(leader.lease),
         };
         let proclaimed = client::proclaim(&self.node, caller, proclaim).await;
-        let (leads, revision) = proclaimed.map_err(as_unknown)?;
-        if !leads {
+        let (is_leader, revision) = proclaimed.map_err(as_unknown)?;
+        if !is_leader {
             return Err(Refusal::NotElected.into());
         }
         let header = Some(header::at(&self.node, revision));
@@ -126,7 +126,7 @@ impl Election for ElectionService {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
-        let caller = self.reader(request.metadata(), &request.get_ref().name).await?;
+        let caller = self.authorize_read(request.metadata(), &request.get_ref().name).await?;
         let name = request.into_inner().name;
         let (leader, revision) = election::leader(&self.node, &name).await.map_err(as_unknown)?;
         self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
@@ -142,15 +142,16 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         // As in etcd, a caller without permission gets no events.
-        let Ok(caller) = self.reader(request.metadata(), &request.get_ref().name).await else {
+        let Ok(caller) = self.authorize_read(request.metadata(), &request.get_ref().name).await
+        else {
             return Ok(Response::new(futures::stream::empty().boxed()));
         };
         let name = request.into_inner().name;
         let observer = Observer::begin(&self.node, name).await.map_err(as_unknown)?;
         self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let node = self.node.clone();
-        let answers = observer.follow(node.clone()).filter_map(move |seen| {
-            let answer = match seen {
+        let responses = observer.follow(node.clone()).filter_map(move |state| {
+            let response = match state {
                 // etcd's Observe sends nothing while there is no leader.
                 Ok(ElectionState { leader, revision, .. }) => leader.map(|leader| {
                     Ok(LeaderResponse {
@@ -161,9 +162,9 @@ impl Election for ElectionService {
                 Err(Failure::Stopping) => Some(Err(Failure::Stopping.into())),
                 Err(failure) => Some(Err(as_unknown(failure))),
             };
-            std::future::ready(answer)
+            std::future::ready(response)
         });
-        Ok(Response::new(PollOnWake::new(answers.boxed()).boxed()))
+        Ok(Response::new(PollOnWake::new(responses.boxed()).boxed()))
     }
 
     async fn resign(

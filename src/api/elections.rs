@@ -1,4 +1,4 @@
-//! The service Elections of `holdfast.v1`: elections for Holdfast's own clients.
+//! The Elections service of `holdfast.v1`: elections for Holdfast's own clients.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -19,7 +19,8 @@ use super::connection::Connection;
 use super::deadline;
 use super::locks::convert::{self, ResponseBuilder, header};
 use super::locks::{
-    caller, checked_name, checked_token, own, parse_wait, parts, reader, released, unchanged,
+    authorize_read, caller, check_auth_unchanged, checked_name, checked_options, checked_parts,
+    checked_token, parse_wait, release_and_log,
 };
 use super::poll_on_wake::PollOnWake;
 use super::status::{self, LockRefusal};
@@ -44,28 +45,28 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let connection = Connection::of(request.extensions());
-        let client = connection.peer_text();
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
         let until = deadline::wait_until(request.metadata(), request.extensions());
-        let (metadata, request) = parts(&self.queues.node, request)?;
-        let own = own(request.owner, request.ttl_seconds)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let options = checked_options(request.owner, request.ttl_seconds)?;
         let name = checked_name(request.name)?;
         let enter = client::Request {
-            caller: reader(&self.queues.node, &metadata, &name).await?,
+            caller: authorize_read(&self.queues.node, &metadata, &name).await?,
             name,
             lease: LeaseId(request.lease),
             value: request.value,
             rewrite: true,
             client,
             until,
-            keep_while: None,
-            options: Some(own),
+            renew_while: None,
+            options: Some(options),
         };
         let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
         let responses = self.responses();
-        let (answer, undo) = match acquired.map_err(status::from_enter_failure)? {
+        let (message, undo) = match acquired.map_err(status::from_enter_failure)? {
             Ok((granted, undo)) => {
-                let answer = pb::CampaignResponse {
+                let message = pb::CampaignResponse {
                     header: header(responses.node, granted.revision),
                     elected: true,
                     term: granted.create_revision,
@@ -75,22 +76,25 @@ impl Elections for ElectionsService {
                     leader: None,
                     position: 0,
                 };
-                (answer, Some(undo))
+                (message, Some(undo))
             }
-            Err(not) => {
-                let answer = pb::CampaignResponse {
+            Err(not_granted) => {
+                let message = pb::CampaignResponse {
                     header: responses.header(),
                     elected: false,
-                    leader: not.holder.as_ref().map(|holder| responses.place(holder, 0, not.now)),
-                    position: convert::count(not.ahead),
+                    leader: not_granted
+                        .holder
+                        .as_ref()
+                        .map(|holder| responses.place(holder, 0, not_granted.now)),
+                    position: convert::count(not_granted.ahead),
                     ..Default::default()
                 };
-                (answer, None)
+                (message, None)
             }
         };
-        let mut response = Response::new(answer);
+        let mut response = Response::new(message);
         if let Some(undo) = undo {
-            connection.answers.mark(response.metadata_mut().as_mut(), || undo.start());
+            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
         }
         Ok(response)
     }
@@ -99,11 +103,11 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let (name, term) = (checked_name(request.name)?, checked_token(request.term)?);
         let node = &self.queues.node;
-        let caller = reader(node, &metadata, &name).await?;
-        node.read_barrier().await.map_err(status::own_api_status)?;
+        let caller = authorize_read(node, &metadata, &name).await?;
+        node.read_barrier().await.map_err(status::holdfast_status)?;
         let first = node.first_in_queue(&name);
         let leader = first.filter(|first| first.record.create_revision() == term);
         let leader = leader.ok_or(LockRefusal::StaleToken)?;
@@ -114,8 +118,8 @@ impl Elections for ElectionsService {
             lease: LeaseId::NONE,
         };
         let proclaimed = client::proclaim(node, caller, proclaim).await;
-        let (leads, revision) = proclaimed.map_err(status::own_api_status)?;
-        if !leads {
+        let (is_leader, revision) = proclaimed.map_err(status::holdfast_status)?;
+        if !is_leader {
             return Err(LockRefusal::StaleToken.into());
         }
         Ok(Response::new(pb::ProclaimResponse { header: header(node, revision) }))
@@ -125,13 +129,13 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ResignRequest>,
     ) -> Result<Response<pb::ResignResponse>, Status> {
-        let client = Connection::of(request.extensions()).peer_text();
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.term)?);
         let caller = caller(&self.queues.node, &metadata).await?;
         let release = Release { name, token, forced: None };
         let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
-        let resigned = released(&self.queues.node, caller, release).await?;
+        let resigned = release_and_log(&self.queues.node, caller, release).await?;
         Ok(Response::new(pb::ResignResponse { header: self.responses().header(), resigned }))
     }
 
@@ -139,11 +143,11 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::CandidatesRequest>,
     ) -> Result<Response<pb::CandidatesResponse>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let name = checked_name(request.name)?;
-        let caller = reader(&self.queues.node, &metadata, &name).await?;
-        let state = locks::get(&self.queues.node, &name).await.map_err(status::own_api_status)?;
-        unchanged(&self.queues.node, &caller)?;
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
+        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&self.queues.node, &caller)?;
         let responses = self.responses();
         let leaders = usize::from(state.holder().is_some());
         let waiting = state.queue.iter().enumerate().skip(leaders);
@@ -161,18 +165,18 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let name = checked_name(request.name)?;
         let node = self.queues.node.clone();
-        let caller = reader(&node, &metadata, &name).await?;
+        let caller = authorize_read(&node, &metadata, &name).await?;
         let observer = Observer::begin_after(&node, name.clone(), request.after_revision).await;
-        let observer = observer.map_err(status::own_api_status)?;
-        unchanged(&node, &caller)?;
-        let answers = observer.follow(node.clone()).map(move |seen| match seen {
-            Ok(seen) => Ok(response(&node, &name, seen)),
-            Err(failure) => Err(status::own_api_status(failure)),
+        let observer = observer.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&node, &caller)?;
+        let stream = observer.follow(node.clone()).map(move |state| match state {
+            Ok(state) => Ok(response(&node, &name, state)),
+            Err(failure) => Err(status::holdfast_status(failure)),
         });
-        Ok(Response::new(PollOnWake::new(answers.boxed()).boxed()))
+        Ok(Response::new(PollOnWake::new(stream.boxed()).boxed()))
     }
 }
 
@@ -186,10 +190,10 @@ fn candidate(
     pb::Candidate { place, value: Bytes::copy_from_slice(key.record.value()) }
 }
 
-fn response(node: &Node, name: &Bytes, seen: ElectionState) -> pb::ObserveResponse {
+fn response(node: &Node, name: &Bytes, state: ElectionState) -> pb::ObserveResponse {
     use observe_response::Response;
-    // A first key that is not attached to its lease does not make a leader.
-    let response = match seen.leader.filter(is_attached) {
+    // The first key is the leader only if it is attached to its lease.
+    let response = match state.leader.filter(is_attached) {
         None => Response::Vacant(observe_response::Vacant {}),
         Some(record) => {
             let (key, value) = record.shared();
@@ -202,8 +206,8 @@ fn response(node: &Node, name: &Bytes, seen: ElectionState) -> pb::ObserveRespon
                 lease: record.lease().0,
                 owner: label.map(|label| label.owner).unwrap_or_default(),
             };
-            if seen.is_new { Response::Leader(leader) } else { Response::Updated(leader) }
+            if state.is_new { Response::Leader(leader) } else { Response::Updated(leader) }
         }
     };
-    pb::ObserveResponse { header: header(node, seen.revision), response: Some(response) }
+    pb::ObserveResponse { header: header(node, state.revision), response: Some(response) }
 }

@@ -16,7 +16,7 @@ use super::status;
 const FENCE: &str = "holdfast-fence";
 const FENCE_BINARY: &str = "holdfast-fence-bin";
 
-/// The maximum of fences for one write.
+/// The maximum number of fences for one write.
 const MAX_FENCES: usize = 16;
 
 /// Parses the fences in the metadata. Without any, allocates nothing.
@@ -24,7 +24,7 @@ const MAX_FENCES: usize = 16;
 /// # Errors
 ///
 /// INVALID_ARGUMENT for a malformed value, and for too many of them.
-pub fn of(metadata: &MetadataMap) -> Result<Vec<Fence>, Status> {
+pub fn from_metadata(metadata: &MetadataMap) -> Result<Vec<Fence>, Status> {
     let mut fences = Vec::new();
     for value in metadata.get_all(FENCE) {
         fences.push(parse(value.as_bytes())?);
@@ -86,11 +86,11 @@ mod tests {
 
     #[test]
     fn fences_are_named_by_text_or_bytes_and_split_at_the_last_equals_sign() {
-        assert_eq!(of(&MetadataMap::new()).unwrap(), []);
+        assert_eq!(from_metadata(&MetadataMap::new()).unwrap(), []);
         let mut metadata = text(&["jobs=7", "a=b/c=8", "=9"]);
         metadata.append_bin(FENCE_BINARY, BinaryMetadataValue::from_bytes(b"\xff\0=10"));
         assert_eq!(
-            of(&metadata).unwrap(),
+            from_metadata(&metadata).unwrap(),
             [fence(b"jobs", 7), fence(b"a=b/c", 8), fence(b"", 9), fence(b"\xff\0", 10)]
         );
     }
@@ -99,12 +99,12 @@ mod tests {
     fn a_malformed_fence_is_refused() {
         for value in ["", "jobs", "jobs=", "jobs=0", "jobs=-1", "jobs=+1", "jobs= 1", "7", "j=0x7"]
         {
-            let refused = of(&text(&[value])).unwrap_err();
+            let refused = from_metadata(&text(&[value])).unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument, "{value}");
         }
-        let too_large = of(&text(&["jobs=9223372036854775808"])).unwrap_err();
+        let too_large = from_metadata(&text(&["jobs=9223372036854775808"])).unwrap_err();
         assert_eq!(too_large.code(), Code::InvalidArgument);
-        assert_eq!(of(&text(&["a=1"; 16])).unwrap().len(), 16);
-        assert_eq!(of(&text(&["a=1"; 17])).unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(from_metadata(&text(&["a=1"; 16])).unwrap().len(), 16);
+        assert_eq!(from_metadata(&text(&["a=1"; 17])).unwrap_err().code(), Code::InvalidArgument);
     }
 }

@@ -30,7 +30,7 @@ use tower::Service;
 
 use super::call_turns::CallTurns;
 use super::callers;
-use super::calls::{Call, Calls, Frames, Receiver, code_of};
+use super::calls::{Call, Calls, MessageScanner, ReceiveCounter, grpc_code};
 use super::large;
 use super::status::{self, Refusal};
 use crate::node::Failure;
@@ -111,24 +111,24 @@ where
         let turn = if is_throttled(path) { self.state.turns.next() } else { Ok(()) };
         if !requires_leader(request.headers()) {
             return match turn {
-                Ok(()) => self.pass(request, call, None),
-                Err(turn) => self.pass_after(turn.map(|()| true).boxed(), request, call, None),
+                Ok(()) => self.forward(request, call, None),
+                Err(turn) => self.forward_after(turn.map(|()| true).boxed(), request, call, None),
             };
         }
-        let is_stream = call.as_ref().is_some_and(|call| call.shape().is_stream());
-        let lost = is_stream.then(|| leader_lost(self.state.leaderless.clone()));
+        let is_stream = call.as_ref().is_some_and(|call| call.rpc_kind().is_stream());
+        let leader_loss = is_stream.then(|| leader_lost(self.state.leaderless.clone()));
         let elected = (!*self.state.has_leader.borrow()).then(|| elected(&self.state));
         let ready = match (turn, elected) {
-            (Ok(()), None) => return self.pass(request, call, lost),
+            (Ok(()), None) => return self.forward(request, call, leader_loss),
             (Ok(()), Some(elected)) => elected,
             (Err(turn), None) => turn.map(|()| true).boxed(),
             (Err(turn), Some(elected)) => turn.then(|()| elected).boxed(),
         };
-        self.pass_after(ready, request, call, lost)
+        self.forward_after(ready, request, call, leader_loss)
     }
 }
 
-/// Whether the call may wait while many others start. Calls that keep or release something do not, nor do streams.
+/// Whether the call may be delayed during a burst. Streams, and calls that renew or release something, never are.
 fn is_throttled(path: &str) -> bool {
     let method = path.strip_prefix("/etcdserverpb.KV/");
     method.is_some_and(|method| matches!(method, "Range" | "Put" | "Txn"))
@@ -144,39 +144,39 @@ where
     S::Future: Unpin,
 {
     /// Passes `request` to the service when `ready` returns true, and rejects it for lack of a leader otherwise.
-    fn pass_after(
+    fn forward_after(
         &self,
         ready: BoxFuture<'static, bool>,
         request: Request<Body>,
         call: Option<Call>,
-        lost: Option<Lost>,
+        leader_loss: Option<LeaderLoss>,
     ) -> GateFuture<S::Future> {
         let mut gate = self.clone();
-        let begin: Begin<_> = Box::new(move |call| gate.pass(request, call, lost));
-        GateFuture::Waits { ready, call, begin: Some(begin) }
+        let begin: StartCall<_> = Box::new(move |call| gate.forward(request, call, leader_loss));
+        GateFuture::Waiting { ready, call, begin: Some(begin) }
     }
 
     /// Passes `request` to the service.
-    fn pass(
+    fn forward(
         &mut self,
         request: Request<Body>,
         call: Option<Call>,
-        lost: Option<Lost>,
+        leader_loss: Option<LeaderLoss>,
     ) -> GateFuture<S::Future> {
         let path = request.uri().path_and_query().cloned();
         let request = match &call {
             Some(call) => {
-                let receiver = call.receiver();
-                request.map(|body| Body::new(CountedRequest { body, receiver }))
+                let receive_counter = call.receive_counter();
+                request.map(|body| Body::new(CountedRequest { body, receive_counter }))
             }
             None => request,
         };
-        GateFuture::Called {
-            answer: self.service.call(request),
+        GateFuture::Running {
+            future: self.service.call(request),
             service: S::NAME,
             path,
             call,
-            lost,
+            leader_loss,
         }
     }
 }
@@ -190,9 +190,9 @@ fn refused<F>(mut call: Option<Call>, reason: impl Into<Status>) -> GateFuture<F
 }
 
 /// Completes when the member is leaderless.
-type Lost = BoxFuture<'static, ()>;
+type LeaderLoss = BoxFuture<'static, ()>;
 
-fn leader_lost(mut leaderless: watch::Receiver<bool>) -> Lost {
+fn leader_lost(mut leaderless: watch::Receiver<bool>) -> LeaderLoss {
     async move {
         if leaderless.wait_for(|leaderless| *leaderless).await.is_err() {
             // The member has stopped, and its connections will be closed soon.
@@ -218,25 +218,25 @@ fn elected(state: &GateState) -> BoxFuture<'static, bool> {
 }
 
 /// Passes a call that has waited to its service.
-type Begin<F> = Box<dyn FnOnce(Option<Call>) -> GateFuture<F> + Send>;
+type StartCall<F> = Box<dyn FnOnce(Option<Call>) -> GateFuture<F> + Send>;
 
 /// The future response of a [`Gate`].
 pub enum GateFuture<F> {
     Refused(Option<Response<Body>>),
     /// Many other calls are starting, or the call requires a leader and an election is running.
-    Waits {
+    Waiting {
         ready: BoxFuture<'static, bool>,
         call: Option<Call>,
-        begin: Option<Begin<F>>,
+        begin: Option<StartCall<F>>,
     },
-    Called {
-        answer: F,
+    Running {
+        future: F,
         service: &'static str,
         path: Option<PathAndQuery>,
         /// `None` if the method does not exist.
         call: Option<Call>,
         /// Set for a stream that requires a leader.
-        lost: Option<Lost>,
+        leader_loss: Option<LeaderLoss>,
     },
 }
 
@@ -248,14 +248,14 @@ where
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        if let GateFuture::Waits { ready, call, begin } = this {
+        if let GateFuture::Waiting { ready, call, begin } = this {
             let next = match ready.poll_unpin(context) {
                 Poll::Ready(true) => {
                     let begin = begin.take().expect("a call begins once");
                     begin(call.take())
                 }
                 Poll::Ready(false) => refused(call.take(), Refusal::NoLeader),
-                Poll::Pending if call.as_ref().is_some_and(Call::is_late) => {
+                Poll::Pending if call.as_ref().is_some_and(Call::is_past_deadline) => {
                     refused(call.take(), Failure::TimedOut)
                 }
                 Poll::Pending => return Poll::Pending,
@@ -263,51 +263,56 @@ where
             *this = next;
         }
         match this {
-            GateFuture::Waits { .. } => unreachable!("a call waits once"),
+            GateFuture::Waiting { .. } => unreachable!("a call waits once"),
             GateFuture::Refused(response) => {
                 let response = response.take().expect("a future is not polled after its end");
                 Poll::Ready(Ok(response.map(CountedResponse::uncounted)))
             }
-            GateFuture::Called { answer, service, path, call, lost } => {
-                let response = if is_ready(lost, context) {
+            GateFuture::Running { future, service, path, call, leader_loss } => {
+                let response = if is_ready(leader_loss, context) {
                     Status::from(Refusal::NoLeader).into_http()
                 } else {
-                    match Pin::new(answer).poll(context)? {
+                    match Pin::new(future).poll(context)? {
                         Poll::Ready(response) => {
                             large::insert_encoded(translate_error(response, service, path.as_ref()))
                         }
-                        // The server has a timer for the client's deadline, with another error text. But it
-                        // polls this future first when the deadline has passed.
-                        Poll::Pending if call.as_ref().is_some_and(Call::is_late) => {
+                        // The transport also enforces the client's deadline, with a different error text. It polls
+                        // this future first, so this error takes precedence.
+                        Poll::Pending if call.as_ref().is_some_and(Call::is_past_deadline) => {
                             Status::from(Failure::TimedOut).into_http()
                         }
                         Poll::Pending => return Poll::Pending,
                     }
                 };
-                let (mut call, mut lost) = (call.take(), lost.take());
+                let (mut call, mut leader_loss) = (call.take(), leader_loss.take());
                 // A status in the headers means that the call was rejected. Otherwise the status follows the
                 // messages.
-                if let Some(code) = code_of(response.headers()) {
-                    lost = None;
+                if let Some(code) = grpc_code(response.headers()) {
+                    leader_loss = None;
                     if let Some(call) = &mut call {
                         call.end(code);
                     }
                 }
-                let frames = Frames::default();
-                Poll::Ready(Ok(response.map(|body| CountedResponse { body, call, frames, lost })))
+                let frames = MessageScanner::default();
+                Poll::Ready(Ok(response.map(|body| CountedResponse {
+                    body,
+                    call,
+                    frames,
+                    leader_loss,
+                })))
             }
         }
     }
 }
 
-fn is_ready(lost: &mut Option<Lost>, context: &mut Context<'_>) -> bool {
-    lost.as_mut().is_some_and(|lost| lost.poll_unpin(context).is_ready())
+fn is_ready(leader_loss: &mut Option<LeaderLoss>, context: &mut Context<'_>) -> bool {
+    leader_loss.as_mut().is_some_and(|leader_loss| leader_loss.poll_unpin(context).is_ready())
 }
 
 /// A request body that counts its messages.
 struct CountedRequest {
     body: Body,
-    receiver: Receiver,
+    receive_counter: ReceiveCounter,
 }
 
 impl http_body::Body for CountedRequest {
@@ -323,7 +328,7 @@ impl http_body::Body for CountedRequest {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            this.receiver.pass(data);
+            this.receive_counter.scan(data);
         }
         Poll::Ready(frame)
     }
@@ -341,17 +346,17 @@ impl http_body::Body for CountedRequest {
 pub struct CountedResponse {
     body: Body,
     call: Option<Call>,
-    frames: Frames,
-    lost: Option<Lost>,
+    frames: MessageScanner,
+    leader_loss: Option<LeaderLoss>,
 }
 
 impl CountedResponse {
     fn uncounted(body: Body) -> CountedResponse {
-        CountedResponse { body, call: None, frames: Frames::default(), lost: None }
+        CountedResponse { body, call: None, frames: MessageScanner::default(), leader_loss: None }
     }
 
     fn end(&mut self, code: Code) {
-        self.lost = None;
+        self.leader_loss = None;
         if let Some(call) = &mut self.call {
             call.end(code);
         }
@@ -367,7 +372,7 @@ impl http_body::Body for CountedResponse {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        if is_ready(&mut this.lost, context) {
+        if is_ready(&mut this.leader_loss, context) {
             this.body = Body::empty();
             let status = Status::from(Refusal::NoLeader);
             this.end(status.code());
@@ -381,10 +386,10 @@ impl http_body::Body for CountedResponse {
         match &frame {
             Some(Ok(frame)) => {
                 if let (Some(data), Some(call)) = (frame.data_ref(), &this.call) {
-                    call.sent(this.frames.pass(data));
+                    call.sent(this.frames.scan(data));
                 }
                 if let Some(trailers) = frame.trailers_ref() {
-                    this.end(code_of(trailers).unwrap_or(Code::Unknown));
+                    this.end(grpc_code(trailers).unwrap_or(Code::Unknown));
                 }
             }
             Some(Err(status)) => this.end(status.code()),
@@ -414,12 +419,12 @@ fn translate_error(
     }
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
     // For unknown methods, the generated servers return a status code without a text.
-    let instead = if status.code() == Code::Unimplemented && status.message().is_empty() {
+    let replacement = if status.code() == Code::Unimplemented && status.message().is_empty() {
         path.map(|path| status::unknown_path(path.path(), Some(service)))
     } else {
         status::translate_tonic_error(&status)
     };
-    instead.map_or(response, |status| status.into_http())
+    replacement.map_or(response, |status| status.into_http())
 }
 
 /// Answers requests to unknown paths.
@@ -540,7 +545,7 @@ mod tests {
         Some((status.code(), status.message().to_owned()))
     }
 
-    /// The frames of an answer.
+    /// The frames of a response.
     fn frames(
         response: Response<CountedResponse>,
     ) -> impl futures::Stream<Item = Result<Frame<Bytes>, Status>> + Unpin {

@@ -3,7 +3,7 @@
 use crate::node::Node;
 use crate::pb::etcdserverpb::ResponseHeader;
 
-/// The header of an answer at the current revision.
+/// The header of a response at the current revision.
 pub fn current(node: &Node) -> ResponseHeader {
     let header = node.header();
     ResponseHeader {
@@ -14,17 +14,17 @@ pub fn current(node: &Node) -> ResponseHeader {
     }
 }
 
-/// The header of an answer at `revision`: the revision of a write or of the view that was read.
+/// The header of a response at `revision`: the revision of a write or of the view that was read.
 pub fn at(node: &Node, revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..current(node) }
 }
 
-/// The header of answers about members, which contain no revision.
+/// The header of responses about members, which contain no revision.
 pub fn without_revision(node: &Node) -> ResponseHeader {
     at(node, 0)
 }
 
-/// The header of an answer inside a transaction, which contains only the revision.
+/// The header of a response inside a transaction, which contains only the revision.
 pub fn inside_txn(revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..ResponseHeader::default() }
 }

@@ -1,7 +1,7 @@
 //! The standard gRPC health service, for load balancers and orchestrators.
 //!
-//! It only knows the server as a whole, whose service name is empty, and always answers that it is serving.
-//! `/health` and `/readyz` report whether the cluster has a leader.
+//! It only reports on the server as a whole (the empty service name), and always reports SERVING. `/health` and
+//! `/readyz` report whether the cluster has a leader.
 
 use std::pin::Pin;
 

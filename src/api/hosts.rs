@@ -22,7 +22,8 @@ pub fn allow(hosts: Vec<String>, routes: Router) -> Router {
         let hosts = hosts.clone();
         async move {
             let host = host(&request);
-            if Connection::of(request.extensions()).is_secure || hosts.contains(&host) {
+            if Connection::from_extensions(request.extensions()).is_secure || hosts.contains(&host)
+            {
                 next.run(request).await
             } else {
                 refusal(&host)
@@ -31,7 +32,7 @@ pub fn allow(hosts: Vec<String>, routes: Router) -> Router {
     }))
 }
 
-/// As in etcd, the status means a wrong server and not a missing permission.
+/// Responds with 421 Misdirected Request rather than 403 Forbidden, as etcd does.
 fn refusal(host: &str) -> Response {
     let text =
         format!("holdfast: the host {host:?} is not in --host-whitelist: add it, or use https\n");

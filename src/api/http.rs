@@ -150,12 +150,12 @@ impl Check {
     }
 }
 
-/// The name of a raised alarm for which `counts` is true. Ignores alarms that reject nothing here, because they
-/// concern another member.
-fn active_alarm(node: &Node, counts: impl Fn(&str) -> bool) -> Option<&'static str> {
+/// The name of a raised alarm that `is_relevant` accepts. Ignores divergence alarms, which concern another member
+/// and block no requests on this one.
+fn active_alarm(node: &Node, is_relevant: impl Fn(&str) -> bool) -> Option<&'static str> {
     let alarms = node.alarms().into_iter().filter(|alarm| alarm.kind != AlarmKind::Diverged);
     let mut names = alarms.map(|alarm| convert::alarm_name(alarm.kind));
-    names.find(|name| counts(name))
+    names.find(|name| is_relevant(name))
 }
 
 async fn probe(

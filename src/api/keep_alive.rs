@@ -20,11 +20,11 @@ use crate::node::{Failure, Node, Renewal};
 use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader};
 use crate::types::LeaseId;
 
-/// The maximum of pending renewals of one stream. Flow control then blocks the client.
+/// The maximum number of pending renewals of one stream. Flow control then blocks the client.
 const KEEP_ALIVES_IN_FLIGHT: usize = 512;
 
-/// The stream of answers, one for each request, in order. A client that half-closes the stream receives all
-/// pending answers before the end. When the member stops, all accepted requests are answered before the stream
+/// The stream of responses, one for each request, in order. A client that half-closes the stream receives all
+/// pending responses before the end. When the member stops, all accepted requests are answered before the stream
 /// ends.
 pub struct KeepAlives<S> {
     node: Arc<Node>,
@@ -39,12 +39,12 @@ pub struct KeepAlives<S> {
 
 enum KeepAlive {
     /// Waits for the authentication of the caller.
-    Authenticating(BoxFuture<'static, Result<Renewing, Status>>),
-    Renewing(Renewing),
+    Authenticating(BoxFuture<'static, Result<PendingRenewal, Status>>),
+    Renewing(PendingRenewal),
     Refused(Option<Status>),
 }
 
-struct Renewing {
+struct PendingRenewal {
     id: LeaseId,
     /// Created before the renewal, because clients may rely on the lease being alive at its revision.
     header: ResponseHeader,
@@ -72,7 +72,7 @@ where
         }
         let (node, metadata) = (self.node.clone(), self.metadata.clone());
         KeepAlive::Authenticating(Box::pin(async move {
-            // Renewing a lease preserves its keys, so it needs the caller's permissions.
+            // PendingRenewal a lease preserves its keys, so it needs the caller's permissions.
             let caller = callers::caller(&node, &metadata).await?;
             caller.check_user()?;
             node.check_lease(&caller, Right::Write, id)?;
@@ -81,16 +81,16 @@ where
     }
 }
 
-fn renew(node: &Node, id: LeaseId) -> Renewing {
-    Renewing { id, header: header::current(node), renewal: node.lease_renew(id) }
+fn renew(node: &Node, id: LeaseId) -> PendingRenewal {
+    PendingRenewal { id, header: header::current(node), renewal: node.lease_renew(id) }
 }
 
 impl KeepAlive {
     /// Starts the renewal if the caller is authenticated by now. Returns whether it still waits.
     fn poll_authentication(&mut self, context: &mut Context<'_>) -> bool {
         let KeepAlive::Authenticating(authentication) = self else { return false };
-        let Poll::Ready(found) = authentication.poll_unpin(context) else { return true };
-        *self = match found {
+        let Poll::Ready(result) = authentication.poll_unpin(context) else { return true };
+        *self = match result {
             Ok(renewing) => KeepAlive::Renewing(renewing),
             Err(refusal) => KeepAlive::Refused(Some(refusal)),
         };
@@ -99,7 +99,7 @@ impl KeepAlive {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<LeaseKeepAliveResponse, Status>> {
         match self {
-            KeepAlive::Renewing(Renewing { id, header, renewal }) => {
+            KeepAlive::Renewing(PendingRenewal { id, header, renewal }) => {
                 let renewed: Result<Option<i64>, Failure> = ready!(renewal.poll_unpin(context));
                 let ttl = renewed?.unwrap_or(0);
                 Poll::Ready(Ok(LeaseKeepAliveResponse { header: Some(*header), id: id.0, ttl }))
@@ -151,8 +151,8 @@ where
         let Some(first) = this.in_flight.front_mut() else {
             return if this.requests.is_none() { Poll::Ready(None) } else { Poll::Pending };
         };
-        let answer = ready!(first.poll(context));
+        let response = ready!(first.poll(context));
         this.in_flight.pop_front();
-        Poll::Ready(Some(answer))
+        Poll::Ready(Some(response))
     }
 }

@@ -1,4 +1,4 @@
-//! The service KV: reads, writes and transactions on the key space.
+//! The KV service: reads, writes and transactions on the key space.
 //!
 //! A read is answered from a view of this member's state. Before a linearizable read, the member checks that
 //! its state is recent enough. A write is proposed, and answered after this member has applied it.
@@ -77,7 +77,7 @@ impl Kv for KvService {
         self.node.check_auth_unchanged(&caller)?;
         let header = header::at(&self.node, revision);
         let small = large::is_small(&reply.records);
-        self.pool.answer(small, move || convert::range_response(&reply, header)).await
+        self.pool.respond(small, move || convert::range_response(&reply, header)).await
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -103,13 +103,13 @@ impl Kv for KvService {
             return Ok(Response::new(range_stream::sorted(reply, revision, header).boxed()));
         }
         self.node.check_auth_unchanged(&caller)?;
-        let answers = range_stream::answers(view, range, self.pool.clone(), header);
-        Ok(Response::new(answers.boxed()))
+        let responses = range_stream::responses(view, range, self.pool.clone(), header);
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::of(&metadata)?;
+        let fences = fence::from_metadata(&metadata)?;
         let request_bytes = request.encoded_len();
         let put = convert::put(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -126,7 +126,7 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::of(&metadata)?;
+        let fences = fence::from_metadata(&metadata)?;
         let request_bytes = request.encoded_len();
         let delete = convert::delete_range(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -138,12 +138,12 @@ impl Kv for KvService {
         };
         let header = header::at(&self.node, revision);
         let small = large::is_small(&reply.prev);
-        self.pool.answer(small, move || convert::delete_range_response(&reply, header)).await
+        self.pool.respond(small, move || convert::delete_range_response(&reply, header)).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::of(&metadata)?;
+        let fences = fence::from_metadata(&metadata)?;
         let request_bytes = request.encoded_len();
         let serializable = convert::is_serializable(&request);
         let txn = convert::txn(request, self.node.limits().max_txn_ops)?;
@@ -158,7 +158,7 @@ impl Kv for KvService {
             let read = self.pool.read(view, max, txn, View::read_txn_within);
             let (reply, revision) = read.await?;
             self.node.check_auth_unchanged(&caller)?;
-            return self.answer_txn(reply, revision).await;
+            return self.txn_response(reply, revision).await;
         }
         let caller = callers::caller(&self.node, &metadata).await?;
         let guarded = self.contention.begin(&txn, client(&extensions));
@@ -171,7 +171,7 @@ impl Kv for KvService {
         if let Some(guarded) = guarded {
             guarded.end(!reply.succeeded);
         }
-        self.answer_txn(reply, revision).await
+        self.txn_response(reply, revision).await
     }
 
     /// `physical` asks to wait until the disk space is free. This only waits for the compaction itself, after
@@ -246,13 +246,13 @@ impl KvService {
         Ok(Arc::unwrap_or_clone(txn))
     }
 
-    async fn answer_txn(
+    async fn txn_response(
         &self,
         reply: TxnReply,
         revision: i64,
     ) -> Result<Response<TxnResponse>, Status> {
         let header = header::at(&self.node, revision);
         let small = large::is_small_txn(&reply);
-        self.pool.answer(small, move || convert::txn_response(&reply, header)).await
+        self.pool.respond(small, move || convert::txn_response(&reply, header)).await
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A member may have a single runtime thread. Reading a million keys on it would delay the heartbeats, and the
 //! others would elect another leader. So expensive work runs on another thread. tonic would still encode the
-//! response on the runtime. So the pool returns an empty message together with the encoded one, and the gate
-//! inserts the latter.
+//! response on the runtime. So the pool returns an empty placeholder message, with the encoded bytes in an
+//! extension, and the gate swaps them in.
 //!
 //! A transaction that writes runs on every member as part of the log, including its ranges. For these, only the
 //! encoding and the check of their cost run here.
@@ -24,15 +24,16 @@ use crate::node::Failure;
 use crate::raft::snapshot::blocking;
 
 /// How many keys a read may scan on the runtime. After that it starts again on another thread.
-const STEPS: usize = 2_000;
-/// The same for a page of a range. Larger than the maximum of 5,500 pairs on a page.
-const PAGE_STEPS: usize = 6_000;
+const MAX_INLINE_STEPS: usize = 2_000;
+/// The same limit for one page of a range stream. It exceeds the 5,500 pairs that a page can hold.
+const MAX_INLINE_PAGE_STEPS: usize = 6_000;
 
-/// How much is encoded on the runtime. Each pair counts as some additional bytes for its overhead.
+/// The largest response that is encoded on the runtime. Each pair counts as its size plus [`PAIR_OVERHEAD_BYTES`].
 const MAX_INLINE_BYTES: usize = 1 << 20;
-const PAIR_BYTES: usize = 512;
+const PAIR_OVERHEAD_BYTES: usize = 512;
 
-/// A limited number of threads for expensive work. Further work waits as long as its caller does.
+/// A bounded set of threads for expensive work. Excess work waits until a thread is free or its caller is
+/// cancelled.
 #[derive(Clone)]
 pub struct BlockingPool {
     permits: Arc<Semaphore>,
@@ -61,7 +62,7 @@ impl BlockingPool {
         query: Q,
         read: fn(&View, usize, &Q) -> Option<Result<R, Rejection>>,
     ) -> Result<(R, i64), Status> {
-        if let Some(reply) = read(&view, STEPS, &query) {
+        if let Some(reply) = read(&view, MAX_INLINE_STEPS, &query) {
             return Ok((reply?, view.revision()));
         }
         let work = move |cancelled: &Arc<AtomicBool>| {
@@ -74,7 +75,7 @@ impl BlockingPool {
 
     /// Reads the next of `pages`, and returns it with the remaining ones.
     pub async fn next_page(&self, mut pages: Pages) -> Result<(Option<Page>, Pages), Status> {
-        if let Some(page) = pages.next_page_within(PAGE_STEPS) {
+        if let Some(page) = pages.next_page_within(MAX_INLINE_PAGE_STEPS) {
             return Ok((page?, pages));
         }
         let work = move |cancelled: &Arc<AtomicBool>| {
@@ -85,8 +86,8 @@ impl BlockingPool {
         Ok((page.expect("the read is neither cancelled nor out of steps")?, pages))
     }
 
-    /// Creates and encodes a response with `make`. `inline`: runs on the runtime, for small responses.
-    pub async fn answer<M: Message + Default + 'static>(
+    /// Builds a response with `make` and encodes it: on the runtime if `inline` is set, otherwise in the pool.
+    pub async fn respond<M: Message + Default + 'static>(
         &self,
         inline: bool,
         make: impl FnOnce() -> M + Send + 'static,
@@ -108,31 +109,31 @@ impl BlockingPool {
         work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| Failure::Stopping)?;
-        let mut caller = Caller::default();
-        let cancelled = caller.cancelled.clone();
+        let mut guard = CancelOnDrop::default();
+        let cancelled = guard.cancelled.clone();
         let done = blocking(false, move || {
-            let _place = permit;
+            let _permit = permit;
             if cancelled.load(Ordering::Relaxed) {
                 return Err(io::Error::other("the caller has stopped waiting"));
             }
             Ok(work(&cancelled))
         });
         let done = done.await;
-        caller.is_answered = true;
+        guard.is_finished = true;
         Ok(done.map_err(|_| Failure::Stopping)?)
     }
 }
 
-/// The caller of some work in the pool.
+/// Sets `cancelled` if it is dropped before the work has finished.
 #[derive(Default)]
-struct Caller {
+struct CancelOnDrop {
     cancelled: Arc<AtomicBool>,
-    is_answered: bool,
+    is_finished: bool,
 }
 
-impl Drop for Caller {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.cancelled.store(!self.is_answered, Ordering::Relaxed);
+        self.cancelled.store(!self.is_finished, Ordering::Relaxed);
     }
 }
 
@@ -146,22 +147,22 @@ pub fn is_small_txn(reply: &TxnReply) -> bool {
     remaining_budget_after_txn(MAX_INLINE_BYTES, reply).is_some()
 }
 
-fn remaining_budget(room: usize, records: &[Record]) -> Option<usize> {
-    records.iter().try_fold(room, |room, record| {
-        room.checked_sub(PAIR_BYTES + record.key().len() + record.value().len())
+fn remaining_budget(budget: usize, records: &[Record]) -> Option<usize> {
+    records.iter().try_fold(budget, |budget, record| {
+        budget.checked_sub(PAIR_OVERHEAD_BYTES + record.key().len() + record.value().len())
     })
 }
 
-fn remaining_budget_after_txn(room: usize, reply: &TxnReply) -> Option<usize> {
-    reply.responses.iter().try_fold(room, |room, reply| match reply {
-        TxnOpReply::Range { reply, .. } => remaining_budget(room, &reply.records),
-        TxnOpReply::Put { reply, .. } => remaining_budget(room, reply.prev.as_slice()),
-        TxnOpReply::DeleteRange { reply, .. } => remaining_budget(room, &reply.prev),
-        TxnOpReply::Txn(reply) => remaining_budget_after_txn(room, reply),
+fn remaining_budget_after_txn(budget: usize, reply: &TxnReply) -> Option<usize> {
+    reply.responses.iter().try_fold(budget, |budget, reply| match reply {
+        TxnOpReply::Range { reply, .. } => remaining_budget(budget, &reply.records),
+        TxnOpReply::Put { reply, .. } => remaining_budget(budget, reply.prev.as_slice()),
+        TxnOpReply::DeleteRange { reply, .. } => remaining_budget(budget, &reply.prev),
+        TxnOpReply::Txn(reply) => remaining_budget_after_txn(budget, reply),
     })
 }
 
-/// Inserts the message that [`BlockingPool::answer`] has encoded into `response`, if there is one.
+/// Inserts the message that [`BlockingPool::respond`] has encoded into `response`, if there is one.
 pub fn insert_encoded(mut response: http::Response<Body>) -> http::Response<Body> {
     match response.extensions_mut().remove::<UnaryBody>() {
         Some(body) => response.map(|_| Body::new(body)),
@@ -186,7 +187,7 @@ mod tests {
         steps: usize,
         started: &UnboundedSender<()>,
     ) -> Option<Result<(), Rejection>> {
-        if steps == STEPS {
+        if steps == MAX_INLINE_STEPS {
             return None;
         }
         started.send(()).expect("the test waits for it");
@@ -195,7 +196,7 @@ mod tests {
     }
 
     fn short(_: &View, steps: usize, _: &()) -> Option<Result<(), Rejection>> {
-        (steps > STEPS).then_some(Ok(()))
+        (steps > MAX_INLINE_STEPS).then_some(Ok(()))
     }
 
     #[tokio::test]

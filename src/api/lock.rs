@@ -1,4 +1,4 @@
-//! The service Lock.
+//! The Lock service.
 
 use bytes::Bytes;
 use prost::Message;
@@ -38,10 +38,10 @@ impl LockService {
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         check_size(&self.queues.node, request.get_ref())?;
-        let connection = Connection::of(request.extensions());
-        let client = connection.peer_text();
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
         let until = deadline::wait_until(request.metadata(), request.extensions());
-        let keep_while = lease0_lifetime(self.queues.rules, &request);
+        let renew_while = lease0_lifetime(self.queues.rules, &request);
         let caller = callers::caller(&self.queues.node, request.metadata()).await;
         let caller = caller.map_err(as_unknown)?;
         let request = request.into_inner();
@@ -53,7 +53,7 @@ impl Lock for LockService {
             rewrite: false,
             client,
             until,
-            keep_while,
+            renew_while,
             options: None,
         };
         let (granted, undo) =
@@ -63,8 +63,8 @@ impl Lock for LockService {
             })?;
         let header = Some(header::at(&self.queues.node, granted.revision));
         let mut response = Response::new(LockResponse { header, key: granted.key.clone() });
-        describe(response.metadata_mut(), &granted);
-        connection.answers.mark(response.metadata_mut().as_mut(), || undo.start());
+        add_grant_metadata(response.metadata_mut(), &granted);
+        connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
         Ok(response)
     }
 
@@ -102,7 +102,7 @@ pub(super) fn enter_error(failure: EnterFailure) -> Status {
         EnterFailure::LeaseNotFound => status::unknown_lease(),
         // Only calls of Holdfast's own API can ask not to wait.
         EnterFailure::Expired | EnterFailure::Busy => Refusal::NotElected.into(),
-        EnterFailure::Overdue => Failure::TimedOut.into(),
+        EnterFailure::DeadlineNear => Failure::TimedOut.into(),
         // etcd closes the connection, which clients see as UNAVAILABLE, too. They then use another member.
         EnterFailure::Failed(Failure::Stopping) => Failure::Stopping.into(),
         EnterFailure::Failed(failure) => as_unknown(failure),
@@ -113,12 +113,12 @@ pub(super) fn enter_error(failure: EnterFailure) -> Status {
 pub(super) fn lease0_lifetime<T>(rules: Rules, request: &Request<T>) -> Option<ConnectionLifetime> {
     match rules.lease0 {
         Lease0::Etcd => None,
-        Lease0::Connection => Connection::of(request.extensions()).life,
+        Lease0::Connection => Connection::from_extensions(request.extensions()).lifetime,
     }
 }
 
 /// Adds the data of the granted lock to the response metadata, as decimal integers.
-pub(super) fn describe(metadata: &mut MetadataMap, granted: &Granted) {
+pub(super) fn add_grant_metadata(metadata: &mut MetadataMap, granted: &Granted) {
     metadata.insert(LEASE_ID, granted.lease.0.into());
     metadata.insert(LEASE_TTL, granted.lease_ttl_seconds.into());
     metadata.insert(FENCE, granted.create_revision.into());

@@ -1,4 +1,4 @@
-//! The service Locks of `holdfast.v1`: locks for Holdfast's own clients.
+//! The Locks service of `holdfast.v1`: locks for Holdfast's own clients.
 //!
 //! [`convert`] translates lock states into messages. The status codes follow gRPC's conventions, unlike those
 //! of etcd's lock service. The error texts are in [`super::status`].
@@ -21,11 +21,13 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::concurrency::Queues;
 use crate::concurrency::client::{self, HoldfastOptions, SESSION_TTL_SECONDS};
 use crate::concurrency::hold::{self, FromClient, MAX_QUEUED_MESSAGES};
-use crate::concurrency::locks::{self, HoldReleased, LockState, LockWatch, Released, Scope, Wait};
+use crate::concurrency::locks::{
+    self, LockState, LockWatch, ReleaseHoldResult, ReleaseResult, Scope, Wait,
+};
 use crate::machine::{Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right};
 use crate::node::{Caller, Node, until_true};
 use crate::pb::holdfastpb as pb;
-use crate::pb::holdfastpb::hold_request::Request as HoldAsk;
+use crate::pb::holdfastpb::hold_request::Request as HoldMessage;
 use crate::pb::holdfastpb::locks_server::Locks;
 use crate::types::{KeyRange, LeaseId};
 
@@ -41,12 +43,12 @@ use self::convert::{ResponseBuilder, header};
 const MAX_TEXT_BYTES: usize = 256;
 /// The maximum TTL of any lease.
 const MAX_TTL_SECONDS: i64 = 9_000_000_000;
-/// The default number of locks in one answer of List.
+/// The default number of locks in one response of List.
 const LIST_DEFAULT: usize = 100;
 const LIST_MAX: usize = 1_000;
 /// A list with more holders and waiters is encoded on another thread.
 const MAX_INLINE_PLACES: usize = 256;
-/// The maximum of concurrent Hold and Watch streams on one member.
+/// The maximum number of concurrent Hold and Watch streams on one member.
 const MAX_STREAMS: usize = 100_000;
 /// How long a new Hold stream may take to send its first message.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,35 +87,35 @@ impl Drop for StreamPermit {
 }
 
 pub(super) async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Status> {
-    callers::caller(node, metadata).await.map_err(status::own_api_status)
+    callers::caller(node, metadata).await.map_err(status::holdfast_status)
 }
 
 /// Authenticates a caller and checks that it may read the queue `name`.
-pub(super) async fn reader(
+pub(super) async fn authorize_read(
     node: &Node,
     metadata: &MetadataMap,
     name: &[u8],
 ) -> Result<Caller, Status> {
-    let caller = callers::up_to_date(node, metadata).await.map_err(status::own_api_status)?;
-    let access = caller.access().map_err(status::own_api_status)?;
-    access.queue(Right::Read, name).map_err(|it| status::own_api_status(it.into()))?;
+    let caller = callers::up_to_date(node, metadata).await.map_err(status::holdfast_status)?;
+    let access = caller.access().map_err(status::holdfast_status)?;
+    access.queue(Right::Read, name).map_err(|it| status::holdfast_status(it.into()))?;
     Ok(caller)
 }
 
 /// Authenticates a caller and checks that it may read all queues with keys in `range`.
-async fn reader_of(
+async fn authorize_range_read(
     node: &Node,
     metadata: &MetadataMap,
     range: &KeyRange,
 ) -> Result<Caller, Status> {
-    let caller = callers::up_to_date(node, metadata).await.map_err(status::own_api_status)?;
-    let access = caller.access().map_err(status::own_api_status)?;
-    access.range(Right::Read, range).map_err(|it| status::own_api_status(it.into()))?;
+    let caller = callers::up_to_date(node, metadata).await.map_err(status::holdfast_status)?;
+    let access = caller.access().map_err(status::holdfast_status)?;
+    access.range(Right::Read, range).map_err(|it| status::holdfast_status(it.into()))?;
     Ok(caller)
 }
 
-pub(super) fn unchanged(node: &Node, caller: &Caller) -> Result<(), Status> {
-    node.check_auth_unchanged(caller).map_err(status::own_api_status)
+pub(super) fn check_auth_unchanged(node: &Node, caller: &Caller) -> Result<(), Status> {
+    node.check_auth_unchanged(caller).map_err(status::holdfast_status)
 }
 
 /// Rejects a request that is larger than the cluster allows.
@@ -126,7 +128,7 @@ fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
 }
 
 /// Splits a request into metadata and message, and checks its size.
-pub(super) fn parts<T: Message>(
+pub(super) fn checked_parts<T: Message>(
     node: &Node,
     request: Request<T>,
 ) -> Result<(MetadataMap, T), Status> {
@@ -158,8 +160,8 @@ fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     }
 }
 
-/// Checks the options of a call that waits for its answer.
-pub(super) fn own(owner: String, ttl_seconds: i64) -> Result<HoldfastOptions, Status> {
+/// Validates the options of a unary Acquire or Campaign call.
+pub(super) fn checked_options(owner: String, ttl_seconds: i64) -> Result<HoldfastOptions, Status> {
     Ok(HoldfastOptions {
         owner: checked_text("owner", owner)?,
         ttl_seconds: checked_ttl(ttl_seconds)?,
@@ -172,7 +174,7 @@ pub(super) fn own(owner: String, ttl_seconds: i64) -> Result<HoldfastOptions, St
 
 pub(super) fn parse_wait(wait_ms: Option<i64>) -> Wait {
     match wait_ms {
-        Some(0) => Wait::Not,
+        Some(0) => Wait::Never,
         Some(ms) if ms > 0 => Wait::For(Duration::from_millis(ms.unsigned_abs())),
         _ => Wait::Unbounded,
     }
@@ -184,30 +186,30 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::AcquireRequest>,
     ) -> Result<Response<pb::AcquireResponse>, Status> {
-        let connection = Connection::of(request.extensions());
-        let client = connection.peer_text();
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
         let until = deadline::wait_until(request.metadata(), request.extensions());
-        let (metadata, request) = parts(&self.queues.node, request)?;
-        let own = own(request.owner, request.ttl_seconds)?;
-        let own = HoldfastOptions { hold: checked_text("hold", request.hold)?, ..own };
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let options = checked_options(request.owner, request.ttl_seconds)?;
+        let options = HoldfastOptions { hold: checked_text("hold", request.hold)?, ..options };
         let name = checked_name(request.name)?;
         let enter = client::Request {
             // A call that does not wait may be answered without a proposal, so the permission is checked here.
-            caller: reader(&self.queues.node, &metadata, &name).await?,
+            caller: authorize_read(&self.queues.node, &metadata, &name).await?,
             name,
             lease: LeaseId(request.lease),
             value: Bytes::new(),
             rewrite: false,
             client,
             until,
-            keep_while: None,
-            options: Some(own),
+            renew_while: None,
+            options: Some(options),
         };
         let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
         let responses = self.responses();
-        let (answer, undo) = match acquired.map_err(status::from_enter_failure)? {
+        let (message, undo) = match acquired.map_err(status::from_enter_failure)? {
             Ok((granted, undo)) => {
-                let answer = pb::AcquireResponse {
+                let message = pb::AcquireResponse {
                     header: header(responses.node, granted.revision),
                     granted: true,
                     token: granted.create_revision,
@@ -217,22 +219,25 @@ impl Locks for LocksService {
                     holder: None,
                     position: 0,
                 };
-                (answer, Some(undo))
+                (message, Some(undo))
             }
-            Err(not) => {
-                let answer = pb::AcquireResponse {
+            Err(not_granted) => {
+                let message = pb::AcquireResponse {
                     header: responses.header(),
                     granted: false,
-                    holder: not.holder.as_ref().map(|holder| responses.place(holder, 0, not.now)),
-                    position: convert::count(not.ahead),
+                    holder: not_granted
+                        .holder
+                        .as_ref()
+                        .map(|holder| responses.place(holder, 0, not_granted.now)),
+                    position: convert::count(not_granted.ahead),
                     ..Default::default()
                 };
-                (answer, None)
+                (message, None)
             }
         };
-        let mut response = Response::new(answer);
+        let mut response = Response::new(message);
         if let Some(undo) = undo {
-            connection.answers.mark(response.metadata_mut().as_mut(), || undo.start());
+            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
         }
         Ok(response)
     }
@@ -241,8 +246,8 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::ReleaseRequest>,
     ) -> Result<Response<pb::ReleaseResponse>, Status> {
-        let client = Connection::of(request.extensions()).peer_text();
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
         let caller = caller(&self.queues.node, &metadata).await?;
         let node = &self.queues.node;
@@ -250,12 +255,13 @@ impl Locks for LocksService {
         let (released, held) = if hold.is_empty() {
             let release = Release { name, token, forced: None };
             let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
-            (released(node, caller, release).await?, false)
+            (release_and_log(node, caller, release).await?, false)
         } else {
             let release = ReleaseHold { name, token, hold };
-            let left =
-                locks::release_hold(node, caller, release).await.map_err(status::own_api_status)?;
-            (left == HoldReleased::Last, left == HoldReleased::Others)
+            let left = locks::release_hold(node, caller, release)
+                .await
+                .map_err(status::holdfast_status)?;
+            (left == ReleaseHoldResult::Last, left == ReleaseHoldResult::StillHeld)
         };
         Ok(Response::new(pb::ReleaseResponse { header: self.responses().header(), released, held }))
     }
@@ -267,24 +273,26 @@ impl Locks for LocksService {
         request: Request<Streaming<pb::HoldRequest>>,
     ) -> Result<Response<Self::HoldStream>, Status> {
         let permit = self.stream()?;
-        let client = Connection::of(request.extensions()).peer_text();
+        let client = Connection::from_extensions(request.extensions()).peer_address();
         let (metadata, _, mut requests) = request.into_parts();
         let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let (failed, failure) = tokio::sync::oneshot::channel();
         let queues = self.queues.clone();
         self.queues.node.background().spawn(async move {
             let _permit = permit;
-            let opening = opening(&queues.node, &metadata, &mut requests, client);
+            let read_open = read_open(&queues.node, &metadata, &mut requests, client);
             let open = tokio::select! {
-                open = tokio::time::timeout(OPEN_TIMEOUT, opening) => {
+                open = tokio::time::timeout(OPEN_TIMEOUT, read_open) => {
                     open.unwrap_or_else(|_| Err(LockRefusal::NotOpened.into()))
                 }
                 () = to_client.closed() => return,
             };
             let done = match open {
                 Ok(open) => {
-                    let asks = requests.filter_map(|request| async move { ask(request) }).boxed();
-                    hold::run(queues, open, asks, to_client)
+                    let from_client = requests
+                        .filter_map(|request| async move { client_message(request) })
+                        .boxed();
+                    hold::run(queues, open, from_client, to_client)
                         .await
                         .map_err(status::from_enter_failure)
                 }
@@ -296,25 +304,25 @@ impl Locks for LocksService {
             }
         });
         let node = self.queues.node.clone();
-        let answers = ReceiverStream::new(messages)
+        let outgoing = ReceiverStream::new(messages)
             .map(move |message| Ok(ResponseBuilder { node: &node }.hold_response(message)))
             .chain(futures::stream::once(failure).filter_map(|failure| async move {
                 // Without an error the stream has ended normally.
                 failure.ok().map(Err)
             }));
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(outgoing.boxed()))
     }
 
     async fn check(
         &self,
         request: Request<pb::CheckRequest>,
     ) -> Result<Response<pb::CheckResponse>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
-        let caller = reader(&self.queues.node, &metadata, &name).await?;
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
         let standing = locks::check(&self.queues.node, &name, token).await;
-        let standing = convert::standing(standing.map_err(status::own_api_status)?);
-        unchanged(&self.queues.node, &caller)?;
+        let standing = convert::wire_token_status(standing.map_err(status::holdfast_status)?);
+        check_auth_unchanged(&self.queues.node, &caller)?;
         Ok(Response::new(pb::CheckResponse { header: self.responses().header(), standing }))
     }
 
@@ -322,9 +330,9 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::ListRequest>,
     ) -> Result<Response<pb::ListResponse>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let range = KeyRange::prefix(&request.prefix);
-        let caller = reader_of(&self.queues.node, &metadata, &range).await?;
+        let caller = authorize_range_read(&self.queues.node, &metadata, &range).await?;
         let limit = match usize::try_from(request.limit) {
             Ok(0) | Err(_) => LIST_DEFAULT,
             Ok(limit) => limit.min(LIST_MAX),
@@ -332,8 +340,8 @@ impl Locks for LocksService {
         let node = self.queues.node.clone();
         let after = (!request.after.is_empty()).then_some(request.after);
         let list = locks::list(&node, request.prefix, after, limit).await;
-        let list = list.map_err(status::own_api_status)?;
-        unchanged(&node, &caller)?;
+        let list = list.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&node, &caller)?;
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
         let response = move || {
             let responses = ResponseBuilder { node: &node };
@@ -343,18 +351,18 @@ impl Locks for LocksService {
                 next: list.next.unwrap_or_default(),
             }
         };
-        self.pool.answer(places <= MAX_INLINE_PLACES, response).await
+        self.pool.respond(places <= MAX_INLINE_PLACES, response).await
     }
 
     async fn get(
         &self,
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let name = checked_name(request.name)?;
-        let caller = reader(&self.queues.node, &metadata, &name).await?;
-        let state = locks::get(&self.queues.node, &name).await.map_err(status::own_api_status)?;
-        unchanged(&self.queues.node, &caller)?;
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
+        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&self.queues.node, &caller)?;
         let responses = self.responses();
         let lock = Some(responses.lock(&state));
         Ok(Response::new(pb::GetResponse { header: responses.header(), lock }))
@@ -367,62 +375,62 @@ impl Locks for LocksService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let permit = self.stream()?;
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let scope = match request.prefix {
             true => Scope::Prefix(request.name),
             false => Scope::Name(checked_name(request.name)?),
         };
         let node = self.queues.node.clone();
-        let caller = reader_of(&node, &metadata, &scope.range()).await?;
+        let caller = authorize_range_read(&node, &metadata, &scope.range()).await?;
         let watch = LockWatch::begin(&node, scope).await.map_err(status::from_watch_failure)?;
-        unchanged(&node, &caller)?;
-        let watching = Watching { watch, sent_synced: false, failed: false, _permit: permit };
-        let answers = futures::stream::unfold(watching, move |mut watching| {
+        check_auth_unchanged(&node, &caller)?;
+        let watch_state = WatchState { watch, sent_synced: false, failed: false, _permit: permit };
+        let outgoing = futures::stream::unfold(watch_state, move |mut watch_state| {
             let node = node.clone();
             async move {
-                if watching.failed {
+                if watch_state.failed {
                     return None;
                 }
                 let responses = ResponseBuilder { node: &node };
-                let synced = watching.watch.is_synced();
-                if synced && !watching.sent_synced {
-                    watching.sent_synced = true;
+                let synced = watch_state.watch.is_synced();
+                if synced && !watch_state.sent_synced {
+                    watch_state.sent_synced = true;
                     let header = responses.header();
                     let synced = pb::WatchResponse { header, lock: None, synced: true };
-                    return Some((Ok(synced), watching));
+                    return Some((Ok(synced), watch_state));
                 }
                 let mut stopping = node.stopping();
                 let next = tokio::select! {
-                    next = watching.watch.next(&node) => next.map_err(status::from_watch_failure),
+                    next = watch_state.watch.next(&node) => next.map_err(status::from_watch_failure),
                     () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
                 };
-                watching.failed = next.is_err();
-                let answer = next.map(|state: LockState| {
+                watch_state.failed = next.is_err();
+                let message = next.map(|state: LockState| {
                     let lock = Some(responses.lock(&state));
                     pb::WatchResponse { header: responses.header(), lock, synced: false }
                 });
-                Some((answer, watching))
+                Some((message, watch_state))
             }
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(outgoing.boxed()))
     }
 
     async fn request_release(
         &self,
         request: Request<pb::RequestReleaseRequest>,
     ) -> Result<Response<pb::RequestReleaseResponse>, Status> {
-        let (metadata, request) = parts(&self.queues.node, request)?;
-        let ask = RequestRelease {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let release_request = RequestRelease {
             name: checked_name(request.name)?,
             token: if request.token == 0 { 0 } else { checked_token(request.token)? },
             by: checked_text("by", request.by)?,
             reason: checked_text("reason", request.reason)?,
         };
-        let token = ask.token;
+        let token = release_request.token;
         let caller = caller(&self.queues.node, &metadata).await?;
-        let asked = locks::request_release(&self.queues.node, caller, ask).await;
-        let asked = asked.map_err(status::own_api_status)?;
-        let Some(asked) = asked else {
+        let result = locks::request_release(&self.queues.node, caller, release_request).await;
+        let result = result.map_err(status::holdfast_status)?;
+        let Some(result) = result else {
             let refusal = if token == 0 { LockRefusal::NotHeld } else { LockRefusal::StaleToken };
             return Err(refusal.into());
         };
@@ -430,9 +438,9 @@ impl Locks for LocksService {
         let now = self.queues.node.cluster_time();
         Ok(Response::new(pb::RequestReleaseResponse {
             header: responses.header(),
-            token: asked.token,
-            told: asked.delivered,
-            holder: asked.holder.as_ref().map(|holder| responses.place(holder, 0, now)),
+            token: result.token,
+            told: result.delivered,
+            holder: result.holder.as_ref().map(|holder| responses.place(holder, 0, now)),
         }))
     }
 
@@ -440,8 +448,8 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::ForceReleaseRequest>,
     ) -> Result<Response<pb::ForceReleaseResponse>, Status> {
-        let client = Connection::of(request.extensions()).peer_text();
-        let (metadata, request) = parts(&self.queues.node, request)?;
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
         if request.reason.is_empty() {
             return Err(LockRefusal::NoReason.into());
@@ -456,8 +464,8 @@ impl Locks for LocksService {
         let release = Release { name: name.clone(), token, forced: Some(force.clone()) };
         let release = ReleaseFrom { release, lease: LeaseId::NONE, client: client.clone() };
         let released =
-            locks::release(node, caller, release).await.map_err(status::own_api_status)?;
-        if released == Released::Gone {
+            locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
+        if released == ReleaseResult::Gone {
             return Err(LockRefusal::StaleToken.into());
         }
         // The variable is named `fence` because the log hides fields that are called tokens.
@@ -472,7 +480,7 @@ impl Locks for LocksService {
 
 /// Releases the place with this token. Logs the release if the place belongs to another client. Returns whether
 /// the place existed.
-pub(super) async fn released(
+pub(super) async fn release_and_log(
     node: &Node,
     caller: Caller,
     release: ReleaseFrom,
@@ -481,18 +489,18 @@ pub(super) async fn released(
     let (name, client) = (release.release.name.clone(), release.client.clone());
     // The variable is named `fence` because the log hides fields that are called tokens.
     let fence = release.release.token;
-    let released = locks::release(node, caller, release).await.map_err(status::own_api_status)?;
-    if released == Released::OwnedByOther {
+    let released = locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
+    if released == ReleaseResult::OwnedByOther {
         tracing::warn!(
             lock = %name.escape_ascii(), fence, client, user,
             "a lock was released by a client other than its holder"
         );
     }
-    Ok(released != Released::Gone)
+    Ok(released != ReleaseResult::Gone)
 }
 
 /// The state of a Watch stream between two messages.
-struct Watching {
+struct WatchState {
     watch: LockWatch,
     sent_synced: bool,
     failed: bool,
@@ -500,20 +508,20 @@ struct Watching {
 }
 
 /// Waits for the first message of a Hold stream.
-async fn opening(
+async fn read_open(
     node: &Node,
     metadata: &MetadataMap,
     requests: &mut Streaming<pb::HoldRequest>,
     client: String,
 ) -> Result<hold::Open, Status> {
     let first = requests.message().await.map_err(status::from_stream_error)?;
-    let Some(HoldAsk::Open(open)) = first.and_then(|first| first.request) else {
+    let Some(HoldMessage::Open(open)) = first.and_then(|first| first.request) else {
         return Err(LockRefusal::NotOpened.into());
     };
     check_size(node, &open)?;
     let name = checked_name(open.name)?;
     Ok(hold::Open {
-        caller: reader(node, metadata, &name).await?,
+        caller: authorize_read(node, metadata, &name).await?,
         name,
         lease: LeaseId(open.lease),
         ttl_seconds: checked_ttl(open.ttl_seconds)?,
@@ -525,10 +533,10 @@ async fn opening(
 
 /// Converts a later message into a request. Ignores unknown messages. Also ignores errors of the stream,
 /// because the response side reports them.
-fn ask(request: Result<pb::HoldRequest, Status>) -> Option<FromClient> {
+fn client_message(request: Result<pb::HoldRequest, Status>) -> Option<FromClient> {
     match request.ok()?.request? {
-        HoldAsk::Ping(ping) => Some(FromClient::Ping(ping.id)),
-        HoldAsk::Release(_) => Some(FromClient::Release),
-        HoldAsk::Open(_) => None,
+        HoldMessage::Ping(ping) => Some(FromClient::Ping(ping.id)),
+        HoldMessage::Release(_) => Some(FromClient::Release),
+        HoldMessage::Open(_) => None,
     }
 }

@@ -1,4 +1,4 @@
-//! The service Maintenance: what operators ask of one member.
+//! The Maintenance service: operator requests to a single member.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
-use crate::backup::save::Saves;
+use crate::backup::save::SnapshotStreamer;
 use crate::machine::{Alarm, Command, Reply};
 use crate::node::{Applied, Node};
 use crate::pb::etcdserverpb::downgrade_request::DowngradeAction;
@@ -27,12 +27,12 @@ use super::{ETCD_VERSION, callers, cluster_version, header};
 pub struct MaintenanceService {
     node: Arc<Node>,
     timings: Arc<Timings>,
-    saves: Saves,
+    saves: SnapshotStreamer,
 }
 
 impl MaintenanceService {
     pub fn new(node: Arc<Node>, timings: Arc<Timings>) -> MaintenanceService {
-        MaintenanceService { node, timings, saves: Saves::default() }
+        MaintenanceService { node, timings, saves: SnapshotStreamer::default() }
     }
 
     fn cluster_version(&self) -> DowngradeResponse {
@@ -53,9 +53,9 @@ impl Maintenance for MaintenanceService {
                 caller.check_user()?;
                 self.node.read_barrier().await?;
                 let header = header::current(&self.node);
-                let is_asked =
+                let is_requested =
                     |alarm: &Alarm| name.is_none_or(|name| convert::alarm_name(alarm.kind) == name);
-                let alarms = self.node.alarms().into_iter().filter(is_asked);
+                let alarms = self.node.alarms().into_iter().filter(is_requested);
                 Ok(Response::new(convert::alarm_response(alarms, header)))
             }
             AlarmOperation::Nothing => {
@@ -123,8 +123,8 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
-    /// etcd hashes its file, which differs from member to member. We hash the history that can be
-    /// read now, which does not.
+    /// etcd hashes its database file, which differs between members. Holdfast hashes the uncompacted history, which
+    /// is the same on all of them.
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
         let started_at = self.timings.now();
@@ -155,7 +155,7 @@ impl Maintenance for MaintenanceService {
 
     type SnapshotStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
-    /// The state applied on this member, as a file. As in etcd no other member is asked.
+    /// Streams this member's applied state as a file. As in etcd, no other member is contacted.
     async fn snapshot(
         &self,
         request: Request<SnapshotRequest>,
@@ -163,7 +163,7 @@ impl Maintenance for MaintenanceService {
         callers::admin(&self.node, request.metadata()).await?;
         let (timings, started_at) = (self.timings.clone(), self.timings.now());
         let pieces = self.saves.begin(&self.node)?;
-        let answers = pieces.map(move |piece| {
+        let responses = pieces.map(move |piece| {
             let piece = piece?;
             if piece.remaining_bytes == 0 {
                 timings.record_snapshot(started_at);
@@ -175,7 +175,7 @@ impl Maintenance for MaintenanceService {
                 version: ETCD_VERSION.to_owned(),
             })
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn move_leader(
@@ -184,7 +184,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<MoveLeaderResponse>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
         self.node.move_leader(MemberId(request.into_inner().target_id)).await?;
-        // As in etcd: without a header.
+        // As in etcd, the response has no header.
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
@@ -204,14 +204,14 @@ impl Maintenance for MaintenanceService {
                 check_downgrade(&request.version)?;
                 Err(status::downgrade_not_enabled())
             }
-            // There is never one to cancel, which is not an error.
+            // A downgrade is never in progress, so cancelling is a no-op.
             Ok(DowngradeAction::Cancel) => Ok(Response::new(self.cluster_version())),
             Err(_) => Err(status::unknown_downgrade_action()),
         }
     }
 }
 
-/// Refuses a `target` that is not the release before the announced one, as etcd does.
+/// Rejects any `target` other than the minor release before [`ETCD_VERSION`], as etcd does.
 fn check_downgrade(target: &str) -> Result<(), Status> {
     let target = minor(target).ok_or_else(status::malformed_downgrade_target)?;
     let announced = minor(ETCD_VERSION).map(|(major, minor)| (major, minor.checked_sub(1)));

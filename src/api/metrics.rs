@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::concurrency::Queues;
 use crate::metrics::{Counter, Kind, Page, Process};
-use crate::node::{ChangeFailure, Facts, Node, Room};
+use crate::node::{ChangeFailure, DiskSpace, Node, NodeStats};
 use crate::types::MemberId;
 
 use super::calls::Calls;
@@ -21,15 +21,15 @@ use super::{ETCD_VERSION, cluster_version, convert};
 pub fn page(queues: &Queues, calls: &Calls, timings: &Timings, send_times: &SendTimes) -> String {
     let node = queues.node.as_ref();
     let mut page = Page::default();
-    let facts = node.facts();
-    server(&mut page, node, &facts);
-    store(&mut page, node, calls, &facts);
+    let stats = node.stats();
+    server(&mut page, node, &stats);
+    store(&mut page, node, calls, &stats);
     leases(&mut page, node);
     let name = "holdfast_server_made_leases_total";
     let help = "Leases that the server created for Lock or Campaign calls without a lease.";
-    page.counter(name, help, queues.server_leases.made());
+    page.counter(name, help, queues.server_leases.created());
     disk(&mut page, node);
-    peers(&mut page, node, &facts);
+    peers(&mut page, node, &stats);
     calls.write(&mut page);
     calls.write_requests(&mut page);
     timings.write(&mut page);
@@ -38,22 +38,22 @@ pub fn page(queues: &Queues, calls: &Calls, timings: &Timings, send_times: &Send
     page.into_text()
 }
 
-fn server(page: &mut Page, node: &Node, facts: &Facts) {
+fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     let meters = node.meters();
-    page.gauge("etcd_server_has_leader", "Whether there is a leader.", u8::from(facts.has_leader));
-    page.gauge("etcd_server_is_leader", "Whether this member leads.", u8::from(facts.is_leader));
-    let is_learner = u8::from(facts.is_learner);
+    page.gauge("etcd_server_has_leader", "Whether there is a leader.", u8::from(stats.has_leader));
+    page.gauge("etcd_server_is_leader", "Whether this member leads.", u8::from(stats.is_leader));
+    let is_learner = u8::from(stats.is_learner);
     page.gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner);
     let changes = meters.leader_changes.get();
     page.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", changes);
     let name = "etcd_server_proposals_committed_total";
-    page.gauge(name, "Index of the newest entry known to be committed.", facts.committed_index);
+    page.gauge(name, "Index of the newest entry known to be committed.", stats.committed_index);
     let name = "etcd_server_proposals_applied_total";
-    page.gauge(name, "Index of the newest entry applied.", facts.applied_index);
+    page.gauge(name, "Index of the newest entry applied.", stats.applied_index);
     let name = "etcd_server_proposals_pending";
-    page.gauge(name, "Proposals that wait for their outcome.", facts.proposals_pending);
+    page.gauge(name, "Proposals that wait for their outcome.", stats.proposals_pending);
     let name = "holdfast_writes_waiting";
-    page.gauge(name, "Writes queued because too many are in flight.", facts.writes_waiting);
+    page.gauge(name, "Writes queued because too many are in flight.", stats.writes_waiting);
     let name = "holdfast_writes_rejected_total";
     let help = "Writes rejected because they would have waited too long.";
     page.counter(name, help, meters.writes_rejected.get());
@@ -97,11 +97,11 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
     let help = "Leader failures detected before the election timeout.";
     page.counter(name, help, counts.dead_leaders.get());
     let id = hex(node.identity().member_id);
-    labelled(page, "etcd_server_id", "This member's id.", ("server_id", &id));
+    info_gauge(page, "etcd_server_id", "This member's id.", ("server_id", &id));
     let label = ("server_version", ETCD_VERSION);
-    labelled(page, "etcd_server_version", "The API's version.", label);
+    info_gauge(page, "etcd_server_version", "The API's version.", label);
     let release = node.support().release.to_string();
-    labelled(page, "holdfast_build_info", "The release of this member.", ("version", &release));
+    info_gauge(page, "holdfast_build_info", "The release of this member.", ("version", &release));
     #[cfg(feature = "next-release")]
     {
         let marks = node.own_mark();
@@ -115,35 +115,35 @@ fn server(page: &mut Page, node: &Node, facts: &Facts) {
     let help = "The cluster version, which all members support. It rises after an upgrade.";
     page.gauge(name, help, node.cluster_version().number);
     let label = ("cluster_version", cluster_version());
-    labelled(page, "etcd_cluster_version", "The cluster's version.", label);
+    info_gauge(page, "etcd_cluster_version", "The cluster's version.", label);
 }
 
-fn store(page: &mut Page, node: &Node, calls: &Calls, facts: &Facts) {
+fn store(page: &mut Page, node: &Node, calls: &Calls, stats: &NodeStats) {
     let meters = node.meters();
     let name = "etcd_mvcc_db_total_size_in_bytes";
     let help = "Size of the state: the larger of bytes on disk and bytes in use.";
-    page.gauge(name, help, facts.db_size_bytes);
+    page.gauge(name, help, stats.db_size_bytes);
     let name = "etcd_mvcc_db_total_size_in_use_in_bytes";
     let help = "Bytes used by keys, history and leases. The quota applies to this size.";
-    page.gauge(name, help, facts.db_size_in_use_bytes);
+    page.gauge(name, help, stats.db_size_in_use_bytes);
     let name = "etcd_server_quota_backend_bytes";
-    page.gauge(name, "The quota; zero for none.", facts.quota_bytes.unwrap_or(0));
+    page.gauge(name, "The quota; zero for none.", stats.quota_bytes.unwrap_or(0));
     let name = "holdfast_state_disk_bytes";
-    page.gauge(name, "Compressed size of the state on disk.", facts.disk_bytes);
+    page.gauge(name, "Compressed size of the state on disk.", stats.disk_bytes);
     let help = "1 for each alarm that is raised, with the member it was raised for.";
     let mut family = page.family("holdfast_alarm", Kind::Gauge, help);
-    for alarm in &facts.alarms {
+    for alarm in &stats.alarms {
         let name = convert::alarm_name(alarm.kind);
         family.sample(&[("alarm", name), ("member_id", &hex(alarm.member))], 1);
     }
     let name = "holdfast_disk_free_bytes";
-    page.gauge(name, "Free space on the data directory's disk.", facts.disk.free_bytes);
+    page.gauge(name, "Free space on the data directory's disk.", stats.disk.free_bytes);
     let name = "holdfast_disk_low";
-    let low = u8::from(facts.disk.room < Room::Enough);
+    let low = u8::from(stats.disk.room < DiskSpace::Enough);
     page.gauge(name, "Whether this member refuses writes because its disk is nearly full.", low);
     let name = "etcd_mvcc_db_open_read_transactions";
     let help = "Reads, snapshots and backups that keep compacted history in memory.";
-    page.gauge(name, help, facts.history_holds);
+    page.gauge(name, help, stats.history_holds);
     let kv_calls = |method| calls.succeeded_calls("etcdserverpb.KV", method);
     let ranges = meters.ranges.get() + kv_calls("Range") + kv_calls("RangeStream");
     page.counter("etcd_mvcc_range_total", "Ranges read.", ranges);
@@ -154,11 +154,11 @@ fn store(page: &mut Page, node: &Node, calls: &Calls, facts: &Facts) {
     ];
     write_counters(page, &counters);
 
-    page.gauge("etcd_debugging_mvcc_current_revision", "The store's revision.", facts.revision);
+    page.gauge("etcd_debugging_mvcc_current_revision", "The store's revision.", stats.revision);
     let name = "etcd_debugging_mvcc_compact_revision";
-    page.gauge(name, "The revision of the last compaction.", facts.compacted);
-    page.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.", facts.keys);
-    let watches = &facts.watches;
+    page.gauge(name, "The revision of the last compaction.", stats.compacted);
+    page.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.", stats.keys);
+    let watches = &stats.watches;
     page.gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams.", watches.streams);
     page.gauge("etcd_debugging_mvcc_watcher_total", "Watches.", watches.watchers);
     let name = "etcd_debugging_mvcc_slow_watcher_total";
@@ -196,17 +196,17 @@ fn disk(page: &mut Page, node: &Node) {
     page.counter(name, help, meters.disk_stalls.get());
 }
 
-fn peers(page: &mut Page, node: &Node, facts: &Facts) {
+fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     let me = hex(node.identity().member_id);
     let mut family =
         page.family("etcd_network_known_peers", Kind::Gauge, "1 for each other member.");
-    for (id, _) in &facts.peers {
+    for (id, _) in &stats.peers {
         family.sample(&[("Local", &me), ("Remote", &hex(*id))], 1);
     }
     let help = "Whether the other member answers this one.";
     let mut family = page.family("etcd_network_active_peers", Kind::Gauge, help);
-    for (id, answers) in &facts.peers {
-        family.sample(&[("Local", &me), ("Remote", &hex(*id))], u8::from(*answers));
+    for (id, is_active) in &stats.peers {
+        family.sample(&[("Local", &me), ("Remote", &hex(*id))], u8::from(*is_active));
     }
     let peers: Vec<_> =
         node.traffic().all().into_iter().map(|(id, traffic)| (hex(id), traffic)).collect();
@@ -278,8 +278,8 @@ fn write_counters(page: &mut Page, counters: &[(&'static str, &str, &Counter)]) 
     }
 }
 
-/// Adds a family whose information is in a label.
-fn labelled(page: &mut Page, name: &'static str, help: &str, label: (&str, &str)) {
+/// Adds an info metric: a gauge that is always 1 and carries its information in a label.
+fn info_gauge(page: &mut Page, name: &'static str, help: &str, label: (&str, &str)) {
     page.family(name, Kind::Gauge, help).sample(&[label], 1);
 }
 

@@ -4,7 +4,6 @@
 //! converts its reply. Other layers see neither the protobuf types of the public API, nor gRPC codes and etcd's
 //! error texts ([`status`]).
 
-pub mod answers;
 pub mod auth;
 mod call_turns;
 mod callers;
@@ -22,6 +21,7 @@ pub mod elections;
 pub mod fence;
 pub mod gate;
 mod gateway;
+pub mod grant_tracker;
 pub mod header;
 pub mod health;
 mod hosts;
@@ -133,7 +133,7 @@ impl Api {
     }
 
     /// All services of the client port, for a server that supports HTTP/1.1 and HTTP/2.
-    pub fn everything(&self) -> Dispatch<ClientServices> {
+    pub fn all_services(&self) -> Dispatch<ClientServices> {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
         Dispatch::new(services, http)
@@ -143,8 +143,8 @@ impl Api {
     pub fn split_services(&self) -> (Dispatch<ClientServices>, Router) {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
-        let nothing = unread_body::discard(Router::new().fallback(gate::unknown));
-        (Dispatch::new(services, nothing), http)
+        let not_found = unread_body::discard(Router::new().fallback(gate::unknown));
+        (Dispatch::new(services, not_found), http)
     }
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {
@@ -251,17 +251,17 @@ client_services! {
 
 fn watch_service(api: &Api) -> watch::WatchService {
     let node = &api.node;
-    let (headers, authorizing, arriving) = (node.clone(), node.clone(), node.clone());
+    let (header_node, auth_node, token_node) = (node.clone(), node.clone(), node.clone());
     watch::WatchService {
         hub: node.hub().clone(),
         store: node.store(),
-        header: Arc::new(move |revision| header::at(&headers, revision)),
+        header: Arc::new(move |revision| header::at(&header_node, revision)),
         authorize: Arc::new(move |metadata, range| {
-            let caller = callers::caller_now(&authorizing, metadata)?;
+            let caller = callers::caller_now(&auth_node, metadata)?;
             Ok(caller.access()?.range(Right::Read, range)?)
         }),
         wait_for_token: Arc::new(move |metadata| {
-            let (node, metadata) = (arriving.clone(), metadata.clone());
+            let (node, metadata) = (token_node.clone(), metadata.clone());
             async move { callers::wait_for_token(&node, &metadata).await }.boxed()
         }),
         stopping: node.stopping(),

@@ -10,18 +10,18 @@ use crate::pb::{mvccpb, pack};
 use crate::types::Revision;
 
 /// The number of cached events. Most events that streams have not sent yet belong to the last few revisions.
-const EVENTS_KEPT: usize = 256;
+const CACHE_SLOTS: usize = 256;
 
 /// Larger events are encoded for each stream. This limits the cache to 1 MiB.
-const MAX_KEPT_BYTES: usize = 4096;
+const MAX_CACHED_EVENT_BYTES: usize = 4096;
 
 /// The most recent events in encoded form. A member has one such cache.
 pub struct PackedEvents {
     /// Each event has a fixed slot, in which it replaces the previous one.
-    kept: Mutex<Vec<Option<Kept>>>,
+    cached: Mutex<Vec<Option<CachedEvent>>>,
 }
 
-struct Kept {
+struct CachedEvent {
     revision: Revision,
     /// Whether the event contains the previous pair, which only some watches request.
     with_prev: bool,
@@ -30,30 +30,30 @@ struct Kept {
 
 impl Default for PackedEvents {
     fn default() -> PackedEvents {
-        PackedEvents { kept: Mutex::new((0..EVENTS_KEPT).map(|_| None).collect()) }
+        PackedEvents { cached: Mutex::new((0..CACHE_SLOTS).map(|_| None).collect()) }
     }
 }
 
 impl PackedEvents {
     /// Encodes each of `events` as a field of a response.
     pub fn pack(&self, events: &[Event]) -> Vec<Bytes> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        events.iter().map(|event| pack_one(&mut kept, event)).collect()
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        events.iter().map(|event| pack_one(&mut cached, event)).collect()
     }
 }
 
-fn pack_one(kept: &mut [Option<Kept>], event: &Event) -> Bytes {
+fn pack_one(cached: &mut [Option<CachedEvent>], event: &Event) -> Bytes {
     let (revision, with_prev) = (event.record.mod_revision(), event.prev.is_some());
-    let place = (revision.main as usize).wrapping_add(revision.sub as usize) % EVENTS_KEPT;
-    if let Some(kept) = &kept[place]
-        && kept.revision == revision
-        && kept.with_prev == with_prev
+    let slot = (revision.main as usize).wrapping_add(revision.sub as usize) % CACHE_SLOTS;
+    if let Some(cached) = &cached[slot]
+        && cached.revision == revision
+        && cached.with_prev == with_prev
     {
-        return kept.packed.clone();
+        return cached.packed.clone();
     }
     let packed = pack(&convert(event));
-    if packed.len() <= MAX_KEPT_BYTES {
-        kept[place] = Some(Kept { revision, with_prev, packed: packed.clone() });
+    if packed.len() <= MAX_CACHED_EVENT_BYTES {
+        cached[slot] = Some(CachedEvent { revision, with_prev, packed: packed.clone() });
     }
     packed
 }
@@ -77,11 +77,11 @@ fn convert(event: &Event) -> mvccpb::Event {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::{Parts, Record};
+    use crate::machine::{Record, RecordParts};
     use crate::types::LeaseId;
 
     fn record(main: i64, sub: u32, value_bytes: usize) -> Record {
-        Record::new(Parts {
+        Record::new(RecordParts {
             key: format!("{main}.{sub}").as_bytes(),
             value: &vec![b'v'; value_bytes],
             create_revision: 1,
@@ -99,15 +99,15 @@ mod tests {
     #[test]
     fn the_cache_never_returns_another_event() {
         let events = PackedEvents::default();
-        let kept = EVENTS_KEPT as i64;
+        let cached = CACHE_SLOTS as i64;
         let all = [
             event(7, 0, 3, false),
             event(7, 0, 3, true),
-            event(7 + kept, 0, 3, false),
+            event(7 + cached, 0, 3, false),
             event(6, 1, 3, false),
             event(7, 1, 3, false),
             event(7, 0, 3, false),
-            event(8, 0, MAX_KEPT_BYTES, false),
+            event(8, 0, MAX_CACHED_EVENT_BYTES, false),
         ];
         for _ in 0..2 {
             let packed = events.pack(&all);
@@ -122,9 +122,11 @@ mod tests {
         let first = events.pack(&[event(7, 0, 3, false)]);
         let second = events.pack(&[event(7, 0, 3, false)]);
         assert_eq!(first[0].as_ptr(), second[0].as_ptr());
-        let large = event(8, 0, MAX_KEPT_BYTES, false);
+        let large = event(8, 0, MAX_CACHED_EVENT_BYTES, false);
         events.pack(&[large]);
-        let kept = events.kept.lock().expect("no thread panicked");
-        assert!(kept.iter().flatten().all(|kept| kept.packed.len() <= MAX_KEPT_BYTES));
+        let cached = events.cached.lock().expect("no thread panicked");
+        assert!(
+            cached.iter().flatten().all(|cached| cached.packed.len() <= MAX_CACHED_EVENT_BYTES)
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Polls a stream only after it has woken its task.
 //!
-//! A task that waits for several sources is woken by one of them and then polls all of them, and HTTP/2 polls
-//! for the next message until there is none. When a thousand streams waited for the same event, most of their
-//! work was useless polling.
+//! A task that waits for several sources is woken by one of them and then polls all of them, and HTTP/2 polls for
+//! the next message until there is none. Without this wrapper, a thousand streams that wait for the same event
+//! spend most of their time on useless polls.
 
 use std::pin::Pin;
 use std::sync::Arc;

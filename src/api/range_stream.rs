@@ -18,7 +18,7 @@ use super::large::BlockingPool;
 
 /// Streams the result of `query` from `view`. [`convert::range_stream`] must have checked the query. Expensive
 /// pages are read in `pool`. `header` must show the revision of the view.
-pub fn answers(
+pub fn responses(
     view: View,
     query: Range,
     pool: BlockingPool,
@@ -37,7 +37,7 @@ pub fn answers(
     })
 }
 
-/// Streams `reply` in pieces of the same size. For results that are not sorted by key.
+/// Streams an already computed `reply` in pages of [`PAGE_BYTES`]. For results that are not sorted by key.
 pub fn sorted(
     reply: RangeReply,
     revision: i64,
@@ -49,11 +49,11 @@ pub fn sorted(
     let pages = std::iter::from_fn(move || {
         end?;
         let mut page = Page { records: records.next().into_iter().collect(), end: None };
-        let mut room = PAGE_BYTES;
+        let mut budget = PAGE_BYTES;
         while let Some(record) = records.next_if(|record| {
-            let fitting = room.checked_sub(record.key().len() + record.value().len());
-            room = fitting.unwrap_or(0);
-            fitting.is_some()
+            let remaining = budget.checked_sub(record.key().len() + record.value().len());
+            budget = remaining.unwrap_or(0);
+            remaining.is_some()
         }) {
             page.records.push(record);
         }
@@ -95,7 +95,7 @@ mod tests {
     use crate::storage::Batch;
     use crate::types::{KeyRange, LeaseId, Timestamp};
 
-    /// The maximum of pages between the server and the test's reader: one is being sent, one is in the server's
+    /// The maximum number of pages between the server and the test's reader: one is being sent, one is in the server's
     /// buffer, and one may have been received but not read.
     const MAX_IN_FLIGHT: usize = 3;
 
@@ -176,12 +176,12 @@ mod tests {
             let view = self.machine.lock().unwrap().0.store().view();
             let header = |revision| ResponseHeader { revision, ..ResponseHeader::default() };
             let (made, ending) = (self.made.clone(), Ending(self.ended.clone()));
-            let answers =
-                answers(view, query, BlockingPool::default(), header).inspect(move |_| {
+            let responses =
+                responses(view, query, BlockingPool::default(), header).inspect(move |_| {
                     let _held = &ending;
                     made.fetch_add(1, Ordering::SeqCst);
                 });
-            Ok(Response::new(answers.boxed()))
+            Ok(Response::new(responses.boxed()))
         }
 
         async fn range(&self, _: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {

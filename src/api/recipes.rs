@@ -1,7 +1,7 @@
-//! Writes of recipe clients: transactions that create places in the queues of locks.
+//! Detects writes by client-side lock recipes, which join a lock's queue with a plain Put or Txn.
 //!
-//! These are replicated with the client's address, which is shown beside the place. Other writes do not contain
-//! it.
+//! Such a write is replicated with the client's address, so that lock listings can show it. Other writes do not
+//! carry the address.
 
 use std::net::SocketAddr;
 
@@ -19,13 +19,13 @@ pub fn command(
     write: FencedWrite,
     client: Option<SocketAddr>,
 ) -> Command {
-    let makes_places = match &write {
-        FencedWrite::Put(put) => makes_place(put),
-        FencedWrite::Txn(txn) => makes_places(txn),
+    let joins_queue = match &write {
+        FencedWrite::Put(put) => is_queue_put(put),
+        FencedWrite::Txn(txn) => joins_queue(txn),
         FencedWrite::DeleteRange(_) => false,
     };
     match client {
-        Some(client) if makes_places && node.supports(WriteFrom::SINCE) => {
+        Some(client) if joins_queue && node.supports(WriteFrom::SINCE) => {
             let (client, write) = (client.to_string(), Fenced { fences, write });
             Command::WriteFrom(WriteFrom { client, write })
         }
@@ -33,14 +33,14 @@ pub fn command(
     }
 }
 
-fn makes_place(put: &Put) -> bool {
+fn is_queue_put(put: &Put) -> bool {
     put.lease.is_some_and(|lease| names_lease(&put.key, lease))
 }
 
-fn makes_places(txn: &Txn) -> bool {
+fn joins_queue(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
-        TxnOp::Put(put) => makes_place(put),
-        TxnOp::Txn(nested) => makes_places(nested),
+        TxnOp::Put(put) => is_queue_put(put),
+        TxnOp::Txn(nested) => joins_queue(nested),
         TxnOp::Range(_) | TxnOp::DeleteRange(_) => false,
     })
 }

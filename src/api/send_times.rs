@@ -11,14 +11,14 @@ use crate::metrics::{DISK_BOUNDS_US, Histogram, Page};
 pub struct SendTimes {
     events: Histogram,
     /// The time per response, divided by its number of events.
-    each_event: Histogram,
+    per_event: Histogram,
     control: Histogram,
     progress: Histogram,
 }
 
 /// The type of a response.
 #[derive(Debug, Clone, Copy)]
-pub enum Sent {
+pub enum ResponseKind {
     /// This many events of one watch.
     Events(usize),
     /// The creation or cancellation of a watch.
@@ -29,19 +29,19 @@ pub enum Sent {
 impl Default for SendTimes {
     fn default() -> SendTimes {
         let new = || Histogram::new(DISK_BOUNDS_US);
-        SendTimes { events: new(), each_event: new(), control: new(), progress: new() }
+        SendTimes { events: new(), per_event: new(), control: new(), progress: new() }
     }
 }
 
 impl SendTimes {
-    pub fn observe(&self, sent: Sent, took: Duration) {
-        match sent {
-            Sent::Events(events) => {
+    pub fn observe(&self, kind: ResponseKind, took: Duration) {
+        match kind {
+            ResponseKind::Events(events) => {
                 self.events.observe(took);
-                self.each_event.observe(took / u32::try_from(events.max(1)).unwrap_or(u32::MAX));
+                self.per_event.observe(took / u32::try_from(events.max(1)).unwrap_or(u32::MAX));
             }
-            Sent::Control => self.control.observe(took),
-            Sent::Progress => self.progress.observe(took),
+            ResponseKind::Control => self.control.observe(took),
+            ResponseKind::Progress => self.progress.observe(took),
         }
     }
 
@@ -55,7 +55,7 @@ impl SendTimes {
             (
                 "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
                 "Time to send watch events, per event.",
-                &self.each_event,
+                &self.per_event,
             ),
             (
                 "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",

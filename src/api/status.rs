@@ -8,10 +8,10 @@ use tonic::{Code, Status};
 
 use crate::concurrency::client::EnterFailure;
 use crate::concurrency::locks::WatchFailure;
-use crate::machine::{Alarm, AuthRefusal, Rejection};
+use crate::machine::{Alarm, AuthRejection, Rejection};
 use crate::node::{
-    ChangeFailure, ChangeRefusal, DiskState, Failure, LoginFailure, MoveFailure, PasswordFailure,
-    Room,
+    ChangeFailure, ChangeRefusal, DiskSpace, DiskState, Failure, LoginFailure, MoveFailure,
+    PasswordFailure,
 };
 use crate::types::LeaseId;
 
@@ -29,9 +29,9 @@ pub enum Refusal {
     DuplicateKey,
     /// A sort order or target that etcd does not define.
     SortOption,
-    /// A stream of pairs that are not sorted by key.
+    /// A RangeStream request that is not sorted by key.
     StreamOrder,
-    /// A stream of pairs that are filtered by revision.
+    /// A RangeStream request with revision filters.
     StreamFilters,
     RequestTooLarge,
     LeaseTtlTooLarge,
@@ -42,7 +42,7 @@ pub enum Refusal {
     /// The same for Holdfast's own services, whose clients interpret FAILED_PRECONDITION as the end of a
     /// session.
     LearnerUnavailable,
-    /// A request to grant a permission that contains none.
+    /// A RoleGrantPermission request without a permission.
     PermissionNotGiven,
     /// A waiter reached the front of the queue, but its key or lease no longer exists.
     SessionExpired,
@@ -106,54 +106,54 @@ impl From<Refusal> for Status {
     }
 }
 
-impl From<AuthRefusal> for Status {
-    fn from(refusal: AuthRefusal) -> Status {
+impl From<AuthRejection> for Status {
+    fn from(refusal: AuthRejection) -> Status {
         let (code, text) = match refusal {
-            AuthRefusal::RootUserNotFound => {
+            AuthRejection::RootUserNotFound => {
                 (Code::FailedPrecondition, "etcdserver: root user does not exist")
             }
-            AuthRefusal::RootRoleNotGranted => {
+            AuthRejection::RootRoleNotGranted => {
                 (Code::FailedPrecondition, "etcdserver: root user does not have root role")
             }
-            AuthRefusal::UserExists => {
+            AuthRejection::UserExists => {
                 (Code::FailedPrecondition, "etcdserver: user name already exists")
             }
-            AuthRefusal::UserEmpty => (Code::InvalidArgument, "etcdserver: user name is empty"),
-            AuthRefusal::UserNotFound => {
+            AuthRejection::UserEmpty => (Code::InvalidArgument, "etcdserver: user name is empty"),
+            AuthRejection::UserNotFound => {
                 (Code::FailedPrecondition, "etcdserver: user name not found")
             }
-            AuthRefusal::RoleExists => {
+            AuthRejection::RoleExists => {
                 (Code::FailedPrecondition, "etcdserver: role name already exists")
             }
-            AuthRefusal::RoleEmpty => (Code::InvalidArgument, "etcdserver: role name is empty"),
-            AuthRefusal::RoleNotFound => {
+            AuthRejection::RoleEmpty => (Code::InvalidArgument, "etcdserver: role name is empty"),
+            AuthRejection::RoleNotFound => {
                 (Code::FailedPrecondition, "etcdserver: role name not found")
             }
-            AuthRefusal::RoleNotGranted => {
+            AuthRejection::RoleNotGranted => {
                 (Code::FailedPrecondition, "etcdserver: role is not granted to the user")
             }
-            AuthRefusal::PermissionNotGranted => {
+            AuthRejection::PermissionNotGranted => {
                 (Code::FailedPrecondition, "etcdserver: permission is not granted to the role")
             }
-            AuthRefusal::InvalidManagement => {
+            AuthRejection::InvalidManagement => {
                 (Code::InvalidArgument, "etcdserver: invalid auth management")
             }
-            AuthRefusal::PermissionDenied => {
+            AuthRejection::PermissionDenied => {
                 (Code::PermissionDenied, "etcdserver: permission denied")
             }
-            AuthRefusal::OldRevision => {
+            AuthRejection::OldRevision => {
                 (Code::InvalidArgument, "etcdserver: revision of auth store is old")
             }
-            AuthRefusal::Disabled => {
+            AuthRejection::Disabled => {
                 (Code::FailedPrecondition, "etcdserver: authentication is not enabled")
             }
-            AuthRefusal::TooManyUsers
-            | AuthRefusal::TooManyRoles
-            | AuthRefusal::TooManyRolesOfUser
-            | AuthRefusal::RoleTooLarge => {
+            AuthRejection::TooManyUsers
+            | AuthRejection::TooManyRoles
+            | AuthRejection::TooManyRolesOfUser
+            | AuthRejection::RoleTooLarge => {
                 return Status::resource_exhausted(format!("holdfast: {refusal}"));
             }
-            AuthRefusal::NameTooLong => {
+            AuthRejection::NameTooLong => {
                 return Status::invalid_argument(format!("holdfast: {refusal}"));
             }
         };
@@ -167,7 +167,7 @@ impl From<LoginFailure> for Status {
             LoginFailure::Wrong => Status::invalid_argument(
                 "etcdserver: authentication failed, invalid user ID or password",
             ),
-            // As in etcd, which loses the code.
+            // etcd reports this error with the code UNKNOWN too.
             LoginFailure::Passwordless => Status::unknown(
                 "auth: authentication failed, password was given for no password user",
             ),
@@ -232,9 +232,9 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// The text in a Status response about a disk with little free space.
 pub fn disk_error_text(disk: DiskState) -> Option<String> {
     let what = match disk.room {
-        Room::Enough => return None,
-        Room::Low => "nearly full, writes are refused",
-        Room::Full => "full, no log entries are accepted",
+        DiskSpace::Enough => return None,
+        DiskSpace::Low => "nearly full, writes are refused",
+        DiskSpace::Full => "full, no log entries are accepted",
     };
     Some(format!("holdfast: the disk of this member is {what}: {} bytes are free", disk.free_bytes))
 }
@@ -292,7 +292,7 @@ impl From<ChangeFailure> for Status {
             ChangeRefusal::TooManyLearners => {
                 (Code::FailedPrecondition, "etcdserver: too many learner members in cluster")
             }
-            // As in etcd, which loses the code.
+            // etcd reports this error with the code UNKNOWN too.
             ChangeRefusal::NotEnoughStarted => (
                 Code::Unknown,
                 "etcdserver: re-configuration failed due to not enough started members",
@@ -357,7 +357,7 @@ pub enum LockRefusal {
     NoLeader,
     TimedOut,
     /// The caller's deadline is near, so its place in the queue was removed.
-    Overdue,
+    DeadlineNear,
     OutcomeUnknown,
     Stopping,
     Internal,
@@ -407,7 +407,9 @@ impl From<LockRefusal> for Status {
             LockRefusal::DiskFull => (Code::ResourceExhausted, "the disk is nearly full"),
             LockRefusal::NoLeader => (Code::Unavailable, "no leader"),
             LockRefusal::TimedOut => (Code::DeadlineExceeded, "timed out"),
-            LockRefusal::Overdue => (Code::DeadlineExceeded, "not granted before the deadline"),
+            LockRefusal::DeadlineNear => {
+                (Code::DeadlineExceeded, "not granted before the deadline")
+            }
             LockRefusal::OutcomeUnknown => (Code::Unavailable, "the outcome is not known"),
             LockRefusal::Stopping => (Code::Unavailable, "the member stops"),
             LockRefusal::Internal => (Code::Internal, "unexpected refusal"),
@@ -417,7 +419,7 @@ impl From<LockRefusal> for Status {
 }
 
 /// Converts `failure` into an error of Holdfast's own services.
-pub fn own_api_status(failure: Failure) -> Status {
+pub fn holdfast_status(failure: Failure) -> Status {
     Status::from(match failure {
         Failure::Rejected(Rejection::LeaseNotFound(_)) => LockRefusal::LeaseNotFound,
         Failure::Rejected(Rejection::Detached(_)) => LockRefusal::SessionEnded,
@@ -454,8 +456,8 @@ pub fn from_enter_failure(failure: EnterFailure) -> Status {
         EnterFailure::Expired => LockRefusal::SessionEnded.into(),
         // Calls that can get this result return it in a normal response.
         EnterFailure::Busy => LockRefusal::Internal.into(),
-        EnterFailure::Overdue => LockRefusal::Overdue.into(),
-        EnterFailure::Failed(failure) => own_api_status(failure),
+        EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
+        EnterFailure::Failed(failure) => holdfast_status(failure),
     }
 }
 
@@ -463,7 +465,7 @@ pub fn from_enter_failure(failure: EnterFailure) -> Status {
 pub fn from_watch_failure(failure: WatchFailure) -> Status {
     match failure {
         WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
-        WatchFailure::Failed(failure) => own_api_status(failure),
+        WatchFailure::Failed(failure) => holdfast_status(failure),
     }
 }
 
@@ -496,7 +498,7 @@ pub fn downgrade_not_enabled() -> Status {
     )
 }
 
-/// An alarm in the format of a Status response, including etcd's trailing space.
+/// An alarm in the format of a Status response.
 pub fn alarm_text(alarm: Alarm) -> String {
     format!("memberID:{} alarm:{}", alarm.member.0, convert::alarm_name(alarm.kind))
 }
@@ -564,7 +566,7 @@ pub fn unknown_json_path() -> Status {
     Status::not_found("Not Found")
 }
 
-/// A path of a method that was requested without POST.
+/// A gateway request with an HTTP method other than POST.
 pub fn only_post() -> Status {
     Status::unimplemented("Method Not Allowed")
 }

@@ -12,13 +12,14 @@ use crate::metrics::{
 
 pub struct Timings {
     clock: Arc<dyn Clock>,
-    /// Reads of ranges, without the wait for a recent state.
+    /// Range reads, excluding the wait for the read barrier.
     pub ranges: Attempts,
     pub hashes: Histogram,
     pub hashes_by_revision: Histogram,
     /// Snapshots that clients have received completely.
     snapshots: Histogram,
-    /// When the last one was completed, in seconds since the Unix epoch. Zero if there was none since the start.
+    /// When the last snapshot finished, in seconds since the Unix epoch. Zero if none has since this member
+    /// started.
     last_snapshot: AtomicU64,
     pub defragmentations: Histogram,
     pub defragmenting: Gauge,
@@ -46,7 +47,7 @@ impl Timings {
         self.now().saturating_sub(started_at)
     }
 
-    /// Notes a snapshot that a client has received to the end.
+    /// Records a snapshot that a client has received completely.
     pub fn record_snapshot(&self, started_at: Duration) {
         self.snapshots.observe(self.since(started_at));
         self.last_snapshot.store(self.clock.wall_ms() / 1_000, Ordering::Relaxed);

@@ -18,7 +18,7 @@ use http_body::{Frame, SizeHint};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// The maximum of bytes that are received and discarded. If the body is longer, the response is sent at once
+/// The maximum number of bytes that are received and discarded. If the body is longer, the response is sent at once
 /// and the rest of the body is rejected. Go's HTTP server has the same limit.
 const MAX_DISCARDED_BYTES: usize = 256 << 10;
 /// The maximum time to wait for the rest of the body.

@@ -1,4 +1,4 @@
-//! The service Upgrade of `holdfast.v1`: reports the release of this member, for rolling upgrades.
+//! The Upgrade service of `holdfast.v1`: reports the release of this member, for rolling upgrades.
 
 use std::sync::Arc;
 

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::packed_events::PackedEvents;
 use crate::api::poll_on_wake::PollOnWake;
-use crate::api::send_times::{SendTimes, Sent};
+use crate::api::send_times::{ResponseKind, SendTimes};
 use crate::api::status;
 use crate::api::stopping::Stopping;
 use crate::machine::{Event, Store};
@@ -31,8 +31,8 @@ use crate::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, 
 use crate::types::KeyRange;
 use crate::watch::{CreateError, Delivery, Hub, WatchSpec, WatchStream};
 
-/// The size at which a response ends if many events are pending, because several gRPC libraries reject messages
-/// above 4 MiB by default. A single revision may exceed it.
+/// Pending events are split into responses of this size, because several gRPC libraries reject messages above 4 MiB
+/// by default. A single revision may exceed it.
 const RESPONSE_BYTES: usize = 1 << 20;
 
 /// How many events are encoded without yielding to other tasks. Only large revisions contain more.
@@ -47,7 +47,7 @@ const NO_WATCH: i64 = -1;
 /// Checks whether the caller with this metadata may watch this range. The error contains the reason.
 pub type Authorize = dyn Fn(&MetadataMap, &KeyRange) -> Result<(), Status> + Send + Sync;
 
-/// Waits until this member knows the caller with this metadata, or a timeout has passed.
+/// Waits until this member has applied the token in this metadata, or a timeout has passed.
 pub type WaitForToken = dyn Fn(&MetadataMap) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The gRPC service. Clones share their state.
@@ -83,7 +83,7 @@ impl Watch for WatchService {
     ) -> Result<Response<Responses>, Status> {
         let (metadata, _, requests) = request.into_parts();
         (self.wait_for_token)(&metadata).await;
-        Ok(Response::new(self.answer(metadata, requests)))
+        Ok(Response::new(self.serve_packed(metadata, requests)))
     }
 }
 
@@ -94,11 +94,11 @@ impl WatchService {
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
-        Box::pin(self.answer(metadata, requests).map_ok(WatchResponse::unpacked))
+        Box::pin(self.serve_packed(metadata, requests).map_ok(WatchResponse::unpacked))
     }
 
     /// As [`WatchService::serve`], but with encoded events in the responses, for protobuf.
-    fn answer<S>(&self, metadata: MetadataMap, requests: S) -> Responses
+    fn serve_packed<S>(&self, metadata: MetadataMap, requests: S) -> Responses
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
@@ -110,17 +110,17 @@ impl WatchService {
             stopping: Stopping::new(self.stopping.clone()),
             service: self.clone(),
             fragmented: BTreeSet::new(),
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             sending: None,
         });
-        let answers = futures::stream::unfold(Some(session), |session| async move {
+        let responses = futures::stream::unfold(Some(session), |session| async move {
             let mut session = session?;
             match session.next().await {
                 Ok(response) => Some((Ok(response), Some(session))),
                 Err(status) => Some((Err(status), None)),
             }
         });
-        Box::pin(PollOnWake::new(Box::pin(answers)))
+        Box::pin(PollOnWake::new(Box::pin(responses)))
     }
 }
 
@@ -133,10 +133,10 @@ struct Session<S> {
     watches: WatchStream,
     /// Watches that accept large revisions in fragments.
     fragmented: BTreeSet<i64>,
-    /// Responses that were created but not sent yet, of one request or one delivery.
-    answers: VecDeque<WatchResponse>,
+    /// Unsent responses to the current request or delivery.
+    responses: VecDeque<WatchResponse>,
     /// The response that the connection is sending, and since when.
-    sending: Option<(Sent, Instant)>,
+    sending: Option<(ResponseKind, Instant)>,
 }
 
 impl<S> Session<S>
@@ -146,12 +146,12 @@ where
     /// Returns the next response. An error ends the stream.
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            if let Some(answer) = self.answers.pop_front() {
-                return Ok(answer);
+            if let Some(response) = self.responses.pop_front() {
+                return Ok(response);
             }
             // The connection requests the next response after it has sent the previous one.
-            if let Some((sent, started_at)) = self.sending.take() {
-                self.service.send_times.observe(sent, started_at.elapsed());
+            if let Some((kind, started_at)) = self.sending.take() {
+                self.service.send_times.observe(kind, started_at.elapsed());
             }
             // Requests have priority, so that a cancellation works however many events are pending.
             tokio::select! {
@@ -159,23 +159,23 @@ where
                 request = next_request(&mut self.requests) => match request {
                     Some(request) => {
                         let started_at = Instant::now();
-                        self.take_request(request.map_err(status::from_stream_error)?);
-                        self.sending = (!self.answers.is_empty()).then_some((Sent::Control, started_at));
+                        self.handle_request(request.map_err(status::from_stream_error)?);
+                        self.sending = (!self.responses.is_empty()).then_some((ResponseKind::Control, started_at));
                     }
                     None => self.requests = None,
                 },
                 () = &mut self.stopping => return Err(Failure::Stopping.into()),
-                delivery = self.watches.next() => self.take_delivery(delivery).await,
+                delivery = self.watches.next() => self.handle_delivery(delivery).await,
             }
         }
     }
 
-    fn take_request(&mut self, request: WatchRequest) {
+    fn handle_request(&mut self, request: WatchRequest) {
         match request.request_union {
             None => {}
             Some(RequestUnion::CreateRequest(request)) => {
-                let answer = self.create(request);
-                self.answers.push_back(answer);
+                let response = self.create(request);
+                self.responses.push_back(response);
             }
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.watches.request_progress(),
@@ -186,7 +186,7 @@ where
         let fragment = request.fragment;
         let spec = spec(request);
         if let Err(status) = (self.service.authorize)(&self.metadata, &spec.range) {
-            // In Go's format of a status, with Go's names of the codes.
+            // Matches how Go formats a gRPC status, including its names for the codes.
             let reason =
                 format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
             return self.refusal(reason);
@@ -211,7 +211,7 @@ where
     fn cancel(&mut self, id: i64) {
         if self.watches.cancel(id) {
             self.fragmented.remove(&id);
-            self.answers.push_back(WatchResponse {
+            self.responses.push_back(WatchResponse {
                 header: self.header(self.service.store.revision()),
                 watch_id: id,
                 canceled: true,
@@ -231,18 +231,18 @@ where
         }
     }
 
-    async fn take_delivery(&mut self, delivery: Delivery) {
-        let sent = match &delivery {
-            Delivery::Events { events, .. } => Sent::Events(events.len()),
-            Delivery::Compacted { .. } => Sent::Control,
-            Delivery::Progress { .. } => Sent::Progress,
+    async fn handle_delivery(&mut self, delivery: Delivery) {
+        let kind = match &delivery {
+            Delivery::Events { events, .. } => ResponseKind::Events(events.len()),
+            Delivery::Compacted { .. } => ResponseKind::Control,
+            Delivery::Progress { .. } => ResponseKind::Progress,
         };
-        self.sending = Some((sent, Instant::now()));
+        self.sending = Some((kind, Instant::now()));
         match delivery {
-            Delivery::Events { id, events } => self.answer_events(id, &events).await,
+            Delivery::Events { id, events } => self.queue_events(id, &events).await,
             Delivery::Compacted { id, compacted } => {
                 self.fragmented.remove(&id);
-                self.answers.push_back(WatchResponse {
+                self.responses.push_back(WatchResponse {
                     header: self.header(0),
                     watch_id: id,
                     canceled: true,
@@ -250,7 +250,7 @@ where
                     ..WatchResponse::default()
                 });
             }
-            Delivery::Progress { id, revision } => self.answers.push_back(WatchResponse {
+            Delivery::Progress { id, revision } => self.responses.push_back(WatchResponse {
                 header: self.header(revision),
                 watch_id: id.unwrap_or(NO_WATCH),
                 ..WatchResponse::default()
@@ -260,56 +260,56 @@ where
 
     /// Distributes events over responses. Each contains complete revisions, unless the watch accepts fragments.
     /// The header of a response shows the revision of its last event.
-    async fn answer_events(&mut self, id: i64, events: &[Event]) {
+    async fn queue_events(&mut self, id: i64, events: &[Event]) {
         let fragment_bytes = self
             .fragmented
             .contains(&id)
             .then(|| self.service.max_request_bytes + FRAGMENT_EXTRA_BYTES);
         let mut packed = Vec::with_capacity(events.len());
-        for some in events.chunks(EVENTS_PER_YIELD) {
+        for chunk in events.chunks(EVENTS_PER_YIELD) {
             if !packed.is_empty() {
                 // Lets other tasks run.
                 tokio::task::yield_now().await;
             }
-            packed.extend(self.service.packed_events.pack(some));
+            packed.extend(self.service.packed_events.pack(chunk));
         }
         let mut packed = packed.into_iter();
-        let mut answer = Packed::default();
+        let mut response = EventBatch::default();
         let mut last_revision = 0;
         for revision in events.chunk_by(|a, b| main_revision(a) == main_revision(b)) {
-            let addition: Packed = packed.by_ref().take(revision.len()).collect();
-            if answer.bytes > 0 && answer.bytes + addition.bytes > RESPONSE_BYTES {
-                let answer = std::mem::take(&mut answer);
-                self.answer_packed(id, last_revision, answer, fragment_bytes);
+            let addition: EventBatch = packed.by_ref().take(revision.len()).collect();
+            if response.bytes > 0 && response.bytes + addition.bytes > RESPONSE_BYTES {
+                let response = std::mem::take(&mut response);
+                self.queue_packed(id, last_revision, response, fragment_bytes);
             }
-            answer.append(addition);
+            response.append(addition);
             last_revision = main_revision(&revision[0]);
         }
-        self.answer_packed(id, last_revision, answer, fragment_bytes);
+        self.queue_packed(id, last_revision, response, fragment_bytes);
     }
 
-    fn answer_packed(
+    fn queue_packed(
         &mut self,
         id: i64,
         revision: i64,
-        packed: Packed,
+        packed: EventBatch,
         fragment_bytes: Option<usize>,
     ) {
         let header = self.header(revision);
         let mut pieces = match fragment_bytes {
-            Some(limit) if packed.bytes > limit => packed.cut(limit),
+            Some(limit) if packed.bytes > limit => packed.split(limit),
             _ => vec![packed.events],
         };
         let last = pieces.pop();
-        let answer = |packed, fragment| WatchResponse {
+        let response = |packed, fragment| WatchResponse {
             header,
             watch_id: id,
             fragment,
             packed,
             ..WatchResponse::default()
         };
-        self.answers.extend(pieces.into_iter().map(|events| answer(events, true)));
-        self.answers.extend(last.map(|events| answer(events, false)));
+        self.responses.extend(pieces.into_iter().map(|events| response(events, true)));
+        self.responses.extend(last.map(|events| response(events, false)));
     }
 
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
@@ -330,21 +330,21 @@ where
 
 /// Encoded events and their total size.
 #[derive(Default)]
-struct Packed {
+struct EventBatch {
     events: Vec<Bytes>,
     bytes: usize,
 }
 
-impl FromIterator<Bytes> for Packed {
-    fn from_iter<I: IntoIterator<Item = Bytes>>(events: I) -> Packed {
+impl FromIterator<Bytes> for EventBatch {
+    fn from_iter<I: IntoIterator<Item = Bytes>>(events: I) -> EventBatch {
         let events: Vec<Bytes> = events.into_iter().collect();
         let bytes = events.iter().map(Bytes::len).sum();
-        Packed { events, bytes }
+        EventBatch { events, bytes }
     }
 }
 
-impl Packed {
-    fn append(&mut self, mut other: Packed) {
+impl EventBatch {
+    fn append(&mut self, mut other: EventBatch) {
         if self.events.is_empty() {
             *self = other;
         } else {
@@ -354,7 +354,7 @@ impl Packed {
     }
 
     /// Splits the events into pieces of at most `limit` bytes. A larger event gets its own piece.
-    fn cut(self, limit: usize) -> Vec<Vec<Bytes>> {
+    fn split(self, limit: usize) -> Vec<Vec<Bytes>> {
         let mut pieces = vec![Vec::new()];
         let mut bytes = 0;
         for event in self.events {
@@ -375,7 +375,7 @@ fn spec(request: WatchCreateRequest) -> WatchSpec {
     let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
     WatchSpec {
         id: (request.watch_id != 0).then_some(request.watch_id),
-        range: own(KeyRange::from_wire(key, request.range_end)),
+        range: owned_range(KeyRange::from_wire(key, request.range_end)),
         start_revision: request.start_revision,
         prev_kv: request.prev_kv,
         no_put,
@@ -386,7 +386,7 @@ fn spec(request: WatchCreateRequest) -> WatchSpec {
 
 /// Copies the range, because it lives as long as the watch and must not keep the connection's receive buffer in
 /// memory.
-fn own(range: KeyRange) -> KeyRange {
+fn owned_range(range: KeyRange) -> KeyRange {
     let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
     match range {
         KeyRange::One(key) => KeyRange::One(copy(key)),

@@ -32,8 +32,8 @@ pub enum ArchiveError {
 pub struct Archive {
     format: Format,
     hash_checked: bool,
-    /// The SHA-256 of all but the hash at the end.
-    content: [u8; HASH_BYTES],
+    /// The SHA-256 of the file without its trailing hash.
+    content_hash: [u8; HASH_BYTES],
 }
 
 enum Format {
@@ -66,28 +66,28 @@ impl Archive {
             let header = Reader::new(&mut file, check_hash)?.header().clone();
             let content_bytes =
                 if may_have_hash(bytes) { bytes - HASH_BYTES as u64 } else { bytes };
-            let (content, at_end) = hash(&mut file, content_bytes)?;
-            if check_hash && content != at_end {
+            let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
+            if check_hash && content_hash != stored_hash {
                 // The block checksums may locate the damage, which gives a better error.
                 read_snapshot(&mut file, check_hash, |_| Ok::<(), ArchiveError>(()))?;
                 return Err(ArchiveError::WrongHash);
             }
             let format = Format::Snapshot { file, header };
-            return Ok(Archive { format, hash_checked: check_hash, content });
+            return Ok(Archive { format, hash_checked: check_hash, content_hash });
         }
         let has_hash = may_have_hash(bytes);
         let content_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
-        let (content, at_end) = hash(&mut file, content_bytes)?;
+        let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
         let hash_checked = has_hash && check_hash;
-        if hash_checked && at_end != content {
+        if hash_checked && stored_hash != content_hash {
             return Err(ArchiveError::WrongHash);
         }
         let file = EtcdFile::open(file, content_bytes)?;
         // Only the db of an etcd member comes without a hash.
-        if check_hash && !has_hash && file.is_own() {
+        if check_hash && !has_hash && file.is_from_holdfast() {
             return Err(ArchiveError::MissingHash);
         }
-        Ok(Archive { format: Format::Etcd(Box::new(file)), hash_checked, content })
+        Ok(Archive { format: Format::Etcd(Box::new(file)), hash_checked, content_hash })
     }
 
     pub fn header(&self) -> &Header {
@@ -97,8 +97,8 @@ impl Archive {
         }
     }
 
-    pub fn content(&self) -> &[u8; HASH_BYTES] {
-        &self.content
+    pub fn content_hash(&self) -> &[u8; HASH_BYTES] {
+        &self.content_hash
     }
 
     pub fn is_hash_checked(&self) -> bool {
@@ -107,10 +107,10 @@ impl Archive {
 
     /// Whether etcd has written the file, or has changed it.
     pub fn is_from_etcd(&self) -> bool {
-        matches!(&self.format, Format::Etcd(file) if !file.is_own())
+        matches!(&self.format, Format::Etcd(file) if !file.is_from_holdfast())
     }
 
-    /// How many keys name a lease that does not exist. They are read as keys without one.
+    /// How many keys refer to a lease that does not exist. They are read as keys without a lease.
     pub fn orphans(&self) -> usize {
         match &self.format {
             Format::Snapshot { .. } => 0,
@@ -118,8 +118,8 @@ impl Archive {
         }
     }
 
-    /// Calls `visit` with each pair of the state until it fails: first the tables, of which the numbers may come last,
-    /// then the records in the order of their revisions.
+    /// Calls `visit` with each key-value pair of the state, and stops at the first error. The tables come first,
+    /// then the records in revision order. The metadata pair (`StateMeta`) may be the last of the tables.
     ///
     /// # Errors
     ///
@@ -131,10 +131,10 @@ impl Archive {
         match &mut self.format {
             Format::Snapshot { file, .. } => read_snapshot(file, false, visit),
             Format::Etcd(file) => {
-                let read = file.read(|pair| visit(pair).map_err(Stop::Visit));
+                let read = file.read(|pair| visit(pair).map_err(EarlyExit::Visit));
                 read.map_err(|stop| match stop {
-                    Stop::Visit(error) => error,
-                    Stop::Read(error) => ArchiveError::from(error).into(),
+                    EarlyExit::Visit(error) => error,
+                    EarlyExit::Read(error) => ArchiveError::from(error).into(),
                 })
             }
         }
@@ -142,14 +142,14 @@ impl Archive {
 }
 
 /// Why reading has ended early.
-enum Stop<E> {
+enum EarlyExit<E> {
     Visit(E),
     Read(EtcdError),
 }
 
-impl<E> From<EtcdError> for Stop<E> {
-    fn from(error: EtcdError) -> Stop<E> {
-        Stop::Read(error)
+impl<E> From<EtcdError> for EarlyExit<E> {
+    fn from(error: EtcdError) -> EarlyExit<E> {
+        EarlyExit::Read(error)
     }
 }
 
@@ -171,17 +171,17 @@ fn hash(file: &mut File, bytes: u64) -> io::Result<([u8; HASH_BYTES], [u8; HASH_
     file.rewind()?;
     let mut hash = Sha256::new();
     let mut content = BufReader::with_capacity(1 << 16, &mut *file).take(bytes);
-    let mut piece = vec![0; 1 << 16];
+    let mut buffer = vec![0; 1 << 16];
     loop {
-        match content.read(&mut piece)? {
+        match content.read(&mut buffer)? {
             0 => break,
-            read => hash.update(&piece[..read]),
+            read => hash.update(&buffer[..read]),
         }
     }
     file.seek(SeekFrom::Start(bytes))?;
     let mut rest = Vec::new();
     file.take(HASH_BYTES as u64).read_to_end(&mut rest)?;
-    let mut at_end = [0; HASH_BYTES];
-    at_end[..rest.len()].copy_from_slice(&rest);
-    Ok((hash.finalize().into(), at_end))
+    let mut stored_hash = [0; HASH_BYTES];
+    stored_hash[..rest.len()].copy_from_slice(&rest);
+    Ok((hash.finalize().into(), stored_hash))
 }

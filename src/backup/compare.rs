@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use serde::Serialize;
 
 use super::archive::{Archive, ArchiveError};
-use crate::machine::{Fault, PasswordHash, Permission, Record, StateNumbers, StatePart};
+use crate::machine::{Fault, PasswordHash, Permission, Record, StateMeta, StatePart};
 use crate::types::{LeaseId, Revision};
 
 /// The maximum number of examples for each kind of difference.
@@ -84,7 +84,11 @@ pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparis
     }
     let different = Keys::differing(&keys, with_revisions);
     if !different.is_empty() {
-        add("keys", different.len(), name_keys(&mut files, &hasher, &different, with_revisions)?);
+        add(
+            "keys",
+            different.len(),
+            describe_differing_keys(&mut files, &hasher, &different, with_revisions)?,
+        );
     }
     if with_revisions && let Some(span) = Keys::first_different_span(&keys) {
         let revision = first_difference(&mut files, &hasher, floor, span)?;
@@ -116,9 +120,9 @@ pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparis
     Ok(Comparison { counts, differences })
 }
 
-/// All but the keys.
+/// The parts of a state other than keys and their history.
 struct Tables {
-    numbers: StateNumbers,
+    numbers: StateMeta,
     /// The TTL of each lease, in seconds.
     leases: BTreeMap<LeaseId, i64>,
     auth_enabled: bool,
@@ -127,15 +131,15 @@ struct Tables {
 }
 
 /// Why reading has ended early.
-enum Stop {
-    /// All that was asked for was read.
-    Enough,
+enum EarlyExit {
+    /// All tables were read, and the rest of the file is not needed.
+    Done,
     Failed(CompareError),
 }
 
-impl<E: Into<CompareError>> From<E> for Stop {
-    fn from(error: E) -> Stop {
-        Stop::Failed(error.into())
+impl<E: Into<CompareError>> From<E> for EarlyExit {
+    fn from(error: E) -> EarlyExit {
+        EarlyExit::Failed(error.into())
     }
 }
 
@@ -146,19 +150,19 @@ impl Tables {
             <(BTreeMap<_, _>, BTreeMap<_, _>, BTreeMap<_, _>)>::default();
         let read = file.read(|pair| {
             match StatePart::decode(&pair)? {
-                StatePart::Numbers(found) => numbers = Some(found),
+                StatePart::Meta(found) => numbers = Some(found),
                 StatePart::Lease { id, ttl_seconds, .. } => _ = leases.insert(id, ttl_seconds),
-                StatePart::AuthNumbers { enabled, .. } => auth_enabled = enabled,
+                StatePart::AuthMeta { enabled, .. } => auth_enabled = enabled,
                 StatePart::User { name, password_hash, roles } => {
                     users.insert(name, (password_hash, roles.into_iter().collect()));
                 }
                 StatePart::Role { name, permissions } => _ = roles.insert(name, permissions),
-                StatePart::Record(_) => return Err(Stop::Enough),
+                StatePart::Record(_) => return Err(EarlyExit::Done),
                 StatePart::Internal => {}
             }
             Ok(())
         });
-        if let Err(Stop::Failed(error)) = read {
+        if let Err(EarlyExit::Failed(error)) = read {
             return Err(error);
         }
         let missing = || Fault::Corrupt {
@@ -170,25 +174,25 @@ impl Tables {
     }
 }
 
-/// Keys and history, by hashes.
+/// Hashes of the live keys and of the history.
 struct Keys {
-    live: HashMap<u64, Live>,
+    live: HashMap<u64, KeyDigest>,
     changes: usize,
     /// A hash of all changes, for each span of revisions.
     spans: BTreeMap<i64, u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Live {
+struct KeyDigest {
     content: u64,
     /// A hash of create revision, modification revision and version.
     numbers: u64,
 }
 
-impl Live {
-    fn of(record: &Record, hasher: &RandomState) -> Live {
+impl KeyDigest {
+    fn new(record: &Record, hasher: &RandomState) -> KeyDigest {
         let numbers = (record.create_revision(), record.mod_revision(), record.version());
-        Live {
+        KeyDigest {
             content: hasher.hash_one((record.value(), record.lease())),
             numbers: hasher.hash_one(numbers),
         }
@@ -199,7 +203,7 @@ impl Keys {
     fn read(file: &mut Archive, hasher: &RandomState, floor: i64) -> Result<Keys, CompareError> {
         let mut keys = Keys { live: HashMap::new(), changes: 0, spans: BTreeMap::new() };
         read_records(file, |record| {
-            let (key, live) = (hasher.hash_one(record.key()), Live::of(record, hasher));
+            let (key, live) = (hasher.hash_one(record.key()), KeyDigest::new(record, hasher));
             match record.is_tombstone() {
                 true => keys.live.remove(&key),
                 false => keys.live.insert(key, live),
@@ -216,10 +220,10 @@ impl Keys {
 
     /// The hashes of keys that are not equal in both.
     fn differing([a, b]: &[Keys; 2], with_revisions: bool) -> BTreeSet<u64> {
-        let is_equal = |a: &Live, b: &Live| {
+        let is_equal = |a: &KeyDigest, b: &KeyDigest| {
             a.content == b.content && (!with_revisions || a.numbers == b.numbers)
         };
-        let is_in = |other: &Keys, key: &u64, live: &Live| {
+        let is_in = |other: &Keys, key: &u64, live: &KeyDigest| {
             other.live.get(key).is_some_and(|found| is_equal(found, live))
         };
         let only_a = a.live.iter().filter(|(key, live)| !is_in(b, key, live));
@@ -242,8 +246,8 @@ fn read_records(file: &mut Archive, mut visit: impl FnMut(&Record)) -> Result<()
     })
 }
 
-/// The first of the keys with these hashes, and how they differ.
-fn name_keys(
+/// Finds the keys whose hashes are in `different`, and describes how the first [`MAX_EXAMPLES`] differ.
+fn describe_differing_keys(
     files: &mut [Archive; 2],
     hasher: &RandomState,
     different: &BTreeSet<u64>,
@@ -292,13 +296,13 @@ fn first_difference(
     floor: i64,
     span: i64,
 ) -> Result<i64, CompareError> {
-    let mut changes: [BTreeMap<Revision, (u64, Live)>; 2] = Default::default();
+    let mut changes: [BTreeMap<Revision, (u64, KeyDigest)>; 2] = Default::default();
     for (file, changes) in files.iter_mut().zip(&mut changes) {
         read_records(file, |record| {
             let revision = record.mod_revision();
             if revision.main > floor && revision.main / REVISIONS_PER_SPAN == span {
                 let key = hasher.hash_one(record.key());
-                changes.insert(revision, (key, Live::of(record, hasher)));
+                changes.insert(revision, (key, KeyDigest::new(record, hasher)));
             }
         })?;
     }
@@ -308,7 +312,7 @@ fn first_difference(
     Ok(first.map_or(span * REVISIONS_PER_SPAN, |revision| revision.main))
 }
 
-/// How many entries differ, and the names of the first.
+/// Returns the number of differing entries, and descriptions of the first [`MAX_EXAMPLES`].
 fn differing<K: Ord, V: PartialEq>(
     a: &BTreeMap<K, V>,
     b: &BTreeMap<K, V>,

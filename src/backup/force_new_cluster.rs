@@ -15,7 +15,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::new_cluster::{BUMP_REVISION, NewMember, RestoredMember};
+use super::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
 use super::offline::{self, SaveError};
 use super::restore::{RestoreError, Restored, restore};
 use crate::machine::RestoreRebase;
@@ -62,8 +62,11 @@ pub async fn force(member: &NewMember) -> Result<Option<RestoredMember>, ForceEr
     if made.exists() {
         fs::remove_dir_all(&made).map_err(failed)?;
     }
-    let rebase =
-        RestoreRebase { bump_revision: BUMP_REVISION, mark_compacted: true, forget_leases: false };
+    let rebase = RestoreRebase {
+        bump_revision: DEFAULT_BUMP_REVISION,
+        mark_compacted: true,
+        forget_leases: false,
+    };
     let new = NewMember { data_dir: made, ..member.clone() };
     let Restored { restored_member, .. } = restore(&snapshot, true, rebase, &new, &mut |_| {})?;
     fs::remove_file(&snapshot).map_err(failed)?;

@@ -18,8 +18,8 @@
 //!      SHA-256 of everything before
 //! ```
 //!
-//! Numbers are little-endian. etcd's tools take a file for a snapshot only if its length is 32 modulo
-//! 512, hence the zeros. The pairs are those of the engine, as [`crate::machine::Image`] yields them.
+//! Numbers are little-endian. etcd's tools accept a file as a snapshot only if its length is 32 modulo 512, hence
+//! the zeros. The pairs are those of the engine, as [`crate::machine::Image`] yields them.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -33,9 +33,9 @@ pub const FORMAT: u32 = 1;
 
 /// Magic, version, length and checksum.
 pub const HEAD_BYTES: usize = 20;
-/// The size of the head of each block, and of the end marker.
-pub const BLOCK_HEAD_BYTES: usize = 8;
-/// A header lists a few members.
+/// The size of the header of each block, and of the end marker.
+pub const BLOCK_HEADER_BYTES: usize = 8;
+/// A generous limit, since a header only lists a few members.
 pub const MAX_HEADER_BYTES: usize = 1 << 20;
 /// A block holds one chunk of an image: pairs of a small total size, plus one of any size.
 pub const MAX_BLOCK_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
@@ -48,7 +48,7 @@ const ALIGNMENT: u64 = 512;
 pub struct Header {
     /// The release that wrote it.
     pub release: String,
-    /// Hexadecimal, as everywhere; so are the members' ids.
+    /// In hexadecimal, like the member ids.
     pub cluster_id: String,
     pub revision: i64,
     /// The index of the last log entry applied to the state.
@@ -102,8 +102,8 @@ impl Encoder {
     pub fn block(&mut self, chunk: &[Pair]) -> Vec<u8> {
         let length = payload_bytes(chunk);
         assert!((1..=MAX_BLOCK_BYTES).contains(&length), "a block of {length} bytes");
-        let mut bytes = Vec::with_capacity(BLOCK_HEAD_BYTES + length);
-        bytes.extend([0; BLOCK_HEAD_BYTES]);
+        let mut bytes = Vec::with_capacity(BLOCK_HEADER_BYTES + length);
+        bytes.extend([0; BLOCK_HEADER_BYTES]);
         encode_pairs(chunk, &mut bytes);
         self.pairs += chunk.len() as u64;
         self.seal(&mut bytes, length as u32);
@@ -112,7 +112,7 @@ impl Encoder {
 
     /// The end of the file, hash included.
     pub fn end(mut self) -> Vec<u8> {
-        let mut bytes = vec![0; BLOCK_HEAD_BYTES];
+        let mut bytes = vec![0; BLOCK_HEADER_BYTES];
         bytes.extend(self.pairs.to_le_bytes());
         let end = self.written_bytes + bytes.len() as u64;
         let zeros = end.next_multiple_of(ALIGNMENT) - end;
@@ -124,9 +124,9 @@ impl Encoder {
         bytes
     }
 
-    /// Fills the head of a block.
+    /// Writes the length and the checksum into a block's header.
     fn seal(&mut self, bytes: &mut [u8], length: u32) {
-        let (head, payload) = bytes.split_at_mut(BLOCK_HEAD_BYTES);
+        let (head, payload) = bytes.split_at_mut(BLOCK_HEADER_BYTES);
         head[..4].copy_from_slice(&length.to_le_bytes());
         head[4..].copy_from_slice(&block_checksum(self.blocks, length, payload).to_le_bytes());
         self.blocks += 1;
@@ -140,20 +140,20 @@ impl Encoder {
 }
 
 /// Computes the size of a file without encoding it.
-pub struct Size(u64);
+pub struct SizeCounter(u64);
 
-impl Size {
-    pub fn of(header: &Header) -> Size {
-        Size((HEAD_BYTES + encode_header(header).len()) as u64)
+impl SizeCounter {
+    pub fn new(header: &Header) -> SizeCounter {
+        SizeCounter((HEAD_BYTES + encode_header(header).len()) as u64)
     }
 
     pub fn add(&mut self, chunk: &[Pair]) {
-        self.0 += (BLOCK_HEAD_BYTES + payload_bytes(chunk)) as u64;
+        self.0 += (BLOCK_HEADER_BYTES + payload_bytes(chunk)) as u64;
     }
 
     /// The bytes of the whole file.
     pub fn total(self) -> u64 {
-        (self.0 + BLOCK_HEAD_BYTES as u64 + 8).next_multiple_of(ALIGNMENT) + HASH_BYTES as u64
+        (self.0 + BLOCK_HEADER_BYTES as u64 + 8).next_multiple_of(ALIGNMENT) + HASH_BYTES as u64
     }
 }
 
@@ -196,7 +196,7 @@ pub fn encode_pairs(pairs: &[Pair], to: &mut Vec<u8>) {
 }
 
 /// The inverse of [`encode_pairs`]; `None` for other bytes.
-pub fn split_pairs(payload: &[u8]) -> Option<Vec<Pair>> {
+pub fn decode_pairs(payload: &[u8]) -> Option<Vec<Pair>> {
     let mut pairs = Vec::new();
     let mut rest = payload;
     while !rest.is_empty() {
@@ -261,7 +261,7 @@ pub mod tests {
         let (header, blocks) = example();
         for count in 0..=blocks.len() {
             let blocks = &blocks[..count];
-            let mut size = Size::of(&header);
+            let mut size = SizeCounter::new(&header);
             blocks.iter().for_each(|block| size.add(block));
             let file = encode(&header, blocks);
             assert_eq!(size.total(), file.len() as u64);

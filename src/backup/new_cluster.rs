@@ -22,7 +22,7 @@ use crate::vfs::OsVfs;
 
 /// How many revisions are skipped by default. It must exceed the number written since the file was
 /// saved, and covers a week at 1,500 per second. etcd's documentation advises the same.
-pub const BUMP_REVISION: i64 = 1_000_000_000;
+pub const DEFAULT_BUMP_REVISION: i64 = 1_000_000_000;
 
 /// The member whose data directory is made, as its flags describe it.
 #[derive(Debug, Clone)]
@@ -51,7 +51,8 @@ pub fn finish(
     rebase: RestoreRebase,
 ) -> Result<RestoredMember, BuildError> {
     let configured_id = member.identity.cluster_id;
-    let cluster_id = cluster_id(configured_id, archive.content(), archive.is_from_etcd(), rebase);
+    let cluster_id =
+        cluster_id(configured_id, archive.content_hash(), archive.is_from_etcd(), rebase);
     let identity = Identity { cluster_id, ..member.identity.clone() };
     // The log continues after this index. Zero would mean an empty log.
     let index = archive.header().applied_index.max(1);
@@ -63,14 +64,14 @@ pub fn finish(
 /// file or with other options, or that started empty, get a different id and are refused.
 fn cluster_id(
     configured_id: ClusterId,
-    content: &[u8; HASH_BYTES],
+    content_hash: &[u8; HASH_BYTES],
     is_from_etcd: bool,
     rebase: RestoreRebase,
 ) -> ClusterId {
     let mut hash = Sha256::new();
     hash.update(b"holdfast: a cluster that begins with a state\n");
     hash.update(configured_id.0.to_be_bytes());
-    hash.update(content);
+    hash.update(content_hash);
     hash.update(rebase.bump_revision.to_be_bytes());
     hash.update([u8::from(rebase.mark_compacted)]);
     if rebase.forget_leases {

@@ -40,15 +40,15 @@ pub struct Saved {
 ///
 /// As [`StoppedMember::read`], or if a disk operation fails. No new `file` exists then.
 pub async fn save(data_dir: &Path, file: &Path) -> Result<Saved, SaveError> {
-    let scratch = Scratch::beside(file)?;
+    let scratch = ScratchDir::beside(file)?;
     let member = StoppedMember::read(data_dir, &scratch.path.join(STATE_COPY)).await?;
     let draft = scratch.path.join(DRAFT);
     write(&member, &draft).map_err(|source| SaveError::File { path: draft.clone(), source })?;
-    let named = fs::rename(&draft, file)
+    let renamed = fs::rename(&draft, file)
         .and_then(|()| OsVfs.sync_dir(file.parent().unwrap_or(Path::new(""))));
-    named.map_err(|source| SaveError::File { path: file.to_owned(), source })?;
+    renamed.map_err(|source| SaveError::File { path: file.to_owned(), source })?;
     let StoppedMember { machine, index, term, replayed, .. } = &member;
-    let summary = StateSummary::of(machine);
+    let summary = StateSummary::from_machine(machine);
     Ok(Saved { summary, index: *index, term: *term, replayed: *replayed })
 }
 
@@ -79,38 +79,38 @@ fn write(member: &StoppedMember, path: &Path) -> io::Result<()> {
 
 fn write_in_etcd_format(image: Image, header: Header, file: &mut impl Write) -> io::Result<()> {
     let unreadable = |fault: Fault| io::Error::new(io::ErrorKind::InvalidData, fault.to_string());
-    let mut planning = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
+    let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
     let plan = loop {
-        if let Some(plan) = planning.advance().map_err(unreadable)? {
+        if let Some(plan) = planner.advance().map_err(unreadable)? {
             break plan;
         }
     };
     let mut encoder = etcd::Encoder::write(plan, image, header).map_err(unreadable)?;
-    let mut is_whole = false;
-    while !is_whole {
-        is_whole = encoder.advance().map_err(unreadable)?.is_some();
+    let mut is_done = false;
+    while !is_done {
+        is_done = encoder.advance().map_err(unreadable)?.is_some();
         file.write_all(&encoder.take())?;
     }
     Ok(())
 }
 
-/// The contents of a [`Scratch`].
+/// The names of the entries in a [`ScratchDir`].
 const STATE_COPY: &str = "state";
 const DRAFT: &str = "file";
 
 /// A directory for unfinished output, removed on drop. Only its owner can read it, because it has password hashes.
-struct Scratch {
+struct ScratchDir {
     path: PathBuf,
     _lock: File,
 }
 
-impl Scratch {
-    fn beside(file: &Path) -> Result<Scratch, SaveError> {
+impl ScratchDir {
+    fn beside(file: &Path) -> Result<ScratchDir, SaveError> {
         let mut path = OsString::from(file);
         path.push(".unfinished");
         let path = PathBuf::from(path);
-        match Scratch::create(&path) {
-            Ok(_lock) => Ok(Scratch { path, _lock }),
+        match ScratchDir::create(&path) {
+            Ok(_lock) => Ok(ScratchDir { path, _lock }),
             Err(source) => Err(SaveError::File { path, source }),
         }
     }
@@ -124,7 +124,8 @@ impl Scratch {
             Err(TryLockError::WouldBlock) => {
                 Err(io::Error::other("another save is writing this file"))
             }
-            // Some network file systems cannot lock a directory. No save removes it there.
+            // Some network file systems cannot lock a directory. That is safe, because `remove_abandoned` only
+            // removes a directory that it can lock.
             Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
         }
     }
@@ -144,7 +145,7 @@ pub fn remove_abandoned(path: &Path) -> io::Result<()> {
     if dir.try_lock().is_ok() { fs::remove_dir_all(path) } else { Ok(()) }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // If this fails, the next save removes the directory.
         let _ = fs::remove_dir_all(&self.path);
@@ -160,11 +161,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (file, left) = (folder.path().join("saved"), folder.path().join("saved.unfinished"));
         fs::create_dir_all(left.join(STATE_COPY)).unwrap();
-        let running = Scratch::beside(&file).unwrap();
+        let running = ScratchDir::beside(&file).unwrap();
         assert!(!left.join(STATE_COPY).exists());
-        assert!(Scratch::beside(&file).is_err() && left.exists());
+        assert!(ScratchDir::beside(&file).is_err() && left.exists());
         drop(running);
         fs::create_dir_all(left.join("foreign")).unwrap();
-        assert!(Scratch::beside(&file).is_err() && left.join("foreign").exists());
+        assert!(ScratchDir::beside(&file).is_err() && left.join("foreign").exists());
     }
 }

@@ -10,8 +10,8 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 
 use super::format::{
-    BLOCK_HEAD_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC, MAX_BLOCK_BYTES,
-    MAX_HEADER_BYTES, block_checksum, head_checksum, may_have_hash, split_pairs,
+    BLOCK_HEADER_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC, MAX_BLOCK_BYTES,
+    MAX_HEADER_BYTES, block_checksum, decode_pairs, head_checksum, may_have_hash,
 };
 use crate::machine::Pair;
 
@@ -39,7 +39,7 @@ pub struct Reader<R> {
     input: BufReader<R>,
     /// The current offset.
     at: u64,
-    /// Where the content ends: at the hash, or with the file.
+    /// Where the content ends: at the trailing hash, or at the end of a file without one.
     end: u64,
     /// `None` if the hash is not checked.
     expected_hash: Option<[u8; HASH_BYTES]>,
@@ -112,10 +112,10 @@ impl<R: Read + Seek> Reader<R> {
             return Ok(None);
         }
         let at = self.at;
-        let head: [u8; BLOCK_HEAD_BYTES] = self.read_array()?;
+        let head: [u8; BLOCK_HEADER_BYTES] = self.read_array()?;
         let (length, checksum) = (u32_at(&head, 0), u32_at(&head, 4));
         self.done = length == 0;
-        // The end carries the number of pairs.
+        // The end marker carries the number of pairs.
         let payload_bytes = if self.done { 8 } else { length as usize };
         if payload_bytes > MAX_BLOCK_BYTES {
             return Err(damaged(at, format!("a block of {payload_bytes} bytes")));
@@ -129,7 +129,7 @@ impl<R: Read + Seek> Reader<R> {
             self.check_end(at, &payload)?;
             return Ok(None);
         }
-        let pairs = split_pairs(&payload)
+        let pairs = decode_pairs(&payload)
             .ok_or_else(|| damaged(at, "a block is not made of pairs".to_owned()))?;
         self.pairs += pairs.len() as u64;
         Ok(Some(pairs))
@@ -300,15 +300,15 @@ mod tests {
     fn mutants_of_files_and_of_blocks_are_refused_or_read() {
         let (header, blocks) = example();
         let file = encode(&header, &blocks);
-        let payload_at = HEAD_BYTES + u32_at(&file, 12) as usize + BLOCK_HEAD_BYTES;
-        let payload_bytes = u32_at(&file, payload_at - BLOCK_HEAD_BYTES) as usize;
+        let payload_at = HEAD_BYTES + u32_at(&file, 12) as usize + BLOCK_HEADER_BYTES;
+        let payload_bytes = u32_at(&file, payload_at - BLOCK_HEADER_BYTES) as usize;
         let payload = file[payload_at..payload_at + payload_bytes].to_vec();
-        assert!(split_pairs(&payload).is_some(), "a whole block");
+        assert!(decode_pairs(&payload).is_some(), "a whole block");
         let mut split = 0;
         mutants(&[file, payload], |bytes, _| {
             // Reading may fail, but must not panic.
             let _ = read(bytes, false);
-            if let Some(pairs) = split_pairs(bytes) {
+            if let Some(pairs) = decode_pairs(bytes) {
                 split += 1;
                 let size = |(key, value): &Pair| 8 + key.len() + value.len();
                 assert_eq!(pairs.iter().map(size).sum::<usize>(), bytes.len());

@@ -6,7 +6,7 @@ use super::archive::{Archive, ArchiveError};
 use super::format::Header;
 use super::new_cluster::{NewMember, RestoredMember, finish};
 use super::summary::{Pairs, StateSummary, Summarizer};
-use crate::machine::{Fault, HashKv, KeysOnLeases, Machine, Pair, RestoreRebase};
+use crate::machine::{Fault, HashKv, LeasedKeys, Machine, Pair, RestoreRebase};
 use crate::node::restore::{BuildError, DataDirBuilder};
 
 /// A batch is written once it has this many pairs, or this many bytes of keys and values.
@@ -25,7 +25,7 @@ pub enum RestoreError {
     Build(#[from] BuildError),
 }
 
-/// An error without the file in which it was found.
+/// A [`RestoreError`] before the path of the file is added.
 enum Failure {
     File(ArchiveError),
     State(Fault),
@@ -52,7 +52,7 @@ impl From<BuildError> for Failure {
 }
 
 impl Failure {
-    fn of(self, path: &Path) -> RestoreError {
+    fn with_path(self, path: &Path) -> RestoreError {
         let path = path.to_owned();
         match self {
             Failure::File(source) => RestoreError::File { path, source },
@@ -73,7 +73,7 @@ pub struct Restored {
     pub header: Header,
     pub is_from_etcd: bool,
     pub hash_checked: bool,
-    /// Keys that named a lease which does not exist; they have none now.
+    /// The number of keys that referred to a missing lease and were restored without a lease.
     pub orphans: usize,
 }
 
@@ -91,7 +91,8 @@ pub fn restore(
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
-    restore_from(file, check_hash, rebase, member, progress).map_err(|failure| failure.of(file))
+    restore_from(file, check_hash, rebase, member, progress)
+        .map_err(|failure| failure.with_path(file))
 }
 
 fn restore_from(
@@ -103,13 +104,13 @@ fn restore_from(
 ) -> Result<Restored, Failure> {
     // Opened first, so that an invalid file leaves no directory behind.
     let mut archive = Archive::open(file, check_hash)?;
-    let mut left = None;
+    let mut leased_keys = None;
     if rebase.forget_leases {
-        let mut keys = KeysOnLeases::default();
-        archive.read(|pair| Ok::<(), Failure>(keys.note(&pair)?))?;
-        left = Some(keys);
+        let mut keys = LeasedKeys::default();
+        archive.read(|pair| Ok::<(), Failure>(keys.add(&pair)?))?;
+        leased_keys = Some(keys);
     }
-    let mut copy = Copy {
+    let mut writer = BatchWriter {
         builder: DataDirBuilder::begin(&member.data_dir)?,
         summarizer: Summarizer::default(),
         batch: Vec::new(),
@@ -118,18 +119,18 @@ fn restore_from(
         progress,
     };
     archive.read(|pair| {
-        if let Some(left) = &left
-            && left.own(&pair)?
+        if let Some(leased_keys) = &leased_keys
+            && leased_keys.covers(&pair)?
         {
             return Ok(());
         }
         match rebase.convert(pair)? {
-            Some(pair) => copy.add(pair),
+            Some(pair) => writer.add(pair),
             None => Ok::<(), Failure>(()),
         }
     })?;
-    copy.write()?;
-    let Copy { builder, summarizer, .. } = copy;
+    writer.write()?;
+    let BatchWriter { builder, summarizer, .. } = writer;
     let summary = summarizer.finish()?;
     let header = archive.header().clone();
     check_revision(&header, summary.revision - rebase.bump_revision)?;
@@ -139,7 +140,7 @@ fn restore_from(
 }
 
 /// Copies a state into a data directory in batches.
-struct Copy<'a> {
+struct BatchWriter<'a> {
     builder: DataDirBuilder,
     summarizer: Summarizer,
     batch: Vec<Pair>,
@@ -148,9 +149,9 @@ struct Copy<'a> {
     progress: &'a mut dyn FnMut(u64),
 }
 
-impl Copy<'_> {
+impl BatchWriter<'_> {
     fn add(&mut self, pair: Pair) -> Result<(), Failure> {
-        self.summarizer.note(&pair)?;
+        self.summarizer.add(&pair)?;
         self.batch_bytes += pair.0.len() + pair.1.len();
         self.batch.push(pair);
         if self.batch.len() >= BATCH_PAIRS || self.batch_bytes >= BATCH_BYTES {
@@ -175,12 +176,12 @@ pub fn check(file: &Path) -> Result<StateSummary, RestoreError> {
     let check = || {
         let mut archive = Archive::open(file, true)?;
         let mut summarizer = Summarizer::default();
-        archive.read(|pair| Ok::<(), Failure>(summarizer.note(&pair)?))?;
+        archive.read(|pair| Ok::<(), Failure>(summarizer.add(&pair)?))?;
         let summary = summarizer.finish()?;
         check_revision(archive.header(), summary.revision)?;
         Ok(summary)
     };
-    check().map_err(|failure: Failure| failure.of(file))
+    check().map_err(|failure: Failure| failure.with_path(file))
 }
 
 /// What a file holds.
@@ -199,7 +200,7 @@ pub struct Contents {
 ///
 /// If the file could not be restored.
 pub fn inspect(file: &Path) -> Result<Contents, RestoreError> {
-    inspect_file(file).map_err(|failure| failure.of(file))
+    inspect_file(file).map_err(|failure| failure.with_path(file))
 }
 
 fn inspect_file(file: &Path) -> Result<Contents, Failure> {
@@ -212,7 +213,7 @@ fn inspect_file(file: &Path) -> Result<Contents, Failure> {
     })?;
     let machine = Machine::load(&pairs)?;
     drop(pairs);
-    let (header, summary) = (archive.header().clone(), StateSummary::of(&machine));
+    let (header, summary) = (archive.header().clone(), StateSummary::from_machine(&machine));
     check_revision(&header, summary.revision)?;
     let bytes = std::fs::metadata(file).map_err(ArchiveError::from)?.len();
     let hash = machine.store().view().hash_kv(0, machine.version());

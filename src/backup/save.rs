@@ -1,9 +1,8 @@
 //! Streams the state of a running member as a snapshot file.
 //!
-//! The first piece reports the total size, so the image is read twice: once to count, once to
-//! encode. It stays consistent while entries are applied, and it pins compacted history in memory
-//! meanwhile. So each piece has a timeout, the transfer has a minimum rate, and the number of
-//! concurrent snapshots is limited.
+//! The first piece reports the total size, so the image is read twice: once to compute the size, once to encode.
+//! The image stays consistent while entries are applied, and it pins compacted history in memory meanwhile. So each
+//! piece has a timeout, the transfer has a minimum rate, and the number of concurrent snapshots is limited.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::etcd;
-use super::format::{Encoder, Header, SavedMember, Size};
+use super::format::{Encoder, Header, SavedMember, SizeCounter};
 use crate::machine::{Fault, Image};
 use crate::node::{Failure, Node, until_true};
 
@@ -29,11 +28,11 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum average rate since the start, enforced after the grace period. At this rate a GiB
 /// takes 70 minutes.
 const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
-const GRACE: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The maximum size of a piece.
 const PIECE_BYTES: usize = 64 << 10;
 /// How many pieces are buffered for the client.
-const PIECES_AHEAD: usize = 4;
+const MAX_BUFFERED_PIECES: usize = 4;
 
 /// A part of the file.
 #[derive(Debug)]
@@ -44,21 +43,21 @@ pub struct Piece {
 }
 
 /// Hands out snapshots of a member's state.
-pub struct Saves {
+pub struct SnapshotStreamer {
     permits: Arc<Semaphore>,
     send_timeout: Duration,
 }
 
-impl Default for Saves {
-    fn default() -> Saves {
-        Saves::with_timeout(SEND_TIMEOUT)
+impl Default for SnapshotStreamer {
+    fn default() -> SnapshotStreamer {
+        SnapshotStreamer::with_timeout(SEND_TIMEOUT)
     }
 }
 
-impl Saves {
+impl SnapshotStreamer {
     /// Gives clients this long to take a piece.
-    pub fn with_timeout(send_timeout: Duration) -> Saves {
-        Saves { permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SAVES)), send_timeout }
+    pub fn with_timeout(send_timeout: Duration) -> SnapshotStreamer {
+        SnapshotStreamer { permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SAVES)), send_timeout }
     }
 
     /// The state applied on `node` now, as the pieces of a file.
@@ -79,37 +78,37 @@ impl Saves {
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Failure::TooManyRequests)?;
         let (image, applied_index) = node.image();
-        let header = header_of(node, image.revision(), applied_index);
+        let header = build_header(node, image.revision(), applied_index);
         let (send_timeout, in_etcd_format) = (self.send_timeout, node.supports(ETCD_FORMAT_SINCE));
-        let (pieces, taken) = mpsc::channel(PIECES_AHEAD);
+        let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
         let (end, ended) = oneshot::channel();
         node.background().spawn(async move {
-            let pieces = Pieces::new(pieces, send_timeout);
+            let pieces = PieceSender::new(pieces, send_timeout);
             let sent = async {
                 match in_etcd_format {
                     true => send_in_etcd_format(image, header, pieces).await,
                     false => send(image, header, pieces).await,
                 }
             };
-            let end_of = tokio::select! {
+            let outcome = tokio::select! {
                 result = sent => result,
                 () = until_true(&mut stopping) => Err(Failure::Stopping),
             };
             drop(permit);
             // The send fails if the client has disconnected.
-            let _ = end.send(end_of);
+            let _ = end.send(outcome);
         });
-        // Without this, a truncated file would look complete.
+        // End the stream with the task's error, if any. Otherwise a truncated file would look complete.
         let end = stream::once(ended).filter_map(async |ended| match ended {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => Some(Err(failure)),
             Err(_) => Some(Err(Failure::Unknown)),
         });
-        Ok(ReceiverStream::new(taken).map(Ok).chain(end))
+        Ok(ReceiverStream::new(receiver).map(Ok).chain(end))
     }
 }
 
-fn header_of(node: &Node, revision: i64, applied_index: u64) -> Header {
+fn build_header(node: &Node, revision: i64, applied_index: u64) -> Header {
     Header {
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: node.identity().cluster_id.to_string(),
@@ -121,7 +120,7 @@ fn header_of(node: &Node, revision: i64, applied_index: u64) -> Header {
 }
 
 /// The sending end of a snapshot stream.
-struct Pieces {
+struct PieceSender {
     pieces: mpsc::Sender<Piece>,
     send_timeout: Duration,
     remaining_bytes: u64,
@@ -130,14 +129,14 @@ struct Pieces {
     sent_bytes: u64,
 }
 
-/// Whether a client that has taken `bytes` in `time` would hold the history for too long.
+/// Whether a client that has received only `bytes` in `time` would pin compacted history in memory for too long.
 fn is_too_slow(bytes: u64, time: Duration) -> bool {
-    time > GRACE && bytes < time.as_secs() * MIN_BYTES_PER_SECOND
+    time > GRACE_PERIOD && bytes < time.as_secs() * MIN_BYTES_PER_SECOND
 }
 
-impl Pieces {
-    fn new(pieces: mpsc::Sender<Piece>, send_timeout: Duration) -> Pieces {
-        Pieces {
+impl PieceSender {
+    fn new(pieces: mpsc::Sender<Piece>, send_timeout: Duration) -> PieceSender {
+        PieceSender {
             pieces,
             send_timeout,
             remaining_bytes: 0,
@@ -152,7 +151,7 @@ impl Pieces {
     }
 
     /// Yields to other tasks. Fails if the client has disconnected.
-    async fn pause(&self) -> Result<(), Failure> {
+    async fn yield_now(&self) -> Result<(), Failure> {
         if self.pieces.is_closed() {
             return Err(Failure::Stopping);
         }
@@ -181,43 +180,47 @@ impl Pieces {
     }
 }
 
-/// Counts `image`, then encodes it. Other tasks run after each chunk.
-async fn send(image: Image, header: Header, mut to: Pieces) -> Result<(), Failure> {
-    let mut size = Size::of(&header);
+/// Computes the size of the file, then encodes and sends `image`. Other tasks run after each chunk.
+async fn send(image: Image, header: Header, mut sender: PieceSender) -> Result<(), Failure> {
+    let mut size = SizeCounter::new(&header);
     for chunk in image.clone() {
         size.add(&chunk);
-        to.pause().await?;
+        sender.yield_now().await?;
     }
-    to.begin(size.total());
+    sender.begin(size.total());
     let (mut encoder, bytes) = Encoder::begin(&header);
-    to.put(bytes).await?;
+    sender.put(bytes).await?;
     for chunk in image {
-        to.put(encoder.block(&chunk)).await?;
-        to.pause().await?;
+        sender.put(encoder.block(&chunk)).await?;
+        sender.yield_now().await?;
     }
-    to.put(encoder.end()).await
+    sender.put(encoder.end()).await
 }
 
 /// As [`send`], in the format that etcd's tools read.
-async fn send_in_etcd_format(image: Image, header: Header, mut to: Pieces) -> Result<(), Failure> {
+async fn send_in_etcd_format(
+    image: Image,
+    header: Header,
+    mut sender: PieceSender,
+) -> Result<(), Failure> {
     let unreadable = |fault: Fault| {
         tracing::error!(%fault, "the state cannot be saved");
         Failure::Unknown
     };
-    let mut planning = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
+    let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
     let plan = loop {
-        if let Some(plan) = planning.advance().map_err(unreadable)? {
+        if let Some(plan) = planner.advance().map_err(unreadable)? {
             break plan;
         }
-        to.pause().await?;
+        sender.yield_now().await?;
     };
-    drop(planning);
-    to.begin(etcd::file_bytes(plan));
+    drop(planner);
+    sender.begin(etcd::file_bytes(plan));
     let mut encoder = etcd::Encoder::write(plan, image, header).map_err(unreadable)?;
-    let mut is_whole = false;
-    while !is_whole {
-        is_whole = encoder.advance().map_err(unreadable)?.is_some();
-        to.put(encoder.take()).await?;
+    let mut is_done = false;
+    while !is_done {
+        is_done = encoder.advance().map_err(unreadable)?.is_some();
+        sender.put(encoder.take()).await?;
         tokio::task::yield_now().await;
     }
     Ok(())
@@ -229,12 +232,12 @@ mod tests {
 
     /// How many bytes of a file of `size` a client receives if it reads one piece per `pause`.
     async fn take(size: usize, pause: Duration) -> (usize, Result<(), Failure>) {
-        let (pieces, mut taken) = mpsc::channel(PIECES_AHEAD);
-        let mut pieces = Pieces::new(pieces, SEND_TIMEOUT);
+        let (pieces, mut receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
+        let mut pieces = PieceSender::new(pieces, SEND_TIMEOUT);
         pieces.remaining_bytes = size as u64;
         let sending = tokio::spawn(async move { pieces.put(vec![0; size]).await });
         let mut bytes = 0;
-        while let Some(piece) = taken.recv().await {
+        while let Some(piece) = receiver.recv().await {
             bytes += piece.bytes.len();
             tokio::time::sleep(pause).await;
         }
@@ -252,7 +255,7 @@ mod tests {
         let (bytes, ended) = take(size, Duration::from_secs(9)).await;
         assert_eq!(ended, Err(Failure::TimedOut));
         assert!(bytes < 1 << 20, "{bytes}");
-        assert!(started_at.elapsed() < 2 * GRACE, "{:?}", started_at.elapsed());
+        assert!(started_at.elapsed() < 2 * GRACE_PERIOD, "{:?}", started_at.elapsed());
         // The grace period lets a short file finish below the minimum rate.
         let (bytes, ended) = take(512 << 10, Duration::from_secs(9)).await;
         assert_eq!((bytes, ended), (512 << 10, Ok(())));

@@ -8,10 +8,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::ops::Bound;
 
-use crate::machine::{ClusterVersion, Fault, Machine, Pair, Parts, Record, StatePart, schema};
+use crate::machine::{
+    ClusterVersion, Fault, Machine, Pair, Record, RecordParts, StatePart, schema,
+};
 use crate::storage::{Batch, Change, Engine};
 
-/// What a member starts with.
+/// The revisions and totals of a saved or restored state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateSummary {
     pub revision: i64,
@@ -25,7 +27,7 @@ pub struct StateSummary {
 }
 
 impl StateSummary {
-    pub fn of(machine: &Machine) -> StateSummary {
+    pub fn from_machine(machine: &Machine) -> StateSummary {
         StateSummary {
             revision: machine.store().revision(),
             compacted: machine.store().compacted(),
@@ -41,40 +43,41 @@ impl StateSummary {
 #[derive(Default)]
 pub struct Summarizer {
     tables: Pairs,
-    /// The keys that the tables of queues refer to.
-    places: HashSet<Vec<u8>>,
+    /// The keys of the holders and waiters in lock and election queues.
+    queue_keys: HashSet<Vec<u8>>,
     /// The newest record so far, without its value, of each key that is on a lease or in a queue.
     attached: HashMap<Vec<u8>, Record>,
     /// The hash of each key that exists after the records so far.
     live: HashSet<u64>,
     hasher: RandomState,
-    newest: i64,
+    last_revision: i64,
 }
 
 impl Summarizer {
     /// # Errors
     ///
     /// A record that cannot be read.
-    pub fn note(&mut self, pair: &Pair) -> Result<(), Fault> {
+    pub fn add(&mut self, pair: &Pair) -> Result<(), Fault> {
         let (key, value) = pair;
         if key.first() != Some(&schema::RECORD_PREFIX) {
             if schema::subject(key) == Some(schema::Subject::Place) {
-                self.places.insert(key[1..].to_vec());
+                self.queue_keys.insert(key[1..].to_vec());
             }
             self.tables.0.insert(key.clone(), value.clone());
             return Ok(());
         }
         let StatePart::Record(record) = StatePart::decode(pair)? else { return Ok(()) };
-        self.newest = record.mod_revision().main;
+        self.last_revision = record.mod_revision().main;
         let hash = self.hasher.hash_one(record.key());
         match record.is_tombstone() {
             true => self.live.remove(&hash),
             false => self.live.insert(hash),
         };
-        if !record.lease().is_none() || !record.is_tombstone() && self.places.contains(record.key())
+        if !record.lease().is_none()
+            || !record.is_tombstone() && self.queue_keys.contains(record.key())
         {
-            let bare = Record::new(Parts { value: &[], ..record.parts() });
-            self.attached.insert(record.key().to_vec(), bare);
+            let without_value = Record::new(RecordParts { value: &[], ..record.parts() });
+            self.attached.insert(record.key().to_vec(), without_value);
         } else {
             self.attached.remove(record.key());
         }
@@ -88,10 +91,10 @@ impl Summarizer {
         let records = self.attached.into_values().map(StatePart::Record);
         self.tables.0.extend(records.filter_map(|record| record.encode()));
         let machine = Machine::load(&self.tables)?;
-        let summary = StateSummary::of(&machine);
-        if self.newest > summary.revision {
+        let summary = StateSummary::from_machine(&machine);
+        if self.last_revision > summary.revision {
             return Err(Fault::Corrupt {
-                what: format!("revision {}", self.newest),
+                what: format!("revision {}", self.last_revision),
                 reason: format!("the state is at revision {}", summary.revision),
             });
         }
@@ -99,12 +102,12 @@ impl Summarizer {
     }
 }
 
-/// The pairs of a file, for a machine to load.
+/// An in-memory storage engine from which a state machine can load the pairs of a file.
 #[derive(Default)]
 pub struct Pairs(pub BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl Engine for Pairs {
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         for change in batch.changes.drain(..) {
             match change {
                 Change::Put { key, value } => self.0.insert(key, value),
@@ -156,8 +159,8 @@ mod tests {
             member.apply(Command::Put(put_on("held/7", "", 7)));
         }
         let mut summarizer = Summarizer::default();
-        member.machine.image().flatten().for_each(|pair| summarizer.note(&pair).unwrap());
+        member.machine.image().flatten().for_each(|pair| summarizer.add(&pair).unwrap());
         assert_eq!(summarizer.attached.len(), 1);
-        assert_eq!(summarizer.finish().unwrap(), StateSummary::of(&member.machine));
+        assert_eq!(summarizer.finish().unwrap(), StateSummary::from_machine(&member.machine));
     }
 }

@@ -22,7 +22,7 @@ use crate::node::Identity;
 use crate::node::restore::BuildError;
 use crate::raft::applier::Applier;
 use crate::raft::types::PeerNode;
-use crate::storage::{Batch, Engine, Home, Memory};
+use crate::storage::{Batch, Engine, Memory, StateDir};
 use crate::types::{ClusterId, Incarnation, LeaseId, MemberId, Revision, Timestamp};
 
 /// A snapshot of an etcd 3.5.30: two transactions of 60 puts each, a value of 9,000 bytes, deletes,
@@ -81,7 +81,7 @@ impl Fixture {
 
 /// The state that a member would start with in `data_dir`.
 fn load(data_dir: &Path) -> Machine {
-    let home = Home::on_disk(data_dir.join("state"), 1 << 20);
+    let home = StateDir::on_disk(data_dir.join("state"), 1 << 20);
     let engine = home.open().expect("an engine");
     let (machine, state) = Applier::load(engine.as_ref()).expect("a state");
     assert!(state.applied.is_some_and(|applied| applied.index > 0));
@@ -112,13 +112,13 @@ fn snapshot_of(machine: &Machine) -> Vec<u8> {
 
 fn in_etcd_format(machine: &Machine) -> Vec<u8> {
     let (image, header) = (machine.image(), header_of(machine));
-    let mut planning = etcd::Encoder::plan(image.clone(), header.clone()).expect("an image");
-    let plan = std::iter::from_fn(|| Some(planning.advance().expect("an image")));
+    let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).expect("an image");
+    let plan = std::iter::from_fn(|| Some(planner.advance().expect("an image")));
     let plan = plan.flatten().next().expect("it ends");
     let mut encoder = etcd::Encoder::write(plan, image, header).expect("an image");
-    let (mut file, mut is_whole) = (Vec::new(), false);
-    while !is_whole {
-        is_whole = encoder.advance().expect("an image").is_some();
+    let (mut file, mut is_done) = (Vec::new(), false);
+    while !is_done {
+        is_done = encoder.advance().expect("an image").is_some();
         file.extend(encoder.take());
     }
     assert_eq!(file.len() as u64, etcd::file_bytes(plan));
@@ -159,7 +159,7 @@ fn a_restored_state_is_the_saved_one() {
         let file = scene.file(&bytes);
         let (restored_member, machine) = scene.restored(&file, UNCHANGED);
         assert_eq!(machine.hash(), without_members(&member.machine).hash(), "seed {seed}");
-        assert_eq!(restored_member.summary, StateSummary::of(&machine), "seed {seed}");
+        assert_eq!(restored_member.summary, StateSummary::from_machine(&machine), "seed {seed}");
 
         let contents = inspect(&file).expect("a whole snapshot");
         let hash = member.view().hash_kv(0, ClusterVersion::FIRST).expect("the current revision");
@@ -347,7 +347,7 @@ struct EtcdState {
 impl EtcdState {
     fn revision(&self) -> i64 {
         let numbers = self.parts.iter().find_map(|part| match part {
-            StatePart::Numbers(numbers) => Some(numbers.revision),
+            StatePart::Meta(numbers) => Some(numbers.revision),
             _ => None,
         });
         numbers.expect("the numbers")
@@ -442,15 +442,15 @@ fn etcd_3_6() -> Vec<u8> {
     // The outermost tree is one leaf, and each small bucket a leaf within it.
     const ROOT: usize = 8;
     const PAGE_BYTES: usize = 4_096;
-    const BUCKET_HEAD_BYTES: usize = 16;
+    const BUCKET_HEADER_BYTES: usize = 16;
     let mut file = ETCD[..ETCD.len() - HASH_BYTES].to_vec();
     let root = &mut file[ROOT * PAGE_BYTES..(ROOT + 1) * PAGE_BYTES];
     let mut buckets = elements_of(root);
     let (_, _, meta) = buckets.iter_mut().find(|(_, name, _)| name == b"meta").expect("metadata");
-    let mut fields = elements_of(&meta[BUCKET_HEAD_BYTES..]);
+    let mut fields = elements_of(&meta[BUCKET_HEADER_BYTES..]);
     fields.push((0, b"storageVersion".to_vec(), b"3.6.0".to_vec()));
     fields.sort_by(|(_, one, _), (_, other, _)| one.cmp(other));
-    meta.truncate(BUCKET_HEAD_BYTES);
+    meta.truncate(BUCKET_HEADER_BYTES);
     meta.extend(leaf(0, &fields));
     let page = leaf(ROOT as u64, &buckets);
     root[..page.len()].copy_from_slice(&page);
@@ -485,7 +485,7 @@ fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
     let summary = restored.restored_member.summary;
     assert_eq!((summary.revision, summary.compacted, summary.keys), (108, 108, 53));
     let machine = load(&member.data_dir);
-    assert_eq!(StateSummary::of(&machine), summary);
+    assert_eq!(StateSummary::from_machine(&machine), summary);
     let lease = machine.leases().get(LeaseId(7533855901250696451)).expect("the lease");
     assert_eq!((lease.deadline, lease.keys.len()), (Timestamp(500_000), 1));
     assert_eq!(machine.auth().users().count(), 1);

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use serde::Serialize;
 
-use super::download::{DownloadError, Unfinished, download};
+use super::download::{DownloadError, TempFile, download};
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::table::aligned;
@@ -47,7 +47,7 @@ struct Report<'a> {
 }
 
 pub async fn run(options: Options) -> ExitCode {
-    let comparison = match examine(&options).await {
+    let comparison = match compare_sides(&options).await {
         Ok(comparison) => comparison,
         Err(why) => {
             eprintln!("holdfast: {why}");
@@ -63,7 +63,7 @@ pub async fn run(options: Options) -> ExitCode {
     if equal { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-async fn examine(options: &Options) -> Result<Comparison, String> {
+async fn compare_sides(options: &Options) -> Result<Comparison, String> {
     let first = open(options, &options.first, "first").await?;
     let second = open(options, &options.second, "second").await?;
     let files = [first, second];
@@ -72,7 +72,7 @@ async fn examine(options: &Options) -> Result<Comparison, String> {
 
 async fn open(options: &Options, side: &str, name: &str) -> Result<Archive, String> {
     let open = |path: &Path| {
-        // The db file of a member contains no hash.
+        // The hash check still accepts the db of an etcd member, which has no hash.
         let checked = Archive::open(path, true);
         checked.map_err(|error| format!("{side}: {error}"))
     };
@@ -87,7 +87,7 @@ async fn open(options: &Options, side: &str, name: &str) -> Result<Archive, Stri
         ));
     }
     let mut endpoints = options.cluster.open_only(&urls).map_err(|error| error.to_string())?;
-    let file = Unfinished::temporary(name);
+    let file = TempFile::temporary(name);
     let saved = download(&mut endpoints, file.path()).await;
     saved.map_err(|error: DownloadError| error.to_string())?;
     // The open file stays readable after its name was removed.

@@ -14,7 +14,7 @@ use super::session::endpoints::{Endpoints, is_retryable, within};
 use crate::pb::etcdserverpb::SnapshotRequest;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
-/// How long a member may take to begin, for which it reads all of its state, and between two pieces.
+/// The timeout for each chunk. It is long because a member reads its whole state before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<(), Down
             Ok(()) => return Ok(()),
         };
         endpoints.record_failure(&failure);
-        endpoints.turn();
+        endpoints.rotate();
     }
     Err(endpoints.unreachable_error().await.into())
 }
@@ -89,19 +89,19 @@ fn create_private(path: &Path) -> io::Result<File> {
 }
 
 /// A file path. Dropping it removes the file.
-pub struct Unfinished(PathBuf);
+pub struct TempFile(PathBuf);
 
-impl Unfinished {
+impl TempFile {
     /// A path beside `file`.
-    pub fn beside(file: &Path) -> Unfinished {
+    pub fn beside(file: &Path) -> TempFile {
         let mut path = file.as_os_str().to_owned();
         path.push(".unfinished");
-        Unfinished(path.into())
+        TempFile(path.into())
     }
 
     /// A path in the system's directory for temporary files.
-    pub fn temporary(name: &str) -> Unfinished {
-        Unfinished(std::env::temp_dir().join(format!("holdfast-{}-{name}", std::process::id())))
+    pub fn temporary(name: &str) -> TempFile {
+        TempFile(std::env::temp_dir().join(format!("holdfast-{}-{name}", std::process::id())))
     }
 
     pub fn path(&self) -> &Path {
@@ -109,9 +109,9 @@ impl Unfinished {
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // The file may have been renamed or never created. Otherwise it does no harm.
+        // Ignore errors: the file may have been renamed or never created, and a leftover file is harmless.
         let _ = fs::remove_file(&self.0);
     }
 }

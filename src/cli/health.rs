@@ -65,58 +65,59 @@ pub async fn run(options: Options) -> ExitCode {
                 return ExitCode::from(2);
             }
         };
-    let asked =
-        members.into_iter().map(async |(endpoint, member)| (endpoint, ask(&member, limit).await));
-    let findings: Vec<EndpointHealth> = join_all(asked).await;
+    let checks = members
+        .into_iter()
+        .map(async |(endpoint, member)| (endpoint, check_health(&member, limit).await));
+    let results: Vec<EndpointHealth> = join_all(checks).await;
     let text = match (options.output.is_json(), options.output.is_table()) {
-        (true, _) => json(&findings),
-        (_, true) => table(&findings),
-        _ => findings.iter().map(line).collect(),
+        (true, _) => json(&results),
+        (_, true) => table(&results),
+        _ => results.iter().map(line).collect(),
     };
     // A closed output is not an error, because the exit code contains the result.
     let _ = io::stdout().write_all(text.as_bytes());
-    let is_healthy = findings.iter().all(|(_, answer)| answer.is_ok());
+    let is_healthy = results.iter().all(|(_, result)| result.is_ok());
     if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn line((endpoint, answer): &EndpointHealth) -> String {
-    match answer {
+fn line((endpoint, result): &EndpointHealth) -> String {
+    match result {
         Ok(took) => format!("{endpoint} is healthy: a read took {took:.1?}\n"),
         Err(why) => format!("{endpoint} is unhealthy: {why}\n"),
     }
 }
 
 /// Uses the fields of `etcdctl endpoint health`.
-fn json(findings: &[EndpointHealth]) -> String {
-    let object = |(endpoint, answer): &EndpointHealth| match answer {
+fn json(results: &[EndpointHealth]) -> String {
+    let object = |(endpoint, result): &EndpointHealth| match result {
         Ok(took) => json!({ "endpoint": endpoint, "health": true, "took": format!("{took:?}") }),
         Err(why) => json!({ "endpoint": endpoint, "health": false, "error": why }),
     };
-    json_line(&findings.iter().map(object).collect::<Vec<_>>())
+    json_line(&results.iter().map(object).collect::<Vec<_>>())
 }
 
-fn table(findings: &[EndpointHealth]) -> String {
-    let row = |(endpoint, answer): &EndpointHealth| {
-        let took = answer.as_ref().map_or_else(|_| String::new(), |took| format!("{took:.1?}"));
-        let error = answer.as_ref().err().cloned().unwrap_or_default();
-        vec![endpoint.clone(), answer.is_ok().to_string(), took, error]
+fn table(results: &[EndpointHealth]) -> String {
+    let row = |(endpoint, result): &EndpointHealth| {
+        let took = result.as_ref().map_or_else(|_| String::new(), |took| format!("{took:.1?}"));
+        let error = result.as_ref().err().cloned().unwrap_or_default();
+        vec![endpoint.clone(), result.is_ok().to_string(), took, error]
     };
-    aligned(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], findings.iter().map(row).collect())
+    aligned(&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], results.iter().map(row).collect())
 }
 
-async fn ask(member: &Endpoints, limit: Duration) -> Result<Duration, String> {
-    let began = Instant::now();
+async fn check_health(member: &Endpoints, limit: Duration) -> Result<Duration, String> {
+    let started_at = Instant::now();
     let request = RangeRequest { key: KEY.into(), count_only: true, ..RangeRequest::default() };
-    let answer = within(limit, KvClient::new(member.channel()).range(request)).await;
-    match answer {
-        Err(status) if !is_answered(&status) => Err(member.explain(&status).await),
-        _ => Ok(began.elapsed()),
+    let result = within(limit, KvClient::new(member.channel()).range(request)).await;
+    match result {
+        Err(status) if !is_healthy_rejection(&status) => Err(member.explain(&status).await),
+        _ => Ok(started_at.elapsed()),
     }
 }
 
 /// Whether a member that rejected a read with `status` is healthy. A member checks the user and its permissions
-/// only after a quorum has confirmed the read, so such a rejection proves as much as an answer.
-fn is_answered(status: &Status) -> bool {
+/// only after a quorum has confirmed the read, so such a rejection proves as much as a successful read.
+fn is_healthy_rejection(status: &Status) -> bool {
     let is_anonymous =
         status.code() == Code::InvalidArgument && status.message().ends_with(NO_USER);
     status.code() == Code::PermissionDenied || is_anonymous
@@ -128,27 +129,29 @@ mod tests {
 
     #[test]
     fn a_member_that_only_refuses_the_caller_is_healthy() {
-        assert!(is_answered(&Status::permission_denied("etcdserver: permission denied")));
-        assert!(is_answered(&Status::invalid_argument("etcdserver: user name is empty")));
-        assert!(!is_answered(&Status::unavailable("etcdserver: no leader")));
-        assert!(!is_answered(&Status::invalid_argument("etcdserver: key is not provided")));
+        assert!(is_healthy_rejection(&Status::permission_denied("etcdserver: permission denied")));
+        assert!(is_healthy_rejection(&Status::invalid_argument("etcdserver: user name is empty")));
+        assert!(!is_healthy_rejection(&Status::unavailable("etcdserver: no leader")));
+        assert!(!is_healthy_rejection(&Status::invalid_argument(
+            "etcdserver: key is not provided"
+        )));
     }
 
     #[test]
     fn results_are_printed_in_the_requested_format() {
-        let findings = [
+        let results = [
             ("a:1".to_owned(), Ok(Duration::from_micros(1_500))),
             ("b:1".to_owned(), Err("no answer".to_owned())),
         ];
-        assert_eq!(line(&findings[0]), "a:1 is healthy: a read took 1.5ms\n");
+        assert_eq!(line(&results[0]), "a:1 is healthy: a read took 1.5ms\n");
         assert_eq!(
-            table(&findings),
+            table(&results),
             "ENDPOINT  HEALTH  TOOK   ERROR\n\
              a:1       true    1.5ms\n\
              b:1       false          no answer\n"
         );
         assert_eq!(
-            json(&findings),
+            json(&results),
             "[{\"endpoint\":\"a:1\",\"health\":true,\"took\":\"1.5ms\"},\
              {\"endpoint\":\"b:1\",\"error\":\"no answer\",\"health\":false}]\n"
         );

@@ -16,18 +16,18 @@ use super::locks::waiting;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::session::{
-    HeldPlace, HoldState, PlaceRequest, ReleaseResult, Session, SessionError, Taken,
+    AcquireResult, HeldPlace, HoldState, PlaceRequest, ReleaseResult, Session, SessionError,
 };
-use super::supervise::{self, End, OnLost, Rule, Signals};
+use super::supervise::{self, OnLost, RunOutcome, Signals, StopPolicy};
 
 /// The lock was lost while the command ran.
-const LOST: u8 = 74;
+const EXIT_LOST: u8 = 74;
 /// Another client holds the lock.
-const NOT_ACQUIRED: u8 = 75;
-const UNREACHABLE: u8 = 76;
+const EXIT_NOT_ACQUIRED: u8 = 75;
+const EXIT_UNREACHABLE: u8 = 76;
 /// The same codes as in shells.
-const NOT_RUNNABLE: u8 = 126;
-const NOT_FOUND: u8 = 127;
+const EXIT_NOT_RUNNABLE: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
 
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
 
@@ -38,7 +38,7 @@ pub struct LockOptions {
     /// Name of the lock
     name: String,
     #[command(flatten)]
-    guard: Guard,
+    hold_options: HoldOptions,
 }
 
 /// The command line of `elect`.
@@ -50,7 +50,7 @@ pub struct ElectOptions {
     /// Value that the leader proclaims
     value: String,
     #[command(flatten)]
-    guard: Guard,
+    hold_options: HoldOptions,
 }
 
 const HELP: &str = "\
@@ -67,7 +67,7 @@ Exit codes: the command's own (128 + N if signal N killed it), 74 lost, 75 not a
 
 /// The options that `lock` and `elect` have in common.
 #[derive(Debug, Clone, Args)]
-struct Guard {
+struct HoldOptions {
     /// Maximum time to wait, as in 500ms, 30s, 5m [default: unlimited]
     #[arg(long, value_parser = duration::parse)]
     wait: Option<Duration>,
@@ -105,12 +105,12 @@ struct Guard {
 
 /// Runs the subcommand `lock`.
 pub async fn lock(options: LockOptions) -> ExitCode {
-    run(options.name, None, options.guard).await
+    run(options.name, None, options.hold_options).await
 }
 
 /// Runs the subcommand `elect`.
 pub async fn elect(options: ElectOptions) -> ExitCode {
-    run(options.name, Some(options.value), options.guard).await
+    run(options.name, Some(options.value), options.hold_options).await
 }
 
 /// The default name of this client, which others see.
@@ -119,14 +119,14 @@ pub fn default_owner() -> String {
     format!("{}:{}", host.nodename().to_string_lossy(), std::process::id())
 }
 
-async fn run(name: String, value: Option<String>, guard: Guard) -> ExitCode {
-    let wanted = PlaceRequest {
+async fn run(name: String, value: Option<String>, hold_options: HoldOptions) -> ExitCode {
+    let place_request = PlaceRequest {
         name,
         value,
-        ttl_seconds: guard.ttl,
-        owner: guard.owner.clone().unwrap_or_else(default_owner),
-        wait: if guard.only_try { Some(Duration::ZERO) } else { guard.wait },
-        time_limit: guard.cluster.time_limit(),
+        ttl_seconds: hold_options.ttl,
+        owner: hold_options.owner.clone().unwrap_or_else(default_owner),
+        wait: if hold_options.only_try { Some(Duration::ZERO) } else { hold_options.wait },
+        time_limit: hold_options.cluster.time_limit(),
     };
     let failed = |error: &dyn std::fmt::Display, code| {
         eprintln!("holdfast: {error}");
@@ -136,71 +136,81 @@ async fn run(name: String, value: Option<String>, guard: Guard) -> ExitCode {
         Ok(signals) => signals,
         Err(error) => return failed(&error, 1),
     };
-    let name = wanted.name.clone();
-    let endpoints = match guard.cluster.open() {
+    let name = place_request.name.clone();
+    let endpoints = match hold_options.cluster.open() {
         Ok(endpoints) => endpoints,
         Err(error) => return failed(&error, 2),
     };
-    let progress = waiting::show(endpoints.clone(), name.clone(), wanted.owner.clone());
-    let mut session = Session::new(endpoints, wanted);
-    let taken = tokio::select! {
-        taken = session.take() => taken,
+    let progress = waiting::show(endpoints.clone(), name.clone(), place_request.owner.clone());
+    let mut session = Session::new(endpoints, place_request);
+    let result = tokio::select! {
+        result = session.acquire() => result,
         never = progress, if io::stderr().is_terminal() => match never {},
         signal = signals.next() => {
             session.abandon().await;
             return ExitCode::from(128 + u8::try_from(signal.as_raw()).unwrap_or(0));
         }
     };
-    match taken {
-        Ok(Taken::Granted(place)) => hold(&name, place, &guard, &mut signals).await,
-        Ok(Taken::Busy(holder)) => failed(&format!("{name} not acquired: {holder}"), NOT_ACQUIRED),
-        Err(error @ SessionError::Unreachable(_)) => failed(&error, UNREACHABLE),
+    match result {
+        Ok(AcquireResult::Granted(place)) => hold(&name, place, &hold_options, &mut signals).await,
+        Ok(AcquireResult::Busy(holder)) => {
+            failed(&format!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
+        }
+        Err(error @ SessionError::Unreachable(_)) => failed(&error, EXIT_UNREACHABLE),
         Err(error) => failed(&error, 1),
     }
 }
 
 /// Runs the command while holding the lock, and releases the lock afterwards.
-async fn hold(name: &str, mut place: HeldPlace, guard: &Guard, signals: &mut Signals) -> ExitCode {
-    let rule = Rule { on_lost: guard.on_lost, grace: guard.grace };
-    let mut early = None;
+async fn hold(
+    name: &str,
+    mut place: HeldPlace,
+    hold_options: &HoldOptions,
+    signals: &mut Signals,
+) -> ExitCode {
+    let policy = StopPolicy { on_lost: hold_options.on_lost, grace: hold_options.grace };
+    let mut early_signal = None;
     tokio::select! {
-        () = place.confirmed() => {}
-        signal = signals.next() => early = Some(signal),
+        () = place.wait_until_confirmed() => {}
+        signal = signals.next() => early_signal = Some(signal),
     }
-    if let Some(signal) = early {
+    if let Some(signal) = early_signal {
         place.release().await;
         return ExitCode::from(128 + u8::try_from(signal.as_raw()).unwrap_or(0));
     }
     // If the lock is already lost, do not start the command.
     let initial_state = place.state.borrow().clone();
-    let end = match &initial_state {
+    let outcome = match &initial_state {
         HoldState::Lost(reason) => {
             eprintln!("holdfast: the lock is lost: {reason}");
-            Ok(End::Lost)
+            Ok(RunOutcome::Lost)
         }
-        HoldState::Held { .. } | HoldState::Unconfirmed => match begin(name, &place, guard) {
-            Ok(child) => {
-                supervise::supervise(child, &initial_state, &mut place.state, signals, rule).await
+        HoldState::Held { .. } | HoldState::Unconfirmed => {
+            match start_command(name, &place, hold_options) {
+                Ok(child) => {
+                    supervise::supervise(child, &initial_state, &mut place.state, signals, policy)
+                        .await
+                }
+                Err(error) => Err(error),
             }
-            Err(error) => Err(error),
-        },
+        }
     };
-    let code = match &end {
-        Ok(End::Exited(status)) => supervise::code(*status),
-        Ok(End::Signalled) => 0,
-        Ok(End::Lost) => LOST,
+    let code = match &outcome {
+        Ok(RunOutcome::Exited(status)) => supervise::code(*status),
+        Ok(RunOutcome::Signalled) => 0,
+        Ok(RunOutcome::Lost) => EXIT_LOST,
         Err(error) => {
-            let program = guard.command.first().map(|program| program.to_string_lossy());
+            let program = hold_options.command.first().map(|program| program.to_string_lossy());
             eprintln!("holdfast: {}: {error}", program.unwrap_or("standard output".into()));
-            if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_RUNNABLE }
+            if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_RUNNABLE }
         }
     };
     match place.release().await {
         ReleaseResult::Released => ExitCode::from(code),
-        ReleaseResult::Gone(_) if code == LOST => ExitCode::from(LOST),
+        ReleaseResult::Gone(_) if code == EXIT_LOST => ExitCode::from(EXIT_LOST),
         ReleaseResult::Gone(reason) => {
             eprintln!("holdfast: {name} was lost before it was released: {reason}");
-            ExitCode::from(LOST)
+            ExitCode::from(EXIT_LOST)
         }
         ReleaseResult::Unknown(reason) => {
             eprintln!("holdfast: {name} stays locked until its lease expires: {reason}");
@@ -210,16 +220,16 @@ async fn hold(name: &str, mut place: HeldPlace, guard: &Guard, signals: &mut Sig
 }
 
 /// Starts the command. Without a command, prints what is held.
-fn begin(
+fn start_command(
     name: &str,
     place: &HeldPlace,
-    guard: &Guard,
+    hold_options: &HoldOptions,
 ) -> io::Result<Option<tokio::process::Child>> {
     let fence = format!("{name}={}", place.token);
     let key = String::from_utf8_lossy(&place.key).into_owned();
-    if guard.command.is_empty() {
+    if hold_options.command.is_empty() {
         let mut out = io::stdout();
-        let text = match guard.output.is_json() {
+        let text = match hold_options.output.is_json() {
             true => json_line(&json!({
                 "name": name, "key": key, "token": place.token, "revision": place.revision, "fence": fence,
             })),
@@ -234,7 +244,7 @@ fn begin(
         ("ETCD_LOCK_REV", place.revision.to_string()),
         ("HOLDFAST_FENCE", fence),
     ];
-    supervise::start(&guard.command, &environment).map(Some)
+    supervise::start(&hold_options.command, &environment).map(Some)
 }
 
 fn ttl_seconds(text: &str) -> Result<i64, String> {
@@ -273,17 +283,17 @@ mod tests {
     fn everything_after_the_dashes_is_the_command() {
         let options = lock(&["jobs", "--ttl", "30s", "--", "sh", "--try", "-c"]).unwrap();
         assert_eq!(options.name, "jobs");
-        assert_eq!(options.guard.ttl, 30);
-        assert!(!options.guard.only_try);
-        assert_eq!(options.guard.command, ["sh", "--try", "-c"]);
+        assert_eq!(options.hold_options.ttl, 30);
+        assert!(!options.hold_options.only_try);
+        assert_eq!(options.hold_options.command, ["sh", "--try", "-c"]);
         assert!(lock(&["jobs", "sh"]).is_err());
-        assert!(lock(&["jobs"]).unwrap().guard.command.is_empty());
+        assert!(lock(&["jobs"]).unwrap().hold_options.command.is_empty());
     }
 
     #[test]
     fn try_and_wait_are_mutually_exclusive() {
-        assert!(lock(&["jobs", "--try"]).unwrap().guard.only_try);
-        let waits = lock(&["jobs", "--wait", "1.5s"]).unwrap().guard.wait;
+        assert!(lock(&["jobs", "--try"]).unwrap().hold_options.only_try);
+        let waits = lock(&["jobs", "--wait", "1.5s"]).unwrap().hold_options.wait;
         assert_eq!(waits, Some(Duration::from_millis(1500)));
         assert!(lock(&["jobs", "--try", "--wait", "1s"]).is_err());
     }
@@ -293,7 +303,7 @@ mod tests {
         let line = ["elect", "db", "host:1", "--on-lost", "kill", "--", "true"];
         let options = ElectLine::try_parse_from(line).map(|line| line.options).unwrap();
         assert_eq!((options.name.as_str(), options.value.as_str()), ("db", "host:1"));
-        assert_eq!(options.guard.on_lost, OnLost::Kill);
+        assert_eq!(options.hold_options.on_lost, OnLost::Kill);
         assert!(ElectLine::try_parse_from(["elect", "db", "--", "true"]).is_err());
     }
 

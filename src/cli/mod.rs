@@ -58,7 +58,7 @@ pub enum Command {
 /// # Safety
 ///
 /// No other thread may be running.
-pub unsafe fn forget_empty_variables() {
+pub unsafe fn remove_empty_env_vars() {
     let is_empty = |(name, value): &(OsString, OsString)| {
         value.is_empty() && name.as_encoded_bytes().starts_with(b"ETCDCTL_")
     };

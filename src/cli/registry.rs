@@ -7,7 +7,7 @@
 //! /_etcd/registry/TOKEN/members/ID      NAME=PEER_URL,NAME=PEER_URL
 //! ```
 //!
-//! The oldest entries by create revision count, so all members read the same list.
+//! Only the first `size` entries by create revision are used, so all members read the same list.
 
 use std::time::Duration;
 
@@ -54,21 +54,21 @@ pub async fn members(
     config: &Config,
     registry: &Registry,
 ) -> Result<Vec<(String, Vec<String>)>, RegistryError> {
-    let mut list = List::open(registry)?;
+    let mut list = RegistryClient::open(registry)?;
     let size = list.size().await?;
-    let own = format!("{}{}", list.members, config.member_id());
+    let own_key = format!("{}{}", list.members, config.member_id());
     let urls = config.initial_advertise_peer_urls.iter();
     let value = urls.map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
     let mut last_missing = 0;
     loop {
         let mut found = list.read(&list.members.clone(), true).await?;
         found.truncate(size);
-        let is_listed = found.iter().any(|pair| pair.key == own.as_bytes());
+        let is_listed = found.iter().any(|pair| pair.key == own_key.as_bytes());
         if !is_listed {
             if found.len() == size {
                 return Err(RegistryError::Full { size });
             }
-            list.write(&own, &value).await?;
+            list.write(&own_key, &value).await?;
         } else if found.len() == size {
             let values = found.iter().map(|pair| String::from_utf8_lossy(&pair.value));
             let members = listed_members(&values.collect::<Vec<_>>().join(","));
@@ -89,30 +89,30 @@ pub async fn members(
     }
 }
 
-struct List {
+struct RegistryClient {
     endpoints: Endpoints,
     request_timeout: Duration,
     size: String,
     members: String,
 }
 
-impl List {
-    fn open(registry: &Registry) -> Result<List, SessionError> {
+impl RegistryClient {
+    fn open(registry: &Registry) -> Result<RegistryClient, SessionError> {
         let tls = TlsOptions {
             cacert: registry.cacert.clone(),
             cert: registry.cert.clone(),
             key: registry.key.clone(),
-            insecure_skip_tls_verify: registry.unverified,
+            insecure_skip_tls_verify: registry.skip_verify,
             insecure_transport: Some(registry.insecure_transport),
         };
         let login = registry.user.clone().map(|(name, password)| Login::new(name, password.0));
         let endpoints = Endpoints::new(&registry.endpoints, &tls, registry.dial_timeout)?;
-        let folder = format!("/_etcd/registry/{}", registry.token.trim_matches('/'));
-        Ok(List {
-            endpoints: endpoints.logged_in(login),
+        let prefix = format!("/_etcd/registry/{}", registry.token.trim_matches('/'));
+        Ok(RegistryClient {
+            endpoints: endpoints.with_login(login),
             request_timeout: registry.request_timeout,
-            size: format!("{folder}/_config/size"),
-            members: format!("{folder}/members/"),
+            size: format!("{prefix}/_config/size"),
+            members: format!("{prefix}/members/"),
         })
     }
 
@@ -128,7 +128,7 @@ impl List {
     /// Reads the pair of `key`, or all pairs whose keys begin with `key`, the oldest first.
     async fn read(&mut self, key: &str, is_prefix: bool) -> Result<Vec<KeyValue>, SessionError> {
         // `key` ends with a slash, and `0` is the character after it.
-        let end = key.strip_suffix('/').filter(|_| is_prefix).map(|folder| format!("{folder}0"));
+        let end = key.strip_suffix('/').filter(|_| is_prefix).map(|prefix| format!("{prefix}0"));
         let request = RangeRequest {
             key: key.to_owned().into(),
             range_end: end.unwrap_or_default().into(),
@@ -141,9 +141,9 @@ impl List {
                 let request = request.clone();
                 async move { KvClient::new(channel).range(request).await }
             };
-            match self.endpoints.ask(self.request_timeout, call).await {
-                Err(error @ SessionError::Unreachable(_)) => wait_after(&error).await,
-                answer => return Ok(answer?.kvs),
+            match self.endpoints.call_with_retry(self.request_timeout, call).await {
+                Err(error @ SessionError::Unreachable(_)) => warn_and_back_off(&error).await,
+                response => return Ok(response?.kvs),
             }
         }
     }
@@ -156,15 +156,15 @@ impl List {
                 let request = request.clone();
                 async move { KvClient::new(channel).put(request).await }
             };
-            match self.endpoints.ask(self.request_timeout, call).await {
-                Err(error @ SessionError::Unreachable(_)) => wait_after(&error).await,
-                answer => return answer.map(|_| ()),
+            match self.endpoints.call_with_retry(self.request_timeout, call).await {
+                Err(error @ SessionError::Unreachable(_)) => warn_and_back_off(&error).await,
+                response => return response.map(|_| ()),
             }
         }
     }
 }
 
-async fn wait_after(error: &SessionError) {
+async fn warn_and_back_off(error: &SessionError) {
     tracing::warn!(%error, "the cluster in --discovery-endpoints does not answer; retrying");
     tokio::time::sleep(POLL_INTERVAL).await;
 }

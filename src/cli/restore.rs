@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::progress::Progress;
-use crate::backup::new_cluster::{BUMP_REVISION, NewMember, RestoredMember};
+use crate::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
 use crate::backup::restore::{self as from_file, Restored};
 use crate::config::{ConfigError, MemberArgs, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
@@ -29,7 +29,7 @@ pub struct Options {
     member: MemberArgs,
 
     /// How many revisions to skip; must exceed the number written since the file was saved
-    #[arg(long, value_name = "COUNT", default_value_t = BUMP_REVISION)]
+    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_BUMP_REVISION)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: i64,
 
@@ -62,8 +62,8 @@ pub struct Options {
 impl Options {
     fn new_member(&self) -> Result<NewMember, ConfigError> {
         let config = ServerArgs::from(self.member.clone()).check()?;
-        if let Some(contradiction) = config.contradiction {
-            return Err(contradiction);
+        if let Some(bootstrap_error) = config.bootstrap_error {
+            return Err(bootstrap_error);
         }
         let settings = server::settings(&config);
         Ok(NewMember {
@@ -87,7 +87,7 @@ impl Options {
 pub fn restore(options: Options) -> ExitCode {
     let member = match options.new_member() {
         Ok(member) => member,
-        Err(error) => return refuse(error, ExitCode::from(2)),
+        Err(error) => return exit_with_error(error, ExitCode::from(2)),
     };
     let total = std::fs::metadata(&options.file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
@@ -102,7 +102,7 @@ pub fn restore(options: Options) -> ExitCode {
             print_warnings(&restored, rebase);
             ExitCode::SUCCESS
         }
-        Err(error) => refuse(error, ExitCode::FAILURE),
+        Err(error) => exit_with_error(error, ExitCode::FAILURE),
     }
 }
 
@@ -166,7 +166,7 @@ fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
     }
 }
 
-fn refuse(reason: impl std::fmt::Display, code: ExitCode) -> ExitCode {
+fn exit_with_error(reason: impl std::fmt::Display, code: ExitCode) -> ExitCode {
     eprintln!("holdfast: {reason}");
     code
 }

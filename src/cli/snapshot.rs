@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use super::download::{Unfinished, download};
+use super::download::{TempFile, download};
 use super::output::{OutputOptions, json_line, size};
 use super::session::cluster::ClusterOptions;
 use crate::backup::offline;
@@ -155,8 +155,8 @@ fn dated_name() -> String {
     )
 }
 
-/// Keeps `keep` of the files in `dir` that [`dated_name`] has named: `saved`, even if the clock was set back, and the
-/// newest others. Also removes what killed saves have left before `saved`.
+/// Keeps `keep` of the files in `dir` that [`dated_name`] has named: `saved`, even if the clock was set back, and
+/// the newest others. Also removes the `.unfinished` leftovers of killed saves that are older than `saved`.
 fn remove_old(dir: &Path, saved: &Path, keep: usize) -> io::Result<()> {
     let is_dated = |name: &str| {
         let time = name.strip_prefix(DATED_PREFIX).and_then(|it| it.strip_suffix(DATED_SUFFIX));
@@ -178,18 +178,19 @@ fn remove_old(dir: &Path, saved: &Path, keep: usize) -> io::Result<()> {
     others.iter().rev().skip(keep - 1).try_for_each(fs::remove_file)
 }
 
-/// Saves the state that a member of the cluster has applied. The file is checked before it gets its name.
+/// Saves the state that a member of the cluster has applied. The download is verified before it is renamed to
+/// `file`.
 async fn save_cluster(cluster: &ClusterOptions, file: &Path, is_json: bool) -> Result<(), String> {
-    let unfinished = Unfinished::beside(file);
+    let unfinished = TempFile::beside(file);
     let mut endpoints = cluster.open().map_err(|error| error.to_string())?;
     let saved = download(&mut endpoints, unfinished.path()).await;
     saved.map_err(|error| error.to_string())?;
     let summary = check(unfinished.path()).map_err(|error| error.to_string())?;
-    let named = fs::rename(unfinished.path(), file).and_then(|()| {
+    let renamed = fs::rename(unfinished.path(), file).and_then(|()| {
         let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
         OsVfs.sync_dir(dir.unwrap_or(Path::new(".")))
     });
-    named.map_err(|error| format!("{}: {error}", file.display()))?;
+    renamed.map_err(|error| format!("{}: {error}", file.display()))?;
     let StateSummary { revision, keys, leases, .. } = summary;
     if is_json {
         print!("{}", json_line(&SavedCluster { file, revision, total_key: keys, leases }));

@@ -31,21 +31,20 @@ pub enum OnLost {
 
 /// How to stop the command.
 #[derive(Debug, Clone, Copy)]
-pub struct Rule {
+pub struct StopPolicy {
     pub on_lost: OnLost,
     pub grace: Duration,
 }
 
-impl Rule {
-    /// The time after the last confirmation of the lease at which the command is stopped if no other
-    /// confirmation arrives. Early enough for the grace period before the lease can expire, but at least two
-    /// thirds of its TTL.
+impl StopPolicy {
+    /// How long after the last confirmed renewal the command is stopped. This leaves time for the grace period
+    /// before the lease can expire, but is at least two thirds of the TTL.
     fn stop_after(self, ttl: Duration) -> Duration {
-        let notice = match self.on_lost {
+        let lead_time = match self.on_lost {
             OnLost::Term => self.grace,
             OnLost::Kill => Duration::ZERO,
         };
-        ttl - notice.clamp(ttl / 10, ttl / 3)
+        ttl - lead_time.clamp(ttl / 10, ttl / 3)
     }
 
     /// The time after the last confirmation at which the command must be killed.
@@ -54,18 +53,17 @@ impl Rule {
     }
 
     /// The time at which the command must be killed, if `state` determines one.
-    fn latest(state: &HoldState) -> Option<Instant> {
+    fn kill_deadline(state: &HoldState) -> Option<Instant> {
         match state {
-            HoldState::Held { since, ttl } => Some(*since + Rule::kill_after(*ttl)),
+            HoldState::Held { since, ttl } => Some(*since + StopPolicy::kill_after(*ttl)),
             HoldState::Unconfirmed | HoldState::Lost(_) => None,
         }
     }
 
-    /// When to kill a command that got SIGTERM at `asked`: after the grace period, and at `latest` at the
-    /// latest.
-    fn kill_at(self, asked: Instant, latest: Option<Instant>) -> Instant {
-        let grace_end = asked + self.grace;
-        latest.map_or(grace_end, |latest| grace_end.min(latest))
+    /// When to kill a command that got SIGTERM at `sigterm_at`: after the grace period, but no later than `kill_deadline`.
+    fn kill_at(self, sigterm_at: Instant, kill_deadline: Option<Instant>) -> Instant {
+        let grace_end = sigterm_at + self.grace;
+        kill_deadline.map_or(grace_end, |kill_deadline| grace_end.min(kill_deadline))
     }
 }
 
@@ -96,7 +94,7 @@ impl Signals {
 
 /// How the command or the wait for a signal ended.
 #[derive(Debug)]
-pub enum End {
+pub enum RunOutcome {
     /// The command exited.
     Exited(ExitStatus),
     /// This process received a signal, and there was no command.
@@ -127,29 +125,30 @@ pub async fn supervise(
     initial_state: &HoldState,
     state: &mut watch::Receiver<HoldState>,
     signals: &mut Signals,
-    rule: Rule,
-) -> io::Result<End> {
+    policy: StopPolicy,
+) -> io::Result<RunOutcome> {
     let group = child.as_ref().and_then(Child::id).and_then(|id| Pid::from_raw(id.cast_signed()));
     let mut changed_children = unix::signal(SignalKind::child())?;
     let mut continued = unix::signal(SignalKind::from_raw(libc::SIGCONT))?;
-    let mut terminal = group.map(Terminal::of);
+    let mut terminal = group.map(Terminal::new);
     // When the command was asked to terminate.
-    let mut stopping: Option<Instant> = None;
+    let mut stopping_since: Option<Instant> = None;
     let mut killed = false;
-    let mut kept = true;
-    // A loss does not change this, because it is unknown how soon another client gets the lock.
-    let mut latest = Rule::latest(initial_state);
+    let mut is_publisher_alive = true;
+    // The deadline still applies after the lock is lost, because it is unknown how soon another client gets the
+    // lock.
+    let mut kill_deadline = StopPolicy::kill_deadline(initial_state);
     loop {
         if let Some(terminal) = &mut terminal {
             terminal.resume_if_stopped();
         }
-        let now = state.borrow_and_update().clone();
-        latest = Rule::latest(&now).or(latest);
-        let act_at = match (&stopping, &now) {
+        let current = state.borrow_and_update().clone();
+        kill_deadline = StopPolicy::kill_deadline(&current).or(kill_deadline);
+        let act_at = match (&stopping_since, &current) {
             (None, HoldState::Lost(_)) => Some(Instant::now()),
-            (None, HoldState::Held { since, ttl }) => Some(*since + rule.stop_after(*ttl)),
+            (None, HoldState::Held { since, ttl }) => Some(*since + policy.stop_after(*ttl)),
             (None, HoldState::Unconfirmed) => None,
-            (Some(asked), _) if !killed => Some(rule.kill_at(*asked, latest)),
+            (Some(sigterm_at), _) if !killed => Some(policy.kill_at(*sigterm_at, kill_deadline)),
             (Some(_), _) => None,
         };
         let act = async {
@@ -171,33 +170,33 @@ pub async fn supervise(
                 if let Some(terminal) = &mut terminal {
                     terminal.take_back(status.signal());
                 }
-                return Ok(match stopping {
+                return Ok(match stopping_since {
                     Some(_) => {
                         // Child processes of the command may still be running.
                         signal(group, Signal::KILL);
-                        End::Lost
+                        RunOutcome::Lost
                     }
-                    None => End::Exited(status),
+                    None => RunOutcome::Exited(status),
                 });
             }
-            changed = state.changed(), if kept => kept = changed.is_ok(),
+            changed = state.changed(), if is_publisher_alive => is_publisher_alive = changed.is_ok(),
             // The next iteration updates the terminal.
             _ = changed_children.recv() => {}
             _ = continued.recv() => {}
             () = act => {
-                let first = stopping.is_none();
+                let first = stopping_since.is_none();
                 if first {
-                    let reason = match &now {
+                    let reason = match &current {
                         HoldState::Lost(reason) => reason,
                         _ => "its lease was not confirmed in time",
                     };
                     eprintln!("holdfast: the lock is lost: {reason}");
-                    stopping = Some(Instant::now());
+                    stopping_since = Some(Instant::now());
                 }
                 if child.is_none() {
-                    return Ok(End::Lost);
+                    return Ok(RunOutcome::Lost);
                 }
-                if first && rule.on_lost == OnLost::Term {
+                if first && policy.on_lost == OnLost::Term {
                     signal(group, Signal::TERM);
                 } else {
                     killed = true;
@@ -206,7 +205,7 @@ pub async fn supervise(
             }
             received = signals.next() => match child {
                 Some(_) => signal(group, received),
-                None => return Ok(End::Signalled),
+                None => return Ok(RunOutcome::Signalled),
             },
         }
     }
@@ -231,48 +230,55 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn rule(on_lost: OnLost, grace: Duration) -> Rule {
-        Rule { on_lost, grace }
+    fn policy(on_lost: OnLost, grace: Duration) -> StopPolicy {
+        StopPolicy { on_lost, grace }
     }
 
     #[test]
     fn the_grace_period_ends_before_the_lease_can_expire() {
-        let stop = |grace| rule(OnLost::Term, grace).stop_after(30 * SECOND);
+        let stop = |grace| policy(OnLost::Term, grace).stop_after(30 * SECOND);
         assert_eq!(stop(5 * SECOND), 25 * SECOND);
         // Two attempts to renew may always fail.
         assert_eq!(stop(60 * SECOND), 20 * SECOND);
         // Leaves some time for delays on the machine.
         assert_eq!(stop(Duration::ZERO), 27 * SECOND);
-        assert_eq!(rule(OnLost::Kill, 5 * SECOND).stop_after(30 * SECOND), 27 * SECOND);
+        assert_eq!(policy(OnLost::Kill, 5 * SECOND).stop_after(30 * SECOND), 27 * SECOND);
     }
 
     #[test]
     fn a_command_never_outlives_its_lease_whatever_the_grace_period() {
-        let rule = rule(OnLost::Term, 60 * SECOND);
+        let policy = policy(OnLost::Term, 60 * SECOND);
         let since = Instant::now();
-        let latest = |since| Rule::latest(&HoldState::Held { since, ttl: 10 * SECOND });
-        let asked = since + rule.stop_after(10 * SECOND);
-        assert_eq!(rule.kill_at(asked, latest(since)), since + Duration::from_millis(9500));
+        let kill_deadline =
+            |since| StopPolicy::kill_deadline(&HoldState::Held { since, ttl: 10 * SECOND });
+        let sigterm_at = since + policy.stop_after(10 * SECOND);
+        assert_eq!(
+            policy.kill_at(sigterm_at, kill_deadline(since)),
+            since + Duration::from_millis(9500)
+        );
         // A renewal that is too late to keep the command running still gives it more time to terminate.
-        assert_eq!(rule.kill_at(asked, latest(asked)), asked + Duration::from_millis(9500));
+        assert_eq!(
+            policy.kill_at(sigterm_at, kill_deadline(sigterm_at)),
+            sigterm_at + Duration::from_millis(9500)
+        );
     }
 
     #[test]
     fn a_lost_lock_leaves_the_command_its_grace_until_the_lease_would_have_ended() {
-        let asked = Instant::now();
-        let latest = Some(asked + 3 * SECOND);
-        let kill_at = |grace| rule(OnLost::Term, grace).kill_at(asked, latest);
-        assert_eq!(kill_at(SECOND), asked + SECOND);
-        assert_eq!(kill_at(5 * SECOND), asked + 3 * SECOND);
-        assert_eq!(Rule::latest(&HoldState::Lost(String::new())), None);
+        let sigterm_at = Instant::now();
+        let kill_deadline = Some(sigterm_at + 3 * SECOND);
+        let kill_at = |grace| policy(OnLost::Term, grace).kill_at(sigterm_at, kill_deadline);
+        assert_eq!(kill_at(SECOND), sigterm_at + SECOND);
+        assert_eq!(kill_at(5 * SECOND), sigterm_at + 3 * SECOND);
+        assert_eq!(StopPolicy::kill_deadline(&HoldState::Lost(String::new())), None);
     }
 
     #[test]
     fn a_command_is_stopped_and_killed_before_its_lease_ends() {
         for ttl in [1, 2, 3, 10, 60, 86_400].map(|seconds| seconds * SECOND) {
             for grace in [0, 1, 5, 600].map(|seconds| seconds * SECOND) {
-                let stop = rule(OnLost::Term, grace).stop_after(ttl);
-                assert!(stop < Rule::kill_after(ttl) && Rule::kill_after(ttl) < ttl);
+                let stop = policy(OnLost::Term, grace).stop_after(ttl);
+                assert!(stop < StopPolicy::kill_after(ttl) && StopPolicy::kill_after(ttl) < ttl);
                 assert!(stop >= ttl * 2 / 3);
             }
         }

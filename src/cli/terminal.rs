@@ -1,9 +1,9 @@
 //! Gives a command that runs under a lock access to the terminal.
 //!
 //! The command has its own process group, and only one group, the foreground, can use a terminal. So the system
-//! stops a command that reads from the terminal, while it holds the lock. [`Terminal::resume_if_stopped`] then moves it to
-//! the foreground and continues it. A command that does not read stays in the background: Ctrl-C then reaches
-//! this process, which forwards it, and a calling script.
+//! stops a command that reads from the terminal, while it holds the lock. [`Terminal::resume_if_stopped`] then
+//! moves it to the foreground and continues it. A command that does not read stays in the background: Ctrl-C then
+//! reaches both the calling script and this process, which forwards it to the command.
 //!
 //! Ctrl-Z stops neither of them, because a stopped process would not renew the lease, and a stopped command
 //! would hold the lock for nothing.
@@ -32,7 +32,7 @@ pub struct Terminal {
 
 impl Terminal {
     /// Call this after the command was started, because it would inherit the ignored signals.
-    pub fn of(command: Pid) -> Terminal {
+    pub fn new(command: Pid) -> Terminal {
         // The system sends SIGTTOU to a background process that takes the terminal back.
         for signal in [libc::SIGTSTP, libc::SIGTTOU] {
             // SAFETY: ignoring a signal runs no code.

@@ -32,7 +32,7 @@ use crate::types::Release;
 /// A member that needs longer to answer and to catch up is not ready.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between status requests to a member that is catching up.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The command line of `version`.
 #[derive(Debug, Clone, Args)]
@@ -79,8 +79,8 @@ struct Report {
     ready: bool,
 }
 
-/// The answers of one endpoint.
-struct Answers {
+/// The responses of one endpoint.
+struct MemberStatus {
     status: StatusResponse,
     /// `None` for a release without this RPC.
     support: Option<SupportResponse>,
@@ -100,38 +100,45 @@ pub async fn run(options: Options) -> ExitCode {
         }
     };
     let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
-    let report = examine(&members, limit).await;
+    let report = build_report(&members, limit).await;
     let text = if options.output.is_json() { json_line(&report) } else { table(&report) };
     // A closed output is not an error, because the exit code contains the result.
     let _ = io::stdout().write_all(text.as_bytes());
     if report.ready || members.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-async fn examine(members: &[(String, Endpoints)], limit: Duration) -> Report {
+async fn build_report(members: &[(String, Endpoints)], limit: Duration) -> Report {
     let deadline = Instant::now() + limit;
-    let answers = join_all(members.iter().map(|(_, member)| ask(member, limit))).await;
-    let applied = answers.iter().flatten().map(|it| it.status.raft_applied_index).max();
-    let names = names(members, limit).await;
+    let responses = join_all(members.iter().map(|(_, member)| fetch_status(member, limit))).await;
+    let applied = responses.iter().flatten().map(|it| it.status.raft_applied_index).max();
+    let names = fetch_member_names(members, limit).await;
     let rows =
-        members.iter().zip(&answers).map(async |((endpoint, member), answers)| match answers {
-            Ok(answers) => {
-                let problem = problem(member, answers, applied.unwrap_or(0), deadline).await;
-                row(endpoint, answers, &names, problem)
-            }
-            Err(why) => silent(endpoint.clone(), why.clone()),
-        });
+        members.iter().zip(&responses).map(
+            async |((endpoint, member), responses)| match responses {
+                Ok(responses) => {
+                    let problem =
+                        readiness_problem(member, responses, applied.unwrap_or(0), deadline).await;
+                    row(endpoint, responses, &names, problem)
+                }
+                Err(why) => unreachable_row(endpoint.clone(), why.clone()),
+            },
+        );
     let mut rows = join_all(rows).await;
-    let asked: Vec<u64> = answers.iter().flatten().map(|it| member_id(&it.status)).collect();
-    let missing = names.iter().filter(|(id, _)| !asked.contains(id));
+    let queried_ids: Vec<u64> =
+        responses.iter().flatten().map(|it| member_id(&it.status)).collect();
+    let missing = names.iter().filter(|(id, _)| !queried_ids.contains(id));
     // If an endpoint did not answer, it may belong to the missing member.
-    if answers.iter().all(Result::is_ok) {
+    if responses.iter().all(Result::is_ok) {
         rows.extend(missing.map(|(_, name)| Row {
             name: name.clone(),
-            ..silent("-".to_owned(), "not asked: add its client URL to --endpoints".to_owned())
+            ..unreachable_row(
+                "-".to_owned(),
+                "not asked: add its client URL to --endpoints".to_owned(),
+            )
         }));
     }
     // Members that lag behind report an older version.
-    let cluster = answers.iter().flatten().filter_map(|it| it.support.as_ref());
+    let cluster = responses.iter().flatten().filter_map(|it| it.support.as_ref());
     let cluster = cluster.max_by_key(|support| support.cluster_version);
     let ready = !rows.is_empty() && rows.iter().all(|row| row.problem.is_none());
     Report {
@@ -144,7 +151,7 @@ async fn examine(members: &[(String, Endpoints)], limit: Duration) -> Report {
     }
 }
 
-async fn ask(member: &Endpoints, limit: Duration) -> Result<Answers, String> {
+async fn fetch_status(member: &Endpoints, limit: Duration) -> Result<MemberStatus, String> {
     let mut status = MaintenanceClient::new(member.channel());
     let status = within(limit, status.status(StatusRequest::default())).await;
     let status = match status {
@@ -157,11 +164,14 @@ async fn ask(member: &Endpoints, limit: Duration) -> Result<Answers, String> {
         Err(status) if status.code() == Code::Unimplemented => None,
         Err(status) => return Err(member.explain(&status).await),
     };
-    Ok(Answers { status, support })
+    Ok(MemberStatus { status, support })
 }
 
 /// The names of the cluster's members, from the first endpoint that answers.
-async fn names(members: &[(String, Endpoints)], limit: Duration) -> BTreeMap<u64, String> {
+async fn fetch_member_names(
+    members: &[(String, Endpoints)],
+    limit: Duration,
+) -> BTreeMap<u64, String> {
     for (_, member) in members {
         let mut cluster = ClusterClient::new(member.channel());
         let listed = cluster.member_list(MemberListRequest { linearizable: false });
@@ -175,13 +185,13 @@ async fn names(members: &[(String, Endpoints)], limit: Duration) -> BTreeMap<u64
 
 /// Returns why this member prevents the replacement of the next one, if it does. The member has until
 /// `deadline` to apply entry `index`.
-async fn problem(
+async fn readiness_problem(
     member: &Endpoints,
-    answers: &Answers,
+    responses: &MemberStatus,
     index: u64,
     deadline: Instant,
 ) -> Option<String> {
-    let mut status = answers.status.clone();
+    let mut status = responses.status.clone();
     loop {
         if status.leader == 0 {
             return Some("has no leader".to_owned());
@@ -196,9 +206,9 @@ async fn problem(
         if Instant::now() >= deadline {
             return Some(format!("{behind} entries behind"));
         }
-        tokio::time::sleep(PAUSE).await;
-        match ask(member, deadline.saturating_duration_since(Instant::now())).await {
-            Ok(answers) => status = answers.status,
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match fetch_status(member, deadline.saturating_duration_since(Instant::now())).await {
+            Ok(responses) => status = responses.status,
             Err(why) => return Some(why),
         }
     }
@@ -210,12 +220,12 @@ fn member_id(status: &StatusResponse) -> u64 {
 
 fn row(
     endpoint: &str,
-    answers: &Answers,
+    responses: &MemberStatus,
     names: &BTreeMap<u64, String>,
     problem: Option<String>,
 ) -> Row {
-    let id = member_id(&answers.status);
-    let support = answers.support.as_ref();
+    let id = member_id(&responses.status);
+    let support = responses.support.as_ref();
     // Releases without the RPC support the first version.
     let first = ClusterVersion::FIRST;
     Row {
@@ -223,13 +233,13 @@ fn row(
         endpoint: endpoint.to_owned(),
         release: Some(support.map_or(first.release.to_string(), |it| it.release.clone())),
         supported_version: Some(support.map_or(first.number, |it| it.supported_version)),
-        is_leader: answers.status.leader == id,
+        is_leader: responses.status.leader == id,
         holds_version: support.is_some_and(|it| it.holds_version),
         problem,
     }
 }
 
-fn silent(endpoint: String, why: String) -> Row {
+fn unreachable_row(endpoint: String, why: String) -> Row {
     Row {
         name: String::new(),
         endpoint,
@@ -288,9 +298,9 @@ mod tests {
             is_leader: true,
             holds_version: true,
             problem: None,
-            ..silent("127.0.0.1:1".to_owned(), String::new())
+            ..unreachable_row("127.0.0.1:1".to_owned(), String::new())
         };
-        let silent = silent("127.0.0.1:2".to_owned(), "connection refused".to_owned());
+        let silent = unreachable_row("127.0.0.1:2".to_owned(), "connection refused".to_owned());
         let report = Report {
             release: "0.2.0".to_owned(),
             supported_version: 1,

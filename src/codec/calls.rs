@@ -35,31 +35,31 @@ const ENCODING: header::HeaderName = header::HeaderName::from_static("grpc-encod
 /// tonic's limit for a request to a service that sets none.
 const DEFAULT_DECODED_BYTES: usize = 4 << 20;
 
-type Outgoing = Box<dyn AnyMessage + Send + Sync>;
+type BoxedMessage = Box<dyn AnyMessage + Send + Sync>;
 
 /// Passes the bytes of a message on unchanged.
-struct Untyped;
+struct RawCodec;
 
-impl Codec for Untyped {
-    type Encode = Outgoing;
+impl Codec for RawCodec {
+    type Encode = BoxedMessage;
     type Decode = Bytes;
-    type Encoder = Untyped;
-    type Decoder = Untyped;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Untyped {
-        Untyped
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Untyped {
-        Untyped
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Untyped {
-    type Item = Outgoing;
+impl Encoder for RawCodec {
+    type Item = BoxedMessage;
     type Error = Status;
 
-    fn encode(&mut self, message: Outgoing, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    fn encode(&mut self, message: BoxedMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.encode_into(buffer);
         Ok(())
     }
@@ -69,7 +69,7 @@ impl Encoder for Untyped {
     }
 }
 
-impl Decoder for Untyped {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -158,10 +158,10 @@ where
             };
             let response = service.call(Request::from_parts(metadata, extensions, message));
             response
-                .map(|response| Ok(response?.map(|message| Box::new(message) as Outgoing)))
+                .map(|response| Ok(response?.map(|message| Box::new(message) as BoxedMessage)))
                 .boxed()
         };
-        answer(self.limits, Call(Box::new(call)), request.map(Body::new))
+        serve_unary(self.limits, Call(Box::new(call)), request.map(Body::new))
     }
 
     pub async fn server_streaming<S, B>(
@@ -193,7 +193,7 @@ where
     }
 }
 
-async fn answer(
+async fn serve_unary(
     limits: Limits,
     mut call: Call,
     mut request: http::Request<Body>,
@@ -212,10 +212,13 @@ async fn answer(
         }
     }
     // Boxed to keep the future of the common call small.
-    Box::pin(limits.apply(Untyped).unary(call, request)).await
+    Box::pin(limits.apply(RawCodec).unary(call, request)).await
 }
 
-fn encode(response: Response<Outgoing>, limits: Limits) -> Result<http::Response<Body>, Status> {
+fn encode(
+    response: Response<BoxedMessage>,
+    limits: Limits,
+) -> Result<http::Response<Body>, Status> {
     let (metadata, message, extensions) = response.into_parts();
     let max_bytes = limits.encoded_bytes.unwrap_or(u32::MAX as usize);
     let body = UnaryBody::encode(&*message, max_bytes).map_err(|bytes| {
@@ -228,15 +231,15 @@ fn encode(response: Response<Outgoing>, limits: Limits) -> Result<http::Response
     Ok(response)
 }
 
-type Answer = BoxFuture<'static, Result<Response<Outgoing>, Status>>;
+type ResponseFuture = BoxFuture<'static, Result<Response<BoxedMessage>, Status>>;
 
-struct Call(Box<dyn FnMut(Request<Bytes>) -> Answer + Send>);
+struct Call(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture + Send>);
 
 impl UnaryService<Bytes> for Call {
-    type Response = Outgoing;
-    type Future = Answer;
+    type Response = BoxedMessage;
+    type Future = ResponseFuture;
 
-    fn call(&mut self, request: Request<Bytes>) -> Answer {
+    fn call(&mut self, request: Request<Bytes>) -> ResponseFuture {
         (self.0)(request)
     }
 }
@@ -297,9 +300,9 @@ where
         T: Message + Send + Sync + 'static,
         U: Message + Default + Send + Sync + 'static,
     {
-        let request = request.map(|message| Box::new(message) as Outgoing);
+        let request = request.map(|message| Box::new(message) as BoxedMessage);
         let (metadata, bytes, extensions) =
-            self.grpc.unary(request, path, Untyped).await?.into_parts();
+            self.grpc.unary(request, path, RawCodec).await?.into_parts();
         Ok(Response::from_parts(metadata, decode(bytes)?, extensions))
     }
 

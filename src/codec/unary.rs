@@ -25,17 +25,17 @@ type NextFrame = Option<Result<Frame<Bytes>, Status>>;
 ///
 /// # Errors
 ///
-/// If the body has any other form: a body that yields the same content from its beginning.
+/// If the body has any other form, returns a body that replays it from the start.
 pub async fn read_message(mut body: Body, max_bytes: usize) -> Result<Bytes, Body> {
     let first = next_frame(&mut body).await;
     let message = data(&first).and_then(whole_message).filter(|it| it.len() <= max_bytes);
     let Some(message) = message else {
-        return Err(Body::new(Replayed { frames: [first].into(), rest: body }));
+        return Err(Body::new(ReplayBody { frames: [first].into(), rest: body }));
     };
     match next_frame(&mut body).await {
         // Copied, because a call that waits must not keep the connection's buffer.
         None => Ok(Bytes::copy_from_slice(message)),
-        second => Err(Body::new(Replayed { frames: [first, second].into(), rest: body })),
+        second => Err(Body::new(ReplayBody { frames: [first, second].into(), rest: body })),
     }
 }
 
@@ -59,12 +59,12 @@ fn whole_message(data: &[u8]) -> Option<&[u8]> {
 }
 
 /// The frames that were read from a body, then the rest of it.
-struct Replayed {
+struct ReplayBody {
     frames: VecDeque<NextFrame>,
     rest: Body,
 }
 
-impl http_body::Body for Replayed {
+impl http_body::Body for ReplayBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -88,7 +88,7 @@ impl UnaryBody {
     ///
     /// # Errors
     ///
-    /// Its length, if that exceeds `max_bytes` or what gRPC can send.
+    /// Returns the encoded length if it exceeds `max_bytes` or gRPC's limit.
     pub fn encode(message: &dyn AnyMessage, max_bytes: usize) -> Result<UnaryBody, usize> {
         let length = message.encoded_bytes();
         let prefix = u32::try_from(length).ok().filter(|_| length <= max_bytes).ok_or(length)?;
@@ -128,7 +128,7 @@ mod tests {
     /// The message, or the bytes that are left to tonic.
     async fn read(frames: &[&'static [u8]]) -> Result<Bytes, Vec<u8>> {
         let frames = frames.iter().map(|data| Some(Ok(Frame::data(Bytes::from_static(data)))));
-        let body = Body::new(Replayed { frames: frames.collect(), rest: Body::empty() });
+        let body = Body::new(ReplayBody { frames: frames.collect(), rest: Body::empty() });
         let mut body = match read_message(body, 2).await {
             Ok(message) => return Ok(message),
             Err(body) => body,

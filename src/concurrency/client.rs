@@ -1,13 +1,13 @@
 //! A Lock or Campaign call on the member that received it.
 //!
-//! The call joins the queue with one proposal, whose outcome this member receives for certain. If other
-//! places are before it, it waits on the leader until they have left. If the leader changes, the call waits
-//! on the new one: its key is in the replicated queue and keeps its place.
+//! The call joins the queue with one proposal, whose outcome this member is guaranteed to receive. If other keys
+//! are ahead of it, it waits on the leader until they are gone. If the leader changes, the call waits on the new
+//! one: its key is in the replicated queue and keeps its place.
 //!
-//! The call runs in a task of its own, which continues when the client disconnects: only this task knows
-//! what the call has created, so only this task can undo it.
+//! The call runs in its own task, which outlives a client disconnect: only that task has a record of what the call
+//! created, so only it can undo the call.
 //!
-//! The leader does not create the key on behalf of this member. If its answer were lost, this member could
+//! The leader does not create the key on behalf of this member. If its response were lost, this member could
 //! not find out whether a key that it finds later belongs to this call, or to an earlier one of the same
 //! session which holds the lock.
 
@@ -38,16 +38,15 @@ pub const SESSION_TTL_SECONDS: i64 = 60;
 const RENEW_INTERVAL: Duration = Duration::from_secs(SESSION_TTL_SECONDS as u64 / 3);
 
 /// How much of a key is shown in log lines.
-const KEY_BYTES_SHOWN: usize = 256;
+const MAX_LOGGED_KEY_BYTES: usize = 256;
 
 /// The pause between two attempts to reach a leader, unless leadership changes earlier.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A grant must reach the client within this part of the lease's TTL: one third. Otherwise it is confirmed
-/// again first.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A grant is fresh for `ttl / FRESH_DIVISOR`. An older grant is confirmed again before it is sent.
 const FRESH_DIVISOR: u32 = 3;
 /// The pause between two attempts to undo a call.
-const UNDO_PAUSE: Duration = Duration::from_millis(200);
-/// After this time the key of an undone call is left until its lease ends.
+const UNDO_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long to retry an undo. After that, the key stays until its lease ends.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Closed when the client's connection ends.
@@ -56,7 +55,7 @@ pub type ConnectionLifetime = tokio::sync::watch::Receiver<()>;
 /// The request of a client to enter a queue.
 #[derive(Debug)]
 pub struct Request {
-    /// The client, whose permissions apply. The call is undone with those of the cluster.
+    /// The client, whose permissions apply. An undo runs with the server's own permissions.
     pub caller: Caller,
     pub name: Bytes,
     /// [`LeaseId::NONE`] lets the server create one.
@@ -66,10 +65,10 @@ pub struct Request {
     pub rewrite: bool,
     /// The client's address; empty if unknown.
     pub client: String,
-    /// When the call must give up, so that the caller receives the answer in time.
+    /// When the call must give up, so that the caller receives the response in time.
     pub until: Option<Instant>,
     /// If set, a lease that the server created is renewed until this is closed.
-    pub keep_while: Option<ConnectionLifetime>,
+    pub renew_while: Option<ConnectionLifetime>,
     /// Set for calls of our own API.
     pub options: Option<HoldfastOptions>,
 }
@@ -80,19 +79,19 @@ pub struct HoldfastOptions {
     pub owner: String,
     /// The TTL of a lease that the server creates.
     pub ttl_seconds: i64,
-    /// The name of the hold, for a client that counts its holds; otherwise empty.
+    /// Identifies one hold of a reentrant lock. Empty if the client does not count holds.
     pub hold: String,
     /// Acquires the lock at once or not at all.
     pub only_if_free: bool,
-    /// Also renews a lease that the client gave, while the call waits.
+    /// Whether to renew a client-supplied lease too while the call waits.
     pub renew: bool,
     /// Receives the place of the call if it has to wait.
-    pub joined: Option<oneshot::Sender<Joined>>,
+    pub joined: Option<oneshot::Sender<JoinInfo>>,
 }
 
 /// The place of a waiting call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinInfo {
     pub create_revision: i64,
     pub lease: LeaseId,
     pub lease_ttl_seconds: i64,
@@ -109,7 +108,7 @@ pub struct Granted {
     pub joined_revision: i64,
     /// A revision at which the key is the first.
     pub revision: i64,
-    /// For a lease that the server created: a moment from which it has its full TTL.
+    /// For a server-created lease: the lease is valid for at least its TTL from this instant.
     pub renewed: Option<Instant>,
     /// The granted TTL of the lease.
     pub lease_ttl_seconds: i64,
@@ -123,27 +122,26 @@ pub enum EnterFailure {
     /// The lock is not free, and the call does not wait.
     Busy,
     /// The caller's deadline is near, and the call has left the queue.
-    Overdue,
+    DeadlineNear,
     Failed(Failure),
 }
 
 /// Undoes a grant that the client did not receive. Dropping this leaves the grant unchanged.
 pub struct GrantUndo {
     node: Arc<Node>,
-    /// The lease, if the server created it and the client can only know it from the grant.
+    /// The lease, if the server created it and only the grant reveals its id to the client.
     session: Option<LeaseId>,
     claim: oneshot::Receiver<GrantedClaim>,
 }
 
 impl GrantUndo {
-    /// Removes the client from the queue, unless another of its calls depends on the same place. Does not
-    /// wait for that.
+    /// Removes the client from the queue in the background, unless another of its calls depends on the same key.
     pub fn start(self) {
         let node = self.node.clone();
         let undoing = async move {
             match self.session {
                 Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
-                // Without a claim, the call's task is still running, and undoes the grant itself.
+                // If no claim arrives, the call's task undoes the grant itself.
                 None => {
                     if let Ok(claim) = self.claim.await {
                         withdraw(&self.node, claim.end()).await;
@@ -157,8 +155,8 @@ impl GrantUndo {
     }
 }
 
-/// A grant comes with a channel for its acknowledgement.
-type AnswerSender =
+/// Sends the result of a call. A grant includes a channel on which the caller acknowledges it.
+type ResponseSender =
     oneshot::Sender<Result<(Granted, GrantUndo, oneshot::Sender<()>), EnterFailure>>;
 
 /// Joins a queue, and returns when the call's key is the first. If the caller drops this future before it
@@ -167,16 +165,16 @@ pub async fn enter(
     queues: &Queues,
     request: Request,
 ) -> Result<(Granted, GrantUndo), EnterFailure> {
-    let (answer, receiver) = oneshot::channel();
+    let (response, receiver) = oneshot::channel();
     let Queues { node, server_leases, claims, .. } = queues.clone();
     let (session, share) = (None, None);
-    let task = Task { node, server_leases, claims, session, session_shown: false, share };
+    let task = Task { node, server_leases, claims, session, session_revealed: false, share };
     let node = &queues.node;
-    node.background().spawn(task.run(request, answer));
+    node.background().spawn(task.run(request, response));
     let stopped = |_| Err(EnterFailure::Failed(Failure::Stopping));
-    let (granted, undo, taken) = receiver.await.unwrap_or_else(stopped)?;
+    let (granted, undo, ack) = receiver.await.unwrap_or_else(stopped)?;
     // The task waits for this, unless the member has stopped.
-    let _ = taken.send(());
+    let _ = ack.send(());
     Ok((granted, undo))
 }
 
@@ -186,35 +184,35 @@ struct Task {
     /// The lease, if this call created it.
     session: Option<LeaseId>,
     /// Whether the client may have received that lease before the grant.
-    session_shown: bool,
+    session_revealed: bool,
     claims: Arc<SharedClaims>,
     /// The claim on the key of this call.
     share: Option<ClaimRef>,
 }
 
 impl Task {
-    async fn run(mut self, request: Request, mut answer: AnswerSender) {
-        let keep_while = request.keep_while.clone();
-        let entered = self.enter(request, &mut answer).await;
-        let overdue = match entered {
+    async fn run(mut self, request: Request, mut response: ResponseSender) {
+        let renew_while = request.renew_while.clone();
+        let entered = self.enter(request, &mut response).await;
+        let deferred_response = match entered {
             Some(Ok(granted)) => {
                 let held = granted.clone();
-                let (taken, is_taken) = oneshot::channel();
+                let (ack, ack_receiver) = oneshot::channel();
                 let (claims, claim) = oneshot::channel();
-                let session = self.session.filter(|_| !self.session_shown);
+                let session = self.session.filter(|_| !self.session_revealed);
                 let undo = GrantUndo { node: self.node.clone(), session, claim };
-                // The caller may be dropped before it has read the answer.
-                if answer.send(Ok((granted, undo, taken))).is_ok() && is_taken.await.is_ok() {
-                    return self.keep(held, keep_while, claims).await;
+                // The caller may be dropped before it has read the response.
+                if response.send(Ok((granted, undo, ack))).is_ok() && ack_receiver.await.is_ok() {
+                    return self.hand_over(held, renew_while, claims).await;
                 }
                 None
             }
-            // The answer is sent after the call has left the queue. If that takes too long, the caller's
+            // The response is sent after the call has left the queue. If that takes too long, the caller's
             // own deadline ends its wait.
-            Some(Err(EnterFailure::Overdue)) => Some(answer),
+            Some(Err(EnterFailure::DeadlineNear)) => Some(response),
             Some(Err(failure)) => {
-                // Send the answer first: the caller need not wait until the call is undone.
-                let _ = answer.send(Err(failure));
+                // Send the response first: the caller need not wait until the call is undone.
+                let _ = response.send(Err(failure));
                 None
             }
             None => None,
@@ -222,16 +220,16 @@ impl Task {
         if !mutant::is("cancelled-waiter-stays") {
             self.undo().await;
         }
-        if let Some(answer) = overdue {
-            let _ = answer.send(Err(EnterFailure::Overdue));
+        if let Some(response) = deferred_response {
+            let _ = response.send(Err(EnterFailure::DeadlineNear));
         }
     }
 
-    /// Leaves the granted key to the caller, and sends its claim on the key to `claims`.
-    async fn keep(
+    /// Hands the granted key over to the caller, and sends the caller's claim on it to `claims`.
+    async fn hand_over(
         mut self,
         held: Granted,
-        keep_while: Option<ConnectionLifetime>,
+        renew_while: Option<ConnectionLifetime>,
         claims: oneshot::Sender<GrantedClaim>,
     ) {
         if let Some(share) = self.share.take() {
@@ -240,8 +238,8 @@ impl Task {
             let _ = claims.send(claim);
             withdraw(&self.node, left).await;
         }
-        if let (Some(lease), Some(life)) = (self.session, keep_while) {
-            renew_while_connected(&self.node, lease, &held, life).await;
+        if let (Some(lease), Some(lifetime)) = (self.session, renew_while) {
+            renew_while_connected(&self.node, lease, &held, lifetime).await;
         }
     }
 
@@ -249,14 +247,14 @@ impl Task {
     async fn enter(
         &mut self,
         request: Request,
-        answer: &mut AnswerSender,
+        response: &mut ResponseSender,
     ) -> Option<Result<Granted, EnterFailure>> {
         let started_at = Instant::now();
         let Request { caller, name, lease, value, rewrite, client, options, until, .. } = request;
-        let counts = options.is_none();
+        let is_etcd_call = options.is_none();
         let ttl_seconds =
             options.as_ref().map_or(SESSION_TTL_SECONDS, |options| options.ttl_seconds);
-        let lease = match self.lease(&caller, lease, ttl_seconds, counts).await {
+        let lease = match self.lease(&caller, lease, ttl_seconds, is_etcd_call).await {
             Ok(lease) => lease,
             Err(failure) => return Some(Err(EnterFailure::Failed(failure))),
         };
@@ -288,10 +286,10 @@ impl Task {
             }
             renewed = renewed.or(options.renew.then_some(lease));
             if let Some(joined) = options.joined {
-                self.session_shown = true;
+                self.session_revealed = true;
                 let create_revision = place.create_revision;
                 // The receiver may have been dropped.
-                let _ = joined.send(Joined { create_revision, lease, lease_ttl_seconds });
+                let _ = joined.send(JoinInfo { create_revision, lease, lease_ttl_seconds });
             }
         }
         let renewed = renewed.map(|lease| (lease, lease_ttl_seconds));
@@ -301,41 +299,40 @@ impl Task {
                 None => self.wait(&place, renewed).await?,
             };
             let ttl = Duration::from_secs(lease_ttl_seconds.unsigned_abs());
-            let certain =
+            let confirmed_at =
                 self.confirm(&place, lease, ttl, started_at, granted_on_join.is_none()).await?;
-            Ok((revision, certain))
+            Ok((revision, confirmed_at))
         };
         let granted = tokio::select! {
             biased;
             // First, so that no grant is sent too late.
-            () = reached(until) => return Some(Err(EnterFailure::Overdue)),
+            () = wait_for_deadline(until) => return Some(Err(EnterFailure::DeadlineNear)),
             granted = granting => granted,
-            () = answer.closed() => return None,
+            () = response.closed() => return None,
         };
-        Some(granted.map(|(revision, certain)| Granted {
+        Some(granted.map(|(revision, confirmed_at)| Granted {
             key: place.key,
             lease,
             create_revision: place.create_revision,
             joined_revision,
             revision,
-            renewed: self.session.map(|_| certain),
+            renewed: self.session.map(|_| confirmed_at),
             lease_ttl_seconds,
         }))
     }
 
-    /// Makes sure that a grant is valid before the client receives it. This member, the leader or the
-    /// connection between them may have stalled since, and the next waiter may have the lock by now.
-    /// Returns a moment from which the grant is certain.
+    /// Checks that a grant is still valid before it is sent. This member, the leader or the connection between them
+    /// may have stalled, and the next waiter may hold the lock by now. Returns the instant as of which the grant is
+    /// confirmed.
     ///
-    /// This member's own state is sufficient if the whole call took less than a third of the TTL. The grant
-    /// came after the entry by which the call joined, so it is younger than the call; and a client that
-    /// renews its lease every third of the TTL, as it must, had two thirds left at that time. Otherwise the
-    /// state must be newer than the call, which takes a read barrier. For a call that waited with a lease
-    /// that the server created, the lease is renewed in any case, because its TTL starts with the grant;
-    /// this also confirms the grant.
+    /// - If the whole call took less than a third of the TTL, local state is enough. The grant happened during the
+    ///   call, and a client that renews every third of the TTL, as it must, had two thirds left at that point.
+    /// - Otherwise local state may be stale, so a read barrier comes first.
+    /// - If the call waited with a server-created lease, that lease is always renewed, because its TTL counts from
+    ///   the grant. The renewal also confirms the grant.
     ///
-    /// The clock may stop while the whole machine is suspended, and then nothing is noticed. As when the
-    /// client itself is stopped, only fencing helps then.
+    /// A suspend of the whole machine may stop the clock and go undetected. As with a paused client, only fencing
+    /// protects against that.
     async fn confirm(
         &self,
         place: &Place,
@@ -350,8 +347,8 @@ impl Task {
             return Ok(started_at);
         }
         if is_fresh(started_at) && !(has_new_lease && waited) {
-            // A call that did not wait was first after the entry that this member has just applied.
-            let exists = !waited || self.is_attached_here(place, lease);
+            // If the call did not wait, the entry that this member just applied already showed its key as first.
+            let exists = !waited || self.is_attached_locally(place, lease);
             return if exists { Ok(started_at) } else { Err(EnterFailure::Expired) };
         }
         loop {
@@ -361,7 +358,7 @@ impl Task {
                 false => self.node.read_barrier().await.map(|()| true),
             };
             match exists {
-                Ok(true) if self.is_attached_here(place, lease) => {
+                Ok(true) if self.is_attached_locally(place, lease) => {
                     if is_fresh(since) {
                         return Ok(since);
                     }
@@ -370,7 +367,7 @@ impl Task {
                 Err(Failure::Stopping) => return Err(EnterFailure::Failed(Failure::Stopping)),
                 Err(failure) => {
                     tracing::debug!(%failure, "a grant is not confirmed yet");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -378,7 +375,7 @@ impl Task {
 
     /// Whether the key of `place` exists on this member and is attached to `lease`. A key that is first
     /// stays the first as long as it exists.
-    fn is_attached_here(&self, place: &Place, lease: LeaseId) -> bool {
+    fn is_attached_locally(&self, place: &Place, lease: LeaseId) -> bool {
         let record = self.node.view().get(&place.key);
         match record.filter(|record| record.create_revision() == place.create_revision) {
             Some(record) => record.lease() == lease || mutant::is("grant-without-lease"),
@@ -392,7 +389,7 @@ impl Task {
         caller: &Caller,
         given: LeaseId,
         ttl_seconds: i64,
-        counts: bool,
+        is_etcd_call: bool,
     ) -> Result<LeaseId, Failure> {
         if !given.is_none() {
             return Ok(given);
@@ -404,7 +401,7 @@ impl Task {
             match self.node.propose_for(caller.clone(), grant).await {
                 Ok(_) => {
                     self.session = Some(id);
-                    if counts {
+                    if is_etcd_call {
                         self.server_leases.count(self.node.clock().as_ref());
                     }
                     return Ok(id);
@@ -418,8 +415,7 @@ impl Task {
     /// Joins the queue. Returns the place, the TTL of the lease, the revision at which the call joined, and
     /// whether the place is the first at that revision.
     ///
-    /// Waits as long as it takes, even if the client has disconnected: only the answer shows what was
-    /// created.
+    /// Has no timeout and continues after a client disconnect, because only the outcome shows what was created.
     async fn enqueue(
         &mut self,
         caller: &Caller,
@@ -437,9 +433,9 @@ impl Task {
                 Err(Failure::Rejected(Rejection::Detached(_))) => {
                     return Err(EnterFailure::Expired);
                 }
-                // The entry is covered by a snapshot, so its outcome is unknown. Repeated with the same
-                // claim, the call has at most one. If the first attempt created the key, this is not known
-                // any more, and the key stays until its lease ends.
+                // A snapshot covers the entry, so its outcome is unknown. A retry uses the same claim, so it cannot
+                // add a second one. But it cannot tell whether the first attempt created the key; such a key stays
+                // until its lease ends.
                 Err(Failure::Unknown) => continue,
                 Err(failure) => return Err(EnterFailure::Failed(failure)),
             };
@@ -456,7 +452,7 @@ impl Task {
             if let Some(share) = &self.share {
                 let (key, create_revision) = (place.key.clone(), place.create_revision);
                 let claim = claim.on_key(queued.created);
-                share.note(StoredClaim { key, create_revision, claim });
+                share.record(StoredClaim { key, create_revision, claim });
             }
             return Ok((place, queued.lease_ttl_seconds, applied.revision, queued.first));
         }
@@ -490,7 +486,7 @@ impl Task {
         loop {
             let role = *roles.borrow_and_update();
             let result = tokio::select! {
-                result = self.ask_leader(place) => result,
+                result = self.wait_on_current_leader(place) => result,
                 // The previous leader may never answer.
                 _ = roles.wait_for(|now| now.term != role.term || now.leader != role.leader) => {
                     continue;
@@ -501,8 +497,8 @@ impl Task {
             };
             match result {
                 WaitResult::Granted { revision, index } => {
-                    // So that the client sees the grant in reads on this member.
-                    let applied = self.node.applied_up_to_entry(index).await;
+                    // Catch up first, so that the client's reads on this member reflect the grant.
+                    let applied = self.node.wait_applied_with_timeout(index).await;
                     return applied.map(|()| revision).map_err(EnterFailure::Failed);
                 }
                 WaitResult::Gone => return Err(EnterFailure::Expired),
@@ -510,37 +506,36 @@ impl Task {
             }
             tokio::select! {
                 _ = roles.changed() => {}
-                () = tokio::time::sleep(RETRY_PAUSE) => {}
+                () = tokio::time::sleep(RETRY_DELAY) => {}
             }
         }
     }
 
-    async fn ask_leader(&self, place: &Place) -> WaitResult {
+    async fn wait_on_current_leader(&self, place: &Place) -> WaitResult {
         let Some(leader) = self.node.role().leader else { return WaitResult::NotLeader };
         if leader == self.node.identity().member_id {
             return server::wait(&self.node, place).await;
         }
-        let answer = async {
+        let response = async {
             let mut client = self.node.links_to(leader)?.queue();
-            let answer = client.wait(frame::encode(place).ok()?).await.ok()?;
-            frame::decode(answer.get_ref()).ok()
+            let response = client.wait(frame::encode(place).ok()?).await.ok()?;
+            frame::decode(response.get_ref()).ok()
         };
-        answer.await.unwrap_or(WaitResult::NotLeader)
+        response.await.unwrap_or(WaitResult::NotLeader)
     }
 
-    /// Undoes the call. A lease that it has created is revoked, which deletes the key. Otherwise only its
-    /// claim on the key is withdrawn, because another call with the same lease may depend on the key. This
-    /// also applies to a created lease that the client may have received: it ends with the key if no other
-    /// key is attached to it.
+    /// Undoes the call. If it created a lease whose id the client cannot have received, revokes that lease, which
+    /// deletes the key. Otherwise only withdraws its claim on the key, because another call with the same lease may
+    /// depend on the key. A server-created lease then ends with the key, unless other keys are attached to it.
     ///
-    /// While the member stops, a key with the client's own lease stays: the client asks another member and
-    /// keeps its place.
+    /// During shutdown, a key with the client's own lease stays, so that the client can retry on another member
+    /// without losing its place.
     async fn undo(&mut self) {
-        let stops = *self.node.stopping().borrow() && !mutant::is("stopping-member-leaves");
+        let is_stopping = *self.node.stopping().borrow() && !mutant::is("stopping-member-leaves");
         let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
-        match self.session.filter(|_| !self.session_shown) {
+        match self.session.filter(|_| !self.session_revealed) {
             Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
-            None if stops && self.session.is_none() => {}
+            None if is_stopping && self.session.is_none() => {}
             None => withdraw(&self.node, left).await,
         }
     }
@@ -560,7 +555,7 @@ async fn propose_undo(node: &Node, command: Command) {
                 Ok(_) | Err(Failure::Rejected(_) | Failure::Stopping) => return,
                 Err(failure) => tracing::debug!(%failure, "queue key not yet removed"),
             }
-            tokio::time::sleep(UNDO_PAUSE).await;
+            tokio::time::sleep(UNDO_RETRY_DELAY).await;
         }
     };
     if tokio::time::timeout(UNDO_TIMEOUT, attempts).await.is_err() {
@@ -569,7 +564,7 @@ async fn propose_undo(node: &Node, command: Command) {
 }
 
 /// Waits until `deadline`; forever without one.
-pub(super) async fn reached(deadline: Option<Instant>) {
+pub(super) async fn wait_for_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
@@ -585,24 +580,24 @@ async fn renew_while_waiting<T>(node: &Node, lease: LeaseId, ttl_seconds: i64, i
         tokio::time::sleep(std::mem::replace(&mut pause, interval)).await;
         if let Err(failure) = node.lease_renew(lease).await {
             tracing::debug!(%failure, "lease of a waiting call not renewed");
-            pause = RETRY_PAUSE;
+            pause = RETRY_DELAY;
         }
     }
 }
 
 /// Renews the lease of a granted call as long as its connection and its key exist. After that the lease is
-/// left to expire, because the holder may still be at work.
+/// left to expire, because the holder may still be working.
 async fn renew_while_connected(
     node: &Node,
     lease: LeaseId,
     held: &Granted,
-    mut life: ConnectionLifetime,
+    mut lifetime: ConnectionLifetime,
 ) {
     let mut stopping = node.stopping();
     loop {
         tokio::select! {
             // Nothing is ever sent on it. It closes with the connection.
-            _ = life.changed() => return,
+            _ = lifetime.changed() => return,
             () = until_true(&mut stopping) => return,
             () = tokio::time::sleep(RENEW_INTERVAL) => {}
         }
@@ -637,8 +632,8 @@ pub async fn unlock(queues: &Queues, caller: Caller, key: Bytes) -> Result<bool,
         other => unreachable!("an unlock was answered with {other:?}"),
     };
     if !released && is_detached(node, &key) {
-        // The answer is OK, as for a key that does not exist.
-        let shown = &key[..key.len().min(KEY_BYTES_SHOWN)];
+        // The client still receives OK, as it would for a missing key.
+        let shown = &key[..key.len().min(MAX_LOGGED_KEY_BYTES)];
         tracing::warn!(
             key = %shown.escape_ascii(),
             "an Unlock freed nothing: an application has put the lock's key again without its lease, \
@@ -654,7 +649,7 @@ fn is_detached(node: &Node, key: &[u8]) -> bool {
     record.is_some_and(|record| node.is_place(&record) && !names_lease(key, record.lease()))
 }
 
-/// Changes the value of a leader's key. Returns whether the key leads, and the revision.
+/// Changes the value of a leader's key. Returns whether the key is the leader, and the revision.
 pub async fn proclaim(
     node: &Node,
     caller: Caller,
@@ -662,7 +657,7 @@ pub async fn proclaim(
 ) -> Result<(bool, i64), Failure> {
     let applied = node.propose_for(caller, Command::Proclaim(proclaim)).await?;
     match applied.reply {
-        Reply::Proclaimed(leads) => Ok((leads, applied.revision)),
+        Reply::Proclaimed(is_leader) => Ok((is_leader, applied.revision)),
         other => unreachable!("a proclamation was answered with {other:?}"),
     }
 }

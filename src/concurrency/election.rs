@@ -1,4 +1,4 @@
-//! Who leads an election, and notifications when that changes.
+//! Reads the leader of an election and observes leader changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ pub async fn leader(node: &Node, name: &[u8]) -> Result<(Option<Record>, i64), F
 /// The candidates of one election, ordered by age.
 struct Candidates {
     name: Bytes,
-    /// By create revision and key, because one transaction may create several.
-    by_age: BTreeMap<(i64, Bytes), Record>,
+    /// Keyed by create revision and then key, because one transaction may create several keys.
+    by_create_revision: BTreeMap<(i64, Bytes), Record>,
     /// The create revision of each key.
-    ages: BTreeMap<Bytes, i64>,
+    create_revisions: BTreeMap<Bytes, i64>,
 }
 
 impl Candidates {
@@ -33,51 +33,56 @@ impl Candidates {
         let query = Range::all(queue_range(&name));
         loop {
             let view = node.view();
-            // Refused only if a compaction has overtaken the view. Then a newer one is as good.
+            // Fails only if the view's revision has just been compacted. Retry with a newer view.
             let Ok(reply) = view.range(&query) else { continue };
-            return (Candidates::of(node, name, reply), view.revision());
+            return (Candidates::from_range(node, name, reply), view.revision());
         }
     }
 
     /// The candidates at `revision`; `None` if that is unreadable.
     fn at(node: &Node, name: Bytes, revision: i64) -> Option<Candidates> {
         let query = Range { revision, ..Range::all(queue_range(&name)) };
-        Some(Candidates::of(node, name, node.view().range(&query).ok()?))
+        Some(Candidates::from_range(node, name, node.view().range(&query).ok()?))
     }
 
-    fn of(node: &Node, name: Bytes, reply: RangeReply) -> Candidates {
-        let (by_age, ages) = Default::default();
-        let mut candidates = Candidates { name, by_age, ages };
-        reply.records.iter().for_each(|record| candidates.change(node, record));
+    fn from_range(node: &Node, name: Bytes, reply: RangeReply) -> Candidates {
+        let (by_create_revision, create_revisions) = Default::default();
+        let mut candidates = Candidates { name, by_create_revision, create_revisions };
+        reply.records.iter().for_each(|record| candidates.apply(node, record));
         candidates
     }
 
     fn leader(&self) -> Option<&Record> {
-        self.by_age.values().next()
+        self.by_create_revision.values().next()
     }
 
-    fn change(&mut self, node: &Node, record: &Record) {
+    fn apply(&mut self, node: &Node, record: &Record) {
         if queue_name(record.key()) != Some(&self.name[..]) {
             return;
         }
-        let age = record.create_revision();
+        let create_revision = record.create_revision();
         // The most frequent change: the leader proclaims a value, and its key is known.
-        let known = self.ages.get_key_value(record.key()).map(|(key, age)| (*age, key.clone()));
-        if let Some(place) = known.filter(|(known, _)| *known == age && !record.is_tombstone()) {
-            self.by_age.insert(place, record.clone());
+        let known = self
+            .create_revisions
+            .get_key_value(record.key())
+            .map(|(key, created)| (*created, key.clone()));
+        if let Some(place) =
+            known.filter(|(known, _)| *known == create_revision && !record.is_tombstone())
+        {
+            self.by_create_revision.insert(place, record.clone());
             return;
         }
         self.remove(record.key());
         if !record.is_tombstone() && node.is_place(record) {
             let key = Bytes::copy_from_slice(record.key());
-            self.ages.insert(key.clone(), age);
-            self.by_age.insert((age, key), record.clone());
+            self.create_revisions.insert(key.clone(), create_revision);
+            self.by_create_revision.insert((create_revision, key), record.clone());
         }
     }
 
     fn remove(&mut self, key: &[u8]) {
-        if let Some((key, age)) = self.ages.remove_entry(key) {
-            self.by_age.remove(&(age, key));
+        if let Some((key, create_revision)) = self.create_revisions.remove_entry(key) {
+            self.by_create_revision.remove(&(create_revision, key));
         }
     }
 }
@@ -87,7 +92,7 @@ impl Candidates {
 pub struct Observer {
     candidates: Candidates,
     watch: WatchStream,
-    /// To be returned next.
+    /// States that have not been returned yet.
     pending: VecDeque<ElectionState>,
 }
 
@@ -96,7 +101,7 @@ pub struct Observer {
 pub struct ElectionState {
     /// `None` if there is no leader.
     pub leader: Option<Record>,
-    /// Whether this differs from the previous leader, or that is unknown.
+    /// Whether the leader has changed. Also true if the previous leader is unknown.
     pub is_new: bool,
     pub revision: i64,
 }
@@ -137,25 +142,25 @@ impl Observer {
         node: Arc<Node>,
     ) -> impl Stream<Item = Result<ElectionState, Failure>> + Send {
         let mut stopping = node.stopping();
-        // One wait for all answers, because starting a new one for each costs as much as an answer.
+        // Reuse one shutdown future: creating one per response would double the cost of a response.
         let stopped = Box::pin(async move { until_true(&mut stopping).await });
         futures::stream::unfold(Some(Box::new((self, node, stopped))), |state| async move {
             let mut state = state?;
             let (observer, node, stopped) = &mut *state;
-            let seen = tokio::select! {
+            let election = tokio::select! {
                 biased;
                 () = stopped => Err(Failure::Stopping),
-                seen = observer.next_of(node) => seen,
+                election = observer.next_or_restart(node) => election,
             };
-            let more = seen.is_ok();
-            Some((seen, more.then_some(state)))
+            let more = election.is_ok();
+            Some((election, more.then_some(state)))
         })
     }
 
-    async fn next_of(&mut self, node: &Node) -> Result<ElectionState, Failure> {
+    async fn next_or_restart(&mut self, node: &Node) -> Result<ElectionState, Failure> {
         loop {
             match self.next(node).await {
-                Some(seen) => return Ok(seen),
+                Some(election) => return Ok(election),
                 // The history that it needed is compacted. Continue with the current state.
                 None => *self = Observer::begin(node, self.candidates.name.clone()).await?,
             }
@@ -165,16 +170,16 @@ impl Observer {
     /// The next state; `None` if the history that it needs is compacted.
     async fn next(&mut self, node: &Node) -> Option<ElectionState> {
         loop {
-            if let Some(seen) = self.pending.pop_front() {
-                return Some(seen);
+            if let Some(election) = self.pending.pop_front() {
+                return Some(election);
             }
-            // The first key may lose its place without an event if it is not attached to its lease, because
-            // the key stays.
+            // A first key that is detached from its lease can leave the queue without being deleted, so no watch
+            // event reports it.
             let detached = self.candidates.leader().filter(|leader| !is_attached(leader)).cloned();
             let delivery = tokio::select! {
                 biased;
                 delivery = self.watch.next() => delivery,
-                () = lost_place(node, detached.as_ref()) => {
+                () = wait_until_dequeued(node, detached.as_ref()) => {
                     self.candidates.remove(detached.as_ref().map_or(&[], Record::key));
                     let leader = self.candidates.leader().cloned();
                     return Some(ElectionState { leader, is_new: true, revision: node.store().revision() });
@@ -186,7 +191,7 @@ impl Observer {
                     for events in events.chunk_by(|a, b| main(a) == main(b)) {
                         let before = self.candidates.leader().cloned();
                         for event in events {
-                            self.candidates.change(node, &event.record);
+                            self.candidates.apply(node, &event.record);
                         }
                         let leader = self.candidates.leader().cloned();
                         let written = |it: &Option<Record>| it.as_ref().map(Record::mod_revision);
@@ -220,7 +225,7 @@ pub fn is_attached(record: &Record) -> bool {
 
 /// Waits until the key of `record` exists but is no longer a place in its queue; forever if there is no
 /// record.
-async fn lost_place(node: &Node, record: Option<&Record>) {
+async fn wait_until_dequeued(node: &Node, record: Option<&Record>) {
     let Some(record) = record else { return std::future::pending().await };
     let mut waiter = node.waiters().listen(Bytes::copy_from_slice(record.key()));
     loop {

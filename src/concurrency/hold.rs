@@ -1,12 +1,12 @@
 //! The server's side of a Hold stream: a lease, a lock and its notifications in one.
 //!
-//! The client sends pings, and each ping renews the lease of the lock. This member sends what the client
-//! must know to stop in time: that the lock is lost, that another client requests its release, or that the
-//! lease was not confirmed for so long that it may expire. All times count from before a renewal was
-//! proposed, on this member's clock, so the client is always warned early.
+//! The client sends pings, and each ping renews the lock's lease. So that the client can stop in time, this member
+//! notifies it when the lock is lost, when another client requests its release, and when the lease has gone
+//! unconfirmed for so long that it may expire. Lease time is measured on this member's clock from before the
+//! renewal was proposed, so a warning errs on the early side.
 //!
 //! If the stream breaks while the call waits, everything it has created is undone. If it breaks later, the
-//! lease is left to expire: the holder may still be at work, and may continue with its lease over another
+//! lease is left to expire: the holder may still be working, and may continue with its lease over another
 //! stream.
 
 use std::pin::{Pin, pin};
@@ -19,20 +19,21 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Queues;
-use super::client::{self, EnterFailure, Granted, HoldfastOptions, Joined, Request, reached};
+use super::client::{
+    self, EnterFailure, Granted, HoldfastOptions, JoinInfo, Request, wait_for_deadline,
+};
 use super::locks::{self, NotGranted, Wait};
 use crate::machine::{Command, ForcedRelease, Principal, Release, ReleaseRequest, Reply};
 use crate::node::{Caller, Failure, Node, Waiter, until_true};
 use crate::types::LeaseId;
 
-/// The maximum number of messages for a client that does not read. When they are reached, the stream stops
-/// all its work, and its lease expires.
+/// The maximum number of unsent messages. When the queue is full, the stream blocks and its lease expires.
 pub const MAX_QUEUED_MESSAGES: usize = 16;
 
 /// How often the position of a waiter is checked.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two attempts to renew a lease.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub struct Open {
@@ -70,7 +71,7 @@ pub enum ToClient {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
     pub cause: Cause,
-    /// A text for people.
+    /// A human-readable explanation.
     pub reason: String,
     /// The authenticated user who released the lock; empty if no client did, or without authentication.
     pub user: String,
@@ -114,7 +115,7 @@ where
         to_client,
     };
     match session.wait(&queues, open).await? {
-        Some((granted, confirmed)) => session.hold(granted, confirmed).await,
+        Some((granted, confirmed_at)) => session.hold(granted, confirmed_at).await,
         None => Ok(()),
     }
 }
@@ -129,16 +130,16 @@ struct Session<A> {
 
 /// Why a client stops waiting.
 #[derive(Clone, Copy)]
-enum Ending {
+enum StopReason {
     TimedOut,
     Release,
 }
 
 /// A renewal in progress.
-struct Renewing {
+struct PendingRenewal {
     ping: u64,
     started_at: Instant,
-    answer: Pin<Box<dyn Future<Output = Result<Option<i64>, Failure>> + Send>>,
+    result: Pin<Box<dyn Future<Output = Result<Option<i64>, Failure>> + Send>>,
 }
 
 impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
@@ -161,42 +162,43 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         }
     }
 
-    /// Waits for the lock. Returns the grant and a moment from which its lease has its full TTL; `None` if
-    /// the stream has ended.
+    /// Waits for the lock. Returns the grant and the instant from which its lease's TTL counts; `None` if the
+    /// stream has ended.
     async fn wait(
         &mut self,
         queues: &Queues,
         open: Open,
     ) -> Result<Option<(Granted, Instant)>, EnterFailure> {
         let opened = Instant::now();
-        if open.wait == Wait::Not
+        if open.wait == Wait::Never
             && let Some(busy) = locks::busy(&self.node, &open.name, open.lease).await?
         {
             self.send(ToClient::NotGranted(busy)).await;
             return Ok(None);
         }
-        let (joined, mut joining) = oneshot::channel();
+        let (joined, mut join_receiver) = oneshot::channel();
         let mut deadline = match open.wait {
             Wait::For(timeout) => opened.checked_add(timeout),
-            Wait::Not | Wait::Unbounded => None,
+            Wait::Never | Wait::Unbounded => None,
         };
         let mut entering = pin!(client::enter(queues, request(open, joined)));
         let mut stopping = self.node.stopping();
         let mut position_timer = tokio::time::interval(POSITION_INTERVAL);
         position_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut awaits_place = true;
-        let mut place: Option<Joined> = None;
+        let mut place: Option<JoinInfo> = None;
         let mut sent_ahead = None;
         let mut last_ping = opened;
-        // Why the wait must end. It can end only when the client's place is known: its lease may have held
-        // the lock before this stream, and then holds it still.
-        let mut ending = None;
+        // Set once the wait should end. It ends only after the client's position is known, because its lease may
+        // already hold the lock from an earlier call.
+        let mut stop_reason = None;
         let granted = loop {
             let to_client = self.to_client.clone();
             tokio::select! {
                 biased;
                 result = &mut entering => match result {
-                    // The grant cannot get lost: a client keeps the stream open as long as it holds the lock.
+                    // No undo is needed: a client keeps the stream open as long as it holds the lock, so it cannot
+                    // miss the grant.
                     Ok((granted, _)) => break granted,
                     Err(EnterFailure::Busy) => {
                         self.send(ToClient::NotGranted(NotGranted::read_local(&self.node, &self.name, None))).await;
@@ -205,15 +207,15 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                     Err(failure) => return Err(failure),
                 },
                 () = to_client.closed() => return Ok(None),
-                joined = &mut joining, if awaits_place => {
+                joined = &mut join_receiver, if awaits_place => {
                     awaits_place = false;
                     place = joined.ok();
                 }
-                () = reached(deadline) => {
-                    if ending.is_some() {
+                () = wait_for_deadline(deadline) => {
+                    if stop_reason.is_some() {
                         return Err(EnterFailure::Failed(Failure::Unknown));
                     }
-                    ending = Some(Ending::TimedOut);
+                    stop_reason = Some(StopReason::TimedOut);
                     deadline = Instant::now().checked_add(self.node.limits().call_timeout);
                 }
                 _ = position_timer.tick() => {}
@@ -224,20 +226,20 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                         last_ping = Instant::now();
                         sent_ahead = None;
                     }
-                    FromClient::Release => (ending, deadline) = (Some(Ending::Release), None),
+                    FromClient::Release => (stop_reason, deadline) = (Some(StopReason::Release), None),
                 },
             }
             let Some(place) = &place else { continue };
             let token = place.create_revision;
             let now = NotGranted::read_local(&self.node, &self.name, Some(token));
-            match ending {
-                Some(Ending::Release) => {
+            match stop_reason {
+                Some(StopReason::Release) => {
                     self.release(token, now.ahead == 0).await?;
                     return Ok(None);
                 }
-                // If no other place is before it, the call is about to be granted or to fail. Returning
-                // drops `entering`, which undoes it.
-                Some(Ending::TimedOut) if now.ahead > 0 => {
+                // Time out only if other keys are ahead; otherwise the call is about to be granted or to fail.
+                // Returning drops `entering`, which undoes the call.
+                Some(StopReason::TimedOut) if now.ahead > 0 => {
                     self.send(ToClient::NotGranted(now)).await;
                     return Ok(None);
                 }
@@ -253,18 +255,18 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                 self.send(ToClient::Queued { lease: place.lease, place: now }).await;
             }
         };
-        if let Some(Ending::Release) = ending {
+        if let Some(StopReason::Release) = stop_reason {
             self.release(granted.create_revision, true).await?;
             return Ok(None);
         }
         if let Some(renewed) = granted.renewed {
             return Ok(Some((granted, renewed)));
         }
-        Ok(self.confirm(&granted).await?.map(|confirmed| (granted, confirmed)))
+        Ok(self.confirm(&granted).await?.map(|confirmed_at| (granted, confirmed_at)))
     }
 
-    /// Renews the client's own lease before the grant is sent; `None` if the client disconnects. The lock
-    /// stays then, because the client may have held it before this stream.
+    /// Renews the client's own lease before the grant is sent. Returns `None` if the client disconnects, but does
+    /// not release the lock, because the client may have held it before this stream.
     async fn confirm(&mut self, granted: &Granted) -> Result<Option<Instant>, EnterFailure> {
         loop {
             let started_at = Instant::now();
@@ -276,13 +278,17 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                 Ok(Some(_)) => return Ok(Some(started_at)),
                 Ok(None) => return Err(EnterFailure::Expired),
                 Err(Failure::Stopping) => return Err(EnterFailure::Failed(Failure::Stopping)),
-                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    /// Serves a holder. `confirmed`: a moment from which its lease has its full TTL.
-    async fn hold(&mut self, granted: Granted, mut confirmed: Instant) -> Result<(), EnterFailure> {
+    /// Serves a holder whose lease is valid for at least its TTL from `confirmed_at`.
+    async fn hold(
+        &mut self,
+        granted: Granted,
+        mut confirmed_at: Instant,
+    ) -> Result<(), EnterFailure> {
         let node = self.node.clone();
         let (lease, ttl) = (granted.lease, seconds(granted.lease_ttl_seconds));
         // Subscribe before reading the state, so that no change is missed in between.
@@ -291,9 +297,9 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         if self.report_if_lost(&granted, &waiter).await {
             return Ok(());
         }
-        let left = ttl.saturating_sub(confirmed.elapsed());
+        let left = ttl.saturating_sub(confirmed_at.elapsed());
         self.send(ToClient::Granted { granted: granted.clone(), left }).await;
-        let mut renewing: Option<Renewing> = None;
+        let mut renewal: Option<PendingRenewal> = None;
         let mut next_ping = None;
         let mut uncertain = false;
         let mut last_request: Option<ReleaseRequest> = None;
@@ -315,30 +321,30 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                     last_request = Some(request);
                 }
             }
-            if renewing.is_none()
+            if renewal.is_none()
                 && let Some(ping) = next_ping.take()
             {
-                renewing = Some(renew(&node, lease, ping, Duration::ZERO));
+                renewal = Some(renew(&node, lease, ping, Duration::ZERO));
             }
-            let answered = async {
-                match &mut renewing {
-                    Some(renewing) => (&mut renewing.answer).await,
+            let renewal_done = async {
+                match &mut renewal {
+                    Some(renewal) => (&mut renewal.result).await,
                     None => std::future::pending().await,
                 }
             };
-            let alarm = confirmed + if uncertain { ttl } else { ttl * 2 / 3 };
+            let notify_at = confirmed_at + if uncertain { ttl } else { ttl * 2 / 3 };
             let to_client = self.to_client.clone();
             tokio::select! {
                 biased;
-                answer = answered => {
-                    let Some(Renewing { ping, started_at, .. }) = renewing.take() else { continue };
-                    match answer {
+                result = renewal_done => {
+                    let Some(PendingRenewal { ping, started_at, .. }) = renewal.take() else { continue };
+                    match result {
                         Ok(Some(ttl_seconds)) => {
                             // The lease exists, but the key may be deleted.
                             if self.report_if_lost(&granted, &waiter).await {
                                 return Ok(());
                             }
-                            confirmed = started_at;
+                            confirmed_at = started_at;
                             uncertain = false;
                             self.send(ToClient::Renewed { ping, ttl_seconds }).await;
                         }
@@ -352,20 +358,20 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                         }
                         Err(failure) => {
                             tracing::debug!(%failure, "lease of a hold not renewed yet");
-                            renewing = Some(renew(&node, lease, ping, RETRY_PAUSE));
+                            renewal = Some(renew(&node, lease, ping, RETRY_DELAY));
                         }
                     }
                 }
                 _ = waiter.key_status.changed() => {}
                 () = to_client.closed() => return Ok(()),
-                () = tokio::time::sleep_until(alarm) => {
+                () = tokio::time::sleep_until(notify_at) => {
                     if uncertain {
                         let reason = "the lease was not confirmed before its time ran out";
                         self.send(ToClient::Lost(Cause::Unconfirmed.with_reason(reason))).await;
                         return Ok(());
                     }
                     uncertain = true;
-                    let left = ttl.saturating_sub(confirmed.elapsed());
+                    let left = ttl.saturating_sub(confirmed_at.elapsed());
                     self.send(ToClient::Uncertain { left }).await;
                 }
                 () = until_true(&mut stopping) => return Err(EnterFailure::Failed(Failure::Stopping)),
@@ -378,21 +384,21 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         }
     }
 
-    /// Whether the holder has lost the lock. Sends it the reason then.
+    /// If the holder has lost the lock, sends it the reason and returns true.
     async fn report_if_lost(&mut self, granted: &Granted, waiter: &Waiter<'_>) -> bool {
         let was_released = waiter.key_status.borrow().released == Some(granted.create_revision);
-        let loss = lost(&self.node, &self.name, granted, was_released);
+        let loss = find_loss(&self.node, &self.name, granted, was_released);
         let Some(loss) = loss else { return false };
         self.send(ToClient::Lost(loss)).await;
         true
     }
 
-    /// Releases the client's place, which `held` the lock or waited for it.
+    /// Removes the client from the queue. `held` is true for a holder and false for a waiter.
     async fn release(&mut self, token: i64, held: bool) -> Result<(), EnterFailure> {
         let release = Release { name: self.name.clone(), token, forced: None };
         let release = Command::Release(release);
-        // Repeated until it succeeds, even if the client has disconnected. It is proposed by the cluster
-        // itself, because this stream may release what it has taken, whatever permissions the user has now.
+        // Retried until it succeeds, even if the client has disconnected. Proposed with the server's permissions,
+        // because a stream may always release its own lock, even if the user's permissions have changed.
         let released = match self.node.propose_untimed(Some(Principal::Server), release).await {
             Ok(applied) => held && applied.reply == Reply::Left(true),
             Err(failure) => return Err(EnterFailure::Failed(failure)),
@@ -403,7 +409,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
 }
 
 /// The call that acquires the lock for a stream.
-fn request(open: Open, joined: oneshot::Sender<Joined>) -> Request {
+fn request(open: Open, joined: oneshot::Sender<JoinInfo>) -> Request {
     Request {
         caller: open.caller,
         name: open.name,
@@ -412,12 +418,12 @@ fn request(open: Open, joined: oneshot::Sender<Joined>) -> Request {
         rewrite: false,
         client: open.client,
         until: None,
-        keep_while: None,
+        renew_while: None,
         options: Some(HoldfastOptions {
             owner: open.owner,
             ttl_seconds: open.ttl_seconds,
             hold: String::new(),
-            only_if_free: open.wait == Wait::Not,
+            only_if_free: open.wait == Wait::Never,
             renew: true,
             joined: Some(joined),
         }),
@@ -428,13 +434,13 @@ fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-fn renew(node: &Arc<Node>, lease: LeaseId, ping: u64, pause: Duration) -> Renewing {
+fn renew(node: &Arc<Node>, lease: LeaseId, ping: u64, pause: Duration) -> PendingRenewal {
     let node = node.clone();
-    let answer = async move {
+    let result = async move {
         tokio::time::sleep(pause).await;
         node.lease_renew(lease).await
     };
-    Renewing { ping, started_at: Instant::now(), answer: answer.boxed() }
+    PendingRenewal { ping, started_at: Instant::now(), result: result.boxed() }
 }
 
 /// Records that the holder has received the request to release its lock.
@@ -450,7 +456,7 @@ fn report_delivery(node: &Arc<Node>, granted: &Granted) {
 }
 
 /// Why the holder has lost the lock; `None` while it holds it.
-fn lost(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -> Option<Loss> {
+fn find_loss(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -> Option<Loss> {
     let record = node.view().get(&granted.key);
     if let Some(record) = record.filter(|it| it.create_revision() == granted.create_revision) {
         let is_detached = record.lease() != granted.lease;
@@ -459,7 +465,7 @@ fn lost(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -> Opt
     }
     let forced = node.forced_releases(name, Some(granted.create_revision), 1);
     Some(match forced.first() {
-        Some(forced) => taken(forced),
+        Some(forced) => loss_from_release(forced),
         None if was_released => Cause::Released.with_reason("it was released by a call"),
         None if node.has_lease(granted.lease) => {
             Cause::KeyDeleted.with_reason("the key was deleted")
@@ -469,7 +475,7 @@ fn lost(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -> Opt
 }
 
 /// The message for a holder whose lock was released by another client.
-fn taken(forced: &ForcedRelease) -> Loss {
+fn loss_from_release(forced: &ForcedRelease) -> Loss {
     let ForcedRelease { by, reason, releaser, .. } = forced;
     let mut text = match by.as_str() {
         "" => format!("taken by force: {reason}"),

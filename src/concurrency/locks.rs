@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::Queues;
-use super::client::{self, EnterFailure, GrantUndo, Granted, Joined, Request};
+use super::client::{self, EnterFailure, GrantUndo, Granted, JoinInfo, Request};
 use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     names_lease, queue_key, queue_name, queue_range,
@@ -18,15 +18,15 @@ use crate::types::{KeyRange, LeaseId, Timestamp};
 use crate::watch::{Delivery, WatchSpec, WatchStream};
 
 /// The maximum number of waiters to return for one lock.
-pub const WAITERS_SHOWN: usize = 1_000;
+pub const MAX_WAITERS_SHOWN: usize = 1_000;
 /// The maximum number of waiters to return for each lock in a list.
-const WAITERS_LISTED: usize = 16;
+const MAX_WAITERS_LISTED: usize = 16;
 /// The maximum number of forced releases to return for one lock.
-const FORCED_SHOWN: usize = 16;
+const MAX_FORCED_SHOWN: usize = 16;
 /// How many queues a list call checks at most. Keys of applications can look like queues.
-const QUEUES_CHECKED: usize = 10_000;
+const MAX_QUEUES_SCANNED: usize = 10_000;
 /// The maximum number of locks at the start of a watch.
-const LOCKS_WATCHED: usize = 1_000;
+const MAX_WATCHED_LOCKS: usize = 1_000;
 /// How long to wait until the holder has received a release request.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,16 +50,16 @@ impl LockState {
     }
 
     /// The state of the lock on this member.
-    pub fn read_local(node: &Node, name: &Bytes, shown: usize) -> LockState {
-        let QueueFront { keys: queue, length, now } = node.queue_front(name, 1 + shown);
+    pub fn read_local(node: &Node, name: &Bytes, max_waiters: usize) -> LockState {
+        let QueueFront { keys: queue, length, now } = node.queue_front(name, 1 + max_waiters);
         LockState { name: name.clone(), queue, length, forced: Vec::new(), now }
     }
 }
 
 pub async fn get(node: &Node, name: &Bytes) -> Result<LockState, Failure> {
     let now = node.read_time().await?;
-    let state = LockState::read_local(node, name, WAITERS_SHOWN);
-    Ok(LockState { now, forced: node.forced_releases(name, None, FORCED_SHOWN), ..state })
+    let state = LockState::read_local(node, name, MAX_WAITERS_SHOWN);
+    Ok(LockState { now, forced: node.forced_releases(name, None, MAX_FORCED_SHOWN), ..state })
 }
 
 /// A page of locks at `revision`.
@@ -78,7 +78,7 @@ pub async fn list(
     max_locks: usize,
 ) -> Result<LockList, Failure> {
     let read_at = node.read_time().await?;
-    let (max_queues, max_keys) = (QUEUES_CHECKED, 1 + WAITERS_LISTED);
+    let (max_queues, max_keys) = (MAX_QUEUES_SCANNED, 1 + MAX_WAITERS_LISTED);
     let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
     let now = read_at.max(node.cluster_time());
     let state = |(name, QueueFront { keys: queue, length, .. })| LockState {
@@ -95,7 +95,7 @@ pub async fn list(
 /// How long a call waits for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    Not,
+    Never,
     For(Duration),
     /// As long as the call lasts.
     Unbounded,
@@ -120,8 +120,8 @@ impl NotGranted {
     }
 }
 
-/// Returns who is ahead if a call with `lease` cannot have the lock at once. Linearizable, and without a
-/// write, because there may be many calls that only try.
+/// Returns the state of the queue if a call with `lease` would have to wait. Uses a linearizable read instead of a
+/// write, because try-lock calls may be frequent.
 pub async fn busy(
     node: &Node,
     name: &Bytes,
@@ -137,32 +137,32 @@ pub async fn busy(
 }
 
 /// The result of a call that waits for a lock.
-type Acquired = Result<(Granted, GrantUndo), NotGranted>;
+type AcquireResult = Result<(Granted, GrantUndo), NotGranted>;
 
-/// Acquires a lock for a call of our own API, or returns who holds it.
+/// Acquires a lock for a call of our own API, or returns the current holder.
 pub async fn acquire(
     queues: &Queues,
     mut request: Request,
     wait: Wait,
-) -> Result<Acquired, EnterFailure> {
+) -> Result<AcquireResult, EnterFailure> {
     let (node, name) = (&queues.node, request.name.clone());
-    if wait == Wait::Not
+    if wait == Wait::Never
         && let Some(busy) = busy(node, &name, request.lease).await?
     {
         return Ok(Err(busy));
     }
-    let (joined, joining) = oneshot::channel();
+    let (joined, join_receiver) = oneshot::channel();
     if let Some(options) = &mut request.options {
-        options.only_if_free = wait == Wait::Not;
+        options.only_if_free = wait == Wait::Never;
         options.joined = Some(joined);
     }
     let mut entering = pin!(client::enter(queues, request));
     let entered = match wait {
         Wait::For(timeout) => match tokio::time::timeout(timeout, &mut entering).await {
             Ok(entered) => entered,
-            Err(_) => return overdue(node, &name, entering, joining).await,
+            Err(_) => return result_after_timeout(node, &name, entering, join_receiver).await,
         },
-        Wait::Not | Wait::Unbounded => entering.await,
+        Wait::Never | Wait::Unbounded => entering.await,
     };
     match entered {
         Ok(granted) => Ok(Ok(granted)),
@@ -171,19 +171,19 @@ pub async fn acquire(
     }
 }
 
-/// The result of a call that has waited for its maximum time. Dropping `entering` undoes the call.
+/// The result of a call whose wait has timed out. Dropping `entering` undoes the call.
 ///
-/// The answer that the call does not have the lock requires that its place is known: its lease may have
-/// held the lock before this call, and then holds it still.
-async fn overdue(
+/// The call reports "not granted" only after its position is known, because its lease may already hold the lock
+/// from an earlier call.
+async fn result_after_timeout(
     node: &Node,
     name: &Bytes,
     entering: impl Future<Output = Result<(Granted, GrantUndo), EnterFailure>>,
-    joining: oneshot::Receiver<Joined>,
-) -> Result<Acquired, EnterFailure> {
-    let answer = async {
+    join_receiver: oneshot::Receiver<JoinInfo>,
+) -> Result<AcquireResult, EnterFailure> {
+    let result = async {
         // No place is sent for a call that does not wait. Then only its result matters.
-        if let Ok(joined) = joining.await {
+        if let Ok(joined) = join_receiver.await {
             let place = NotGranted::read_local(node, name, Some(joined.create_revision));
             if place.ahead > 0 {
                 return Ok(Err(place));
@@ -192,52 +192,52 @@ async fn overdue(
         entering.await.map(Ok)
     };
     let unknown = |_| Err(EnterFailure::Failed(Failure::Unknown));
-    tokio::time::timeout(node.limits().call_timeout, answer).await.unwrap_or_else(unknown)
+    tokio::time::timeout(node.limits().call_timeout, result).await.unwrap_or_else(unknown)
 }
 
 /// The state of a fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum TokenStatus {
     Current,
     Stale,
     Future,
     Unknown,
 }
 
-pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<Standing, Failure> {
+pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus, Failure> {
     node.read_barrier().await?;
     let QueuePosition { first, ahead, view, .. } = node.queue_position(name, Some(token));
     if let Some(first) = first {
         let create_revision = first.record.create_revision();
         if create_revision == token {
             // A first key that is not attached to its lease holds nothing, and never will again.
-            return Ok(if first.has_token() { Standing::Current } else { Standing::Stale });
+            return Ok(if first.has_token() { TokenStatus::Current } else { TokenStatus::Stale });
         }
         if create_revision > token {
-            return Ok(Standing::Stale);
+            return Ok(TokenStatus::Stale);
         }
     }
     if ahead.is_some() || token > view.revision() {
-        return Ok(Standing::Future);
+        return Ok(TokenStatus::Future);
     }
-    // No place has the token. The history shows whether one had it, as far as it is not compacted.
+    // No key in the queue has this token. Check the uncompacted history for one that did.
     let created_at_token = Range {
         revision: token,
         min_create_revision: token,
         max_create_revision: token,
         ..Range::all(queue_range(name))
     };
-    let was = view.range(&created_at_token).is_ok_and(|reply| {
+    let existed = view.range(&created_at_token).is_ok_and(|reply| {
         let mut records = reply.records.iter();
         records
             .any(|it| queue_name(it.key()) == Some(&name[..]) && names_lease(it.key(), it.lease()))
     });
-    Ok(if was { Standing::Stale } else { Standing::Unknown })
+    Ok(if existed { TokenStatus::Stale } else { TokenStatus::Unknown })
 }
 
 /// The result of releasing a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Released {
+pub enum ReleaseResult {
     Done,
     /// The place belonged to another client. The release was recorded.
     OwnedByOther,
@@ -250,49 +250,49 @@ pub async fn release(
     node: &Node,
     caller: Caller,
     release: ReleaseFrom,
-) -> Result<Released, Failure> {
+) -> Result<ReleaseResult, Failure> {
     let command = match node.supports(ReleaseFrom::SINCE) {
         true => Command::ReleaseFrom(release),
         false => Command::Release(release.release),
     };
     match node.propose_for(caller, command).await?.reply {
-        Reply::Left(true) => Ok(Released::Done),
-        Reply::ReleasedByOther => Ok(Released::OwnedByOther),
-        Reply::Left(false) => Ok(Released::Gone),
+        Reply::Left(true) => Ok(ReleaseResult::Done),
+        Reply::ReleasedByOther => Ok(ReleaseResult::OwnedByOther),
+        Reply::Left(false) => Ok(ReleaseResult::Gone),
         other => unreachable!("a release was answered with {other:?}"),
     }
 }
 
 /// The result of releasing one hold of a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HoldReleased {
+pub enum ReleaseHoldResult {
     /// It was the last hold, so the place was released.
     Last,
     /// The place stays, because it has other holds.
-    Others,
+    StillHeld,
     /// There was no place with the token.
     Gone,
 }
 
-/// Releases one hold that the client counts. Repeating it has no effect.
+/// Releases one hold of a reentrant lock. Idempotent.
 pub async fn release_hold(
     node: &Node,
     caller: Caller,
     release: ReleaseHold,
-) -> Result<HoldReleased, Failure> {
+) -> Result<ReleaseHoldResult, Failure> {
     match node.propose_for(caller, Command::ReleaseHold(release)).await?.reply {
-        Reply::Left(true) => Ok(HoldReleased::Last),
-        Reply::StillClaimed => Ok(HoldReleased::Others),
-        Reply::Left(false) => Ok(HoldReleased::Gone),
+        Reply::Left(true) => Ok(ReleaseHoldResult::Last),
+        Reply::StillClaimed => Ok(ReleaseHoldResult::StillHeld),
+        Reply::Left(false) => Ok(ReleaseHoldResult::Gone),
         other => unreachable!("the release of a hold was answered with {other:?}"),
     }
 }
 
-/// A holder that was asked to release its lock.
+/// The result of asking a holder to release its lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseRequestResult {
     pub token: i64,
-    /// Whether it has received the request over a Hold stream, or has already left the queue.
+    /// Whether the holder has received the request over a Hold stream, or has already left the queue.
     pub delivered: bool,
     /// `None` if it has left the queue.
     pub holder: Option<QueueKey>,
@@ -305,11 +305,11 @@ pub async fn request_release(
     request: RequestRelease,
 ) -> Result<Option<ReleaseRequestResult>, Failure> {
     let name = request.name.clone();
-    let asked = node.propose_for(caller, Command::RequestRelease(request)).await?.reply;
-    let Reply::ReleaseRequested(asked) = asked else {
+    let reply = node.propose_for(caller, Command::RequestRelease(request)).await?.reply;
+    let Reply::ReleaseRequested(reply) = reply else {
         unreachable!("a request for a release is answered with the holder")
     };
-    let Some((key, token)) = asked else { return Ok(None) };
+    let Some((key, token)) = reply else { return Ok(None) };
     let mut waiter = node.waiters().listen(key);
     let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
     loop {
@@ -353,16 +353,15 @@ impl Scope {
     }
 }
 
-/// Follows locks: returns their current state first, then the state of each lock that has changed, as of
-/// the time when it is returned.
+/// Watches locks: returns the current state of each, then the latest state of each lock that changes.
 pub struct LockWatch {
     scope: Scope,
     watch: WatchStream,
     /// The cluster time at the start. The time of the newest entry may be earlier.
-    begun_at: Timestamp,
+    started_at: Timestamp,
     /// The names of locks that may have changed. Their state is read when it is returned.
     pending: VecDeque<Bytes>,
-    /// Locks whose state is returned even if they are free: those of the start, and those last returned as taken.
+    /// Locks to report even if they are free: the initial set, and those last reported as held.
     reported: BTreeSet<Bytes>,
 }
 
@@ -376,7 +375,7 @@ pub enum WatchFailure {
 impl LockWatch {
     pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
         let failed = WatchFailure::Failed;
-        let begun_at = node.read_time().await.map_err(failed)?;
+        let started_at = node.read_time().await.map_err(failed)?;
         // Read before the scan, so that the watch reports what changes during it.
         let revision = node.store().revision();
         let names = match &scope {
@@ -385,18 +384,18 @@ impl LockWatch {
                 let query = LockQuery {
                     prefix: prefix.clone(),
                     after: None,
-                    max_locks: LOCKS_WATCHED,
-                    max_queues: 10 * QUEUES_CHECKED,
+                    max_locks: MAX_WATCHED_LOCKS,
+                    max_queues: 10 * MAX_QUEUES_SCANNED,
                     max_keys: 0,
                 };
-                node.lock_names(query).await.ok_or(WatchFailure::TooManyLocks(LOCKS_WATCHED))?
+                node.lock_names(query).await.ok_or(WatchFailure::TooManyLocks(MAX_WATCHED_LOCKS))?
             }
         };
         let mut watch = node.hub().stream(Duration::from_secs(600));
         let spec = WatchSpec::new(scope.range(), revision + 1);
         watch.create(spec).map_err(|_| failed(Failure::TooManyRequests))?;
         let reported = names.iter().cloned().collect();
-        Ok(LockWatch { scope, watch, begun_at, pending: names.into(), reported })
+        Ok(LockWatch { scope, watch, started_at, pending: names.into(), reported })
     }
 
     /// Whether all locks that existed at the start were returned.
@@ -408,13 +407,13 @@ impl LockWatch {
     pub async fn next(&mut self, node: &Node) -> Result<LockState, WatchFailure> {
         loop {
             while let Some(name) = self.pending.pop_front() {
-                let state = LockState::read_local(node, &name, WAITERS_SHOWN);
+                let state = LockState::read_local(node, &name, MAX_WAITERS_SHOWN);
                 if state.queue.iter().any(|key| key.attached) {
                     self.reported.insert(name);
                 } else if !self.reported.remove(&name) {
                     continue;
                 }
-                return Ok(LockState { now: state.now.max(self.begun_at), ..state });
+                return Ok(LockState { now: state.now.max(self.started_at), ..state });
             }
             match self.watch.next().await {
                 Delivery::Events { events, .. } => {
@@ -426,8 +425,8 @@ impl LockWatch {
                         .collect();
                     self.pending.extend(names);
                 }
-                // The history that it needed is compacted. Continue with the current state, also of locks
-                // that no longer exist.
+                // The watch fell behind a compaction. Restart from the current state, and also report locks that
+                // have disappeared since.
                 Delivery::Compacted { .. } => {
                     let mut restarted = LockWatch::begin(node, self.scope.clone()).await?;
                     restarted

@@ -13,7 +13,7 @@
 //! - [`locks`]: the operations of our own Locks API;
 //! - [`hold`]: a lease, a lock and its notifications in one stream;
 //! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
-//! - [`election`]: who leads an election, and notifications about that.
+//! - [`election`]: reads and observes the leader of an election.
 
 pub mod client;
 pub mod election;

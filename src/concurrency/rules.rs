@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// How long a lease that the server created for a call without one is kept alive after the grant:
-/// `--holdfast-lease0`.
+/// `--holdfast-lease0`: for a call with lease 0, how long the server-created lease lives after the grant.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Lease0 {
     /// For its TTL, without renewal.
@@ -62,8 +61,8 @@ impl FromStr for UnlockRule {
 /// The interval between two warnings about leases that the server created.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Counts the leases that the server created for calls without one, and logs warnings about them: such a
-/// lock is lost while its holder is at work, which may not know that there is a lease.
+/// Counts server-created leases and warns about them. The holder may be unaware of such a lease, and lose its lock
+/// while it is still working.
 #[derive(Default)]
 pub struct ServerLeases {
     counts: Mutex<Counts>,
@@ -71,15 +70,15 @@ pub struct ServerLeases {
 
 #[derive(Default)]
 struct Counts {
-    made: u64,
-    /// The time of the last warning, and the value of `made` then.
-    warned: Option<(Duration, u64)>,
+    created: u64,
+    /// The time of the last warning, and the value of `created` then.
+    last_warning: Option<(Duration, u64)>,
 }
 
 impl ServerLeases {
     /// How many leases were created since the member started.
-    pub fn made(&self) -> u64 {
-        self.lock().made
+    pub fn created(&self) -> u64 {
+        self.lock().created
     }
 
     pub(super) fn count(&self, clock: &dyn Clock) {
@@ -95,14 +94,14 @@ impl ServerLeases {
     /// Counts one lease. If it is time for a warning, returns how many there were since the last one.
     fn record(&self, now: Duration) -> Option<u64> {
         let mut counts = self.lock();
-        counts.made += 1;
-        let before = match counts.warned {
+        counts.created += 1;
+        let before = match counts.last_warning {
             Some((at, _)) if now.saturating_sub(at) < WARNING_INTERVAL => return None,
-            Some((_, made)) => made,
+            Some((_, created)) => created,
             None => 0,
         };
-        counts.warned = Some((now, counts.made));
-        Some(counts.made - before)
+        counts.last_warning = Some((now, counts.created));
+        Some(counts.created - before)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Counts> {
@@ -124,6 +123,6 @@ mod tests {
         }
         assert_eq!(leases.record(at(65)), Some(61));
         assert_eq!(leases.record(at(66)), None);
-        assert_eq!(leases.made(), 63);
+        assert_eq!(leases.created(), 63);
     }
 }

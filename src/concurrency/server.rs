@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::mutant;
 use crate::node::{BecameFirst, Node, PlaceState, until_true};
 
-/// A key's place in its queue, from the answer of the entry that created or found it.
+/// A key's place in its queue, from the outcome of the entry that created or found it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     pub key: Bytes,
@@ -32,11 +32,10 @@ pub enum WaitResult {
     NotLeader,
 }
 
-/// Waits until `place` is the first of its queue. This changes nothing, so a call may wait again, also on
-/// several members.
+/// Waits until `place` is first in its queue. Read-only, so it is safe to retry, even on several members.
 pub async fn wait(node: &Node, place: &Place) -> WaitResult {
     let role = node.role();
-    if role.leading.is_none() || node.applied_up_to_entry(place.index).await.is_err() {
+    if role.leading.is_none() || node.wait_applied_with_timeout(place.index).await.is_err() {
         return WaitResult::NotLeader;
     }
     // Subscribe before reading the state, so that no change is missed in between.
@@ -44,8 +43,8 @@ pub async fn wait(node: &Node, place: &Place) -> WaitResult {
     let mut roles = node.watch_role();
     let mut stopping = node.stopping();
     loop {
-        // A notification is only a reason to read the state: only the latest one is kept, and that may be
-        // about a later key with the same name.
+        // Treat a notification only as a hint to read the state: the channel keeps just the latest one, which may
+        // concern a later key with the same name.
         let became_first = waiter.key_status.borrow_and_update().became_first;
         if let Some(result) = wait_result(node, place, became_first) {
             return result;
@@ -87,10 +86,7 @@ mod tests {
     #[test]
     fn damaged_messages_are_refused_or_decoded() {
         let key = Bytes::from_static(b"jobs/7");
-        frame::refuses_or_understands(&[Place { key, create_revision: 5, index: 9 }]);
-        frame::refuses_or_understands(&[
-            WaitResult::Granted { revision: 5, index: 9 },
-            WaitResult::Gone,
-        ]);
+        frame::fuzz_decode(&[Place { key, create_revision: 5, index: 9 }]);
+        frame::fuzz_decode(&[WaitResult::Granted { revision: 5, index: 9 }, WaitResult::Gone]);
     }
 }

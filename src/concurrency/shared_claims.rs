@@ -1,8 +1,8 @@
 //! Shared claims: one claim on a queue key for all calls of this member.
 //!
-//! The cluster distinguishes only a few [claims](Claim) on a key, and a client may have any number of calls
-//! in progress with one lease. So calls of this member that ask for the same place share a claim, and the
-//! last of them withdraws it. Two members never share a claim.
+//! The state machine tracks only a few [claims](Claim) per key, but a client may have any number of calls in
+//! progress with one lease. So this member's calls for the same key share a claim, and the last one to end
+//! withdraws it. Two members never share a claim.
 //!
 //! ```text
 //! call 1 joins            claim 7, used by 1 call
@@ -20,7 +20,7 @@ use crate::machine::Claim;
 use crate::mutant;
 use crate::types::LeaseId;
 
-/// Calls with the same name of a queue, lease and hold share a claim.
+/// Queue name, lease and hold name. Calls that agree on all three share a claim.
 type ClaimKey = (Bytes, LeaseId, String);
 
 /// The claims in use. Each is kept as long as a call with it is in progress.
@@ -35,7 +35,7 @@ struct SharedClaim {
     /// The number of the claim.
     number: u64,
     calls: usize,
-    made: Vec<StoredClaim>,
+    stored: Vec<StoredClaim>,
     /// The create revisions of granted keys, with the number of callers that have the grant.
     grants: BTreeMap<i64, usize>,
 }
@@ -66,9 +66,9 @@ impl SharedClaims {
         let mut by_key = locked(&self.by_key);
         let known = by_key.get(&key).filter(|_| !mutant::is("claim-for-each-call"));
         let shared = known.cloned().unwrap_or_else(|| {
-            let (made, grants) = Default::default();
+            let (stored, grants) = Default::default();
             let shared =
-                Arc::new(Mutex::new(SharedClaim { number: number(), calls: 0, made, grants }));
+                Arc::new(Mutex::new(SharedClaim { number: number(), calls: 0, stored, grants }));
             by_key.insert(key.clone(), shared.clone());
             shared
         });
@@ -82,11 +82,11 @@ impl ClaimRef {
         Claim::new(self.key.2.clone(), locked(&self.shared).number)
     }
 
-    /// Records that a key has the claim now.
-    pub fn note(&self, made: StoredClaim) {
+    /// Records that the claim is now stored on a key.
+    pub fn record(&self, stored: StoredClaim) {
         let mut shared = locked(&self.shared);
-        if !shared.made.contains(&made) {
-            shared.made.push(made);
+        if !shared.stored.contains(&stored) {
+            shared.stored.push(stored);
         }
     }
 
@@ -139,7 +139,7 @@ impl SharedClaim {
     /// Removes and returns the claims on keys that no caller was granted.
     fn take_unused(&mut self) -> Vec<StoredClaim> {
         let grants = &self.grants;
-        self.made.extract_if(.., |made| !grants.contains_key(&made.create_revision)).collect()
+        self.stored.extract_if(.., |stored| !grants.contains_key(&stored.create_revision)).collect()
     }
 }
 
@@ -155,11 +155,11 @@ mod tests {
         claims.share(("n".into(), LeaseId(1), String::new()), || number)
     }
 
-    fn made(share: &ClaimRef, create_revision: i64, is_new: bool) -> StoredClaim {
-        let made =
+    fn stored(share: &ClaimRef, create_revision: i64, is_new: bool) -> StoredClaim {
+        let stored =
             StoredClaim { key: "n/1".into(), create_revision, claim: share.claim().on_key(is_new) };
-        share.note(made.clone());
-        made
+        share.record(stored.clone());
+        stored
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
         let claims = Arc::default();
         let (first, second) = (share(&claims, 7), share(&claims, 8));
         assert_eq!(first.claim(), second.claim());
-        let all = [made(&first, 5, true), made(&second, 5, false)];
+        let all = [stored(&first, 5, true), stored(&second, 5, false)];
         assert_eq!(first.end(), []);
         assert_eq!(second.end(), all);
         assert_eq!(share(&claims, 9).claim().call, 9, "a withdrawn claim is not used again");
@@ -177,9 +177,9 @@ mod tests {
     fn a_granted_key_is_kept_and_a_later_one_is_not() {
         let claims = Arc::default();
         let (granted, cancelled) = (share(&claims, 7), share(&claims, 8));
-        made(&granted, 5, true);
+        stored(&granted, 5, true);
         // The first key was unlocked meanwhile.
-        let later = made(&cancelled, 9, true);
+        let later = stored(&cancelled, 9, true);
         assert_eq!(cancelled.end(), []);
         assert_eq!(granted.grant(5).0, [later]);
         assert!(locked(&claims.by_key).is_empty());
@@ -189,7 +189,7 @@ mod tests {
     fn a_key_is_withdrawn_once_no_caller_has_received_its_grant() {
         let claims = Arc::default();
         let (first, second, waits) = (share(&claims, 7), share(&claims, 8), share(&claims, 9));
-        let all = [made(&first, 5, true), made(&second, 5, false)];
+        let all = [stored(&first, 5, true), stored(&second, 5, false)];
         let ((left, first), (others, second)) = (first.grant(5), second.grant(5));
         assert_eq!((left, others), (vec![], vec![]));
         assert_eq!(first.end(), [], "the second caller has the lock");
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(second.end(), all);
 
         let (granted, again) = (share(&claims, 7), share(&claims, 8));
-        let key = made(&granted, 6, true);
+        let key = stored(&granted, 6, true);
         assert_eq!(granted.grant(6).1.end(), [], "another call asks for it");
         assert_eq!(again.end(), [key]);
     }

@@ -400,9 +400,9 @@ impl ServerArgs {
         for (flag, setting) in self.settings() {
             let old_name = OLD_NAMES.iter().find(|(name, _)| *name == flag);
             let old = old_name.and_then(|(_, old)| variables.remove(&variable(old)));
-            let twin = variables.remove(&variable(flag)).or(old);
+            let env_value = variables.remove(&variable(flag)).or(old);
             if setting.is_none() {
-                *setting = twin;
+                *setting = env_value;
             }
         }
         self.etcd_flags.fill_from(&mut variables);
@@ -485,7 +485,7 @@ pub fn one_line(error: &clap::Error) -> String {
         .lines()
         .map(str::trim)
         .take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"))
-        // These tips suggest something that would be parsed as a value.
+        // Drop clap's tips on how to pass the unknown flag as a value.
         .filter(|line| !line.is_empty() && !line.starts_with("tip: to pass"))
         .collect();
     let message = message.join(" ");

@@ -17,38 +17,38 @@ const DEFAULT_TTL: Duration = Duration::from_secs(300);
 ///
 /// If the method or a required key is missing.
 pub(super) fn parse(text: &str) -> Result<(Option<JwtOptions>, Vec<String>), ConfigError> {
-    let wrong = |problem: String| ConfigError::AuthToken { problem, methods: jwt_methods() };
+    let invalid = |problem: String| ConfigError::AuthToken { problem, methods: jwt_methods() };
     let mut parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     match parts.next() {
         None => return Ok((None, Vec::new())),
         Some("simple") => return Ok((None, parts.map(str::to_owned).collect())),
         Some("jwt") => {}
-        Some(other) => return Err(wrong(format!("{other:?} is not a token type"))),
+        Some(other) => return Err(invalid(format!("{other:?} is not a token type"))),
     }
     let (mut public_key, mut private_key, mut method) = (None, None, None);
     let (mut ttl, mut unknown) = (DEFAULT_TTL, Vec::new());
     for part in parts {
         let (name, value) =
-            part.split_once('=').ok_or_else(|| wrong(format!("{part:?} is not NAME=VALUE")))?;
+            part.split_once('=').ok_or_else(|| invalid(format!("{part:?} is not NAME=VALUE")))?;
         match name {
             "pub-key" => public_key = Some(PathBuf::from(value)),
             "priv-key" => private_key = Some(PathBuf::from(value)),
             "sign-method" => {
                 let known = value.parse();
                 method =
-                    Some(known.map_err(|()| wrong(format!("{value:?} is not a sign-method")))?);
+                    Some(known.map_err(|()| invalid(format!("{value:?} is not a sign-method")))?);
             }
             "ttl" => {
                 let parsed = duration::parse(value).filter(|ttl| !ttl.is_zero());
-                ttl = parsed.ok_or_else(|| wrong(format!("ttl={value} is not a duration")))?;
+                ttl = parsed.ok_or_else(|| invalid(format!("ttl={value} is not a duration")))?;
             }
             _ => unknown.push(part.to_owned()),
         }
     }
-    let method = method.ok_or_else(|| wrong("sign-method is missing".to_owned()))?;
+    let method = method.ok_or_else(|| invalid("sign-method is missing".to_owned()))?;
     let options = JwtOptions { method, public_key, private_key, ttl };
     if let Some(missing) = options.missing_key() {
-        return Err(wrong(format!("{missing} is missing")));
+        return Err(invalid(format!("{missing} is missing")));
     }
     Ok((Some(options), unknown))
 }

@@ -17,7 +17,7 @@ use crate::types::{ClusterId, MemberId};
 pub fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     let mut sorted: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     sorted.sort_unstable();
-    MemberId(id_of(format!("{}\n{token}", sorted.join(",")).as_bytes()))
+    MemberId(hash_to_id(format!("{}\n{token}", sorted.join(",")).as_bytes()))
 }
 
 /// The id of the cluster that was bootstrapped by `members`, in any order. Never zero. It depends on the
@@ -26,10 +26,10 @@ pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     let mut sorted = members.to_vec();
     sorted.sort_unstable();
     let bytes: Vec<u8> = sorted.iter().flat_map(|MemberId(id)| id.to_be_bytes()).collect();
-    ClusterId(id_of(&bytes))
+    ClusterId(hash_to_id(&bytes))
 }
 
-fn id_of(bytes: &[u8]) -> u64 {
+fn hash_to_id(bytes: &[u8]) -> u64 {
     let digest = Sha256::digest(bytes);
     let (first, _) = digest.split_first_chunk().expect("SHA-256 gives 32 bytes");
     // Zero means "no id" on the wire.
@@ -42,12 +42,14 @@ pub(super) fn initial_cluster(
     text: &str,
     state: InitialClusterState,
 ) -> Result<Vec<(String, Vec<String>)>, ConfigError> {
-    let nameless = state == InitialClusterState::Existing;
+    let allows_empty_names = state == InitialClusterState::Existing;
     let mut members: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut owners: BTreeMap<String, String> = BTreeMap::new();
     for item in split(text) {
         let (name, url) = match item.split_once('=') {
-            Some((name, url)) if nameless || !name.trim().is_empty() => (name.trim(), url.trim()),
+            Some((name, url)) if allows_empty_names || !name.trim().is_empty() => {
+                (name.trim(), url.trim())
+            }
             _ => return Err(ConfigError::NotAMember(without_user(item))),
         };
         let url = advertised_url(flag::INITIAL_CLUSTER, url)?;

@@ -1,8 +1,8 @@
 //! Converts a command line written for etcd into the form of our parser.
 //!
-//! Go accepts one dash for two, so etcd's users write `-name x` and `-name=x`. Container commands for etcd's
-//! image, which has no entrypoint, begin with the program, as in `etcd -name x`. Their health check is `etcdctl
-//! endpoint health`.
+//! Go accepts long flags with a single dash, so etcd's users write `-name x` and `-name=x`. Container commands for
+//! etcd's image, which has no entrypoint, begin with the program, as in `etcd -name x`. Their health check is
+//! `etcdctl endpoint health`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -16,12 +16,12 @@ use super::ServerArgs;
 pub struct CommandLine {
     /// The first word is the program's own name.
     pub words: Vec<OsString>,
-    pub called: Called,
+    pub invoked_as: InvokedAs,
 }
 
 /// The name by which the program was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Called {
+pub enum InvokedAs {
     Holdfast,
     /// Run a server.
     Etcd,
@@ -31,7 +31,7 @@ pub enum Called {
     OtherEtcdctl,
 }
 
-/// Gives the flags of a server two dashes, and removes the names of etcd's programs. Does not change the
+/// Rewrites server flags from `-name` to `--name`, and removes the names of etcd's programs. Does not change the
 /// arguments of other commands.
 pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLine {
     let mut arguments = arguments.into_iter().peekable();
@@ -41,20 +41,21 @@ pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLin
     }
     let is_etcd = is_named(&program, "etcd");
     let begins_with_etcd = arguments.next_if(|first| is_named(first, "etcd")).is_some();
-    let called = if is_etcd || begins_with_etcd { Called::Etcd } else { Called::Holdfast };
+    let invoked_as =
+        if is_etcd || begins_with_etcd { InvokedAs::Etcd } else { InvokedAs::Holdfast };
     let mut words = vec![program];
-    if called == Called::Etcd {
+    if invoked_as == InvokedAs::Etcd {
         words.push("server".into());
     } else if let Some(server) = arguments.next_if(|first| first == "server") {
         words.push(server);
     } else if !arguments.peek().is_some_and(|first| first.as_encoded_bytes().starts_with(b"-")) {
         words.extend(arguments);
-        return CommandLine { words, called };
+        return CommandLine { words, invoked_as };
     }
     let server = ServerArgs::augment_args(Command::new("server"));
     let find = |word: &OsStr| {
         let (name, _) = flag(word)?;
-        server.get_arguments().find(|arg| is_called(arg, name))
+        server.get_arguments().find(|arg| has_long_name(arg, name))
     };
     while let Some(word) = arguments.next() {
         let Some((name, value)) = flag(&word) else {
@@ -74,7 +75,7 @@ pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLin
         }
         words.push(written);
     }
-    CommandLine { words, called }
+    CommandLine { words, invoked_as }
 }
 
 fn is_named(word: &OsStr, name: &str) -> bool {
@@ -84,16 +85,16 @@ fn is_named(word: &OsStr, name: &str) -> bool {
 /// Converts `etcdctl FLAGS endpoint health FLAGS` into `holdfast health FLAGS`, which has the same flags.
 fn etcdctl(program: OsString, mut arguments: Vec<OsString>) -> CommandLine {
     let command = arguments.windows(2).position(|pair| pair == ["endpoint", "health"]);
-    let called = match command {
+    let invoked_as = match command {
         Some(at) => {
             arguments.drain(at..at + 2);
-            Called::Etcdctl
+            InvokedAs::Etcdctl
         }
-        None => Called::OtherEtcdctl,
+        None => InvokedAs::OtherEtcdctl,
     };
     let mut words = vec![program, "health".into()];
     words.extend(arguments);
-    CommandLine { words, called }
+    CommandLine { words, invoked_as }
 }
 
 /// Splits `-name=value` or `--name=value` into name and value. `None` for a plain value, and for `-h`.
@@ -112,7 +113,7 @@ fn flag(word: &OsStr) -> Option<(&str, Option<&str>)> {
     }
 }
 
-fn is_called(arg: &Arg, name: &str) -> bool {
+fn has_long_name(arg: &Arg, name: &str) -> bool {
     arg.get_long() == Some(name) || arg.get_all_aliases().is_some_and(|all| all.contains(&name))
 }
 
@@ -120,11 +121,11 @@ fn is_called(arg: &Arg, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn rewritten(line: &str) -> (String, Called) {
-        let CommandLine { words, called } =
+    fn rewritten(line: &str) -> (String, InvokedAs) {
+        let CommandLine { words, invoked_as } =
             command_line(line.split_whitespace().map(OsString::from));
         let words: Vec<String> = words.into_iter().map(|it| it.into_string().unwrap()).collect();
-        (words.join(" "), called)
+        (words.join(" "), invoked_as)
     }
 
     #[test]
@@ -146,7 +147,7 @@ mod tests {
             ("holdfast", "holdfast"),
             ("holdfast lock a -- job -name x", "holdfast lock a -- job -name x"),
         ] {
-            assert_eq!(rewritten(given), (understood.to_owned(), Called::Holdfast), "{given}");
+            assert_eq!(rewritten(given), (understood.to_owned(), InvokedAs::Holdfast), "{given}");
         }
     }
 
@@ -158,14 +159,14 @@ mod tests {
             ("/usr/local/bin/etcd", "/usr/local/bin/etcd server"),
             ("etcd etcd --help", "etcd server --help"),
         ] {
-            assert_eq!(rewritten(given), (understood.to_owned(), Called::Etcd), "{given}");
+            assert_eq!(rewritten(given), (understood.to_owned(), InvokedAs::Etcd), "{given}");
         }
         assert_eq!(rewritten("holdfast lock etcd").0, "holdfast lock etcd");
-        let (words, called) = rewritten("etcdctl --endpoints a:1 endpoint health -w json");
+        let (words, invoked_as) = rewritten("etcdctl --endpoints a:1 endpoint health -w json");
         assert_eq!(
-            (words.as_str(), called),
-            ("etcdctl health --endpoints a:1 -w json", Called::Etcdctl)
+            (words.as_str(), invoked_as),
+            ("etcdctl health --endpoints a:1 -w json", InvokedAs::Etcdctl)
         );
-        assert_eq!(rewritten("/usr/local/bin/etcdctl get x").1, Called::OtherEtcdctl);
+        assert_eq!(rewritten("/usr/local/bin/etcdctl get x").1, InvokedAs::OtherEtcdctl);
     }
 }

@@ -1,4 +1,4 @@
-//! Flags for a list of the initial members outside `--initial-cluster`.
+//! Discovery flags: they find the initial members through DNS or another cluster instead of `--initial-cluster`.
 
 use std::fmt;
 use std::time::Duration;
@@ -99,7 +99,7 @@ pub struct Registry {
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
     pub insecure_transport: bool,
-    pub unverified: bool,
+    pub skip_verify: bool,
     pub cert: Option<String>,
     pub key: Option<String>,
     pub cacert: Option<String>,
@@ -137,8 +137,11 @@ impl DiscoveryArgs {
 
     /// # Errors
     ///
-    /// If there are two lists, or if a flag is missing for the list in another cluster.
-    pub(super) fn check(mut self, has_list: bool) -> Result<Option<Discovery>, ConfigError> {
+    /// If more than one source of members is given, or only one of `--discovery-token` and `--discovery-endpoints`.
+    pub(super) fn check(
+        mut self,
+        has_initial_cluster: bool,
+    ) -> Result<Option<Discovery>, ConfigError> {
         for (_, setting) in self.settings() {
             *setting = setting.take().filter(|text| !text.is_empty());
         }
@@ -146,7 +149,7 @@ impl DiscoveryArgs {
             urls::split(self.discovery_endpoints.as_deref().unwrap_or_default())
                 .map(str::to_owned)
                 .collect();
-        let lists = [has_list, self.discovery_srv.is_some(), !endpoints.is_empty()];
+        let lists = [has_initial_cluster, self.discovery_srv.is_some(), !endpoints.is_empty()];
         if lists.into_iter().filter(|is_present| *is_present).count() > 1 {
             return Err(ConfigError::ConflictingMemberSources);
         }
@@ -188,7 +191,7 @@ impl DiscoveryArgs {
                 self.discovery_insecure_transport,
                 true,
             )?,
-            unverified: switch(
+            skip_verify: switch(
                 flag::DISCOVERY_UNVERIFIED,
                 self.discovery_insecure_skip_tls_verify,
                 false,

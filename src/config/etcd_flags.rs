@@ -16,14 +16,14 @@ use super::value::normalize_bool;
 
 /// Flags that share a reason.
 struct Group {
-    verdict: Verdict,
+    policy: Policy,
     /// Completes the text "has no effect: " or "is not supported: ".
     reason: &'static str,
     flags: &'static [EtcdFlag],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum Policy {
     Ignore,
     Refuse,
 }
@@ -48,11 +48,11 @@ const fn switch(name: &'static str) -> EtcdFlag {
 }
 
 impl EtcdFlag {
-    const fn unless(self, harmless: &'static [&'static str]) -> EtcdFlag {
+    const fn harmless_if(self, harmless: &'static [&'static str]) -> EtcdFlag {
         EtcdFlag { harmless, ..self }
     }
 
-    /// For a flag that has lost the prefix `experimental-` since. Both names are accepted.
+    /// Marks a flag whose prefix `experimental-` was dropped after etcd 3.5. Both names are accepted.
     const fn formerly_experimental(self) -> EtcdFlag {
         let (_, name) = self.name.split_at("experimental-".len());
         EtcdFlag { name, old_name: Some(self.name), ..self }
@@ -61,42 +61,42 @@ impl EtcdFlag {
 
 const GROUPS: &[Group] = &[
     Group {
-        verdict: Verdict::Refuse,
+        policy: Policy::Refuse,
         reason: "it belongs to version 2 of the API; use --discovery-token and --discovery-endpoints, or --initial-cluster",
         flags: &[
             value("discovery"),
-            value("discovery-fallback").unless(&["", "proxy", "exit"]),
+            value("discovery-fallback").harmless_if(&["", "proxy", "exit"]),
             value("discovery-proxy"),
-            value("proxy").unless(&["", "off"]),
+            value("proxy").harmless_if(&["", "off"]),
         ],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "members never connect to their own client port",
         flags: &[value("client-cert-file"), value("client-key-file")],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "a peer's source address is never checked against its certificate",
         flags: &[switch("experimental-peer-skip-client-san-verification")
             .formerly_experimental()
-            .unless(&["true"])],
+            .harmless_if(&["true"])],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "pre-vote is always enabled",
-        flags: &[switch("pre-vote").unless(&["true"])],
+        flags: &[switch("pre-vote").harmless_if(&["true"])],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "there is only one logger, and it never drops messages",
         flags: &[
-            value("logger").unless(&["", "zap"]),
-            switch("disable-log-sampling").unless(&["true", "false"]),
+            value("logger").harmless_if(&["", "zap"]),
+            switch("disable-log-sampling").harmless_if(&["true", "false"]),
         ],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "there is no proxy for the API of etcd 2",
         flags: &[
             value("proxy-failure-wait"),
@@ -108,7 +108,7 @@ const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "the HTTP interface is fixed",
         flags: &[
             switch("enable-v2"),
@@ -122,21 +122,21 @@ const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "members always check their state for divergence, at startup and while running",
         flags: &[
             switch("experimental-initial-corrupt-check")
                 .formerly_experimental()
-                .unless(&["true", "false"]),
+                .harmless_if(&["true", "false"]),
             value("experimental-corrupt-check-time").formerly_experimental(),
             switch("experimental-compact-hash-check-enabled")
                 .formerly_experimental()
-                .unless(&["true", "false"]),
+                .harmless_if(&["true", "false"]),
             value("experimental-compact-hash-check-time").formerly_experimental(),
         ],
     },
     Group {
-        verdict: Verdict::Ignore,
+        policy: Policy::Ignore,
         reason: "it tunes a part of etcd that has no counterpart here or cannot be tuned",
         flags: &[
             value("grpc-keepalive-min-time"),
@@ -151,7 +151,7 @@ const GROUPS: &[Group] = &[
             value("backend-batch-limit"),
             value("raft-read-timeout"),
             value("raft-write-timeout"),
-            switch("initial-election-tick-advance").unless(&["true"]),
+            switch("initial-election-tick-advance").harmless_if(&["true"]),
             value("experimental-snapshot-catchup-entries").formerly_experimental(),
             value("experimental-compaction-batch-limit").formerly_experimental(),
             value("experimental-compaction-sleep-interval").formerly_experimental(),
@@ -181,8 +181,8 @@ impl EtcdFlags {
     pub(super) fn fill_from(&mut self, variables: &mut BTreeMap<String, String>) {
         for flag in all() {
             let old = flag.old_name.and_then(|old_name| variables.remove(&variable(old_name)));
-            if let Some(twin) = variables.remove(&variable(flag.name)).or(old) {
-                self.given.entry(flag.name).or_insert(twin);
+            if let Some(env_value) = variables.remove(&variable(flag.name)).or(old) {
+                self.given.entry(flag.name).or_insert(env_value);
             }
         }
     }
@@ -194,18 +194,18 @@ impl EtcdFlags {
     /// The first flag that cannot be ignored.
     pub(super) fn check(&self) -> Result<Vec<String>, ConfigError> {
         let mut warnings = Vec::new();
-        for Group { verdict, reason, flags } in GROUPS {
+        for Group { policy, reason, flags } in GROUPS {
             for flag in *flags {
                 let Some(value) = self.given.get(flag.name) else { continue };
                 let value = if flag.is_switch { normalize_bool(value) } else { value };
                 if flag.harmless.contains(&value) {
                     continue;
                 }
-                match verdict {
-                    Verdict::Ignore => {
+                match policy {
+                    Policy::Ignore => {
                         warnings.push(format!("--{} has no effect: {reason}", flag.name));
                     }
-                    Verdict::Refuse => {
+                    Policy::Refuse => {
                         return Err(ConfigError::NotSupported {
                             flag: flag.name,
                             variable: variable(flag.name),

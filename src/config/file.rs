@@ -29,8 +29,8 @@ const SECTIONS: [(&str, &str); 7] = [
     ("discovery-auth", "discovery-"),
 ];
 
-/// Keys in sections whose flags do not follow from the prefix.
-const IN_SECTIONS: [(&str, &str, &str); 6] = [
+/// Keys whose flag is not the section's prefix plus the key, as (section, key, flag).
+const IRREGULAR_KEYS: [(&str, &str, &str); 6] = [
     ("client-transport-security", "allowed-cn", flag::CLIENT_CERT_ALLOWED_CN),
     ("client-transport-security", "allowed-hostname", flag::CLIENT_CERT_ALLOWED_HOSTNAME),
     ("client-transport-security", "skip-client-san-verification", flag::SKIP_SAN),
@@ -51,7 +51,7 @@ const DURATIONS: [&str; 6] = [
 
 /// The contents of a file.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct ParsedFile {
     /// The settings as environment variables.
     pub settings: Vec<(OsString, OsString)>,
     /// Unknown keys outside the sections about security.
@@ -62,7 +62,7 @@ pub(super) struct Found {
 ///
 /// If the file cannot be read or parsed, or if a section has an unknown key. That key may ask for a protection
 /// that would be missing.
-pub(super) fn read(path: &str) -> Result<Found, ConfigError> {
+pub(super) fn read(path: &str) -> Result<ParsedFile, ConfigError> {
     let failed = |problem: String| ConfigError::File { path: path.to_owned(), problem };
     let mut bytes = Vec::new();
     std::fs::File::open(path)
@@ -71,7 +71,7 @@ pub(super) fn read(path: &str) -> Result<Found, ConfigError> {
     if bytes.len() > MAX_BYTES {
         return Err(failed(format!("it is larger than {MAX_BYTES} bytes")));
     }
-    decode(&bytes).and_then(|text| found(&text)).map_err(failed)
+    decode(&bytes).and_then(|text| parse_yaml(&text)).map_err(failed)
 }
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark, because editors save both.
@@ -104,8 +104,8 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     text.map_err(|()| "it is damaged UTF-16; save the file in UTF-8".to_owned())
 }
 
-fn found(text: &str) -> Result<Found, String> {
-    let documents = YamlLoader::load_from_str(&with_spaces(text)).map_err(|error| {
+fn parse_yaml(text: &str) -> Result<ParsedFile, String> {
+    let documents = YamlLoader::load_from_str(&normalize_separators(text)).map_err(|error| {
         let is_tabbed = |line: &str| line.trim_start_matches(' ').starts_with('\t');
         match text.lines().position(is_tabbed) {
             Some(line) => format!("line {} is indented with a tab; use spaces", line + 1),
@@ -113,20 +113,20 @@ fn found(text: &str) -> Result<Found, String> {
         }
     })?;
     let settings = match documents.as_slice() {
-        [] | [Yaml::Null] => return Ok(Found::default()),
+        [] | [Yaml::Null] => return Ok(ParsedFile::default()),
         [Yaml::Hash(settings)] => settings,
         _ => return Err("it is not a list of settings; write each as `name: value`".to_owned()),
     };
-    let mut parser = Parser { known: flag_names(), found: Found::default() };
+    let mut parser = Parser { known: flag_names(), parsed: ParsedFile::default() };
     for (key, value) in settings {
-        parser.take(None, key, value)?;
+        parser.parse_entry(None, key, value)?;
     }
-    Ok(parser.found)
+    Ok(parser.parsed)
 }
 
 /// Replaces a tab or a no-break space between a name and its value by a space, which the parser requires. YAML
 /// allows the tab, and the no-break space comes from copied web pages and looks like a space.
-fn with_spaces(text: &str) -> String {
+fn normalize_separators(text: &str) -> String {
     let is_name = |part: &str| {
         part.trim_start().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
@@ -141,11 +141,16 @@ fn with_spaces(text: &str) -> String {
 
 struct Parser {
     known: BTreeSet<String>,
-    found: Found,
+    parsed: ParsedFile,
 }
 
 impl Parser {
-    fn take(&mut self, section: Option<&str>, key: &Yaml, value: &Yaml) -> Result<(), String> {
+    fn parse_entry(
+        &mut self,
+        section: Option<&str>,
+        key: &Yaml,
+        value: &Yaml,
+    ) -> Result<(), String> {
         let given = key
             .as_str()
             .ok_or("a setting's name is not text; write each setting as `name: value`")?;
@@ -157,33 +162,34 @@ impl Parser {
         if let Some((section, _)) = SECTIONS.iter().find(|(name, _)| *name == key) {
             return match value {
                 Yaml::Null => Ok(()),
-                Yaml::Hash(inner) => {
-                    inner.iter().try_for_each(|(key, value)| self.take(Some(*section), key, value))
-                }
+                Yaml::Hash(inner) => inner
+                    .iter()
+                    .try_for_each(|(key, value)| self.parse_entry(Some(*section), key, value)),
                 _ => Err(format!("{given} is a section; write its settings below it, indented")),
             };
         }
-        let special = IN_SECTIONS.iter().find(|(of, name, _)| section == Some(*of) && key == *name);
+        let special =
+            IRREGULAR_KEYS.iter().find(|(of, name, _)| section == Some(*of) && key == *name);
         let prefix = SECTIONS.iter().find(|(name, _)| section == Some(*name)).map_or("", |it| it.1);
         let name = special.map_or_else(|| format!("{prefix}{key}"), |it| it.2.to_owned());
         if !self.known.contains(&name) {
             if let Some(section) = section {
                 return Err(format!("{section} has no setting {given:?}; correct or remove it"));
             }
-            self.found.unknown.push(given.to_owned());
+            self.parsed.unknown.push(given.to_owned());
             return Ok(());
         }
         // A name without a value has no effect. etcd's sample file contains many.
         if !value.is_null() {
-            let text =
-                text(&name, value).ok_or_else(|| format!("{given} does not have a plain value"))?;
-            self.found.settings.push((variable(&name).into(), text.into()));
+            let text = flag_value(&name, value)
+                .ok_or_else(|| format!("{given} does not have a plain value"))?;
+            self.parsed.settings.push((variable(&name).into(), text.into()));
         }
         Ok(())
     }
 }
 
-fn text(name: &str, value: &Yaml) -> Option<String> {
+fn flag_value(name: &str, value: &Yaml) -> Option<String> {
     if let Yaml::Array(values) = value {
         let values: Option<Vec<String>> = values.iter().map(scalar).collect();
         return values.map(|values| values.join(","));

@@ -115,7 +115,7 @@ fn parse(json: Option<String>, warnings: &mut Vec<String>) -> Result<Rotation, C
     let megabytes = if config.maxsize == 0 { 100 } else { config.maxsize };
     Ok(Rotation {
         max_bytes: megabytes.saturating_mul(1 << 20),
-        kept_days: config.maxage,
-        kept_files: config.maxbackups,
+        max_age_days: config.maxage,
+        max_backups: config.maxbackups,
     })
 }

@@ -1,9 +1,9 @@
 //! The configuration of a member: converts flags and environment variables into a checked [`Config`].
 //!
 //! The flags, their defaults and their rules are those of etcd. An error is one line that says what to do. The
-//! checks use neither network nor disk, except for the file in `--config-file`. Errors that only these can
-//! reveal, such as a port in use or the data directory of another cluster, are reported when the port or the
-//! directory is opened.
+//! checks use neither network nor disk, except for the file in `--config-file`. Errors that need I/O to detect,
+//! such as a port in use or the data directory of another cluster, are reported when the port or the directory is
+//! opened.
 
 mod args;
 mod auth_token;
@@ -29,7 +29,7 @@ use std::time::Duration;
 
 pub use args::{ENVIRONMENT_HELP, MemberArgs, ServerArgs, one_line};
 pub use cluster::{cluster_id, listed_members, member_id};
-pub use command_line::{Called, CommandLine, command_line};
+pub use command_line::{CommandLine, InvokedAs, command_line};
 pub use discovery::{Discovery, Registry, SrvRecords};
 pub use duration::parse as go_duration;
 pub use error::ConfigError;
@@ -72,7 +72,7 @@ pub struct Config {
     /// The directory of the log, if it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// Whether confirmed writes are synced to the disk.
-    pub syncs: bool,
+    pub fsync_enabled: bool,
     /// Whether to create a new cluster from this member and its data.
     pub force_new_cluster: bool,
     /// Addresses for clients. They serve only gRPC if `listen_client_http` is not empty.
@@ -87,9 +87,10 @@ pub struct Config {
     pub discovery: Option<Discovery>,
     pub initial_cluster_state: InitialClusterState,
     pub initial_cluster_token: String,
-    /// Why these flags cannot bootstrap a member. `initial_cluster` then contains only this member instead of
-    /// the listed ones. A member that has data does not need the list.
-    pub contradiction: Option<ConfigError>,
+    /// Set if `--initial-cluster` does not list this member with its advertised peer URLs. `initial_cluster` then
+    /// contains only this member. The error is deferred until bootstrap, because a member with data does not need
+    /// the list.
+    pub bootstrap_error: Option<ConfigError>,
     pub change_rules: ChangeRules,
     /// At most a fifth of the election timeout.
     pub heartbeat_interval: Duration,
@@ -119,7 +120,7 @@ pub struct Config {
     pub holds_version: bool,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
     pub founders_wait: Duration,
-    /// All settings except `jwt`.
+    /// The authentication settings. Their `jwt` field is not filled in yet.
     pub auth: AuthSettings,
     /// The signature method of tokens and the paths of its keys, which were not read yet.
     pub jwt: Option<JwtOptions>,
@@ -223,10 +224,10 @@ impl Config {
     /// The range of the random time without a heartbeat after which this member starts an election, in
     /// milliseconds: 0.3 to 0.6 of the election timeout, rounded up.
     ///
-    /// It is shorter than the timeout itself because openraft first waits for the end of the leader's lease,
-    /// for which it uses the upper bound, and then for the random time. In total these are 0.9 to 1.2 election
-    /// timeouts. The range is wide to avoid split votes: with 0.5 to 0.6, one failover in twenty needed a
-    /// second round of 600 ms.
+    /// It is shorter than the timeout itself because openraft first waits for the leader lease to expire, and only
+    /// then for the random time. The lease is as long as the upper bound, so the total is 0.9 to 1.2 election
+    /// timeouts. The range is wide to avoid split votes: with 0.5 to 0.6, one failover in twenty needed a second
+    /// round of 600 ms.
     ///
     /// The lower bound is less than the upper one, and greater than the heartbeat interval.
     pub fn raft_election_range_ms(&self) -> (u64, u64) {
@@ -334,26 +335,27 @@ impl ServerArgs {
         let strict = switch(flag::STRICT_RECONFIG_CHECK, self.strict_reconfig_check, true)?;
         // As in etcd, one learner unless configured otherwise.
         let max_learners = number(flag::MAX_LEARNERS, self.max_learners, 1, 1..=1_000)?;
-        let has_list = self.initial_cluster.as_ref().is_some_and(|list| !list.is_empty());
-        let discovery = self.discovery.check(has_list)?;
+        let has_initial_cluster =
+            self.initial_cluster.as_ref().is_some_and(|list| !list.is_empty());
+        let discovery = self.discovery.check(has_initial_cluster)?;
         let single_member = || vec![(name.clone(), initial_advertise_peer_urls.clone())];
         let mut initial_cluster = match self.initial_cluster {
             Some(text) => cluster::initial_cluster(&text, initial_cluster_state)?,
             None => single_member(),
         };
-        let contradiction =
+        let bootstrap_error =
             check_membership(&name, &initial_advertise_peer_urls, &initial_cluster).err();
-        if contradiction.is_some() {
+        if bootstrap_error.is_some() {
             initial_cluster = single_member();
         }
-        warnings.extend(odd_size_warning(initial_cluster.len()));
+        warnings.extend(cluster_size_warning(initial_cluster.len()));
         let wal_dir = self.wal_dir.filter(|path| !path.is_empty()).map(PathBuf::from);
         let force_new_cluster = switch(flag::FORCE_NEW_CLUSTER, self.force_new_cluster, false)?;
         if force_new_cluster && wal_dir.is_some() {
             return Err(ConfigError::ForceWithWalDir);
         }
-        let syncs = !switch(flag::NO_FSYNC, self.unsafe_no_fsync, false)?;
-        if !syncs {
+        let fsync_enabled = !switch(flag::NO_FSYNC, self.unsafe_no_fsync, false)?;
+        if !fsync_enabled {
             warnings.push(format!(
                 "--{}: writes are acknowledged before they are synced to disk; a crash of the machine can \
                  lose acknowledged writes",
@@ -363,7 +365,7 @@ impl ServerArgs {
 
         let members = initial_cluster.iter().flat_map(|(_, urls)| urls).collect();
         let advertised = advertise_client_urls.iter().chain(&initial_advertise_peer_urls);
-        let tls = self.tls.check(&tls::Places {
+        let tls = self.tls.check(&tls::TlsContext {
             clients: &[listen_client.as_slice(), &listen_client_http].concat(),
             metrics: &listen_metrics,
             peers: &listen_peer,
@@ -438,7 +440,7 @@ impl ServerArgs {
             name,
             data_dir,
             wal_dir,
-            syncs,
+            fsync_enabled,
             force_new_cluster,
             listen_client,
             listen_client_http,
@@ -451,7 +453,7 @@ impl ServerArgs {
             initial_cluster_token: self
                 .initial_cluster_token
                 .unwrap_or_else(|| "etcd-cluster".to_owned()),
-            contradiction,
+            bootstrap_error,
             change_rules: ChangeRules { strict, max_learners: bounded_usize(max_learners) },
             heartbeat_interval: Duration::from_millis(heartbeat_ms),
             election_timeout: Duration::from_millis(election_ms),
@@ -582,7 +584,7 @@ fn check_membership(
     Ok(())
 }
 
-fn odd_size_warning(members: usize) -> Option<String> {
+fn cluster_size_warning(members: usize) -> Option<String> {
     if members.is_multiple_of(2) {
         Some(format!(
             "a cluster of {members} survives no more failures than one of {}; use an odd number",

@@ -44,8 +44,8 @@ fn config(flags: &[&str]) -> Config {
 }
 
 /// Why these flags cannot bootstrap a member. A member with data does not need them.
-fn contradiction(flags: &[&str]) -> Option<String> {
-    config(flags).contradiction.map(|error| error.to_string())
+fn bootstrap_error(flags: &[&str]) -> Option<String> {
+    config(flags).bootstrap_error.map(|error| error.to_string())
 }
 
 /// The error line for `flags`.
@@ -70,7 +70,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             name: "default".into(),
             data_dir: "default.holdfast".into(),
             wal_dir: None,
-            syncs: true,
+            fsync_enabled: true,
             force_new_cluster: false,
             listen_client: vec![listen("127.0.0.1:2379")],
             listen_client_http: vec![],
@@ -81,7 +81,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             discovery: None,
             initial_cluster_state: InitialClusterState::New,
             initial_cluster_token: "etcd-cluster".into(),
-            contradiction: None,
+            bootstrap_error: None,
             change_rules: ChangeRules { strict: true, max_learners: 1 },
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_millis(1_000),
@@ -348,20 +348,20 @@ fn without_initial_cluster_the_advertised_urls_are_the_cluster() {
 #[test]
 fn a_member_must_be_listed_at_the_urls_it_announces() {
     assert_eq!(
-        contradiction(&["--name=d", "--initial-cluster", THREE]).unwrap(),
+        bootstrap_error(&["--name=d", "--initial-cluster", THREE]).unwrap(),
         "--initial-cluster does not list this member, --name=d, only a,b,c; add d=PEER_URL or \
          correct --name"
     );
     assert_eq!(
-        contradiction(&["--name=a", "--initial-cluster", THREE]).unwrap(),
+        bootstrap_error(&["--name=a", "--initial-cluster", THREE]).unwrap(),
         "--initial-cluster has a at http://a:2380, but --initial-advertise-peer-urls is \
          http://localhost:2380; make them equal as text (localhost is not 127.0.0.1)"
     );
     let two = "--initial-advertise-peer-urls=http://a:2,http://a:1";
     let listed = ["--name=a", two, "--initial-cluster=a=http://a:1,a=http://a:2"];
-    assert_eq!(contradiction(&listed), None);
+    assert_eq!(bootstrap_error(&listed), None);
     let listed = ["--name=a", two, "--initial-cluster=a=http://a:1"];
-    assert!(contradiction(&listed).is_some());
+    assert!(bootstrap_error(&listed).is_some());
     // The member uses its data, or only itself if it has no data yet.
     assert_eq!(config(&listed).initial_cluster.len(), 1);
 }

@@ -146,7 +146,7 @@ pub struct Tls {
 }
 
 /// The URLs that determine where TLS is used.
-pub(super) struct Places<'a> {
+pub(super) struct TlsContext<'a> {
     pub clients: &'a [ListenUrl],
     pub metrics: &'a [ListenUrl],
     pub peers: &'a [ListenUrl],
@@ -157,7 +157,7 @@ pub(super) struct Places<'a> {
     pub data_dir: &'a Path,
 }
 
-impl Places<'_> {
+impl TlsContext<'_> {
     /// The names and addresses for which a certificate of this member should be valid.
     fn hosts(&self) -> Vec<String> {
         let listening = [self.clients, self.metrics, self.peers].concat();
@@ -180,11 +180,11 @@ struct AutoTls {
     flag: &'static str,
     /// Below the data directory, as in etcd.
     folder: &'static str,
-    asked: bool,
+    enabled: bool,
 }
 
 /// The flags for one kind of incoming connections.
-struct Incoming {
+struct ListenerFlags {
     listen: &'static str,
     cert: (&'static str, Option<String>),
     key: (&'static str, Option<String>),
@@ -227,7 +227,7 @@ impl TlsArgs {
     /// # Errors
     ///
     /// The first invalid flag; a URL that requires TLS without a certificate; a certificate without such a URL.
-    pub(super) fn check(mut self, places: &Places) -> Result<Tls, ConfigError> {
+    pub(super) fn check(mut self, context: &TlsContext) -> Result<Tls, ConfigError> {
         for (_, setting) in self.settings() {
             // As in etcd, an empty value counts as not given.
             *setting = setting.take().filter(|text| !text.is_empty());
@@ -236,16 +236,16 @@ impl TlsArgs {
         let cn_is_user = switch(flag::CLIENT_CERT_AUTH, self.client_cert_auth, false)?;
         let years = number(flag::SELF_SIGNED_VALIDITY, self.self_signed_cert_validity, 1, 0..=100)?;
         // As in etcd, zero means the default.
-        let template = Template { places, years: bounded_usize(years).max(1) };
+        let template = CertificateTemplate { context, years: bounded_usize(years).max(1) };
         let mut self_signed = Vec::new();
-        let clients = Incoming {
+        let clients = ListenerFlags {
             listen: flag::LISTEN_CLIENT_URLS,
             cert: (flag::CERT_FILE, self.cert_file),
             key: (flag::KEY_FILE, self.key_file),
             auto: AutoTls {
                 flag: flag::AUTO_TLS,
                 folder: "client",
-                asked: switch(flag::AUTO_TLS, self.auto_tls, false)?,
+                enabled: switch(flag::AUTO_TLS, self.auto_tls, false)?,
             },
             trusted_ca: (flag::TRUSTED_CA_FILE, self.trusted_ca_file),
             requires_cert: (flag::CLIENT_CERT_AUTH, cn_is_user),
@@ -256,12 +256,12 @@ impl TlsArgs {
             )?,
             cn_is_user,
         };
-        if cn_is_user && !places.clients.iter().any(|url| url.is_secure) {
+        if cn_is_user && !context.clients.iter().any(|url| url.is_secure) {
             let (flag, listen) = (flag::CLIENT_CERT_AUTH, flag::LISTEN_CLIENT_URLS);
             return Err(ConfigError::NotSecure { flag, listen });
         }
         let clients = clients.check(
-            &[places.clients, places.metrics].concat(),
+            &[context.clients, context.metrics].concat(),
             &protocol,
             &template,
             &mut self_signed,
@@ -274,45 +274,52 @@ impl TlsArgs {
         )?;
         let uses_auto_tls = switch(flag::PEER_AUTO_TLS, self.peer_auto_tls, false)?;
         // No authority has signed the generated certificates.
-        let unverified =
+        let skip_verify =
             uses_auto_tls && self.peer_cert_file.is_none() && self.peer_trusted_ca_file.is_none();
         let trusted_ca = self.peer_trusted_ca_file.clone().map(PathBuf::from);
-        let peers = Incoming {
+        let peers = ListenerFlags {
             listen: flag::LISTEN_PEER_URLS,
             cert: (flag::PEER_CERT_FILE, self.peer_cert_file),
             key: (flag::PEER_KEY_FILE, self.peer_key_file),
-            auto: AutoTls { flag: flag::PEER_AUTO_TLS, folder: "peer", asked: uses_auto_tls },
+            auto: AutoTls { flag: flag::PEER_AUTO_TLS, folder: "peer", enabled: uses_auto_tls },
             trusted_ca: (flag::PEER_TRUSTED_CA_FILE, self.peer_trusted_ca_file),
             requires_cert: (flag::PEER_CLIENT_CERT_AUTH, requires_cert),
             revocations: self.peer_crl_file,
             allowed: allowed.clone(),
             cn_is_user: false,
         };
-        let peers = peers.check(places.peers, &protocol, &template, &mut self_signed)?;
-        let own = identity(
+        let peers = peers.check(context.peers, &protocol, &template, &mut self_signed)?;
+        let client_identity = identity(
             (flag::PEER_CLIENT_CERT_FILE, self.peer_client_cert_file),
             (flag::PEER_CLIENT_KEY_FILE, self.peer_client_key_file),
         )?;
-        let calls = peers.is_some() || places.members.iter().any(|url| urls::is_secure(url));
-        let identity = own.or_else(|| peers.as_ref().map(|peers| peers.identity.clone()));
-        let outgoing =
-            calls.then_some(ClientTls { identity, trusted_ca, unverified, allowed, protocol });
+        let dials_with_tls =
+            peers.is_some() || context.members.iter().any(|url| urls::is_secure(url));
+        let identity =
+            client_identity.or_else(|| peers.as_ref().map(|peers| peers.identity.clone()));
+        let outgoing = dials_with_tls.then_some(ClientTls {
+            identity,
+            trusted_ca,
+            skip_verify,
+            allowed,
+            protocol,
+        });
         Ok(Tls { clients, peers, outgoing, self_signed })
     }
 }
 
 /// The contents of generated certificates.
-struct Template<'a> {
-    places: &'a Places<'a>,
+struct CertificateTemplate<'a> {
+    context: &'a TlsContext<'a>,
     years: usize,
 }
 
-impl Incoming {
+impl ListenerFlags {
     fn check(
         self,
         urls: &[ListenUrl],
         protocol: &Protocol,
-        template: &Template,
+        template: &CertificateTemplate,
         self_signed: &mut Vec<SelfSigned>,
     ) -> Result<Option<ServerTls>, ConfigError> {
         let (cert_flag, key_flag) = (self.cert.0, self.key.0);
@@ -324,7 +331,7 @@ impl Incoming {
             // Otherwise clients would connect without encryption although the operator relies on TLS.
             let wants = [
                 (cert_flag, identity.is_some()),
-                (self.auto.flag, self.auto.asked),
+                (self.auto.flag, self.auto.enabled),
                 (ca_flag, trusted_ca.is_some()),
                 (auth_flag, requires_cert),
             ];
@@ -336,11 +343,11 @@ impl Incoming {
         let identity = match identity {
             // As in etcd, a given certificate takes precedence over a generated one.
             Some(identity) => identity,
-            None if self.auto.asked => {
-                let folder = template.places.data_dir.join("fixtures").join(self.auto.folder);
+            None if self.auto.enabled => {
+                let folder = template.context.data_dir.join("fixtures").join(self.auto.folder);
                 let files =
                     IdentityFiles { cert: folder.join("cert.pem"), key: folder.join("key.pem") };
-                let (hosts, years) = (template.places.hosts(), template.years);
+                let (hosts, years) = (template.context.hosts(), template.years);
                 self_signed.push(SelfSigned { files: files.clone(), hosts, years });
                 files
             }
@@ -406,20 +413,20 @@ fn names(given: Option<String>) -> Option<Vec<String>> {
 
 fn protocol(
     suites: Option<String>,
-    oldest: Option<String>,
-    newest: Option<String>,
+    min_version: Option<String>,
+    max_version: Option<String>,
 ) -> Result<Protocol, ConfigError> {
     let versions = "TLS1.2, TLS1.3";
-    let newest = newest.or_else(|| Some("TLS1.3".to_owned()));
-    let oldest = choice(flag::TLS_MIN_VERSION, oldest, versions)?;
-    let newest: Version = choice(flag::TLS_MAX_VERSION, newest, versions)?;
-    if newest < oldest {
+    let max_version = max_version.or_else(|| Some("TLS1.3".to_owned()));
+    let min_version = choice(flag::TLS_MIN_VERSION, min_version, versions)?;
+    let max_version: Version = choice(flag::TLS_MAX_VERSION, max_version, versions)?;
+    if max_version < min_version {
         return Err(ConfigError::EmptyTlsVersionRange);
     }
     let known: Vec<_> = tls::cipher_suites().collect();
     let mut cipher_suites = Vec::new();
     for name in urls::split(suites.as_deref().unwrap_or_default()) {
-        // Go also accepts the suites with ChaCha20 without their hash.
+        // Go also accepts the names of ChaCha20 suites without the suffix `_SHA256`.
         let matches_name = |known: &str| {
             known.strip_prefix(name).is_some_and(|rest| matches!(rest, "" | "_SHA256"))
         };
@@ -432,5 +439,5 @@ fn protocol(
         };
         cipher_suites.push(*suite);
     }
-    Ok(Protocol { oldest, newest, cipher_suites })
+    Ok(Protocol { min_version, max_version, cipher_suites })
 }

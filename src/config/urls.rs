@@ -28,8 +28,8 @@ pub enum Address {
 }
 
 impl Address {
-    /// Whether two URLs with this address refer to the same listener.
-    fn is_one_listener(&self) -> bool {
+    /// False for port 0, where each URL gets a port of its own, so that equal URLs are not duplicates.
+    fn is_fixed(&self) -> bool {
         !matches!(self, Address::Tcp(address) if address.port() == 0)
     }
 
@@ -117,7 +117,7 @@ pub(super) fn listen_urls(
         };
         let parsed =
             parsed.map_err(|problem| ConfigError::Url { flag, url: without_user(url), problem })?;
-        if parsed.address.is_one_listener() && urls.contains(&parsed) {
+        if parsed.address.is_fixed() && urls.contains(&parsed) {
             continue;
         }
         let mut others = urls.iter().filter(|earlier| earlier.address != parsed.address);

@@ -21,7 +21,7 @@ use crate::types::MemberId;
 /// The maximum number of raised alarms. Clients can raise them for any member id.
 const MAX_ALARMS: usize = 1_000;
 
-/// The size that [`Machine::used_bytes`] counts for a lease and for a row of another small table.
+/// The size that [`Machine::used_bytes`] counts for each lease and each row of the other small tables.
 pub(super) const ROW_BYTES: u64 = 256;
 
 /// What is wrong. The order is part of the stored format.
@@ -31,12 +31,12 @@ pub enum AlarmKind {
     NoSpace,
     /// The members' states differ, and no majority of them agrees.
     Corrupt,
-    /// This member's state differs from that of the majority. Clients see it as CORRUPT. A member has at
-    /// most one of these two. Since cluster version 1.
+    /// This member's state differs from that of the majority. Clients see it as CORRUPT. A member never has
+    /// both `Corrupt` and `Diverged` raised. Since cluster version 1.
     Diverged,
 }
 
-/// An alarm and the member id that it was raised for: any number, as in etcd.
+/// An alarm and the member that it was raised for. As in etcd, the id need not belong to an existing member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Alarm {
     pub member: MemberId,
@@ -65,7 +65,7 @@ impl Alarms {
         self.raised.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// Why `command` is refused now.
+    /// Returns the rejection for `command` if a raised alarm blocks it.
     pub fn refusal(&self, command: &Command) -> Option<Rejection> {
         if self.raised.is_empty() {
             return None;
@@ -86,7 +86,7 @@ pub struct AlarmKinds {
 }
 
 impl AlarmKinds {
-    /// Why a command is refused while these are raised.
+    /// Returns the rejection for `command` if one of these alarm kinds blocks it.
     pub fn refusal(self, command: &Command) -> Option<Rejection> {
         if self.corrupt && command.changes_data() {
             Some(Rejection::Corrupt)
@@ -103,9 +103,9 @@ impl Edit<'_> {
         Ok(match action {
             AlarmAction::Raise(alarm) => {
                 let raised = &self.alarms.raised;
-                let stops_all = Alarm { kind: AlarmKind::Corrupt, ..alarm };
-                if alarm.kind == AlarmKind::Diverged && raised.contains(&stops_all) {
-                    return Ok(Reply::Alarm(Some(stops_all)));
+                let corrupt = Alarm { kind: AlarmKind::Corrupt, ..alarm };
+                if alarm.kind == AlarmKind::Diverged && raised.contains(&corrupt) {
+                    return Ok(Reply::Alarm(Some(corrupt)));
                 }
                 if raised.len() >= MAX_ALARMS && !raised.contains(&alarm) {
                     return Err(Rejection::TooManyAlarms(MAX_ALARMS));

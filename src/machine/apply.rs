@@ -11,7 +11,7 @@ use super::lease::{self, Lease};
 use super::locks::{JoiningClient, Place, Places, Queues};
 use super::mvcc::Writer;
 use super::state::PublishedMember;
-use super::txn::{self, Path};
+use super::txn::{self, BranchPath};
 use super::{
     ClusterVersion, Command, DeleteRange, DeleteReply, Digest, Effect, Entry, Event, ExpiredLease,
     Fault, Fenced, FencedWrite, LeaseTable, Machine, Outcome, Position, Put, PutReply, Record,
@@ -54,19 +54,19 @@ impl Machine {
             #[cfg(feature = "next-release")]
             marks: &mut self.marks,
             user: entry.user(),
-            joining: JoiningClient::default(),
+            joining_client: JoiningClient::default(),
             writer_client: None,
             now: self.now,
             index: position.index,
             effects: Vec::new(),
-            left_places: Vec::new(),
+            removed_places: Vec::new(),
             previous_heads: BTreeMap::new(),
         };
-        let refusal = edit.alarms.refusal(&entry.command);
-        let refusal = refusal.or_else(|| edit.auth.refusal(entry, edit.leases));
-        let reply = match (refusal, &entry.command) {
-            (Some(refusal), _) => Err(refusal),
-            // An edit only appends to the history; compaction removes from it.
+        let rejection = edit.alarms.refusal(&entry.command);
+        let rejection = rejection.or_else(|| edit.auth.refusal(entry, edit.leases));
+        let reply = match (rejection, &entry.command) {
+            (Some(rejection), _) => Err(rejection),
+            // Compaction removes from the history, so it bypasses `run`, which only appends.
             (None, Command::Compact { revision }) => {
                 edit.writer.compact(*revision).map(|()| Reply::Compacted)
             }
@@ -75,19 +75,18 @@ impl Machine {
         let (revision, events, effects) = edit.finish();
         let outcome = Outcome { revision, reply, events, effects };
         self.digest = if digest::restarts_after(entry) {
-            Some(Digest { since: position.index, ..Digest::BEGIN })
+            Some(Digest { since: position.index, ..Digest::INITIAL })
         } else {
             let compacted = self.history.compacted();
-            self.digest.map(|digest| digest.with(position, self.now, compacted, &outcome))
+            self.digest.map(|digest| digest.with_outcome(position, self.now, compacted, &outcome))
         };
         self.store_meta(batch);
         Ok(outcome)
     }
 }
 
-/// The machine while one entry is applied to it. All changes of an entry share one main revision,
-/// also when the entry ends several leases: each lease's keys are then deleted in that one revision,
-/// all in key order.
+/// Mutable access to the machine while one entry is applied. All changes of an entry share one main revision.
+/// If the entry ends several leases, their keys are deleted together, in key order.
 pub(super) struct Edit<'m> {
     pub(super) writer: Writer<'m>,
     pub(super) leases: &'m mut LeaseTable,
@@ -103,15 +102,15 @@ pub(super) struct Edit<'m> {
     /// The authenticated user who proposed the entry; empty without one.
     pub(super) user: &'m str,
     /// The client that joins a queue with the entry.
-    pub(super) joining: JoiningClient,
-    /// The address of the client of a write, if the command has it.
+    pub(super) joining_client: JoiningClient,
+    /// The address of the writing client, if the command carries one.
     pub(super) writer_client: Option<&'m str>,
     pub(super) now: Timestamp,
     index: u64,
     pub(super) effects: Vec<Effect>,
     /// The places that the entry has removed from their queues.
-    pub(super) left_places: Vec<Place>,
-    /// For each queue that lost a key: the place that was first before.
+    pub(super) removed_places: Vec<Place>,
+    /// The previous head of each queue that the entry has removed a key from.
     pub(super) previous_heads: BTreeMap<Bytes, Place>,
 }
 
@@ -147,7 +146,7 @@ impl<'m> Edit<'m> {
             Command::Join(join) => self.join(join),
             Command::Release(release) => Ok(self.release(release)),
             Command::ReleaseFrom(release) => Ok(self.release_from(release)),
-            Command::RequestRelease(ask) => Ok(self.request_release(ask)),
+            Command::RequestRelease(request) => Ok(self.request_release(request)),
             Command::AckReleaseRequest { key, create_revision } => {
                 Ok(self.ack_release_request(key, *create_revision))
             }
@@ -175,7 +174,7 @@ impl<'m> Edit<'m> {
             Command::Tick => Ok(Reply::Done),
             Command::RaiseVersion(version) => {
                 *self.version = (*self.version).max(*version);
-                if Places::registrations_in(*self.version) && !self.places.has_registrations {
+                if Places::uses_registrations(*self.version) && !self.places.has_registrations {
                     self.register_existing_places();
                 }
                 Ok(Reply::Done)
@@ -193,7 +192,7 @@ impl<'m> Edit<'m> {
 
     fn checked_put(&mut self, put: &Put) -> Result<Reply, Rejection> {
         txn::check_lease(self.leases, put)?;
-        txn::check_present(self.writer.snapshot(), put)?;
+        txn::check_key_exists(self.writer.snapshot(), put)?;
         Ok(Reply::Put(self.put(put)))
     }
 
@@ -244,12 +243,12 @@ impl<'m> Edit<'m> {
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnReply, Rejection> {
         let before = self.writer.snapshot();
-        let path = Path::choose(before, txn);
+        let path = BranchPath::choose(before, txn);
         path.check(before, self.leases, txn)?;
         Ok(self.run_branch(txn, &path))
     }
 
-    fn run_branch(&mut self, txn: &Txn, path: &Path) -> TxnReply {
+    fn run_branch(&mut self, txn: &Txn, path: &BranchPath) -> TxnReply {
         let mut nested = path.nested.iter();
         let mut responses = Vec::with_capacity(path.branch(txn).len());
         for op in path.branch(txn) {
@@ -303,8 +302,8 @@ impl<'m> Edit<'m> {
         Reply::LeaseExpired(self.end_leases(due))
     }
 
-    /// Ends those of the leases that exist, and deletes their keys. Returns how many ended; duplicates
-    /// count once.
+    /// Ends the leases and deletes their keys, ignoring unknown ids. Returns how many ended; duplicates count
+    /// once.
     pub(super) fn end_leases(&mut self, ids: impl IntoIterator<Item = LeaseId>) -> usize {
         let mut keys = Vec::new();
         let mut ended = 0;
@@ -363,9 +362,9 @@ impl<'m> Edit<'m> {
     }
 
     /// Publishes the changes. The order of effects is: leases; keys that left their queues, in the order of
-    /// the deletes; new first keys, by queue name.
+    /// the deletes; new queue heads, by queue name.
     fn finish(mut self) -> (i64, Vec<Event>, Vec<Effect>) {
-        for (create_revision, key) in self.left_places {
+        for (create_revision, key) in self.removed_places {
             self.effects.push(Effect::QueueLeft { key, create_revision });
         }
         for (name, before) in self.previous_heads {

@@ -17,20 +17,20 @@ use super::locks::{ForcedRelease, PlaceInfo};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
-    Claim, ClusterVersion, DIGEST_VERSION, Digest, Entry, Fault, Parts, Principal, Record, Txn,
-    schema,
+    Claim, ClusterVersion, DIGEST_VERSION, Digest, Entry, Fault, Principal, Record, RecordParts,
+    Txn, schema,
 };
 use crate::types::{LeaseId, Revision, Timestamp};
 
-/// The format of everything that has no other one below.
+/// The default format. The exceptions follow.
 const FORMAT: u8 = 1;
 /// An entry with a principal, which follows the command.
 const FORMAT_WITH_PRINCIPAL: u8 = 2;
 /// An entry with a command that cluster version 0 does not have.
-const FORMAT_OF_LATER_COMMANDS: u8 = 3;
+const FORMAT_VERSIONED_COMMAND: u8 = 3;
 /// A [`PlaceInfo`] or [`ForcedRelease`] of cluster version 1 or later: the registration or the releaser
 /// follows the rest.
-const FORMAT_OF_REGISTERED: u8 = 2;
+const FORMAT_WITH_TRAILER: u8 = 2;
 /// The meta record with a digest.
 const FORMAT_WITH_DIGEST: u8 = 2;
 /// The meta record from cluster version 1 on. In this format and all later ones the version follows the
@@ -41,7 +41,8 @@ const FORMAT_WITH_VERSION: u8 = 3;
 /// allocate.
 pub const MAX_VALUE_BYTES: usize = 64 * 1024 * 1024;
 
-/// What a number or a length counts against that limit when it is decoded, however few bytes it takes.
+/// The bytes that the decoder charges against [`MAX_VALUE_BYTES`] for each integer or length, however short
+/// its encoding.
 const NUMBER_BYTES: usize = 8;
 
 /// How deep transactions may nest in an entry; the outermost is at depth 1. Requests in protobuf or JSON
@@ -57,15 +58,17 @@ impl Entry {
     /// The entry as it is sent and stored, in a buffer of exactly its size.
     pub fn encode(&self) -> Bytes {
         match &self.principal {
-            by if self.command.since() > 0 => encode_exactly(FORMAT_OF_LATER_COMMANDS, &(self, by)),
+            principal if self.command.since() > 0 => {
+                encode_exactly(FORMAT_VERSIONED_COMMAND, &(self, principal))
+            }
             None => encode_exactly(FORMAT, self),
             Some(principal) => encode_exactly(FORMAT_WITH_PRINCIPAL, &(self, principal)),
         }
     }
 
-    /// Whether [`Entry::decode`] accepts `bytes`, the result of [`Entry::encode`]. It refuses some entries
-    /// with very many numbers that are far smaller than the limit. Takes no time for an entry that is small
-    /// enough in any case.
+    /// Whether [`Entry::decode`] accepts `bytes`, the result of [`Entry::encode`]. An entry with very many
+    /// integers can exceed the decoder's limit although its encoding is far smaller (see `NUMBER_BYTES`).
+    /// Entries too small for that are accepted without decoding.
     pub fn is_decodable(bytes: &[u8]) -> bool {
         bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES || Entry::decode(0, bytes).is_ok()
     }
@@ -79,20 +82,20 @@ impl Entry {
     /// [`Fault::Undecodable`] for everything else that `encode` does not produce, and for transactions
     /// nested deeper than [`MAX_TXN_DEPTH`].
     pub fn decode(index: u64, bytes: &[u8]) -> Result<Entry, Fault> {
-        let is_later = bytes.first().is_some_and(|format| *format >= FORMAT_OF_LATER_COMMANDS);
+        let is_versioned = bytes.first().is_some_and(|format| *format >= FORMAT_VERSIONED_COMMAND);
         let decoded = match bytes.first() {
             Some(&FORMAT_WITH_PRINCIPAL) => {
                 let decoded = decode_as::<(Entry, Principal)>(FORMAT_WITH_PRINCIPAL, bytes);
                 decoded.map(|(entry, principal)| Entry { principal: Some(principal), ..entry })
             }
-            Some(_) if is_later => {
+            Some(_) if is_versioned => {
                 let decoded =
-                    decode_as::<(Entry, Option<Principal>)>(FORMAT_OF_LATER_COMMANDS, bytes);
+                    decode_as::<(Entry, Option<Principal>)>(FORMAT_VERSIONED_COMMAND, bytes);
                 decoded.map(|(entry, principal)| Entry { principal, ..entry })
             }
             _ => decode(bytes),
         };
-        decoded.map_err(|reason| match is_later {
+        decoded.map_err(|reason| match is_versioned {
             true => Fault::LaterEntry { index, reason },
             false => Fault::Undecodable { index, reason },
         })
@@ -113,8 +116,8 @@ thread_local! {
 /// Decodes a transaction inside a transaction. The depth is limited, because each level takes only a few
 /// bytes of input but much stack, which hostile input could overflow.
 pub(super) fn nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
-    struct Level;
-    impl Drop for Level {
+    struct DepthGuard;
+    impl Drop for DepthGuard {
         fn drop(&mut self) {
             TXN_DEPTH.set(TXN_DEPTH.get() - 1);
         }
@@ -123,7 +126,7 @@ pub(super) fn nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<T
         return Err(D::Error::custom("transactions are nested too deep"));
     }
     TXN_DEPTH.set(TXN_DEPTH.get() + 1);
-    let _level = Level;
+    let _guard = DepthGuard;
     Txn::deserialize(deserializer)
 }
 
@@ -154,7 +157,7 @@ pub(super) fn encode_record(record: &Record) -> Vec<u8> {
 pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, Fault> {
     let stored: StoredRecord<'_> = decode_borrowed(bytes)
         .map_err(|reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason))?;
-    Ok(Record::new(Parts {
+    Ok(Record::new(RecordParts {
         key: stored.key,
         value: stored.value,
         create_revision: stored.create_revision,
@@ -202,8 +205,8 @@ struct StoredMetaAndDigest {
 }
 
 impl StoredMetaAndDigest {
-    /// The fields; without the digest if another function has computed it.
-    fn parts(self) -> (StoredMeta, Option<Digest>) {
+    /// Returns the fields, dropping a digest of a different [`DIGEST_VERSION`].
+    fn into_parts(self) -> (StoredMeta, Option<Digest>) {
         let comparable = self.digest_version == DIGEST_VERSION;
         (self.meta, self.digest.filter(|_| comparable))
     }
@@ -227,17 +230,17 @@ pub(super) fn decode_meta(bytes: &[u8]) -> Result<Meta, Fault> {
         Some(&FORMAT_WITH_VERSION) => {
             let decoded =
                 decode_as::<(VersionBytes, StoredMetaAndDigest)>(FORMAT_WITH_VERSION, bytes);
-            decoded.map(|(_, stored)| stored.parts())
+            decoded.map(|(_, stored)| stored.into_parts())
         }
         _ => decode_as::<StoredMetaAndDigest>(FORMAT_WITH_DIGEST, bytes)
-            .map(StoredMetaAndDigest::parts),
+            .map(StoredMetaAndDigest::into_parts),
     };
     let (StoredMeta { revision, compacted, now }, digest) =
         decoded.map_err(|reason| corrupt("meta".into(), reason))?;
     Ok(Meta { revision, compacted, now, digest, version })
 }
 
-/// The cluster version in a meta record, also in one of a later release.
+/// Reads the cluster version from a meta record, even one written by a later release.
 fn version_of_meta(bytes: &[u8]) -> ClusterVersion {
     match bytes.split_first() {
         Some((&format, rest)) if format >= FORMAT_WITH_VERSION => {
@@ -257,14 +260,14 @@ pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
 
 pub(super) fn encode_place(info: &PlaceInfo) -> Vec<u8> {
     match &info.registration {
-        Some(registration) => encode_as(FORMAT_OF_REGISTERED, &(info, registration), 96),
+        Some(registration) => encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96),
         None => encode(info, 64),
     }
 }
 
 pub(super) fn decode_place(bytes: &[u8]) -> Result<PlaceInfo, Fault> {
     let decoded = match bytes.first() {
-        Some(&FORMAT_OF_REGISTERED) => decode_as(FORMAT_OF_REGISTERED, bytes)
+        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
             .map(|(info, registration)| PlaceInfo { registration: Some(registration), ..info }),
         _ => decode(bytes),
     };
@@ -281,14 +284,14 @@ pub(super) fn decode_claims(bytes: &[u8]) -> Result<BTreeSet<Claim>, Fault> {
 
 pub(super) fn encode_forced(forced: &ForcedRelease) -> Vec<u8> {
     match &forced.releaser {
-        Some(releaser) => encode_as(FORMAT_OF_REGISTERED, &(forced, releaser), 160),
+        Some(releaser) => encode_as(FORMAT_WITH_TRAILER, &(forced, releaser), 160),
         None => encode(forced, 128),
     }
 }
 
 pub(super) fn decode_forced(bytes: &[u8]) -> Result<ForcedRelease, Fault> {
     let decoded = match bytes.first() {
-        Some(&FORMAT_OF_REGISTERED) => decode_as(FORMAT_OF_REGISTERED, bytes)
+        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
             .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
         _ => decode(bytes),
     };
@@ -432,11 +435,11 @@ mod tests {
         let raise = entry(Command::RaiseVersion(ClusterVersion::SUPPORTED));
         let mut bytes = raise.encode().to_vec();
         assert_eq!(Entry::decode(1, &bytes).unwrap(), raise);
-        assert_eq!(bytes[0], FORMAT_OF_LATER_COMMANDS, "earlier releases refuse it");
+        assert_eq!(bytes[0], FORMAT_VERSIONED_COMMAND, "earlier releases refuse it");
         // The number of the command, after time and origin.
         assert_eq!(std::mem::replace(&mut bytes[11], 250), 24);
         assert!(matches!(Entry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
-        bytes[0] = FORMAT_OF_LATER_COMMANDS + 1;
+        bytes[0] = FORMAT_VERSIONED_COMMAND + 1;
         assert!(matches!(Entry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
         bytes[0] = FORMAT;
         assert!(matches!(Entry::decode(1, &bytes), Err(Fault::Undecodable { index: 1, .. })));

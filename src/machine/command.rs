@@ -40,7 +40,7 @@ impl Entry {
         }
     }
 
-    /// A copy of an encoded entry with another time. `None` if `encoded` is too short for an entry.
+    /// A copy of an encoded entry with its time set to `at`. `None` if `encoded` is too short for an entry.
     pub fn stamp(encoded: &[u8], at: Timestamp) -> Option<Bytes> {
         // A format byte comes first.
         const AT: std::ops::Range<usize> = 1..9;
@@ -89,7 +89,7 @@ pub enum Command {
     LeaseRevoke {
         id: LeaseId,
     },
-    /// Renews each of the leases that exists for its full TTL.
+    /// Renews each lease for its full TTL, ignoring unknown ids.
     LeaseRenew {
         ids: Vec<LeaseId>,
     },
@@ -106,7 +106,7 @@ pub enum Command {
         key: Bytes,
         create_revision: i64,
     },
-    /// Deletes the key of a place in a queue, and no other key.
+    /// Deletes `key`, but only if it is a place in a queue.
     Unlock {
         key: Bytes,
     },
@@ -141,11 +141,11 @@ pub enum Command {
         create_revision: i64,
         claim: Claim,
     },
-    /// Releases one of the holds that a client counts for a place.
+    /// Releases one named hold on a place. The key is deleted with its last claim.
     ReleaseHold(ReleaseHold),
     /// Raises the cluster version. Takes effect from the next entry on.
     RaiseVersion(ClusterVersion),
-    /// A write that may create a place in a queue, as recipes do.
+    /// A write that may create a place in a queue, as client-side lock recipes do.
     WriteFrom(WriteFrom),
     /// [`Release`] with the identity of the client.
     ReleaseFrom(ReleaseFrom),
@@ -174,7 +174,7 @@ pub struct Enqueue {
 }
 
 impl Enqueue {
-    /// The key by which the lease is in the queue.
+    /// The queue key, `NAME/LEASE`.
     pub fn key(&self) -> Bytes {
         super::queue_key(&self.name, self.lease)
     }
@@ -197,7 +197,7 @@ pub struct Join {
     pub client: String,
     /// Whether the lease was created for this place.
     pub session: bool,
-    /// Joins an empty queue only.
+    /// Try-lock: returns `Busy` instead of waiting behind another key.
     pub only_if_free: bool,
 }
 
@@ -238,7 +238,7 @@ pub struct RequestRelease {
     pub reason: String,
 }
 
-/// A write that is refused unless every fence holds. Both happen in one step.
+/// A write that is refused unless every fence holds. The check and the write are atomic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fenced {
     pub fences: Vec<Fence>,
@@ -249,7 +249,7 @@ pub struct Fenced {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteFrom {
     pub client: String,
-    /// May be without fences.
+    /// Its list of fences may be empty.
     pub write: Fenced,
 }
 
@@ -306,7 +306,7 @@ pub struct Range {
     pub target: SortTarget,
     pub keys_only: bool,
     pub count_only: bool,
-    /// Zero: no limit; also for the next three.
+    /// For this and the next three filters, zero means unbounded.
     pub min_mod_revision: i64,
     pub max_mod_revision: i64,
     pub min_create_revision: i64,
@@ -388,7 +388,7 @@ pub enum CompareResult {
     Greater,
     Less,
     NotEqual,
-    /// An unknown number. As in etcd, such a compare holds.
+    /// An unknown protobuf enum value. As in etcd, such a compare holds.
     Unknown,
 }
 
@@ -400,7 +400,7 @@ pub enum CompareTarget {
     /// Never holds for an absent key, with any [`CompareResult`].
     Value(Bytes),
     Lease(i64),
-    /// An unknown number. As in etcd, an existing key counts as equal.
+    /// An unknown protobuf enum value. As in etcd, an existing key counts as equal.
     Unknown,
 }
 

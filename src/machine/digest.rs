@@ -1,13 +1,13 @@
 //! A running hash of everything that a member has applied.
 //!
-//! Each entry changes the digest by its position and its effect: the records written, changes of leases and
-//! queues, and the answer. So two members with the same digest at the same entry have computed the same
-//! since the digest began, and a member that has computed anything else once has another digest from then
-//! on. It is stored with the state and is a part of snapshots.
+//! The digest covers each entry's position and outcome: the records written, changes to leases and queues,
+//! and the reply. Two members with equal digests at the same entry have therefore had identical outcomes
+//! since the digest began, and a single differing outcome changes every later digest. The digest is stored
+//! with the state and included in snapshots.
 //!
-//! A digest contains the index of the entry after which it began. A digest of a release without this
-//! function, or with another version of it, cannot be compared. Then all members restart it together, by an
-//! entry.
+//! A digest contains the index of the entry after which it began. A state written by a release without
+//! digests, or with a different [`DIGEST_VERSION`], has no comparable digest. A `BeginDigest` entry then
+//! restarts the digest on all members together.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::types::Timestamp;
 /// Longer values are hashed by their CRC, which takes a tenth of the time.
 const LONG_VALUE_BYTES: usize = 512;
 
-/// The version of the function below. Digests of different versions cannot be compared.
+/// The version of the digest algorithm. Digests of different versions cannot be compared.
 pub const DIGEST_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -33,10 +33,10 @@ pub struct Digest {
 
 impl Digest {
     /// The digest before the first entry.
-    pub(super) const BEGIN: Digest = Digest { since: 0, value: 0 };
+    pub(super) const INITIAL: Digest = Digest { since: 0, value: 0 };
 
     /// The digest after one more entry.
-    pub(super) fn with(
+    pub(super) fn with_outcome(
         self,
         position: Position,
         now: Timestamp,
@@ -151,9 +151,9 @@ fn add_reply(hasher: &mut Hasher, reply: &Reply) {
         Reply::Left(left) => hasher.number(10 + u64::from(*left)),
         Reply::Proclaimed(proclaimed) => hasher.number(12 + u64::from(*proclaimed)),
         Reply::Busy => hasher.number(14),
-        Reply::ReleaseRequested(asked) => {
+        Reply::ReleaseRequested(holder) => {
             hasher.number(15);
-            if let Some((key, create_revision)) = asked {
+            if let Some((key, create_revision)) = holder {
                 hasher.bytes(key);
                 hasher.number(*create_revision as u64);
             }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{Entry, Fault};
 
-/// The cluster version from which on all members can read a group.
+/// The first cluster version in which all members can read a group.
 pub const GROUPS_SINCE: u32 = 1;
 
 const FORMAT: u8 = 4;
@@ -47,15 +47,15 @@ impl Entry {
         };
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            let entry = rest.split_first_chunk::<LENGTH_BYTES>().and_then(|(length, behind)| {
-                behind.split_at_checked(u32::from_le_bytes(*length) as usize)
+            let entry = rest.split_first_chunk::<LENGTH_BYTES>().and_then(|(length, tail)| {
+                tail.split_at_checked(u32::from_le_bytes(*length) as usize)
             });
-            let (entry, behind) = entry.ok_or_else(|| Fault::Undecodable {
+            let (entry, tail) = entry.ok_or_else(|| Fault::Undecodable {
                 index,
                 reason: "a group ends within an entry".to_owned(),
             })?;
             entries.push(Entry::decode(index, entry)?);
-            rest = behind;
+            rest = tail;
         }
         Ok(entries)
     }

@@ -1,10 +1,10 @@
 //! The incarnation: a number that distinguishes this cluster from another one that was started with the
 //! same flags.
 //!
-//! A cluster needs it from its first election on, when founders may be missing and the cluster version
-//! cannot rise. So it is stored in a form that every release replicates: as the published name of member 0,
-//! an id that no member has. It is part of snapshots between members. A cluster restored from a file drops
-//! it with all other data about members, and gets its own.
+//! A cluster needs it at its first election, when some initial members may be down and the cluster version
+//! cannot be raised yet. So it is stored in a form that every release replicates: as the published name of
+//! member 0, an id that no member has. It is part of snapshots between members. A cluster restored from a
+//! file drops it with all other data about members, and gets its own.
 
 use super::apply::Edit;
 use super::{Command, Entry, Machine};
@@ -13,11 +13,11 @@ use crate::types::{Incarnation, MemberId};
 
 pub(super) const RESERVED_MEMBER: MemberId = MemberId(0);
 
-/// More revisions than a cluster ever writes in a second.
+/// An upper bound on the revisions that a cluster writes per second.
 const REVISIONS_PER_SECOND: i64 = 1_000_000;
 
-/// More bytes than an entry with an incarnation has.
-const ENTRY_BYTES: usize = 64;
+/// An upper bound on the size of an entry that sets the incarnation.
+const MAX_ENTRY_BYTES: usize = 64;
 
 impl Command {
     /// Sets the incarnation of the cluster. To be proposed only if the state has none.
@@ -30,7 +30,7 @@ impl Command {
 impl Entry {
     /// The incarnation that an encoded entry sets, if any.
     pub fn incarnation_in(encoded: &[u8]) -> Option<Incarnation> {
-        if encoded.len() > ENTRY_BYTES {
+        if encoded.len() > MAX_ENTRY_BYTES {
             return None;
         }
         match Entry::decode(0, encoded).ok()?.command {
@@ -43,17 +43,16 @@ impl Entry {
 }
 
 impl Edit<'_> {
-    /// Makes sure that a restored cluster does not repeat revisions, and so fencing tokens, of another
-    /// cluster that was restored from the same file: its first revision grows with the time when its
-    /// incarnation was created. From cluster version 1 on, a state without an incarnation is a restored
-    /// one. A cluster that was restored with its history continues at its own revisions, because watches
-    /// and comparisons depend on them.
+    /// Advances a restored cluster to a revision derived from the creation time of its incarnation, so that
+    /// two clusters restored from the same file do not issue the same revisions and fencing tokens. From
+    /// cluster version 1 on, a state without an incarnation is a restored one. A cluster that was restored
+    /// with its history continues at its own revisions, because watches and comparisons depend on them.
     pub(super) fn skip_revisions(&mut self, incarnation: &str) {
-        let named = Incarnation::from_hex(incarnation).filter(|_| self.places.has_registrations);
-        let Some(named) = named.filter(|_| !mutant::is("restored-revisions-repeat")) else {
+        let parsed = Incarnation::from_hex(incarnation).filter(|_| self.places.has_registrations);
+        let Some(parsed) = parsed.filter(|_| !mutant::is("restored-revisions-repeat")) else {
             return;
         };
-        let seconds = i64::try_from(named.unix_seconds()).unwrap_or(i64::MAX);
+        let seconds = i64::try_from(parsed.unix_seconds()).unwrap_or(i64::MAX);
         self.writer.skip_to(seconds.saturating_mul(REVISIONS_PER_SECOND));
     }
 }

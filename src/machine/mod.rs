@@ -41,7 +41,7 @@ pub(crate) mod tests;
 
 pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds};
 pub use auth::{
-    Access, Auth, AuthChange, AuthRefusal, PasswordHash, Permission, PermissionKind, Principal,
+    Access, Auth, AuthChange, AuthRejection, PasswordHash, Permission, PermissionKind, Principal,
     ROOT, Right,
 };
 pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
@@ -61,8 +61,8 @@ pub use mvcc::{
 pub use next_release::{Mark, SINCE as NEXT_RELEASE_SINCE};
 pub use outcome::*;
 pub use properties::Operation;
-pub use record::{Parts, Record};
-pub use snapshot::{Image, KeysOnLeases, Pair, RestoreRebase};
+pub use record::{Record, RecordParts};
+pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase};
 pub use state::{Machine, Position, PublishedMember};
-pub use state_part::{StateNumbers, StatePart};
+pub use state_part::{StateMeta, StatePart};
 pub use version::ClusterVersion;

@@ -58,7 +58,7 @@ impl Marks {
         self.0.iter().map(|(member, number)| (key(*member), number.to_be_bytes().to_vec()))
     }
 
-    pub fn of(&self, member: MemberId) -> u64 {
+    pub fn get(&self, member: MemberId) -> u64 {
         self.0.get(&member).copied().unwrap_or(0)
     }
 }

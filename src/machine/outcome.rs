@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Alarm, AuthRefusal, ClusterVersion, Record};
+use super::{Alarm, AuthRejection, ClusterVersion, Record};
 use crate::types::{LeaseId, Release, Timestamp};
 
 /// One change that watchers see. The kind is the record's: a put or a tombstone.
@@ -24,7 +24,7 @@ pub struct Outcome {
     pub effects: Vec<Effect>,
 }
 
-/// The answer to the caller.
+/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     Put(PutReply),
@@ -56,11 +56,11 @@ pub enum Reply {
     AuthChanged {
         auth_revision: u64,
     },
-    /// For commands without an answer.
+    /// For commands that return no data.
     Done,
     /// A claim or hold was ended, and the key stays because it has others.
     StillClaimed,
-    /// The place was released by another client than its own. The release was recorded.
+    /// The place was released by a client that does not own it. The release was recorded.
     ReleasedByOther,
 }
 
@@ -94,8 +94,9 @@ pub struct TxnReply {
     pub responses: Vec<TxnOpReply>,
 }
 
-/// The reply of one operation in a transaction, with the revision for its header: the one before the
-/// transaction until its first write, and from then on the one of the transaction.
+/// The reply of one operation in a transaction, with the revision for its header. That is the store's
+/// previous revision before the transaction's first write, and the transaction's own revision from that write
+/// on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TxnOpReply {
     Range { revision: i64, reply: RangeReply },
@@ -170,7 +171,7 @@ pub enum Rejection {
     /// The queue key exists, but is not attached to the lease that it names.
     #[error("the queue key of lease {0} is not attached to it")]
     Detached(LeaseId),
-    /// A place has no more holds than this.
+    /// The place already has the maximum number of holds.
     #[error("the lock has {0} holds")]
     TooManyHolds(usize),
     /// A fenced write with a token that does not hold the lock, or no longer.
@@ -185,7 +186,7 @@ pub enum Rejection {
     #[error("the members' states differ")]
     Corrupt,
     #[error(transparent)]
-    Auth(#[from] AuthRefusal),
+    Auth(#[from] AuthRejection),
 }
 
 /// Why this member must stop: it cannot compute the same state as the others.

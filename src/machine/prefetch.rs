@@ -1,6 +1,6 @@
 //! Prefetches the memory that the next entries need.
 //!
-//! A put reads half a dozen places that are far apart in memory. With a hundred thousand keys none of them
+//! A put reads half a dozen addresses that are far apart in memory. With a hundred thousand keys none of them
 //! is in a cache, and waiting for one after the other is most of the cost of applying it. If the processor
 //! receives the addresses in time, it loads the memory for many puts at once.
 
@@ -22,11 +22,11 @@ impl Machine {
 fn add_keys<'e>(command: &'e Command, keys: &mut Vec<&'e [u8]>) {
     match command {
         Command::Put(put) => keys.push(&put.key),
-        Command::Txn(txn) => add_keys_of(txn, keys),
+        Command::Txn(txn) => add_txn_keys(txn, keys),
         Command::Fenced(fenced) | Command::WriteFrom(WriteFrom { write: fenced, .. }) => {
             match &fenced.write {
                 FencedWrite::Put(put) => keys.push(&put.key),
-                FencedWrite::Txn(txn) => add_keys_of(txn, keys),
+                FencedWrite::Txn(txn) => add_txn_keys(txn, keys),
                 FencedWrite::DeleteRange(_) => {}
             }
         }
@@ -37,7 +37,7 @@ fn add_keys<'e>(command: &'e Command, keys: &mut Vec<&'e [u8]>) {
 }
 
 /// Adds the keys of the success branch, which is taken in most cases.
-fn add_keys_of<'e>(txn: &'e Txn, keys: &mut Vec<&'e [u8]>) {
+fn add_txn_keys<'e>(txn: &'e Txn, keys: &mut Vec<&'e [u8]>) {
     for op in &txn.success {
         if let TxnOp::Put(put) = op {
             keys.push(&put.key);

@@ -1,7 +1,7 @@
 //! The properties of each command that do not depend on the state, in one table.
 //!
-//! A new command needs a row here, its effect in `apply.rs` and its permission in `auth/rights.rs`. The compiler
-//! asks for all three.
+//! A new command needs a row here, its effect in `apply.rs` and its permission in `auth/rights.rs`. The
+//! compiler enforces all three.
 
 use super::alarm::ROW_BYTES;
 use super::mvcc::RECORD_OVERHEAD_BYTES;
@@ -147,7 +147,7 @@ fn branch_growth(operations: &[TxnOp]) -> u64 {
 
 fn place_growth(enqueue: &Enqueue) -> u64 {
     const HEX_DIGITS: usize = 17;
-    // With its place info.
+    // `ROW_BYTES` accounts for the `PlaceInfo`.
     pair_growth(enqueue.name.len() + HEX_DIGITS, enqueue.value.len()) + ROW_BYTES
 }
 

@@ -2,9 +2,10 @@
 //!
 //! The history has a record for each change since the last compaction, a million or more, and three tables
 //! refer to each. So a record is one allocation behind a thin pointer. A handle takes 8 bytes, and a record
-//! takes 32 bytes besides its key and value. Numbers with their usual value are not stored.
+//! takes 32 bytes besides its key and value. The create revision, version and lease are stored only if they
+//! differ from their defaults.
 //!
-//! Each write of a key reads the numbers of the previous record, which is rarely in a cache. So all numbers
+//! Each write of a key reads these fields of the previous record, which is rarely in the CPU cache. So they
 //! are at the start of the allocation, where they are loaded together.
 
 use std::fmt;
@@ -19,17 +20,17 @@ use crate::types::{LeaseId, Revision};
 /// One version of one key: the result of a put, or the tombstone of a delete (version 0, no value). A clone
 /// refers to the same allocation.
 #[derive(Clone)]
-pub struct Record(ThinArc<Head, u8>);
+pub struct Record(ThinArc<Header, u8>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Head {
+struct Header {
     main: i64,
     sub: u32,
     /// The length of the key, and in the lowest bits the flags for stored numbers.
     key_bytes_and_flags: u32,
 }
 
-impl Head {
+impl Header {
     fn mod_revision(&self) -> Revision {
         Revision::new(self.main, self.sub)
     }
@@ -37,7 +38,7 @@ impl Head {
 
 /// The fields of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Parts<'a> {
+pub struct RecordParts<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
     pub create_revision: i64,
@@ -47,7 +48,7 @@ pub struct Parts<'a> {
 }
 
 /// Flags for the numbers that are stored before the key and value, eight bytes each in this order. A number
-/// is stored only if it differs from its usual value.
+/// is stored only if it differs from its default.
 const CREATED_EARLIER: u32 = 1;
 const LATER_VERSION: u32 = 2;
 const HAS_LEASE: u32 = 4;
@@ -61,8 +62,8 @@ impl Record {
     /// # Panics
     ///
     /// If the key has 256 MiB or more.
-    pub fn new(parts: Parts<'_>) -> Record {
-        let Parts { key, value, create_revision, mod_revision, version, lease } = parts;
+    pub fn new(parts: RecordParts<'_>) -> Record {
+        let RecordParts { key, value, create_revision, mod_revision, version, lease } = parts;
         let key_bytes =
             u32::try_from(key.len()).ok().filter(|bytes| bytes >> (32 - FLAG_BITS) == 0);
         let key_bytes = key_bytes.expect("a key is smaller than a request");
@@ -70,12 +71,12 @@ impl Record {
         if (create_revision, version, lease) == (0, 0, LeaseId::NONE) {
             flags = TOMBSTONE;
         } else {
-            for (flag, number, usual) in [
+            for (flag, number, default) in [
                 (CREATED_EARLIER, create_revision, mod_revision.main),
                 (LATER_VERSION, version, 1),
                 (HAS_LEASE, lease.0, LeaseId::NONE.0),
             ] {
-                if number != usual {
+                if number != default {
                     flags |= flag;
                     numbers[stored] = number.to_ne_bytes();
                     stored += 1;
@@ -83,18 +84,18 @@ impl Record {
             }
         }
         let Revision { main, sub } = mod_revision;
-        let head = Head { main, sub, key_bytes_and_flags: key_bytes << FLAG_BITS | flags };
-        Record(joined(head, [numbers[..stored].as_flattened(), key, value]))
+        let head = Header { main, sub, key_bytes_and_flags: key_bytes << FLAG_BITS | flags };
+        Record(allocate(head, [numbers[..stored].as_flattened(), key, value]))
     }
 
     /// A tombstone of `key`.
     pub fn tombstone(key: &[u8], mod_revision: Revision) -> Record {
         let (create_revision, version, lease) = (0, 0, LeaseId::NONE);
-        Record::new(Parts { key, value: &[], create_revision, mod_revision, version, lease })
+        Record::new(RecordParts { key, value: &[], create_revision, mod_revision, version, lease })
     }
 
-    pub fn parts(&self) -> Parts<'_> {
-        Parts {
+    pub fn parts(&self) -> RecordParts<'_> {
+        RecordParts {
             key: self.key(),
             value: self.value(),
             create_revision: self.create_revision(),
@@ -105,23 +106,23 @@ impl Record {
     }
 
     pub fn key(&self) -> &[u8] {
-        &self.0.slice[self.key_begin()..self.value_begin()]
+        &self.0.slice[self.key_offset()..self.value_offset()]
     }
 
     pub fn value(&self) -> &[u8] {
-        &self.0.slice[self.value_begin()..]
+        &self.0.slice[self.value_offset()..]
     }
 
-    /// Key and value, in the record's own memory.
+    /// Returns the key and value without copying them.
     pub fn shared(&self) -> (Bytes, Bytes) {
-        struct Whole(Record);
-        impl AsRef<[u8]> for Whole {
+        struct Owner(Record);
+        impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
                 &self.0.0.slice
             }
         }
-        let whole = Bytes::from_owner(Whole(self.clone()));
-        let (key, value) = (self.key_begin(), self.value_begin());
+        let whole = Bytes::from_owner(Owner(self.clone()));
+        let (key, value) = (self.key_offset(), self.value_offset());
         (whole.slice(key..value), whole.slice(value..))
     }
 
@@ -145,12 +146,12 @@ impl Record {
         self.version() == 0
     }
 
-    /// Prefetches the numbers.
+    /// Prefetches the revisions, version and lease.
     pub fn prefetch(&self) {
         prefetch(self.0.ptr());
     }
 
-    fn head(&self) -> &Head {
+    fn head(&self) -> &Header {
         &self.0.header.header
     }
 
@@ -158,19 +159,19 @@ impl Record {
         self.head().key_bytes_and_flags & ((1 << FLAG_BITS) - 1)
     }
 
-    fn key_begin(&self) -> usize {
+    fn key_offset(&self) -> usize {
         let numbers = self.flags() & (CREATED_EARLIER | LATER_VERSION | HAS_LEASE);
         numbers.count_ones() as usize * NUMBER_BYTES
     }
 
-    fn value_begin(&self) -> usize {
-        self.key_begin() + (self.head().key_bytes_and_flags >> FLAG_BITS) as usize
+    fn value_offset(&self) -> usize {
+        self.key_offset() + (self.head().key_bytes_and_flags >> FLAG_BITS) as usize
     }
 
-    fn number(&self, flag: u32, usual: i64) -> i64 {
+    fn number(&self, flag: u32, default: i64) -> i64 {
         let flags = self.flags();
         if flags & flag == 0 {
-            return if flags == TOMBSTONE { 0 } else { usual };
+            return if flags == TOMBSTONE { 0 } else { default };
         }
         let at = (flags & (flag - 1)).count_ones() as usize * NUMBER_BYTES;
         let number = self.0.slice[at..].first_chunk();
@@ -178,19 +179,19 @@ impl Record {
     }
 }
 
-/// Allocates a record with `head` and `parts`. Writes them directly to their final place, because a start
+/// Allocates a record with `head` and `parts`. Writes them directly to their final place, because startup
 /// creates a million records.
-fn joined(head: Head, parts: [&[u8]; 3]) -> ThinArc<Head, u8> {
+fn allocate(head: Header, parts: [&[u8]; 3]) -> ThinArc<Header, u8> {
     let bytes = parts.iter().map(|part| part.len()).sum();
     let head = HeaderWithLength::new(head, bytes);
     let mut whole = UniqueArc::from_header_and_uninit_slice(head, bytes);
     let mut rest = &mut whole.slice[..];
     for part in parts {
-        let (place, behind) = rest.split_at_mut(part.len());
-        let place = place.as_mut_ptr().cast::<u8>();
-        // SAFETY: `place` is as long as the part, and there is no other reference to the new allocation.
-        unsafe { place.copy_from_nonoverlapping(part.as_ptr(), part.len()) };
-        rest = behind;
+        let (target, tail) = rest.split_at_mut(part.len());
+        let target = target.as_mut_ptr().cast::<u8>();
+        // SAFETY: `target` is as long as the part, and there is no other reference to the new allocation.
+        unsafe { target.copy_from_nonoverlapping(part.as_ptr(), part.len()) };
+        rest = tail;
     }
     assert!(rest.is_empty(), "the parts fill the allocation");
     // SAFETY: the parts were written without gaps, and nothing is left after the last.
@@ -223,12 +224,12 @@ impl fmt::Debug for Record {
 /// A cell for one record, of the size of a pointer. One thread writes and any number of threads read,
 /// without locks.
 #[derive(Default)]
-pub struct RecordCell(ArcSwapAny<Option<ThinArc<Head, u8>>>);
+pub struct RecordCell(ArcSwapAny<Option<ThinArc<Header, u8>>>);
 
 impl RecordCell {
     /// A new cell with `record` in it. This is several times as fast as [`RecordCell::set`], which must
     /// consider readers.
-    pub fn of(record: Record) -> RecordCell {
+    pub fn new(record: Record) -> RecordCell {
         RecordCell(ArcSwapAny::new(Some(record.0)))
     }
 
@@ -274,7 +275,8 @@ mod tests {
                 for mod_revision in [Revision::new(7, 0), Revision::new(0, 3)] {
                     let (key, value) = (key.as_bytes(), value.as_bytes());
                     let lease = LeaseId(lease);
-                    let parts = Parts { key, value, create_revision, mod_revision, version, lease };
+                    let parts =
+                        RecordParts { key, value, create_revision, mod_revision, version, lease };
                     let record = Record::new(parts);
                     assert_eq!(record.parts(), parts);
                     assert_eq!(record, Record::new(parts));
@@ -287,7 +289,7 @@ mod tests {
 
     #[test]
     fn shared_bytes_outlive_the_record_and_are_not_copied() {
-        let record = Record::new(Parts {
+        let record = Record::new(RecordParts {
             key: b"k",
             value: b"v",
             create_revision: 2,
@@ -295,10 +297,10 @@ mod tests {
             version: 1,
             lease: LeaseId::NONE,
         });
-        let place = record.value().as_ptr();
+        let target = record.value().as_ptr();
         let (_, value) = record.shared();
         drop(record);
-        assert_eq!(value.as_ptr(), place);
+        assert_eq!(value.as_ptr(), target);
         assert_eq!(&value[..], b"v");
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! 'a' ...               the raft layer's: applied log id and membership. The machine never uses it
 //! 'c' member (8) kind   an alarm
-//! 'f' number (8)        a lock that was released by another client than its holder
+//! 'f' number (8)        a lock that was released by a client other than its holder
 //! 'g'                   whether authentication is on, and its revision
 //! 'h' key               the client and times of a place in a queue
 //! 'l' lease id (8)      a lease, without its keys: those follow from the records
@@ -43,7 +43,7 @@ pub const RETIRED_PREFIX: u8 = b'x';
 pub enum Subject {
     /// The position in the log. Not part of the machine.
     Raft,
-    /// Members of this cluster. A restored cluster has others.
+    /// Members of this cluster. A restore drops these pairs.
     Members,
     Leases,
     /// A place in a queue. The pair's key is the prefix and the key of the place.
@@ -87,7 +87,7 @@ pub fn record_revision(key: &[u8]) -> Option<Revision> {
 /// An alarm is stored in its key. The value is empty.
 pub fn alarm_key(alarm: Alarm) -> [u8; 10] {
     let mut key = [0; 10];
-    key[..9].copy_from_slice(&numbered(ALARM_PREFIX, alarm.member.0));
+    key[..9].copy_from_slice(&encode_u64_key(ALARM_PREFIX, alarm.member.0));
     key[9] = match alarm.kind {
         AlarmKind::NoSpace => 1,
         AlarmKind::Corrupt => 2,
@@ -105,25 +105,25 @@ pub fn alarm(key: &[u8]) -> Option<Alarm> {
         3 => AlarmKind::Diverged,
         _ => return None,
     };
-    Some(Alarm { member: MemberId(number(ALARM_PREFIX, key)?), kind })
+    Some(Alarm { member: MemberId(decode_u64_key(ALARM_PREFIX, key)?), kind })
 }
 
 pub fn lease_key(id: LeaseId) -> [u8; 9] {
-    numbered(LEASE_PREFIX, id.0 as u64)
+    encode_u64_key(LEASE_PREFIX, id.0 as u64)
 }
 
 /// The inverse of [`lease_key`].
 pub fn lease_id(key: &[u8]) -> Option<LeaseId> {
-    Some(LeaseId(number(LEASE_PREFIX, key)? as i64))
+    Some(LeaseId(decode_u64_key(LEASE_PREFIX, key)? as i64))
 }
 
 pub fn forced_key(number: u64) -> [u8; 9] {
-    numbered(FORCED_PREFIX, number)
+    encode_u64_key(FORCED_PREFIX, number)
 }
 
 /// The inverse of [`forced_key`].
 pub fn forced_number(key: &[u8]) -> Option<u64> {
-    number(FORCED_PREFIX, key)
+    decode_u64_key(FORCED_PREFIX, key)
 }
 
 pub fn place_key(queue_key: &[u8]) -> Vec<u8> {
@@ -149,30 +149,30 @@ pub fn name(key: &[u8]) -> Option<String> {
 }
 
 pub fn member_key(id: MemberId) -> [u8; 9] {
-    numbered(MEMBER_PREFIX, id.0)
+    encode_u64_key(MEMBER_PREFIX, id.0)
 }
 
 /// The inverse of [`member_key`].
 pub fn member_id(key: &[u8]) -> Option<MemberId> {
-    Some(MemberId(number(MEMBER_PREFIX, key)?))
+    Some(MemberId(decode_u64_key(MEMBER_PREFIX, key)?))
 }
 
 pub fn retired_key(id: MemberId) -> [u8; 9] {
-    numbered(RETIRED_PREFIX, id.0)
+    encode_u64_key(RETIRED_PREFIX, id.0)
 }
 
 /// The inverse of [`retired_key`].
 pub fn retired_id(key: &[u8]) -> Option<MemberId> {
-    Some(MemberId(number(RETIRED_PREFIX, key)?))
+    Some(MemberId(decode_u64_key(RETIRED_PREFIX, key)?))
 }
 
-fn numbered(prefix: u8, number: u64) -> [u8; 9] {
+fn encode_u64_key(prefix: u8, number: u64) -> [u8; 9] {
     let mut key = [prefix; 9];
     key[1..].copy_from_slice(&number.to_be_bytes());
     key
 }
 
-fn number(prefix: u8, key: &[u8]) -> Option<u64> {
+fn decode_u64_key(prefix: u8, key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.strip_prefix(&[prefix])?.try_into().ok()?))
 }
 

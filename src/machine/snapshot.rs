@@ -13,7 +13,7 @@ use crate::types::Revision;
 /// The size of keys and values in a chunk, unless a single pair is larger.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// The size of a record without its key and value.
-const RECORD_HEAD_BYTES: usize = 32;
+const RECORD_HEADER_BYTES: usize = 32;
 
 /// An engine's key and value.
 pub type Pair = (Vec<u8>, Vec<u8>);
@@ -61,19 +61,19 @@ impl Image {
 
     /// The next records, in the order of their revisions; empty after the last. They are not yielded again.
     pub fn next_records(&mut self) -> Vec<Record> {
-        self.records_of(CHUNK_BYTES)
+        self.take_records(CHUNK_BYTES)
     }
 
-    fn records_of(&mut self, mut room: usize) -> Vec<Record> {
+    fn take_records(&mut self, mut remaining_bytes: usize) -> Vec<Record> {
         let mut chunk = Vec::new();
         let records = self.next.take().map(|next| self.history.records(next, self.last));
         for record in records.into_iter().flatten() {
-            if room == 0 {
+            if remaining_bytes == 0 {
                 self.next = Some(record.mod_revision());
                 break;
             }
-            let bytes = record.key().len() + record.value().len() + RECORD_HEAD_BYTES;
-            room = room.saturating_sub(bytes);
+            let bytes = record.key().len() + record.value().len() + RECORD_HEADER_BYTES;
+            remaining_bytes = remaining_bytes.saturating_sub(bytes);
             chunk.push(record);
         }
         chunk
@@ -85,16 +85,16 @@ impl Iterator for Image {
 
     fn next(&mut self) -> Option<Vec<Pair>> {
         let mut chunk = Vec::new();
-        let mut room = CHUNK_BYTES;
+        let mut remaining_bytes = CHUNK_BYTES;
         while let Some(pair) = self.tables.get(self.tables_done) {
             self.tables_done += 1;
-            room = room.saturating_sub(size_bytes(pair));
+            remaining_bytes = remaining_bytes.saturating_sub(size_bytes(pair));
             chunk.push(pair.clone());
-            if room == 0 {
+            if remaining_bytes == 0 {
                 return Some(chunk);
             }
         }
-        chunk.extend(self.records_of(room).iter().map(|record| {
+        chunk.extend(self.take_records(remaining_bytes).iter().map(|record| {
             let key = schema::record_key(record.mod_revision()).into();
             (key, codec::encode_record(record))
         }));
@@ -121,16 +121,16 @@ pub struct RestoreRebase {
 
 /// The keys of a state that are attached to a lease, collected from its records in order.
 #[derive(Debug, Default)]
-pub struct KeysOnLeases(BTreeSet<Vec<u8>>);
+pub struct LeasedKeys(BTreeSet<Vec<u8>>);
 
-impl KeysOnLeases {
+impl LeasedKeys {
     /// Adds the next pair of the state.
     ///
     /// # Errors
     ///
     /// A record that cannot be read.
-    pub fn note(&mut self, pair: &Pair) -> Result<(), Fault> {
-        let Some(record) = record_of(pair)? else { return Ok(()) };
+    pub fn add(&mut self, pair: &Pair) -> Result<(), Fault> {
+        let Some(record) = decode_record_pair(pair)? else { return Ok(()) };
         if record.lease().is_none() {
             self.0.remove(record.key());
         } else {
@@ -144,14 +144,14 @@ impl KeysOnLeases {
     /// # Errors
     ///
     /// A record that cannot be read.
-    pub fn own(&self, pair: &Pair) -> Result<bool, Fault> {
-        let record = record_of(pair)?;
+    pub fn covers(&self, pair: &Pair) -> Result<bool, Fault> {
+        let record = decode_record_pair(pair)?;
         Ok(matches!(schema::subject(&pair.0), Some(Subject::Leases | Subject::Place))
             || record.is_some_and(|record| self.0.contains(record.key())))
     }
 }
 
-fn record_of((key, value): &Pair) -> Result<Option<Record>, Fault> {
+fn decode_record_pair((key, value): &Pair) -> Result<Option<Record>, Fault> {
     let revision = schema::record_revision(key);
     revision.map(|revision| codec::decode_record(revision, value)).transpose()
 }
@@ -166,7 +166,7 @@ impl RestoreRebase {
     pub fn convert(&self, (key, value): Pair) -> Result<Option<Pair>, Fault> {
         match schema::subject(&key) {
             _ if key == schema::META_KEY => {
-                let meta = self.renew(codec::decode_meta(&value)?)?;
+                let meta = self.rebase_meta(codec::decode_meta(&value)?)?;
                 Ok(Some((key, codec::encode_meta(&meta))))
             }
             Some(Subject::Members) => Ok(None),
@@ -180,8 +180,8 @@ impl RestoreRebase {
         }
     }
 
-    fn renew(&self, meta: Meta) -> Result<Meta, Fault> {
-        // Half of all revisions remain for the new cluster.
+    fn rebase_meta(&self, meta: Meta) -> Result<Meta, Fault> {
+        // Leave at least half of the revision range for the new cluster.
         let revision = meta.revision.checked_add(self.bump_revision);
         let revision = revision.filter(|revision| *revision <= i64::MAX / 2).ok_or_else(|| {
             let reason = format!("adding {} would exceed the maximum revision", self.bump_revision);

@@ -59,7 +59,7 @@ pub struct PublishedMember {
     pub client_urls: Vec<String>,
 }
 
-/// The numbers that change with nearly every entry.
+/// The metadata that changes with nearly every entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Meta {
     pub revision: i64,
@@ -73,7 +73,7 @@ impl Machine {
     /// The state before the first entry: revision 1, without keys.
     pub fn new() -> Machine {
         let (compacted, now) = (NEVER_COMPACTED, Timestamp(0));
-        let (digest, version) = (Some(Digest::BEGIN), ClusterVersion::FIRST);
+        let (digest, version) = (Some(Digest::INITIAL), ClusterVersion::FIRST);
         let meta = Meta { revision: 1, compacted, now, digest, version };
         Machine::empty(meta, None)
     }
@@ -86,14 +86,14 @@ impl Machine {
     /// of the engine.
     pub fn load(engine: &dyn Engine) -> Result<Machine, Fault> {
         let Some(meta) = engine.get(&schema::META_KEY)? else {
-            refuse_unknown_kinds(engine)?;
+            check_no_unknown_tables(engine)?;
             return Machine::load_fresh(engine);
         };
-        // This comes first, because it names the release to start if there are unknown kinds.
+        // Decode this first: if a later release wrote the state, this error names the release to start.
         let meta = codec::decode_meta(&meta)?;
-        refuse_unknown_kinds(engine)?;
+        check_no_unknown_tables(engine)?;
         let mut machine = Machine::empty(meta, Some(meta));
-        machine.places.has_registrations = Places::registrations_in(meta.version);
+        machine.places.has_registrations = Places::uses_registrations(meta.version);
         scan(engine, schema::LEASE_PREFIX, |key, value| {
             let (id, lease) = codec::decode_lease(key, value)?;
             machine.leases.insert(id, lease);
@@ -137,11 +137,11 @@ impl Machine {
         #[cfg(feature = "next-release")]
         let () = machine.marks = super::next_release::Marks::load(engine)?;
         let mut tables = auth::AuthLoader::default();
-        if let Some(numbers) = engine.get(&schema::AUTH_KEY)? {
-            tables.numbers(&numbers)?;
+        if let Some(auth_meta) = engine.get(&schema::AUTH_KEY)? {
+            tables.load_meta(&auth_meta)?;
         }
-        scan(engine, schema::USER_PREFIX, |key, value| tables.user(key, value))?;
-        scan(engine, schema::ROLE_PREFIX, |key, value| tables.role(key, value))?;
+        scan(engine, schema::USER_PREFIX, |key, value| tables.load_user(key, value))?;
+        scan(engine, schema::ROLE_PREFIX, |key, value| tables.load_role(key, value))?;
         machine.auth = Arc::new(tables.finish());
         let mut loader = machine.history.loader(&mut machine.space);
         scan(engine, schema::RECORD_PREFIX, |key, value| {
@@ -155,8 +155,8 @@ impl Machine {
             Ok(())
         })?;
         let places = &machine.places;
-        let is_in_tables = |it: &Record| !it.lease().is_none() || places.is_place(it.key());
-        let (keys, pairs) = loader.finish(is_in_tables);
+        let is_leased_or_queued = |it: &Record| !it.lease().is_none() || places.is_place(it.key());
+        let (keys, pairs) = loader.finish(is_leased_or_queued);
         machine.keys = keys;
         machine.derive_tables(&pairs)?;
         Ok(machine)
@@ -254,14 +254,14 @@ impl Machine {
         self.digest
     }
 
-    /// What all members of the cluster support.
+    /// The cluster version, which all members support.
     pub fn version(&self) -> ClusterVersion {
         self.version
     }
 
     #[cfg(feature = "next-release")]
     pub fn mark(&self, member: MemberId) -> u64 {
-        self.marks.of(member)
+        self.marks.get(member)
     }
 
     /// The first key of the queue `name`: the lock's holder, the election's leader.
@@ -374,7 +374,7 @@ impl Machine {
         hasher.finish()
     }
 
-    /// Removes a key in a way that no entry does, to make the state differ.
+    /// Removes a key without an entry, to simulate divergence.
     #[cfg(test)]
     pub fn lose(&mut self, key: &[u8]) {
         assert!(self.keys.get(key).is_some(), "the key to remove exists");
@@ -426,9 +426,10 @@ impl Machine {
         let members = self.members.iter();
         let members =
             members.map(|(id, member)| (schema::member_key(*id).into(), encode_member(member)));
-        let labels = self.places.by_key.iter();
-        let labels = labels.filter(|_| !mutant::is("snapshot-without-labels"));
-        let labels = labels.map(|(key, info)| (schema::place_key(key), codec::encode_place(info)));
+        let place_infos = self.places.by_key.iter();
+        let place_infos = place_infos.filter(|_| !mutant::is("snapshot-without-labels"));
+        let place_infos =
+            place_infos.map(|(key, info)| (schema::place_key(key), codec::encode_place(info)));
         let claims = self.places.claims.iter();
         let claims =
             claims.map(|(key, claims)| (schema::claims_key(key), codec::encode_claims(claims)));
@@ -444,7 +445,7 @@ impl Machine {
         let auth = auth.chain(self.marks.pairs());
         let auth = auth.filter(|_| !mutant::is("snapshot-without-auth"));
         let tables = std::iter::once(meta).chain(leases).chain(members).chain(retired);
-        tables.chain(alarms).chain(labels).chain(claims).chain(forced).chain(auth).collect()
+        tables.chain(alarms).chain(place_infos).chain(claims).chain(forced).chain(auth).collect()
     }
 }
 
@@ -454,9 +455,8 @@ impl Default for Machine {
     }
 }
 
-/// Refuses a state with pairs of unknown kinds. If they were ignored, this would be another state than the
-/// stored one.
-fn refuse_unknown_kinds(engine: &dyn Engine) -> Result<(), Fault> {
+/// Refuses a state with pairs of unknown kinds. Ignoring them would silently drop part of the stored state.
+fn check_no_unknown_tables(engine: &dyn Engine) -> Result<(), Fault> {
     for kind in (0..=u8::MAX).filter(|kind| schema::subject(&[*kind]).is_none()) {
         scan(engine, kind, |key, _| {
             let what = format!("pair at {}", key.escape_ascii());

@@ -12,14 +12,14 @@ use crate::types::{LeaseId, Timestamp};
 /// One pair of a state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StatePart {
-    Numbers(StateNumbers),
+    Meta(StateMeta),
     Lease {
         id: LeaseId,
         ttl_seconds: i64,
         /// In cluster time.
         deadline: Timestamp,
     },
-    AuthNumbers {
+    AuthMeta {
         enabled: bool,
         revision: u64,
     },
@@ -38,7 +38,7 @@ pub enum StatePart {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StateNumbers {
+pub struct StateMeta {
     pub revision: i64,
     /// [`super::NEVER_COMPACTED`] in a state with all its history.
     pub compacted: i64,
@@ -54,11 +54,11 @@ impl StatePart {
     pub fn decode((key, value): &Pair) -> Result<StatePart, Fault> {
         if *key == schema::META_KEY {
             let Meta { revision, compacted, now, version, .. } = codec::decode_meta(value)?;
-            return Ok(StatePart::Numbers(StateNumbers { revision, compacted, now, version }));
+            return Ok(StatePart::Meta(StateMeta { revision, compacted, now, version }));
         }
         if *key == schema::AUTH_KEY {
             let StoredAuth { enabled, revision } = decode("auth numbers", value)?;
-            return Ok(StatePart::AuthNumbers { enabled, revision });
+            return Ok(StatePart::AuthMeta { enabled, revision });
         }
         let name = || schema::name(key).ok_or_else(|| codec::bad_key("name", key));
         Ok(match key.first() {
@@ -86,7 +86,7 @@ impl StatePart {
     /// The pair for a state that is imported from another store; `None` for [`StatePart::Internal`].
     pub fn encode(self) -> Option<Pair> {
         Some(match self {
-            StatePart::Numbers(StateNumbers { revision, compacted, now, version }) => {
+            StatePart::Meta(StateMeta { revision, compacted, now, version }) => {
                 let meta = Meta { revision, compacted, now, version, ..Machine::new().meta() };
                 (schema::META_KEY.into(), codec::encode_meta(&meta))
             }
@@ -95,7 +95,7 @@ impl StatePart {
                 let lease = Lease { ttl_seconds, deadline, renewed_at_index: 0, keys };
                 (schema::lease_key(id).into(), codec::encode_lease(&lease))
             }
-            StatePart::AuthNumbers { enabled, revision } => {
+            StatePart::AuthMeta { enabled, revision } => {
                 (schema::AUTH_KEY.into(), codec::encode(&StoredAuth { enabled, revision }, 10))
             }
             StatePart::User { name, password_hash, mut roles } => {

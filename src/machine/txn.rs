@@ -15,22 +15,22 @@ use super::{
 use crate::mutant;
 
 /// The branches taken by a transaction and by the transactions nested in its branch, in order.
-pub(super) struct Path {
+pub(super) struct BranchPath {
     pub succeeded: bool,
-    pub nested: Vec<Path>,
+    pub nested: Vec<BranchPath>,
 }
 
-impl Path {
-    pub fn choose(before: Snapshot<'_>, txn: &Txn) -> Path {
+impl BranchPath {
+    pub fn choose(before: Snapshot<'_>, txn: &Txn) -> BranchPath {
         let late = mutant::is("txn-compares-late");
         let compared = if late { before.at((before.revision() - 1).max(1)) } else { before };
         let succeeded = txn.compares.iter().all(|compare| holds(compared, compare));
-        let mut path = Path { succeeded, nested: Vec::new() };
+        let mut path = BranchPath { succeeded, nested: Vec::new() };
         path.nested = path
             .branch(txn)
             .iter()
             .filter_map(|op| match op {
-                TxnOp::Txn(nested) => Some(Path::choose(before, nested)),
+                TxnOp::Txn(nested) => Some(BranchPath::choose(before, nested)),
                 TxnOp::Range(_) | TxnOp::Put(_) | TxnOp::DeleteRange(_) => None,
             })
             .collect();
@@ -43,7 +43,7 @@ impl Path {
     }
 
     /// Calls `visit` with each operation that will run, including those of nested transactions, in order.
-    fn each<'t>(
+    fn try_for_each_op<'t>(
         &self,
         txn: &'t Txn,
         visit: &mut dyn FnMut(&'t TxnOp) -> Result<(), Rejection>,
@@ -52,7 +52,10 @@ impl Path {
         for op in self.branch(txn) {
             match op {
                 TxnOp::Txn(txn) => {
-                    nested.next().expect("each nested transaction has a path").each(txn, visit)?;
+                    nested
+                        .next()
+                        .expect("each nested transaction has a path")
+                        .try_for_each_op(txn, visit)?;
                 }
                 TxnOp::Range(_) | TxnOp::Put(_) | TxnOp::DeleteRange(_) => visit(op)?,
             }
@@ -67,9 +70,9 @@ impl Path {
         leases: &LeaseTable,
         txn: &Txn,
     ) -> Result<(), Rejection> {
-        self.each(txn, &mut |op| match op {
+        self.try_for_each_op(txn, &mut |op| match op {
             TxnOp::Put(put) => {
-                check_present(before, put)?;
+                check_key_exists(before, put)?;
                 check_lease(leases, put)
             }
             _ => Ok(()),
@@ -80,7 +83,7 @@ impl Path {
     /// Refuses unreadable revisions; returns the oldest revision that the transaction reads.
     fn check_ranges(&self, before: Snapshot<'_>, txn: &Txn) -> Result<i64, Rejection> {
         let mut oldest = before.revision();
-        self.each(txn, &mut |op| {
+        self.try_for_each_op(txn, &mut |op| {
             if let TxnOp::Range(query) = op {
                 oldest = oldest.min(before.resolve_in_txn(query)?);
             }
@@ -91,7 +94,7 @@ impl Path {
 }
 
 /// `ignore_value` and `ignore_lease` require an existing pair.
-pub(super) fn check_present(before: Snapshot<'_>, put: &Put) -> Result<(), Rejection> {
+pub(super) fn check_key_exists(before: Snapshot<'_>, put: &Put) -> Result<(), Rejection> {
     let needs_pair = put.value.is_none() || put.lease.is_none();
     if needs_pair && before.get(&put.key).is_none() {
         return Err(Rejection::KeyNotFound);
@@ -106,66 +109,66 @@ pub(super) fn check_lease(leases: &LeaseTable, put: &Put) -> Result<(), Rejectio
     }
 }
 
-/// Answers a checked range inside a transaction, where `present` is the state so far.
-pub(super) fn range(present: Snapshot<'_>, query: &Range) -> TxnOpReply {
-    let at = if query.revision > 0 { present.at(query.revision) } else { present };
-    TxnOpReply::Range { revision: present.revision(), reply: at.range(query) }
+/// Answers a checked range inside a transaction, where `current` is the state so far.
+pub(super) fn range(current: Snapshot<'_>, query: &Range) -> TxnOpReply {
+    let at = if query.revision > 0 { current.at(query.revision) } else { current };
+    TxnOpReply::Range { revision: current.revision(), reply: at.range(query) }
 }
 
 /// Runs a read-only transaction. Also returns the oldest revision that it has read.
-pub(super) fn read(present: Snapshot<'_>, txn: &Txn) -> (Result<TxnReply, Rejection>, i64) {
+pub(super) fn read(current: Snapshot<'_>, txn: &Txn) -> (Result<TxnReply, Rejection>, i64) {
     assert!(txn.is_read_only(), "a transaction that writes needs an entry");
-    let path = Path::choose(present, txn);
-    match path.check_ranges(present, txn) {
-        Ok(oldest) => (Ok(read_branch(present, txn, &path)), oldest),
+    let path = BranchPath::choose(current, txn);
+    match path.check_ranges(current, txn) {
+        Ok(oldest) => (Ok(read_branch(current, txn, &path)), oldest),
         Err(rejection) => (Err(rejection), i64::MAX),
     }
 }
 
-fn read_branch(present: Snapshot<'_>, txn: &Txn, path: &Path) -> TxnReply {
+fn read_branch(current: Snapshot<'_>, txn: &Txn, path: &BranchPath) -> TxnReply {
     let mut nested = path.nested.iter();
     let responses = path.branch(txn).iter().map(|op| match op {
-        TxnOp::Range(query) => range(present, query),
+        TxnOp::Range(query) => range(current, query),
         TxnOp::Txn(txn) => {
             let path = nested.next().expect("each nested transaction has a path");
-            TxnOpReply::Txn(read_branch(present, txn, path))
+            TxnOpReply::Txn(read_branch(current, txn, path))
         }
         TxnOp::Put(_) | TxnOp::DeleteRange(_) => unreachable!("the transaction is read-only"),
     });
     TxnReply { succeeded: path.succeeded, responses: responses.collect() }
 }
 
-/// Takes as many steps from `present` as `txn` may take in its most expensive branches. If the number of
-/// existing keys shows that these are no more than `max`, takes only one step per range.
-pub(super) fn count_steps(present: Snapshot<'_>, txn: &Txn, max: usize) {
-    if max_steps(present, txn) > max {
-        run_all_branches(present, txn);
+/// Charges the worst-case cost of `txn` to the step budget of `current`, by running the reads of all
+/// branches. If the key counts already bound that cost by `max`, charges only one step per range.
+pub(super) fn count_steps(current: Snapshot<'_>, txn: &Txn, max: usize) {
+    if max_steps(current, txn) > max {
+        run_all_branches(current, txn);
     }
 }
 
-fn max_steps(present: Snapshot<'_>, txn: &Txn) -> usize {
-    let compares = txn.compares.iter().map(|compare| present.max_steps(&compare.range));
+fn max_steps(current: Snapshot<'_>, txn: &Txn) -> usize {
+    let compares = txn.compares.iter().map(|compare| current.max_steps(&compare.range));
     let operations = txn.success.iter().chain(&txn.failure).map(|op| match op {
-        TxnOp::Range(query) => present.max_steps(&query.range),
-        TxnOp::DeleteRange(delete) => present.max_steps(&delete.range),
+        TxnOp::Range(query) => current.max_steps(&query.range),
+        TxnOp::DeleteRange(delete) => current.max_steps(&delete.range),
         TxnOp::Put(_) => 0,
-        TxnOp::Txn(nested) => max_steps(present, nested),
+        TxnOp::Txn(nested) => max_steps(current, nested),
     });
     compares.chain(operations).fold(0, usize::saturating_add)
 }
 
-fn run_all_branches(present: Snapshot<'_>, txn: &Txn) {
+fn run_all_branches(current: Snapshot<'_>, txn: &Txn) {
     for compare in &txn.compares {
-        holds(present, compare);
+        holds(current, compare);
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             // An unreadable revision is refused when the transaction is applied.
-            TxnOp::Range(query) if present.resolve_in_txn(query).is_err() => {}
-            TxnOp::Range(query) => drop(range(present, query)),
-            TxnOp::DeleteRange(delete) => present.scan(&delete.range, |_| true),
+            TxnOp::Range(query) if current.resolve_in_txn(query).is_err() => {}
+            TxnOp::Range(query) => drop(range(current, query)),
+            TxnOp::DeleteRange(delete) => current.scan(&delete.range, |_| true),
             TxnOp::Put(_) => {}
-            TxnOp::Txn(nested) => run_all_branches(present, nested),
+            TxnOp::Txn(nested) => run_all_branches(current, nested),
         }
     }
 }

@@ -23,7 +23,7 @@
 //!   changes is a new command;
 //! - a changed rule, limit or answer of apply, and a changed or new stored form: check the version of the
 //!   machine. The old branch stays as long as upgrades from its releases are supported;
-//! - a new message between members: a new method, called from its version on or with an answer for
+//! - a new message between members: a new method, called from its version on or with a fallback for
 //!   UNIMPLEMENTED. Existing messages keep their form.
 //!
 //! `cargo test machine::tests::applied` replays entries of earlier releases and fails if a change does not
@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use super::Fault;
 use crate::types::Release;
 
-/// What all members of a cluster support.
+/// The feature level that all members of a cluster support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion {
     pub number: u32,
@@ -75,8 +75,8 @@ impl ClusterVersion {
         let Release { major, minor, patch } = self.release;
         let mut bytes = [0; 10];
         bytes[..4].copy_from_slice(&self.number.to_le_bytes());
-        for (place, part) in bytes[4..].chunks_exact_mut(2).zip([major, minor, patch]) {
-            place.copy_from_slice(&part.to_le_bytes());
+        for (chunk, part) in bytes[4..].chunks_exact_mut(2).zip([major, minor, patch]) {
+            chunk.copy_from_slice(&part.to_le_bytes());
         }
         bytes
     }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::process::word;
+use super::process::word_after;
 
 /// The mount points of control groups in version 2 and version 1, and the name of the file with the memory
 /// limit.
@@ -16,13 +16,13 @@ pub fn memory_limit_bytes() -> Option<u64> {
     limit(|path| fs::read_to_string(path).ok())
 }
 
-/// What this process has in memory that the system cannot take back. `None` where the system does not report it.
+/// The anonymous resident memory of this process, which the kernel cannot reclaim. `None` if it is not reported.
 pub fn anonymous_memory_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
-    word(&status, "RssAnon:")?.parse::<u64>().ok().map(|kib| kib * 1024)
+    word_after(&status, "RssAnon:")?.parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
-/// Returns to the system what the allocator keeps for later.
+/// Returns all of the allocator's cached free memory to the operating system.
 pub fn return_unused_memory() {
     // SAFETY: allowed at any time, from any thread.
     unsafe { libmimalloc_sys::mi_collect(true) }
@@ -35,17 +35,17 @@ pub fn request_memory_return() {
     IS_RETURN_REQUESTED.store(true, Ordering::Relaxed);
 }
 
-/// Returns to the system what the allocator has kept for long enough.
+/// Returns free memory to the operating system once the allocator's purge delay has passed.
 pub fn return_expired_memory() {
     let returns_all = IS_RETURN_REQUESTED.swap(false, Ordering::Relaxed);
     // SAFETY: allowed at any time, from any thread.
     unsafe { libmimalloc_sys::mi_collect(returns_all) }
 }
 
-/// Whether the kernel gives this process its next memory in huge pages.
+/// Enables or disables transparent huge pages for future allocations.
 ///
-/// They make a busy process faster, but each takes 2 MiB for a few bytes in it, and the kernel fills up those of which a
-/// part was returned, which gives the returned memory back to an idle process.
+/// Huge pages speed up a busy process, but each takes 2 MiB however little of it is used. The kernel also refills
+/// partly released huge pages, so an idle process regains memory that it has returned.
 pub fn use_huge_pages(wanted: bool) {
     #[cfg(target_os = "linux")]
     // SAFETY: sets a flag of this process that decides how its memory is backed, not what is in it. Kernels that do not
@@ -68,11 +68,12 @@ fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
         let (root, file) = GROUPS[usize::from(!controllers.is_empty())];
-        let counts = controllers.is_empty() || controllers.split(',').any(|it| it == "memory");
+        let controls_memory =
+            controllers.is_empty() || controllers.split(',').any(|it| it == "memory");
         // Each parent group has its own limit. In a container the path may refer to groups of the host that are
         // not visible. The container's own group is then the root.
         let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
-        let ends: Vec<usize> = if counts { ends.collect() } else { Vec::new() };
+        let ends: Vec<usize> = if controls_memory { ends.collect() } else { Vec::new() };
         let limits =
             ends.into_iter().filter_map(|end| read(&format!("{root}{}/{file}", &path[..end])));
         // The content is not a number if the group has no limit.

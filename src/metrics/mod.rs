@@ -45,9 +45,9 @@ pub struct Gauge(AtomicU64);
 
 impl Gauge {
     /// Increases the gauge until the result is dropped.
-    pub fn enter(&self) -> Entered<'_> {
+    pub fn enter(&self) -> GaugeGuard<'_> {
         self.0.fetch_add(1, Ordering::Relaxed);
-        Entered(self)
+        GaugeGuard(self)
     }
 
     pub fn get(&self) -> u64 {
@@ -56,9 +56,9 @@ impl Gauge {
 }
 
 #[must_use]
-pub struct Entered<'a>(&'a Gauge);
+pub struct GaugeGuard<'a>(&'a Gauge);
 
-impl Drop for Entered<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -67,17 +67,17 @@ impl Drop for Entered<'_> {
 // The buckets of etcd. Each bound is twice the previous one.
 
 /// For disk operations of the log and the state, and for requests.
-pub const DISK_BOUNDS_US: &[u64] = &doubled::<14>(1_000);
+pub const DISK_BOUNDS_US: &[u64] = &exponential_bounds::<14>(1_000);
 /// For round trips to other members.
-pub const ROUND_TRIP_BOUNDS_US: &[u64] = &doubled::<16>(100);
+pub const ROUND_TRIP_BOUNDS_US: &[u64] = &exponential_bounds::<16>(100);
 /// For applying entries and reading ranges.
-pub const APPLY_BOUNDS_US: &[u64] = &doubled::<20>(100);
+pub const APPLY_BOUNDS_US: &[u64] = &exponential_bounds::<20>(100);
 /// For hashing the whole state.
-pub const HASH_BOUNDS_US: &[u64] = &doubled::<15>(10_000);
-pub const SNAPSHOT_BOUNDS_US: &[u64] = &doubled::<17>(10_000);
-pub const DEFRAG_BOUNDS_US: &[u64] = &doubled::<13>(100_000);
+pub const HASH_BOUNDS_US: &[u64] = &exponential_bounds::<15>(10_000);
+pub const SNAPSHOT_BOUNDS_US: &[u64] = &exponential_bounds::<17>(10_000);
+pub const DEFRAG_BOUNDS_US: &[u64] = &exponential_bounds::<13>(100_000);
 
-const fn doubled<const N: usize>(first: u64) -> [u64; N] {
+const fn exponential_bounds<const N: usize>(first: u64) -> [u64; N] {
     let mut bounds = [first; N];
     let mut at = 1;
     while at < N {
@@ -169,7 +169,7 @@ mod tests {
         for bounds in [DISK_BOUNDS_US, ROUND_TRIP_BOUNDS_US, CALL_BOUNDS_US] {
             assert!(bounds.is_sorted_by(|a, b| a < b));
         }
-        assert_eq!(doubled::<4>(100), [100, 200, 400, 800]);
+        assert_eq!(exponential_bounds::<4>(100), [100, 200, 400, 800]);
     }
 
     #[test]

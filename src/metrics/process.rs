@@ -1,4 +1,4 @@
-//! Statistics of the system about this process.
+//! Operating system statistics for this process.
 
 use std::fs;
 
@@ -43,21 +43,21 @@ impl Process {
             .unwrap_or_default();
         let ticks = |field: usize| fields.get(field - 3)?.parse::<f64>().ok();
         let seconds = |ticks: f64| ticks / TICKS_PER_SECOND;
-        let boot = word(system, "btime ").and_then(|seconds| seconds.parse::<f64>().ok());
-        let bytes = |name| Some(word(status, name)?.parse::<u64>().ok()? * 1024);
+        let boot = word_after(system, "btime ").and_then(|seconds| seconds.parse::<f64>().ok());
+        let bytes = |name| Some(word_after(status, name)?.parse::<u64>().ok()? * 1024);
         Process {
             cpu_seconds: ticks(14).zip(ticks(15)).map(|(user, system)| seconds(user + system)),
             start_seconds: boot.zip(ticks(22)).map(|(boot, start)| boot + seconds(start)),
             resident_bytes: bytes("VmRSS:"),
             virtual_bytes: bytes("VmSize:"),
             open_files: None,
-            max_files: word(limits, "Max open files").and_then(|limit| limit.parse().ok()),
+            max_files: word_after(limits, "Max open files").and_then(|limit| limit.parse().ok()),
         }
     }
 }
 
 /// Returns the first word after `start` on the line that begins with `start`.
-pub(super) fn word<'a>(text: &'a str, start: &str) -> Option<&'a str> {
+pub(super) fn word_after<'a>(text: &'a str, start: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(start))?.split_whitespace().next()
 }
 

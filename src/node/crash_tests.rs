@@ -23,10 +23,10 @@ use super::*;
 use crate::clock::ManualClock;
 use crate::machine::{Command, Entry, Origin, Position, Put};
 use crate::metrics::Gauge;
-use crate::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, Scrubbed};
-use crate::raft::log_store::{Drive, LogOptions, LogStore};
+use crate::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, ScrubProgress};
+use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
 use crate::raft::types::{LogEntry, LogId, Payload, Raft, Vote};
-use crate::storage::{Batch, Home, Memory, MemoryEngines, WriterOptions};
+use crate::storage::{Batch, Memory, MemoryEngines, StateDir, WriterOptions};
 use crate::types::Timestamp;
 use crate::vfs::{MemVfs, Survival};
 
@@ -109,7 +109,7 @@ impl OpenMember {
         let data_dir = DataDir::open(files, Path::new("/var/holdfast"), &identity);
         let mut data_dir = data_dir.map_err(|error| error.to_string())?;
         let member = OpenMember::open(vfs, &data_dir.log(), vfs, &data_dir.state()).await?;
-        data_dir.log_begun().map_err(|error| error.to_string())?;
+        data_dir.mark_log_created().map_err(|error| error.to_string())?;
         Ok(member)
     }
 
@@ -121,14 +121,17 @@ impl OpenMember {
         state_dir: &Path,
     ) -> Result<OpenMember, String> {
         let text = |error: io::Error| error.to_string();
-        let options =
-            LogOptions { segment_bytes: 1_024, drive: Drive::Inline, ..LogOptions::default() };
+        let options = LogOptions {
+            segment_bytes: 1_024,
+            writer_mode: WriterMode::Inline,
+            ..LogOptions::default()
+        };
         let log = LogStore::open(Arc::new(log_vfs.clone()), log_dir.to_owned(), options);
         let mut log = log.map_err(text)?;
         let files: Arc<dyn crate::vfs::Vfs> = Arc::new(state_vfs.clone());
         let engines = Arc::new(MemoryEngines(files.clone()));
-        let home = Arc::new(Home::new(state_dir.to_owned(), files, engines));
-        if log.has_begun().map_err(text)? {
+        let home = Arc::new(StateDir::new(state_dir.to_owned(), files, engines));
+        if log.has_raft_state().map_err(text)? {
             home.check_present().map_err(text)?;
         }
         let engine = home.open().map_err(text)?;
@@ -223,7 +226,7 @@ async fn live(vfs: &MemVfs, confirmed: &mut Confirmed) -> Result<(), String> {
         confirmed.stored = index;
     }
     member.apply(26..=ENTRIES).await.map_err(text)?;
-    while member.applier.scrub(3).await.map_err(text)? == Scrubbed::Some {}
+    while member.applier.scrub(3).await.map_err(text)? == ScrubProgress::Some {}
     Ok(())
 }
 
@@ -301,9 +304,9 @@ async fn a_state_that_does_not_fit_into_memory_is_loaded_after_the_restart() {
         let mut member = OpenMember::start(vfs).await.map_err(io::Error::other)?;
         member.append(entries(0..=14)).await?;
         member.apply(0..=14).await?;
-        let (has_room, restart) = (Arc::new(|_| false), watch::Sender::new(false));
+        let (fits_in_memory, restart) = (Arc::new(|_| false), watch::Sender::new(false));
         let mut wanted = restart.subscribe();
-        member.applier = member.applier.within_memory(MemoryLimit { has_room, restart });
+        member.applier = member.applier.with_memory_limit(MemoryLimit { fits_in_memory, restart });
         let state = donor.applier.get_current_snapshot().await?.expect("a state");
         tokio::select! {
             biased;
@@ -333,8 +336,11 @@ async fn a_state_that_does_not_fit_into_memory_is_loaded_after_the_restart() {
 
 /// Writes the log of a follower. The new leader replaces the entries of `stale_term` up to `stale_end`.
 async fn follow(vfs: &MemVfs, stale_term: u64, stale_end: u64) -> io::Result<()> {
-    let options =
-        LogOptions { segment_bytes: 1_024, drive: Drive::Inline, ..LogOptions::default() };
+    let options = LogOptions {
+        segment_bytes: 1_024,
+        writer_mode: WriterMode::Inline,
+        ..LogOptions::default()
+    };
     let mut log = LogStore::open(Arc::new(vfs.clone()), "/log".into(), options)?;
     let append = async |log: &LogStore, entries: Vec<LogEntry>| {
         log.clone().blocking_append(entries).await.map_err(io::Error::other)
@@ -426,11 +432,11 @@ async fn nothing_is_written_while_a_snapshot_needs_the_history() {
     let image = member.applier.get_current_snapshot().await.expect("a state");
     let operations = vfs.operations();
     for _ in 0..100 {
-        assert_eq!(member.applier.scrub(10).await.expect("nothing to do"), Scrubbed::Held);
+        assert_eq!(member.applier.scrub(10).await.expect("nothing to do"), ScrubProgress::Blocked);
     }
     assert_eq!(vfs.operations(), operations);
     drop(image);
-    while member.applier.scrub(3).await.expect("removed") == Scrubbed::Some {}
+    while member.applier.scrub(3).await.expect("removed") == ScrubProgress::Some {}
     let hash = member.hash();
     drop(member);
     assert_eq!(OpenMember::start(&vfs).await.expect("the next start").hash(), hash);

@@ -44,16 +44,16 @@ use tokio_util::task::TaskTracker;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
-pub use health::disk_space::{DiskState, Room};
-pub use health::facts::Facts;
+pub use health::disk_space::{DiskSpace, DiskState};
 pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
+pub use health::stats::NodeStats;
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;
 pub use leases::LeaseInfo;
 pub use leases::renewal::Renewal;
 pub use lifecycle::bootstrap::{
-    Faults, Member as RunningMember, Settings, Sizes, StartError, World,
+    Faults, Member as RunningMember, Platform, Settings, Sizes, StartError,
 };
 pub use lifecycle::data_dir::{DataDir, Identity};
 pub use lifecycle::{bootstrap, restore, stopped_member};
@@ -78,7 +78,7 @@ use crate::machine::{ClusterVersion, Image, Machine, Rejection, Reply, Store, Vi
 use crate::raft::applier::SharedMachine;
 use crate::raft::failover::FailoverCounts;
 use crate::raft::incarnation::IncarnationCheck;
-use crate::raft::links::{Links, Peer, Retired};
+use crate::raft::links::{Links, Peer, RemovedMembers};
 use crate::raft::peer_service::RaftHandle;
 use crate::raft::snapshot::RaftState;
 use crate::raft::traffic::Traffic;
@@ -149,7 +149,7 @@ pub struct Limits {
     pub election_timeout: Duration,
     /// The maximum size of keys, history and leases. `None`: unlimited.
     pub quota_bytes: Option<u64>,
-    /// The part of them that fits into this member's memory, if that is known.
+    /// The maximum size of keys, history and leases that fits in this member's memory, if known.
     pub memory_bytes: Option<u64>,
     /// The maximum memory usage of this member's process.
     pub process_bytes: Option<u64>,
@@ -199,7 +199,7 @@ pub(crate) struct Shared {
     /// Whether this member is a learner.
     pub learner: watch::Sender<bool>,
     /// The members that were removed. Their calls are refused.
-    pub retired: Arc<Retired>,
+    pub retired: Arc<RemovedMembers>,
     /// Whether this member was removed.
     pub removed: watch::Sender<bool>,
     pub contacts: contacts::Contacts,
@@ -245,8 +245,8 @@ impl Shared {
             incarnation: Arc::new(IncarnationCheck::new(machine.incarnation())),
         };
         shared.retired.replace(machine.retired_members());
-        shared.space.note(machine);
-        shared.divergence.note(applied, machine.digest());
+        shared.space.record(machine);
+        shared.divergence.record(applied, machine.digest());
         shared
     }
 
@@ -355,7 +355,7 @@ impl Node {
     }
 
     /// The members that were removed. Their calls must be refused.
-    pub fn retired(&self) -> &Arc<Retired> {
+    pub fn retired(&self) -> &Arc<RemovedMembers> {
         &self.shared.retired
     }
 

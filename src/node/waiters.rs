@@ -24,7 +24,7 @@ pub struct BecameFirst {
 pub struct KeyStatus {
     /// When the key last became the first.
     pub became_first: Option<BecameFirst>,
-    /// If a call has given up the key's place: the key's create revision.
+    /// The key's create revision, set when a call releases the key from its queue.
     pub released: Option<i64>,
     /// Incremented with every change that may concern the key.
     pub count: u64,

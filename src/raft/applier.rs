@@ -1,8 +1,8 @@
 //! openraft's state machine: applies committed entries to the [`Machine`], in log order.
 //!
-//! Each outcome is computed from memory. The changes go to the state writer in batches, each together with
-//! its place in the log, so the engine always has a state that this member was once in. When openraft asks
-//! for a snapshot, the engine is flushed. From then on the log up to that point can be purged.
+//! Outcomes are computed in memory. Changes go to the state writer in batches, each with its applied index, so
+//! the engine always holds a state that this member actually passed through. Building a snapshot only flushes
+//! the engine; the log up to that index can then be purged.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,17 +22,17 @@ use crate::clock::Clock;
 use crate::machine::{Entry, Fault, Machine, Outcome, Position};
 use crate::metrics::{Counter, Gauge};
 use crate::mutant;
-use crate::storage::{Batch, Engine, Home, StateWriter};
+use crate::storage::{Batch, Engine, StateDir, StateWriter};
 use crate::types::MemberId;
 
 /// The engine key of [`RaftState`]. The machine uses other keys.
 pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
 
-/// Commands applied before other tasks get a turn.
-const COMMANDS_PER_TURN: usize = 256;
+/// The number of commands to apply before yielding to other tasks.
+const COMMANDS_PER_YIELD: usize = 256;
 
 /// Entries that are decoded together, so that the machine can prefetch memory for them.
-const ENTRIES_AHEAD: usize = 8;
+const PREFETCH_ENTRIES: usize = 8;
 
 /// What the observer receives for each applied entry.
 pub enum Applied<'a> {
@@ -63,36 +63,36 @@ pub struct ApplyTiming {
     /// Entries that took longer than `slow_after`.
     pub slow: Arc<Counter>,
     pub times: Arc<ApplyTimes>,
-    /// Snapshots that are replacing the state now.
+    /// The number of snapshots being installed.
     pub installing: Arc<Gauge>,
 }
 
-/// Handles a received state that does not fit into memory beside the present one.
+/// Handles a received snapshot that does not fit in memory alongside the current state.
 ///
-/// Such a state is activated on disk only. Then this process must be replaced by a new one, which loads it.
+/// Such a snapshot is activated on disk only, and the process must restart to load it.
 pub struct MemoryLimit {
     /// Whether a state with this many bytes of keys and values can be loaded now.
-    pub has_room: Arc<dyn Fn(u64) -> bool + Send + Sync>,
+    pub fits_in_memory: Arc<dyn Fn(u64) -> bool + Send + Sync>,
     /// Set once this process must be replaced. It applies no more entries.
     pub restart: watch::Sender<bool>,
 }
 
 /// An entry, and openraft's responder for it.
-type Unapplied = EntryResponder<Raft>;
+type PendingEntry = EntryResponder<Raft>;
 
 /// The result of removing compacted records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scrubbed {
+pub enum ScrubProgress {
     All,
     Some,
     /// A snapshot, a backup or a long read needs the history, so nothing can be removed now.
-    Held,
+    Blocked,
 }
 
 pub struct Applier {
     machine: SharedMachine,
     writer: Arc<StateWriter>,
-    home: Arc<Home>,
+    home: Arc<StateDir>,
     state: RaftState,
     observer: Observer,
     timing: ApplyTiming,
@@ -120,7 +120,7 @@ impl Applier {
         machine: SharedMachine,
         state: RaftState,
         writer: Arc<StateWriter>,
-        home: Arc<Home>,
+        home: Arc<StateDir>,
         observer: Observer,
         timing: ApplyTiming,
     ) -> Applier {
@@ -129,11 +129,11 @@ impl Applier {
     }
 
     /// Adds a memory limit for received states.
-    pub fn within_memory(self, memory_limit: MemoryLimit) -> Applier {
+    pub fn with_memory_limit(self, memory_limit: MemoryLimit) -> Applier {
         Applier { memory_limit: Some(memory_limit), ..self }
     }
 
-    /// The entries that snapshots on their way to other members need.
+    /// Tracks the log entries that must be retained for outgoing snapshots.
     pub fn log_retention(&self) -> Arc<LogRetention> {
         self.log_retention.clone()
     }
@@ -142,14 +142,14 @@ impl Applier {
     ///
     /// A decoding error is returned for its entry only, because applying an earlier entry may reveal the
     /// cause.
-    fn decode(&self, entries: &[Unapplied]) -> Vec<Result<Vec<Entry>, Fault>> {
+    fn decode(&self, entries: &[PendingEntry]) -> Vec<Result<Vec<Entry>, Fault>> {
         let commands: Vec<_> = entries.iter().map(|(entry, _)| decode(entry)).collect();
         let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
         machine.prefetch(commands.iter().flatten().flatten());
         commands
     }
 
-    /// Applies one log entry with the commands `commands`. The changes go into `batch`.
+    /// Applies one log entry, given its decoded `commands`, and adds the changes to `batch`.
     fn apply_one(
         &mut self,
         entry: &LogEntry,
@@ -178,16 +178,16 @@ impl Applier {
         batch: &mut Batch,
     ) -> Result<(), Fault> {
         let started_at = self.timing.clock.monotonic();
-        let has_succeeded = {
+        let succeeded = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let outcome = machine.apply(position, entry, batch)?;
-            let has_succeeded = outcome.reply.is_ok();
+            let succeeded = outcome.reply.is_ok();
             (self.observer)(&machine, Applied::Entry { position, entry, outcome, is_last });
-            has_succeeded
+            succeeded
         };
         let took = self.timing.clock.monotonic().saturating_sub(started_at);
         if let Some(operation) = entry.command.operation() {
-            self.timing.times.of(operation).observe(took, has_succeeded);
+            self.timing.times.for_operation(operation).observe(took, succeeded);
         }
         if took >= self.timing.slow_after {
             self.timing.slow.increment();
@@ -197,7 +197,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Sends the changes to the state writer, together with the place in the log.
+    /// Sends the changes to the state writer in one batch with the applied index.
     async fn persist(&self, mut batch: Batch) -> io::Result<()> {
         let Some(applied) = self.state.applied else { return Ok(()) };
         if mutant::is("applied-index-apart") {
@@ -208,14 +208,14 @@ impl Applier {
     }
 
     /// Removes up to about `budget` compacted records.
-    pub async fn scrub(&mut self, budget: usize) -> io::Result<Scrubbed> {
+    pub async fn scrub(&mut self, budget: usize) -> io::Result<ScrubProgress> {
         let mut batch = Batch::default();
         let scrubbed = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             match machine.scrub(budget, &mut batch) {
-                false => Scrubbed::All,
-                true if machine.is_history_pinned() => Scrubbed::Held,
-                true => Scrubbed::Some,
+                false => ScrubProgress::All,
+                true if machine.is_history_pinned() => ScrubProgress::Blocked,
+                true => ScrubProgress::Some,
             }
         };
         if batch != Batch::default() {
@@ -248,8 +248,8 @@ fn apply_membership(
     let EntryPayload::Membership(membership) = &entry.payload else { return None };
     let membership = Membership::new(Some(entry.log_id), membership.clone());
     let before = std::mem::replace(&mut state.membership, membership.clone());
-    let stays = |id: &u64| membership.membership().get_node(id).is_some();
-    let removed = before.nodes().map(|(id, _)| *id).filter(|id| !stays(id));
+    let is_member = |id: &u64| membership.membership().get_node(id).is_some();
+    let removed = before.nodes().map(|(id, _)| *id).filter(|id| !is_member(id));
     machine.retire(removed.map(MemberId), batch);
     Some(membership)
 }
@@ -262,7 +262,7 @@ fn decode(entry: &LogEntry) -> Result<Vec<Entry>, Fault> {
     }
 }
 
-/// Applies one entry to a state that no running member uses. Nothing is stored.
+/// Applies one entry to the state of a stopped member, in memory only.
 ///
 /// # Errors
 ///
@@ -310,13 +310,13 @@ impl RaftStateMachine<Raft> for Applier {
         S: Stream<Item = Result<EntryResponder<Raft>, io::Error>> + Unpin + openraft::OptionalSend,
     {
         let mut batch = Batch::default();
-        let mut since_turn = 0;
-        let mut entries = entries.ready_chunks(ENTRIES_AHEAD);
+        let mut since_yield = 0;
+        let mut entries = entries.ready_chunks(PREFETCH_ENTRIES);
         while let Some(next) = entries.next().await {
-            let next = next.into_iter().collect::<Result<Vec<Unapplied>, _>>()?;
+            let next = next.into_iter().collect::<Result<Vec<PendingEntry>, _>>()?;
             let commands = self.decode(&next);
-            // A group of commands takes as long as the same number of entries.
-            since_turn +=
+            // Count commands, not entries: an entry with n commands takes as long as n entries.
+            since_yield +=
                 commands.iter().flatten().map(|commands| commands.len().max(1)).sum::<usize>();
             for ((entry, responder), commands) in next.into_iter().zip(commands) {
                 let applied =
@@ -326,13 +326,13 @@ impl RaftStateMachine<Raft> for Applier {
                     responder.send(());
                 }
             }
-            if since_turn >= COMMANDS_PER_TURN {
-                since_turn = 0;
+            if since_yield >= COMMANDS_PER_YIELD {
+                since_yield = 0;
                 self.persist(std::mem::take(&mut batch)).await?;
                 tokio::task::yield_now().await;
             }
         }
-        if since_turn > 0 {
+        if since_yield > 0 {
             self.persist(batch).await?;
         }
         Ok(())
@@ -354,10 +354,11 @@ impl RaftStateMachine<Raft> for Applier {
         let home = self.home.clone();
         let stored = encode_state(&state)?;
         let simulated = home.is_simulated();
-        let has_room = self.memory_limit.as_ref().map(|memory_limit| memory_limit.has_room.clone());
+        let fits_in_memory =
+            self.memory_limit.as_ref().map(|memory_limit| memory_limit.fits_in_memory.clone());
         let loaded = blocking(simulated, move || {
             let mut staged = match snapshot {
-                SnapshotData::Staged(staged) => staged.into_inner(),
+                SnapshotData::StagedState(staged) => staged.into_inner(),
                 SnapshotData::Image(image, _) => stage(*image, &home)?,
                 SnapshotData::Durable => {
                     return Err(io::Error::other("a member cannot install its own state"));
@@ -369,7 +370,7 @@ impl RaftStateMachine<Raft> for Applier {
             if !mutant::is("snapshot-unsynced") {
                 staged.engine().flush()?;
             }
-            if has_room.is_some_and(|has_room| !has_room(staged.data_bytes)) {
+            if fits_in_memory.is_some_and(|fits_in_memory| !fits_in_memory(staged.data_bytes)) {
                 drop(home.activate(staged)?);
                 return Ok(None);
             }
@@ -414,7 +415,7 @@ impl RaftStateMachine<Raft> for Applier {
     }
 }
 
-/// Makes the state durable that the machine had when the builder was created.
+/// Builds a snapshot by flushing the state up to the entry last applied when the builder was created.
 pub struct Builder {
     meta: SnapshotMeta,
     writer: Arc<StateWriter>,

@@ -17,7 +17,7 @@ impl Default for ApplyTimes {
 }
 
 impl ApplyTimes {
-    pub(super) fn of(&self, operation: Operation) -> &Attempts {
+    pub(super) fn for_operation(&self, operation: Operation) -> &Attempts {
         &self.0[operation as usize]
     }
 

@@ -1,17 +1,16 @@
 //! Proof that this member was still the leader after a linearizable read began.
 //!
-//! openraft records when each peer last acknowledged this leader, but it can attribute an answer to a later
-//! request: the answer to an entry also counts for a commit index that was sent alone after that entry and
-//! has not arrived yet. Between the two, the peer may have voted for another leader, which has committed
-//! writes since.
+//! openraft records when each peer last acknowledged this leader, but that time can be too recent: it also
+//! credits the response to an append to a later commit-only message that the peer has not received yet. In
+//! between, the peer may have voted for a new leader, which may have committed writes.
 //!
-//! Here each request has its own number, assigned before it is sent. If a peer answers request n of a term, it
-//! had not voted for a later leader when n was assigned. If a majority has answered requests that were
-//! numbered after a read began, there was no later leader at that moment, and no other member had committed
-//! anything. This needs no extra messages. A separate round of confirmations for each read would double them.
+//! This module therefore numbers each request before it is sent. A response to request n proves that the peer
+//! had not voted in a later term when n was assigned. Once a majority has acknowledged requests numbered after
+//! a read began, no newer leader can have existed, or committed anything, when it began. This needs no extra
+//! messages, whereas a separate confirmation round per read would double them.
 //!
-//! Each append also carries how many entries the receiver has confirmed to this leader. A receiver that lacks
-//! any of them can so detect that it has lost data ([`super::peer_service`]).
+//! Each append also carries the number of entries that the follower has confirmed to this leader, which lets
+//! the follower detect that it has lost data ([`super::peer_service`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,19 +25,19 @@ pub struct RequestNumber(u64);
 #[derive(Debug, Default)]
 struct State {
     newest: RequestNumber,
-    by_member: BTreeMap<u64, MemberAnswers>,
+    by_member: BTreeMap<u64, MemberAcks>,
 }
 
-/// A member's answers in the latest term in which it answered.
+/// What a member has acknowledged, for the latest term in which it responded.
 #[derive(Debug, Clone, Copy, Default)]
-struct MemberAnswers {
+struct MemberAcks {
     term: u64,
     newest: RequestNumber,
     /// The number of entries that the member has, counted from the beginning of this member's log.
     confirmed: u64,
 }
 
-/// The entries and heartbeats of this member that other members have answered.
+/// Tracks which of this leader's appends and heartbeats each peer has acknowledged.
 #[derive(Default)]
 pub struct Confirmations {
     state: watch::Sender<State>,
@@ -63,14 +62,20 @@ impl Confirmations {
 
     /// Records that `member` has answered `request`: it follows this member as the leader of `term`, and has
     /// `confirmed` entries of this member's log.
-    pub(super) fn answered(&self, member: u64, term: u64, request: RequestNumber, confirmed: u64) {
+    pub(super) fn record_ack(
+        &self,
+        member: u64,
+        term: u64,
+        request: RequestNumber,
+        confirmed: u64,
+    ) {
         self.state.send_modify(|state| {
-            let answered = state.by_member.entry(member).or_default();
-            if term > answered.term {
-                *answered = MemberAnswers { term, newest: request, confirmed };
-            } else if term == answered.term {
-                answered.newest = answered.newest.max(request);
-                answered.confirmed = answered.confirmed.max(confirmed);
+            let acks = state.by_member.entry(member).or_default();
+            if term > acks.term {
+                *acks = MemberAcks { term, newest: request, confirmed };
+            } else if term == acks.term {
+                acks.newest = acks.newest.max(request);
+                acks.confirmed = acks.confirmed.max(confirmed);
             }
         });
     }
@@ -78,19 +83,19 @@ impl Confirmations {
     /// How many entries `member` has confirmed to this member as the leader of `term`.
     pub(super) fn confirmed(&self, member: u64, term: u64) -> u64 {
         let state = self.state.borrow();
-        let answered = state.by_member.get(&member).filter(|answered| answered.term == term);
-        answered.map_or(0, |answered| answered.confirmed)
+        let acks = state.by_member.get(&member).filter(|acks| acks.term == term);
+        acks.map_or(0, |acks| acks.confirmed)
     }
 
     /// The latest term in which `member` confirmed entries, and how many. Zeros if there is none.
-    pub fn newest_of(&self, member: u64) -> (u64, u64) {
-        let answered = self.state.borrow().by_member.get(&member).copied().unwrap_or_default();
-        (answered.term, answered.confirmed)
+    pub fn latest_confirmed(&self, member: u64) -> (u64, u64) {
+        let acks = self.state.borrow().by_member.get(&member).copied().unwrap_or_default();
+        (acks.term, acks.confirmed)
     }
 
-    /// Returns once a majority of each set in `voters`, including `me`, has followed `me` as the leader of
-    /// `term` since request `since` was sent. The caller must know that `me` was the leader then.
-    pub async fn majority(
+    /// Waits until a majority of each set in `voters`, counting `me`, has acknowledged a request of `term`
+    /// numbered after `since`. The caller must ensure that `me` was the leader at that point.
+    pub async fn wait_for_majority(
         &self,
         me: u64,
         term: u64,
@@ -98,15 +103,13 @@ impl Confirmations {
         voters: &[BTreeSet<u64>],
     ) {
         let mut state = self.state.subscribe();
-        let followed = |state: &State| {
-            let newer = state
-                .by_member
-                .iter()
-                .filter(|(_, answered)| answered.term == term && answered.newest > since);
+        let has_quorum = |state: &State| {
+            let newer =
+                state.by_member.iter().filter(|(_, acks)| acks.term == term && acks.newest > since);
             has_majority(voters, &newer.map(|(member, _)| *member).chain([me]).collect())
         };
         // Cannot fail: `self` owns the sender.
-        let _ = state.wait_for(followed).await;
+        let _ = state.wait_for(has_quorum).await;
     }
 }
 
@@ -121,20 +124,21 @@ mod tests {
         let confirmations = Confirmations::default();
         let voters = [BTreeSet::from([1, 2, 3])];
         let (early, since) = (confirmations.next(), confirmations.newest());
-        let is_confirmed =
-            |term| confirmations.majority(1, term, since, &voters).now_or_never().is_some();
-        confirmations.answered(2, 7, early, 0);
+        let is_confirmed = |term| {
+            confirmations.wait_for_majority(1, term, since, &voters).now_or_never().is_some()
+        };
+        confirmations.record_ack(2, 7, early, 0);
         assert!(!is_confirmed(7), "sent before");
         let (late, later) = (confirmations.next(), confirmations.next());
-        confirmations.answered(4, 7, late, 0);
+        confirmations.record_ack(4, 7, late, 0);
         assert!(!is_confirmed(7), "it has no vote");
-        confirmations.answered(3, 7, late, 0);
+        confirmations.record_ack(3, 7, late, 0);
         assert!(is_confirmed(7) && !is_confirmed(8));
-        confirmations.answered(3, 8, later, 0);
+        confirmations.record_ack(3, 8, later, 0);
         assert!(is_confirmed(8) && !is_confirmed(7));
         assert!(
             Confirmations::default()
-                .majority(1, 7, since, &[BTreeSet::from([1])])
+                .wait_for_majority(1, 7, since, &[BTreeSet::from([1])])
                 .now_or_never()
                 .is_some()
         );
@@ -144,13 +148,13 @@ mod tests {
     fn entries_are_confirmed_to_the_leader_of_one_term() {
         let confirmations = Confirmations::default();
         let request = confirmations.next();
-        confirmations.answered(2, 7, request, 5);
-        confirmations.answered(2, 7, request, 4);
+        confirmations.record_ack(2, 7, request, 5);
+        confirmations.record_ack(2, 7, request, 4);
         assert_eq!([6, 7, 8].map(|term| confirmations.confirmed(2, term)), [0, 5, 0]);
-        confirmations.answered(2, 8, request, 3);
-        confirmations.answered(2, 7, request, 6);
+        confirmations.record_ack(2, 8, request, 3);
+        confirmations.record_ack(2, 7, request, 6);
         assert_eq!([7, 8].map(|term| confirmations.confirmed(2, term)), [0, 3]);
         assert_eq!(confirmations.confirmed(3, 8), 0);
-        assert_eq!([2, 3].map(|member| confirmations.newest_of(member)), [(8, 3), (0, 0)]);
+        assert_eq!([2, 3].map(|member| confirmations.latest_confirmed(member)), [(8, 3), (0, 0)]);
     }
 }

@@ -3,9 +3,9 @@
 //! openraft relies on each member to keep what it has stored. If a member has lost data, a release build of
 //! openraft does not detect it, and acknowledged writes are lost:
 //!
-//! - A leader that was set back to an earlier state, for example by a virtual machine snapshot, is refused
-//!   with its own later vote. openraft then leads by that vote, without an election and without the entries
-//!   that other members have committed.
+//! - A leader is rolled back, for example by a virtual machine snapshot. Its peers reject its requests with a
+//!   higher vote, which is its own from before the rollback. openraft adopts that vote and leads without an
+//!   election, although it lacks committed entries.
 //! - A follower assumes that every entry up to its committed one equals the leader's.
 //!
 //! So both cases are checked before openraft receives the message:
@@ -38,7 +38,7 @@ const CONTRADICTION: &str = "the leader's log contradicts entries that this memb
 pub struct ConsistencyCheck {
     me: u64,
     log: LogStore,
-    /// The term of the leader that contradicts this member, and since when it does.
+    /// The term of the leader whose log conflicts with this member's, and when the conflict was first seen.
     contradicted: Mutex<Option<(u64, Instant)>>,
     fault: watch::Sender<Option<String>>,
 }
@@ -71,7 +71,8 @@ impl ConsistencyCheck {
     ///
     /// # Errors
     ///
-    /// UNAVAILABLE if this member has led by that vote and has no record of it. The member must stop.
+    /// UNAVAILABLE if the vote shows that this member led a term of which it has no record. The member must
+    /// stop.
     pub fn check_vote(&self, vote: &Vote) -> Result<(), Status> {
         let term = vote.leader_id.term;
         let is_own = vote.committed && vote.leader_id.voted_for == self.me;
@@ -97,12 +98,12 @@ impl ConsistencyCheck {
     ///
     /// # Errors
     ///
-    /// FAILED_PRECONDITION if this member has committed a different entry in one of these places.
+    /// FAILED_PRECONDITION if this member has committed a different entry at one of those indexes.
     pub fn check_append(&self, request: &AppendEntriesRequest<Raft>) -> Result<(), Status> {
         let term = request.vote.leader_id.term;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let ids = request.prev_log_id.into_iter().chain(entries);
-        let Some((own, other)) = self.log.find_contradiction(term, ids) else { return Ok(()) };
+        let Some((own, other)) = self.log.find_committed_conflict(term, ids) else { return Ok(()) };
         let leader = MemberId(request.vote.leader_id.voted_for);
         let mut contradicted = self.contradicted.lock().unwrap_or_else(PoisonError::into_inner);
         match *contradicted {
@@ -139,7 +140,7 @@ mod tests {
     use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
     use super::*;
-    use crate::raft::log_store::{Drive, LogOptions};
+    use crate::raft::log_store::{LogOptions, WriterMode};
     use crate::raft::types::LogEntry;
     use crate::vfs::MemVfs;
 
@@ -151,7 +152,7 @@ mod tests {
     /// The check of member 1. It has voted in term 3. Entries 0 to 4 are of term 1 and 5 to 9 of term 3. All
     /// but the last two are committed.
     async fn check() -> ConsistencyCheck {
-        let options = LogOptions { drive: Drive::Inline, ..LogOptions::default() };
+        let options = LogOptions { writer_mode: WriterMode::Inline, ..LogOptions::default() };
         let log = LogStore::open(Arc::new(MemVfs::default()), PathBuf::from("/log"), options);
         let mut log = log.expect("an empty log");
         log.save_vote(&Vote::new(3, 2)).await.expect("a vote");

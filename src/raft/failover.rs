@@ -1,9 +1,9 @@
 //! Fast failover: notices that the leader's process has died, and collects pre-votes for a new leader, before
 //! any election timeout.
 //!
-//! When the leader's process dies, its kernel closes its connections at once. A member that sees this checks
-//! whether the leader is still running. If it is not, openraft's lease has lost its purpose. (The lease is
-//! the time for which a member that has received a message from the leader votes for no other.)
+//! When the leader's process dies, its kernel closes its connections at once. A member that sees this probes
+//! the leader. If the leader is dead, there is no reason to wait out openraft's leader lease (the period after
+//! each leader message during which a follower rejects other candidates).
 //!
 //! 1. The member asks all voters for a pre-vote. Like openraft's own pre-vote it asks "would you vote for me,
 //!    with this log?" and changes no state.
@@ -16,9 +16,9 @@
 //! Terms and votes are openraft's alone, so nothing here can make two leaders of one term. After a false
 //! alarm the leader's next message restores the normal state, and an isolated member does not raise the term.
 //!
-//! openraft's own pre-vote cannot be used here, because the lease refuses it on both sides. A leadership
-//! transfer disables a member's lease until the vote changes. So after a false alarm the member would have no
-//! lease for the rest of the term.
+//! openraft's own pre-vote cannot be used, because the lease blocks it on both the candidate and the voter. Nor
+//! can a leadership transfer alone: it disables a member's lease until the vote changes, so after a false alarm
+//! the member would have no lease for the rest of the term.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -85,7 +85,7 @@ struct State {
     dead: Option<(Vote, u64)>,
     /// The number of leader messages received when a stream of the leader last ended.
     ended_at: Option<u64>,
-    /// The same, when a connection to the leader was last seen to break.
+    /// The number of leader messages received when a connection to the leader last failed with an I/O error.
     lost_at: Option<u64>,
     /// The candidate that has this member's pre-vote, and since when. Other candidates are refused for a
     /// while.
@@ -98,7 +98,7 @@ pub struct FastFailover {
     raft: RaftHandle,
     links: Arc<Links>,
     contact: Arc<LeaderContact>,
-    /// Limit for one check of the leader, and for one member's answer.
+    /// The timeout for one leader probe, and for one peer's response.
     timeout: Duration,
     state: Mutex<State>,
     suspicion: Notify,
@@ -110,7 +110,7 @@ pub struct FastFailover {
 /// Counters for metrics.
 #[derive(Debug, Default)]
 pub struct FailoverCounts {
-    /// Checks whether the leader is running.
+    /// Probes sent to check whether the leader is running.
     pub leader_checks: Counter,
     /// Leaders found dead.
     pub dead_leaders: Counter,
@@ -123,7 +123,7 @@ pub struct FailoverCounts {
 pub enum PreVotes {
     /// This member has started an election.
     ElectionStarted,
-    /// The leader is running, another member leads, or this member has no vote.
+    /// The leader is running, another member has taken over, or this member is not a voter.
     NotNeeded,
     /// No majority so far.
     Refused,
@@ -238,17 +238,17 @@ impl FastFailover {
     async fn collect_pre_votes(&self, view: &RaftView) -> PreVotes {
         let vote = Vote::new(view.vote.leader_id.term + 1, self.me);
         let mut request = VoteRequest::<Raft>::new(vote, view.last);
-        // Marks these pre-votes. openraft's own elections ask for real votes, which the dead leader's lease
-        // still prevents.
+        // The flag marks this as a failover pre-vote. Only those may bypass the lease: openraft's own pre-votes
+        // are followed by ordinary vote requests, which the dead leader's lease would still block.
         request.leadership_transfer = true;
         let mut granted = BTreeSet::from([self.me]);
         let others = view.nodes.iter();
         let others = others.filter(|(id, _)| *id != self.me && view.is_voter(*id));
-        let mut answers: FuturesUnordered<_> = others
-            .map(|(id, node)| async { (*id, self.ask_one(*id, node, &request).await) })
+        let mut responses: FuturesUnordered<_> = others
+            .map(|(id, node)| async { (*id, self.request_pre_vote(*id, node, &request).await) })
             .collect();
         while !view.has_majority(&granted) {
-            match answers.next().await {
+            match responses.next().await {
                 Some((id, Ok(answer))) => {
                     tracing::debug!(member = %MemberId(id), %answer, "pre-vote");
                     if answer.vote_granted {
@@ -265,7 +265,7 @@ impl FastFailover {
         if self.is_known_dead(&view.vote) { PreVotes::ElectionStarted } else { PreVotes::NotNeeded }
     }
 
-    async fn ask_one(
+    async fn request_pre_vote(
         &self,
         member: u64,
         node: &PeerNode,
@@ -273,14 +273,14 @@ impl FastFailover {
     ) -> Result<VoteResponse<Raft>, Status> {
         let mut client = self.links.peer(member, node)?.raft();
         let encoded = frame::encode(&wire::VoteRequest::from(request))?;
-        // The other member checks the leader first.
+        // Allow twice the timeout, because the peer probes the leader before it responds.
         let answer = tokio::time::timeout(2 * self.timeout, client.pre_vote(encoded)).await;
         let answer = answer.map_err(|_| Status::unavailable("no answer within the deadline"))??;
         frame::decode::<wire::VoteResponse>(answer.get_ref()).map(VoteResponse::from)
     }
 
-    /// Answers another member's pre-vote. The answer is openraft's, unless openraft refuses only because of
-    /// the lease of a dead leader.
+    /// Handles a pre-vote request. Returns openraft's response, except that the pre-vote is granted if only the
+    /// lease of a dead leader prevents it.
     pub async fn on_pre_vote(
         &self,
         mut request: VoteRequest<Raft>,
@@ -355,7 +355,7 @@ impl FastFailover {
         self.is_known_dead(&view.vote)
     }
 
-    /// Returns once a stream of the leader has ended with no leader message after the first `messages`.
+    /// Waits until a leader stream ends while the count of leader messages is still `messages`.
     async fn ended_after(&self, messages: u64) {
         loop {
             let mut ended = pin!(self.ended.notified());
@@ -376,7 +376,7 @@ impl FastFailover {
                     tracing::debug!(leader = %MemberId(leader), %status, "no answer");
                     match status.code() {
                         _ if is_refusal(&status) => return Probe::NotLeading,
-                        // An earlier release, which is running but does not support the question.
+                        // The leader is alive, but runs an older release without this RPC.
                         Code::Unimplemented => return Probe::Leads,
                         _ => tokio::time::sleep(PROBE_PAUSE).await,
                     }
@@ -428,7 +428,7 @@ impl FastFailover {
 
 impl State {
     fn mark_dead(&mut self, leader: Vote, messages: u64) {
-        // The pre-vote given for the previous leader's successor is settled by now.
+        // A pre-vote granted during an earlier leader's failover no longer applies.
         self.granted_to.take_if(|_| self.dead.is_some_and(|(before, _)| before != leader));
         self.dead = Some((leader, messages));
     }

@@ -64,7 +64,7 @@ pub(crate) fn golden_line<T: Serialize + DeserializeOwned>(
 /// Mutates each of the `valid` messages and corrects the checksum. Decoding must return a message or an
 /// error, and must not panic. The checksum protects against damage, not against messages of another release.
 #[cfg(test)]
-pub fn refuses_or_understands<T: Serialize + DeserializeOwned>(valid: &[T]) {
+pub fn fuzz_decode<T: Serialize + DeserializeOwned>(valid: &[T]) {
     let body = |message: &T| encode(message).expect("small").body.to_vec();
     let valid: Vec<Vec<u8>> = valid.iter().map(body).collect();
     crate::fuzz::mutants(&valid, |bytes, _| {
@@ -108,9 +108,9 @@ mod tests {
             entries: vec![entry(5), entry(6)],
             leader_commit: Some(log_id(4)),
         };
-        refuses_or_understands(&[wire::AppendRequest::from(&append)]);
+        fuzz_decode(&[wire::AppendRequest::from(&append)]);
         let (vote, last) = (Vote::new(3, 1), Some(log_id(4)));
-        refuses_or_understands(&[
+        fuzz_decode(&[
             wire::AppendResponse::from(Ok(last)),
             Err(StreamAppendError::Conflict(log_id(4))).into(),
             Err(StreamAppendError::HigherVote(vote)).into(),
@@ -118,13 +118,13 @@ mod tests {
         let asked = VoteRequest::<Raft>::new(vote, last);
         // The same request as a pre-vote.
         let before = VoteRequest { leadership_transfer: true, ..asked.clone() };
-        refuses_or_understands(&[&asked, &before].map(wire::VoteRequest::from));
+        fuzz_decode(&[&asked, &before].map(wire::VoteRequest::from));
         let answer = VoteResponse::<Raft>::new(vote, last, true);
-        refuses_or_understands(&[wire::VoteResponse::from(answer)]);
+        fuzz_decode(&[wire::VoteResponse::from(answer)]);
         let transfer = TransferLeaderRequest::<Raft>::new(vote, 2, last);
-        refuses_or_understands(&[wire::TransferRequest::from(&transfer)]);
+        fuzz_decode(&[wire::TransferRequest::from(&transfer)]);
         let not_flushed = TransferLeaderError::LogNotFlushed { expected: last, actual: None };
-        refuses_or_understands(&[wire::TransferResponse::from(Ok(())), Err(not_flushed).into()]);
+        fuzz_decode(&[wire::TransferResponse::from(Ok(())), Err(not_flushed).into()]);
     }
 
     fn log_id(index: u64) -> LogId {

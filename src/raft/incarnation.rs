@@ -1,9 +1,11 @@
 //! Keeps clusters apart that were started with the same flags.
 //!
-//! Founders that have lost their data can start a new cluster under their old ids. When the founder with the
-//! data returns, openraft would merge both logs as if they were one. So each call between members carries the
-//! caller's incarnation, and a member with incarnation A answers as follows:
-//! | the caller has | |
+//! Founders (the initial members) that have lost their data can bootstrap a new cluster under their old ids. If
+//! a founder with the old data then returns, openraft would treat the two logs as one. So each bootstrap
+//! chooses a unique *incarnation*, which every peer call carries. A member with incarnation A responds as
+//! follows:
+//!
+//! | the caller has | this member |
 //! | --- | --- |
 //! | A | answers |
 //! | another one | refuses |
@@ -56,7 +58,7 @@ pub enum Purpose {
 pub struct IncarnationCheck {
     /// As of the newest entry applied here.
     applied: AtomicU64,
-    /// Named by the last such entry of the log, which may not be committed.
+    /// From the last log entry that sets an incarnation, which may not be committed.
     logged: AtomicU64,
 }
 
@@ -72,7 +74,8 @@ impl IncarnationCheck {
         (applied != 0).then_some(Incarnation(applied))
     }
 
-    /// Records the incarnation in the state. The state may have none although an entry of the log names one.
+    /// Records the applied state's incarnation. `None` is ignored, because an unapplied entry may already set
+    /// one.
     pub fn set_applied(&self, applied: Option<Incarnation>) {
         if let Some(incarnation) = applied {
             self.applied.store(incarnation.0, Ordering::Relaxed);

@@ -39,11 +39,11 @@ use crate::pb::peer::queue_client::QueueClient;
 use crate::pb::peer::raft_client::RaftClient;
 use crate::types::{ClusterId, MemberId};
 
-/// Metadata of every call between members: the caller's cluster, and the member that it wants to call. A
-/// member answers only if both are its own.
+/// Metadata keys of every peer call: the caller's cluster id and the target's member id. The receiver rejects
+/// the call unless both match its own.
 pub const CLUSTER_KEY: &str = "holdfast-cluster";
 pub const TARGET_KEY: &str = "holdfast-member";
-/// The caller.
+/// Metadata key of the caller's member id.
 pub const ORIGIN_KEY: &str = "holdfast-origin";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -52,7 +52,7 @@ const SECURE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The answer to every call of a member that was removed.
+/// The error message returned to a removed member.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
 /// Whether `status` reports that the caller was removed from the cluster.
@@ -69,9 +69,9 @@ pub fn is_other_cluster_error(status: &Status) -> bool {
 
 /// The members that were removed from the cluster. Their calls are refused.
 #[derive(Debug, Default)]
-pub struct Retired(RwLock<BTreeSet<MemberId>>);
+pub struct RemovedMembers(RwLock<BTreeSet<MemberId>>);
 
-impl Retired {
+impl RemovedMembers {
     pub fn replace(&self, members: &BTreeSet<MemberId>) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).clone_from(members);
     }
@@ -131,7 +131,7 @@ pub struct Peer {
     closed: CancellationToken,
 }
 
-pub type Signed = InterceptedService<Outgoing<Channel>, PeerIdentity>;
+pub type PeerChannel = InterceptedService<Outgoing<Channel>, PeerIdentity>;
 
 impl Links {
     pub fn new(cluster: ClusterId, origin: MemberId, clock: Arc<dyn Clock>) -> Links {
@@ -151,8 +151,8 @@ impl Links {
         Links { dial, ..self }
     }
 
-    /// Returns when a connection to a member has ended since the last call, to the one task that waits for it.
-    pub async fn lost(&self) {
+    /// Waits until a peer connection has closed since the last call. Supports only one waiting task.
+    pub async fn connection_lost(&self) {
         self.lost.notified().await;
     }
 
@@ -194,7 +194,7 @@ impl Links {
             peer.urls.replace(&node.peer_urls);
             return Ok(peer.clone());
         }
-        let traffic = self.traffic.with(MemberId(target));
+        let traffic = self.traffic.for_peer(MemberId(target));
         let urls = Urls::new(node.peer_urls);
         let peer = Peer {
             control: Outgoing::new(open(&urls, &self.watched_dial())?, traffic.clone()),
@@ -274,7 +274,7 @@ fn endpoint(url: Uri) -> Endpoint {
 /// # Errors
 ///
 /// UNAVAILABLE if a URL is invalid, or there is none.
-pub fn introduction(
+pub fn join_client(
     urls: &[String],
     dial: &Arc<dyn Dial>,
 ) -> Result<IntroductionClient<Channel>, Status> {
@@ -324,14 +324,14 @@ fn connector(
 }
 
 impl Peer {
-    pub fn raft(&self) -> RaftClient<Signed> {
+    pub fn raft(&self) -> RaftClient<PeerChannel> {
         RaftClient::with_interceptor(self.control.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES)
     }
 
     /// For snapshots.
-    pub fn raft_bulk(&self) -> RaftClient<Signed> {
+    pub fn raft_bulk(&self) -> RaftClient<PeerChannel> {
         RaftClient::with_interceptor(self.bulk.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES)
@@ -342,25 +342,27 @@ impl Peer {
         &self.closed
     }
 
-    pub fn membership(&self) -> MembershipClient<Signed> {
+    pub fn membership(&self) -> MembershipClient<PeerChannel> {
         MembershipClient::with_interceptor(self.control.clone(), self.identity.clone())
     }
 
     #[cfg(feature = "next-release")]
-    pub fn next_release(&self) -> crate::pb::peer::next_release_client::NextReleaseClient<Signed> {
+    pub fn next_release(
+        &self,
+    ) -> crate::pb::peer::next_release_client::NextReleaseClient<PeerChannel> {
         crate::pb::peer::next_release_client::NextReleaseClient::with_interceptor(
             self.control.clone(),
             self.identity.clone(),
         )
     }
 
-    pub fn queue(&self) -> QueueClient<Signed> {
+    pub fn queue(&self) -> QueueClient<PeerChannel> {
         QueueClient::with_interceptor(self.control.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES)
     }
 
-    pub fn forward(&self) -> ForwardClient<Signed> {
+    pub fn forward(&self) -> ForwardClient<PeerChannel> {
         ForwardClient::with_interceptor(self.control.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES)
@@ -412,7 +414,7 @@ impl Interceptor for PeerIdentity {
 pub struct PeerCheck {
     pub cluster: ClusterId,
     pub member: MemberId,
-    pub retired: Arc<Retired>,
+    pub retired: Arc<RemovedMembers>,
     pub incarnation: Arc<IncarnationCheck>,
     pub purpose: Purpose,
 }
@@ -457,7 +459,7 @@ mod tests {
 
     #[test]
     fn every_call_of_a_removed_member_is_refused() {
-        let retired = Arc::new(Retired::default());
+        let retired = Arc::new(RemovedMembers::default());
         let mut check = PeerCheck {
             cluster: ClusterId(1),
             member: MemberId(2),
@@ -480,7 +482,7 @@ mod tests {
     struct Refusing(Mutex<Vec<String>>);
 
     impl Dial for Refusing {
-        fn dial(&self, url: &Uri) -> crate::dial::Dialled {
+        fn dial(&self, url: &Uri) -> crate::dial::DialFuture {
             self.0.lock().unwrap().push(url.to_string());
             async { Err(io::ErrorKind::ConnectionRefused.into()) }.boxed()
         }

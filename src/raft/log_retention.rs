@@ -9,10 +9,9 @@
 //!         ^ follower      ^ snapshot       ^ release
 //! ```
 //!
-//! Then the transfer of an older snapshot ends, and so does the append stream of a follower that has not
-//! reached that place. openraft never purges entries that an append stream may still read, however slow the
-//! follower is. Once the stream has ended, openraft purges them and sends that follower a snapshot of the
-//! present state.
+//! Releasing aborts the transfer of any older snapshot, and closes the append stream of any follower behind the
+//! release point. The stream must be closed because openraft never purges entries that it may still read,
+//! however slow the follower is. openraft then purges them and sends the follower a new snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,8 +20,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long the entries after an installed snapshot are kept for its receiver. By then the receiver has asked
-/// for them, and its place in the log shows what it needs.
+/// How long the entries after an installed snapshot are retained for its receiver. By then replication has
+/// resumed, and the follower's match index protects them.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// Shared by the tasks that need entries and the task that purges them.

@@ -4,9 +4,9 @@
 //! tasks. openraft opens a session for each heartbeat, and a separate RPC for each would cost more than its
 //! content.
 //!
-//! If openraft sends only a new commit index, without entries, the message is delayed until this member has
-//! no other work. So the answer to the client goes first, and the next entries often carry the commit index.
-//! Such a message gets no answer, because the answer would contain nothing new.
+//! A commit-only message (a new commit index without entries) is delayed until this member has no other work.
+//! The client's response then goes out first, and the next append often carries the commit index anyway. The
+//! follower does not acknowledge a commit-only message, because it has nothing new to report.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -40,7 +40,7 @@ use super::wire;
 use crate::pb::peer::Frame;
 use crate::types::MemberId;
 
-/// Unanswered append requests to one peer before the next one waits.
+/// The maximum number of in-flight appends per peer.
 const APPENDS_IN_FLIGHT: usize = 64;
 
 /// The minimum time for a peer to answer an append. openraft's limit is one heartbeat interval, which a disk
@@ -48,14 +48,14 @@ const APPENDS_IN_FLIGHT: usize = 64;
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
 
 /// How often a session checks its deadline while it waits for an answer.
-const WAIT_CHECK: Duration = Duration::from_millis(100);
+const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct NetworkFactory {
     pub links: Arc<Links>,
     /// Records which requests the other members have answered.
     pub confirmations: Arc<Confirmations>,
     pub consistency: Arc<ConsistencyCheck>,
-    /// Ends a stream if the log is no longer kept for it.
+    /// Used to close a stream whose follower needs entries that are no longer retained.
     pub log_retention: Arc<LogRetention>,
 }
 
@@ -63,7 +63,7 @@ impl RaftNetworkFactory<Raft> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, node: &PeerNode) -> Network {
-        let traffic = self.links.traffic().with(MemberId(target));
+        let traffic = self.links.traffic().for_peer(MemberId(target));
         Network {
             links: self.links.clone(),
             confirmations: self.confirmations.clone(),
@@ -108,20 +108,23 @@ impl Network {
         self.links.peer(self.target, &self.node).map_err(rpc_error)
     }
 
-    /// Records the `answer` to the request `sent`.
-    fn record_response(&self, sent: &Sent, answer: &StreamAppendResult<Raft>) {
+    /// Records the `response` to the request `sent`.
+    fn record_response(&self, sent: &SentRequest, response: &StreamAppendResult<Raft>) {
         if let Some(at) = sent.heartbeat_at {
             self.traffic.round_trip.observe(self.links.now().saturating_sub(at));
         }
-        if let Ok(last) = answer {
+        if let Ok(last) = response {
             let confirmed = last.map_or(0, |last| last.index + 1);
-            self.confirmations.answered(self.target, sent.term, sent.number, confirmed);
+            self.confirmations.record_ack(self.target, sent.term, sent.number, confirmed);
         }
     }
 
-    fn checked(&self, answer: VoteResponse<Raft>) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        self.consistency.check_vote(&answer.vote).map_err(rpc_error)?;
-        Ok(answer)
+    fn check_vote_response(
+        &self,
+        response: VoteResponse<Raft>,
+    ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
+        self.consistency.check_vote(&response.vote).map_err(rpc_error)?;
+        Ok(response)
     }
 
     async fn open_appends(&self, deadline: Duration) -> Result<AppendLink, RPCError<Raft>> {
@@ -129,7 +132,7 @@ impl Network {
         let peer = self.peer()?;
         let mut client = peer.raft();
         let call = client.append(ReceiverStream::new(outgoing));
-        let responses = within(deadline, call).await?.into_inner();
+        let responses = with_deadline(deadline, call).await?.into_inner();
         Ok(AppendLink { requests, responses, closed: peer.closed().clone() })
     }
 }
@@ -145,7 +148,7 @@ fn rpc_error(status: Status) -> RPCError<Raft> {
     }
 }
 
-async fn within<T>(
+async fn with_deadline<T>(
     deadline: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, RPCError<Raft>> {
@@ -155,18 +158,18 @@ async fn within<T>(
     }
 }
 
-async fn ask<Q, A>(
+async fn unary_call<Q, A>(
     deadline: Duration,
-    question: &Q,
+    message: &Q,
     call: impl AsyncFnOnce(Frame) -> Result<tonic::Response<Frame>, Status>,
 ) -> Result<A, RPCError<Raft>>
 where
     Q: serde::Serialize,
     A: serde::de::DeserializeOwned,
 {
-    let request = frame::encode(question).map_err(rpc_error)?;
-    let answer = within(deadline, call(request)).await?;
-    frame::decode(answer.get_ref()).map_err(rpc_error)
+    let request = frame::encode(message).map_err(rpc_error)?;
+    let response = with_deadline(deadline, call(request)).await?;
+    frame::decode(response.get_ref()).map_err(rpc_error)
 }
 
 type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<Raft>, RPCError<Raft>>>;
@@ -178,24 +181,23 @@ struct Session<'s, S> {
     link: AppendLink,
     input: Option<S>,
     /// Requests that the peer will answer, in this order.
-    unanswered: VecDeque<Sent>,
-    /// Whether this session has sent a request. The first one is always answered, because it asks how much
-    /// the peer has.
+    in_flight: VecDeque<SentRequest>,
+    /// Whether this session has sent a request. The first one always needs a response, because it probes the
+    /// peer's log.
     has_sent: bool,
-    /// Whether only commit indexes were sent since the last answered request. If the peer refuses one of
-    /// them, that answer is still to come.
+    /// Whether the last request was commit-only. The peer responds to those only to reject them, so a response
+    /// may still arrive and the stream must not be reused.
     quiet: bool,
     /// The last entry that the peer has. `None` until this session has sent entries.
     peer_last: Option<u64>,
-    /// How long the peer may send no answer while requests are unanswered, no matter how many requests
-    /// follow.
+    /// The longest wait for a response while requests are in flight. Sending more requests does not extend it.
     deadline: Duration,
     /// When the last answer arrived, or when the oldest unanswered request was sent if that was later.
-    answered_at: Instant,
+    last_progress_at: Instant,
     next_check: Instant,
 }
 
-struct Sent {
+struct SentRequest {
     term: u64,
     number: RequestNumber,
     /// Set for a heartbeat if no other request was unanswered when it was sent. Its answer then measures the
@@ -209,7 +211,7 @@ enum Step {
     /// The peer was removed.
     Closed,
     /// No answer since the last check.
-    Waits,
+    DeadlineCheck,
 }
 
 impl<'s, S> Session<'s, S>
@@ -219,13 +221,12 @@ where
     /// The next answer, or `None` when the input has ended and all requests are answered.
     async fn next(&mut self) -> Result<Option<StreamAppendResult<Raft>>, RPCError<Raft>> {
         loop {
-            if self.input.is_none() && self.unanswered.is_empty() {
+            if self.input.is_none() && self.in_flight.is_empty() {
                 return Ok(None);
             }
-            if self
-                .peer_last
-                .is_some_and(|has| self.network.log_retention.lacks_released_entries(has))
-            {
+            if self.peer_last.is_some_and(|last_index| {
+                self.network.log_retention.lacks_released_entries(last_index)
+            }) {
                 return Err(rpc_error(Status::aborted("the log is no longer kept for this peer")));
             }
             match self.step().await {
@@ -235,23 +236,24 @@ where
                     self.send(request).await?;
                 }
                 Step::Response(Ok(Some(frame))) => {
-                    self.answered_at = Instant::now();
-                    let answer: wire::AppendResponse = frame::decode(&frame).map_err(rpc_error)?;
-                    let answer = StreamAppendResult::<Raft>::from(answer);
-                    match &answer {
+                    self.last_progress_at = Instant::now();
+                    let response: wire::AppendResponse =
+                        frame::decode(&frame).map_err(rpc_error)?;
+                    let response = StreamAppendResult::<Raft>::from(response);
+                    match &response {
                         Ok(last) => {
                             let last = last.map_or(0, |last| last.index);
-                            self.peer_last = self.peer_last.map(|has| has.max(last));
+                            self.peer_last = self.peer_last.map(|last_index| last_index.max(last));
                         }
                         Err(StreamAppendError::HigherVote(vote)) => {
                             self.network.consistency.check_vote(vote).map_err(rpc_error)?;
                         }
                         Err(StreamAppendError::Conflict(_)) => {}
                     }
-                    if let Some(sent) = self.unanswered.pop_front() {
-                        self.network.record_response(&sent, &answer);
+                    if let Some(sent) = self.in_flight.pop_front() {
+                        self.network.record_response(&sent, &response);
                     }
-                    return Ok(Some(answer));
+                    return Ok(Some(response));
                 }
                 Step::Response(Ok(None)) => {
                     return Err(rpc_error(Status::unavailable("the peer closed the stream")));
@@ -262,10 +264,10 @@ where
                         "the peer was removed or has moved",
                     )));
                 }
-                Step::Waits if self.answered_at.elapsed() >= self.deadline => {
+                Step::DeadlineCheck if self.last_progress_at.elapsed() >= self.deadline => {
                     return Err(rpc_error(Status::unavailable("no answer within the deadline")));
                 }
-                Step::Waits => self.next_check = Instant::now() + WAIT_CHECK,
+                Step::DeadlineCheck => self.next_check = Instant::now() + DEADLINE_CHECK_INTERVAL,
             }
         }
     }
@@ -302,8 +304,8 @@ where
         let term = request.vote.leader_id.term;
         let confirmed = self.network.confirmations.confirmed(self.network.target, term);
         let frame = Frame { quiet: self.quiet, confirmed, ..frame };
-        let is_heartbeat = self.unanswered.is_empty() && request.entries.is_empty();
-        let sent = Sent {
+        let is_heartbeat = self.in_flight.is_empty() && request.entries.is_empty();
+        let sent = SentRequest {
             term,
             number: self.network.confirmations.next(),
             heartbeat_at: is_heartbeat.then(|| self.network.links.now()),
@@ -313,22 +315,22 @@ where
         if is_closed {
             self.input = None;
         }
-        if self.unanswered.is_empty() {
-            self.answered_at = Instant::now();
+        if self.in_flight.is_empty() {
+            self.last_progress_at = Instant::now();
         }
         if is_closed || !self.quiet {
-            self.unanswered.push_back(sent);
+            self.in_flight.push_back(sent);
         }
         Ok(())
     }
 
     async fn step(&mut self) -> Step {
-        let room = self.unanswered.len() < APPENDS_IN_FLIGHT;
-        let is_waiting = !self.unanswered.is_empty();
+        let has_capacity = self.in_flight.len() < APPENDS_IN_FLIGHT;
+        let is_waiting = !self.in_flight.is_empty();
         let input = &mut self.input;
         let next_request = async {
             match input {
-                Some(input) if room => input.next().await,
+                Some(input) if has_capacity => input.next().await,
                 _ => std::future::pending().await,
             }
         };
@@ -344,7 +346,7 @@ where
             response = self.link.responses.message() => Step::Response(response),
             request = next_request => Step::Request(request),
             () = self.link.closed.cancelled() => Step::Closed,
-            () = check => Step::Waits,
+            () = check => Step::DeadlineCheck,
         }
     }
 }
@@ -375,8 +377,8 @@ impl RaftNetworkV2<Raft> for Network {
     {
         Box::pin(async move {
             let deadline = option.hard_ttl().max(APPEND_DEADLINE);
-            // openraft waits inside this stream after a failure. So read the first request before connecting,
-            // or a dead peer would be called continuously.
+            // openraft implements its retry backoff by delaying `input`. So wait for the first request before
+            // connecting, or a dead peer would be redialled in a busy loop.
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
@@ -389,13 +391,13 @@ impl RaftNetworkV2<Raft> for Network {
                 network: self,
                 link,
                 input: Some(input),
-                unanswered: VecDeque::new(),
+                in_flight: VecDeque::new(),
                 has_sent: false,
                 quiet: false,
                 peer_last: None,
                 deadline,
-                answered_at: Instant::now(),
-                next_check: Instant::now() + WAIT_CHECK,
+                last_progress_at: Instant::now(),
+                next_check: Instant::now() + DEADLINE_CHECK_INTERVAL,
             };
             let responses = futures::stream::unfold(Some(session), |session| async move {
                 let mut session = session?;
@@ -408,7 +410,7 @@ impl RaftNetworkV2<Raft> for Network {
                     }
                     // The peer closes the stream after a refusal.
                     Ok(Some(refusal @ Err(_))) => Some((Ok(refusal), None)),
-                    Ok(Some(answer)) => Some((Ok(answer), Some(session))),
+                    Ok(Some(response)) => Some((Ok(response), Some(session))),
                     Err(error) => Some((Err(error), None)),
                 }
             });
@@ -422,10 +424,10 @@ impl RaftNetworkV2<Raft> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         let mut client = self.peer()?.raft();
-        let question = wire::VoteRequest::from(&request);
-        let answer: wire::VoteResponse =
-            ask(option.hard_ttl(), &question, async |frame| client.vote(frame).await).await?;
-        self.checked(answer.into())
+        let message = wire::VoteRequest::from(&request);
+        let response: wire::VoteResponse =
+            unary_call(option.hard_ttl(), &message, async |frame| client.vote(frame).await).await?;
+        self.check_vote_response(response.into())
     }
 
     async fn pre_vote(
@@ -434,10 +436,11 @@ impl RaftNetworkV2<Raft> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         let mut client = self.peer()?.raft();
-        let question = wire::VoteRequest::from(&request);
-        let answer: wire::VoteResponse =
-            ask(option.hard_ttl(), &question, async |frame| client.pre_vote(frame).await).await?;
-        self.checked(answer.into())
+        let message = wire::VoteRequest::from(&request);
+        let response: wire::VoteResponse =
+            unary_call(option.hard_ttl(), &message, async |frame| client.pre_vote(frame).await)
+                .await?;
+        self.check_vote_response(response.into())
     }
 
     async fn transfer_leader(
@@ -446,10 +449,11 @@ impl RaftNetworkV2<Raft> for Network {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Raft>, RPCError<Raft>> {
         let mut client = self.peer()?.raft();
-        let question = wire::TransferRequest::from(&request);
+        let message = wire::TransferRequest::from(&request);
         let call = async |frame| client.transfer_leader(frame).await;
-        let answer: wire::TransferResponse = ask(option.hard_ttl(), &question, call).await?;
-        Ok(answer.into())
+        let response: wire::TransferResponse =
+            unary_call(option.hard_ttl(), &message, call).await?;
+        Ok(response.into())
     }
 
     async fn full_snapshot(
@@ -460,9 +464,9 @@ impl RaftNetworkV2<Raft> for Network {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         let call = async {
-            let delivery = SnapshotSender::new(vote, snapshot).map_err(rpc_error)?;
+            let sender = SnapshotSender::new(vote, snapshot).map_err(rpc_error)?;
             let connect = || Ok(self.links.peer(self.target, &self.node)?.raft_bulk());
-            let vote = delivery.run(connect).await.map_err(rpc_error)?;
+            let vote = sender.run(connect).await.map_err(rpc_error)?;
             self.consistency.check_vote(&vote).map_err(rpc_error)?;
             Ok::<_, RPCError<Raft>>(SnapshotResponse::new(vote))
         };
@@ -485,7 +489,7 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
     use crate::pb::peer::raft_server::{self, RaftServer};
-    use crate::raft::log_store::{Drive, LogOptions, LogStore};
+    use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
     use crate::raft::types::{LogEntry, LogId};
     use crate::types::{ClusterId, MemberId};
     use crate::vfs::MemVfs;
@@ -531,10 +535,10 @@ mod tests {
                 let asked = AppendEntriesRequest::from(asked);
                 let last = asked.entries.last().map(|entry| entry.log_id).or(asked.prev_log_id);
                 let later = *vote.lock().unwrap();
-                let answer =
+                let response =
                     later.map_or(Ok(last), |vote| Err(StreamAppendError::HigherVote(vote)));
-                let answer = wire::AppendResponse::from(answer);
-                std::future::ready((!frame.quiet).then(|| frame::encode(&answer)))
+                let response = wire::AppendResponse::from(response);
+                std::future::ready((!frame.quiet).then(|| frame::encode(&response)))
             });
             Ok(Response::new(answers.boxed()))
         }
@@ -574,7 +578,7 @@ mod tests {
         let links =
             Arc::new(Links::new(ClusterId(1), MemberId(1), Arc::new(ManualClock::default())));
         let node = PeerNode { name: "peer".to_owned(), peer_urls: vec![url] };
-        let options = LogOptions { drive: Drive::Inline, ..LogOptions::default() };
+        let options = LogOptions { writer_mode: WriterMode::Inline, ..LogOptions::default() };
         let log = LogStore::open(Arc::new(MemVfs::default()), "/log".into(), options).unwrap();
         let consistency = Arc::new(ConsistencyCheck::new(MemberId(1), log));
         let (confirmations, log_retention) = (Arc::default(), Arc::default());
@@ -589,7 +593,7 @@ mod tests {
     ) -> Vec<Option<LogId>> {
         let option = RPCOption::new(Duration::from_secs(5));
         let responses = network.stream_append(futures::stream::iter(requests), option).await;
-        let answers = responses.unwrap().map(|answer| answer.unwrap().unwrap());
+        let answers = responses.unwrap().map(|response| response.unwrap().unwrap());
         answers.collect().await
     }
 
@@ -636,17 +640,20 @@ mod tests {
         let follower = Follower::default();
         let mut network = network(&follower).await;
         let fault = network.consistency.watch_fault();
-        let ask = async |network: &mut Network| {
+        let unary_call = async |network: &mut Network| {
             let option = RPCOption::new(Duration::from_secs(5));
             let requests = futures::stream::iter(vec![request(1, &[2])]);
             let mut responses = network.stream_append(requests, option).await.unwrap();
             responses.next().await.expect("an answer")
         };
         *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 2));
-        assert!(matches!(ask(&mut network).await, Ok(Err(StreamAppendError::HigherVote(_)))));
+        assert!(matches!(
+            unary_call(&mut network).await,
+            Ok(Err(StreamAppendError::HigherVote(_)))
+        ));
         assert!(fault.borrow().is_none(), "another member leads");
         *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 1));
-        ask(&mut network).await.expect_err("this member has led in term 5");
+        unary_call(&mut network).await.expect_err("this member has led in term 5");
         assert!(fault.borrow().is_some(), "it must stop");
     }
 

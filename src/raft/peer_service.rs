@@ -6,11 +6,10 @@
 //! grows. If openraft finds that a confirmed entry does not match, the entry was lost here. This member then
 //! refuses all Raft calls, and stops.
 //!
-//! **Early answers to heartbeats.** openraft answers a heartbeat once all entries before it are durable. On a
-//! slow disk that takes longer than an election timeout, and the leader would consider this member dead. So a
-//! heartbeat is answered on arrival if it contains nothing new ([`AppendChecks::can_answer_early`]) and
-//! refers only to entries that this member has already confirmed to that leader. openraft's answer is then
-//! dropped.
+//! **Early heartbeat responses.** openraft responds to a heartbeat only once all earlier entries are durable.
+//! On a slow disk that can exceed the election timeout, and the leader would consider this member dead. So a
+//! heartbeat is acknowledged on arrival if it contains nothing new ([`AppendChecks::can_respond_early`]) and
+//! refers only to entries already confirmed to that leader. openraft's own response is then dropped.
 //!
 //! **Snapshots** are installed only once all entries that openraft received before are durable. No entries
 //! are accepted in the meantime ([`SnapshotBarrier`]).
@@ -33,7 +32,7 @@ use super::consistency::ConsistencyCheck;
 use super::failover::FastFailover;
 use super::frame;
 use super::incarnation::IncarnationCheck;
-use super::transfer::{self, Answers, SnapshotReceiver};
+use super::transfer::{self, ResponseSender, SnapshotReceiver};
 use super::types::{Raft, Vote};
 use super::wire;
 use crate::clock::Clock;
@@ -49,7 +48,8 @@ pub struct PeerService {
     pub failover: Arc<FastFailover>,
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub incarnation: Arc<IncarnationCheck>,
-    /// False while this member may have lost data. Until then it neither votes nor accepts entries.
+    /// False until the startup checks have ruled out data loss. While false, the member rejects votes and
+    /// appends.
     pub may_participate: Arc<dyn Fn() -> bool + Send + Sync>,
     pub admission: AppendAdmission,
     /// Set once this member is found to lack entries that it has confirmed.
@@ -67,18 +67,18 @@ impl PeerService {
     }
 }
 
-/// The bytes of entries accepted from leaders while the disk is stalled.
+/// The maximum bytes of entries to accept while the disk is stalled.
 ///
-/// Until this limit, the member continues to apply committed entries and to answer reads. But a leader
-/// without an answer sends the same entries again every second, and while openraft waits for the disk, they
-/// pile up in memory. So beyond the limit, entries are refused until the disk makes progress.
-const STALLED_BYTES: u64 = 64 << 20;
+/// Below this limit, the member keeps applying committed entries and serving reads. But the leader resends
+/// unacknowledged entries every second, and they pile up in memory while openraft waits for the disk. So above
+/// the limit, entries are refused until the disk makes progress.
+const MAX_STALLED_BYTES: u64 = 64 << 20;
 
 /// Accepts or refuses appends, depending on the state of the disk.
 #[derive(Clone)]
 pub struct AppendAdmission {
     /// False while the disk is full.
-    pub has_room: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub has_disk_space: Arc<dyn Fn() -> bool + Send + Sync>,
     /// True while the disk is stalled.
     pub is_stalled: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Bytes accepted since the disk stalled.
@@ -88,12 +88,14 @@ pub struct AppendAdmission {
 impl AppendAdmission {
     /// Accepts an append with `bytes` of entries, or refuses it.
     fn accept(&self, bytes: usize) -> Result<(), Status> {
-        if !(self.has_room)() {
+        if !(self.has_disk_space)() {
             return Err(Status::resource_exhausted(DISK_FULL));
         }
         if !(self.is_stalled)() {
             self.accepted_bytes.store(0, Ordering::Relaxed);
-        } else if self.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed) >= STALLED_BYTES {
+        } else if self.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed)
+            >= MAX_STALLED_BYTES
+        {
             return Err(Status::unavailable(DISK_STALLED));
         }
         Ok(())
@@ -108,8 +110,8 @@ impl AppendAdmission {
 pub struct SnapshotBarrier(Arc<RwLock<()>>);
 
 impl SnapshotBarrier {
-    /// Returns a guard to be held until openraft has received an append with entries. Release it then: if the
-    /// stream ends, the append is never answered.
+    /// Returns a guard to hold until openraft has received the append. Do not hold it until the response, which
+    /// never comes if the stream ends.
     async fn begin_append(&self) -> OwnedRwLockReadGuard<()> {
         self.0.clone().read_owned().await
     }
@@ -135,8 +137,8 @@ impl SnapshotBarrier {
     }
 }
 
-/// When the last message from a leader arrived. openraft continues to report the last leader even if no
-/// member sends messages to this one any more.
+/// Tracks when the last leader message arrived. openraft cannot be used for this, because it keeps reporting
+/// the last leader after contact is lost.
 pub struct LeaderContact {
     clock: Arc<dyn Clock>,
     /// Monotonic clock. Zero: never.
@@ -196,7 +198,7 @@ struct PendingAppend {
     /// This member has already confirmed the preceding entry to the same leader.
     is_confirmed: bool,
     /// The answer was sent early.
-    is_answered: bool,
+    responded_early: bool,
 }
 
 /// Oldest first. Bounded, because openraft limits the number of unanswered requests.
@@ -220,20 +222,20 @@ impl AppendChecks {
     ///
     /// Linearizable reads rely on this answer. It means that this member has not voted for another leader
     /// yet.
-    fn can_answer_early(&self, request: &AppendEntriesRequest<Raft>) -> bool {
+    fn can_respond_early(&self, request: &AppendEntriesRequest<Raft>) -> bool {
         self.consistency.follows(&request.vote)
             && !(self.admission.is_stalled)()
             && self.consistency.has(request.prev_log_id)
     }
 }
 
-/// Returns the next append for openraft. Sends an early answer to `answers` if the append is a suitable
+/// Returns the next append for openraft. Sends an early answer to `responses` if the append is a suitable
 /// heartbeat.
 async fn next_append(
     frames: &mut Streaming<Frame>,
     pending_appends: &PendingAppends,
     checks: &AppendChecks,
-    answers: &mpsc::UnboundedSender<Result<Frame, Status>>,
+    responses: &mpsc::UnboundedSender<Result<Frame, Status>>,
 ) -> Result<Option<(AppendEntriesRequest<Raft>, AppendGuard)>, Status> {
     let Some(frame) = frames.message().await? else { return Ok(None) };
     let request: AppendEntriesRequest<Raft> =
@@ -246,24 +248,25 @@ async fn next_append(
         checks.incarnation.record_entries(&request.entries);
     }
     let is_confirmed = request.prev_log_id.is_some_and(|prev| prev.index < frame.confirmed);
-    // A leader that searches for the point from which to send its log also sends appends without entries. The
-    // entry that it refers to may not be durable here, and the leader would count the answer towards a
-    // commit. So an early answer may only repeat a confirmation.
+    // A leader also sends empty appends to probe for the match index. The probed entry may not be durable here,
+    // yet the leader would count the response towards a commit. So an early response may only cover entries
+    // that are already confirmed.
     let has_nothing_new =
         request.prev_log_id.is_none() || is_confirmed || mutant::is("probe-answered-early");
     let is_heartbeat = request.entries.is_empty()
         && !frame.quiet
         && has_nothing_new
-        && checks.can_answer_early(&request);
+        && checks.can_respond_early(&request);
     let mut pending_appends = pending_appends.lock().unwrap_or_else(PoisonError::into_inner);
     // Answers keep the order of the requests.
-    let is_answered = is_heartbeat && pending_appends.iter().all(|before| before.is_answered);
-    if is_answered {
-        let answer = wire::AppendResponse::from(Ok(request.prev_log_id));
+    let responded_early =
+        is_heartbeat && pending_appends.iter().all(|before| before.responded_early);
+    if responded_early {
+        let response = wire::AppendResponse::from(Ok(request.prev_log_id));
         // Fails if the leader has closed the stream.
-        let _ = answers.send(frame::encode(&answer));
+        let _ = responses.send(frame::encode(&response));
     }
-    pending_appends.push_back(PendingAppend { quiet: frame.quiet, is_confirmed, is_answered });
+    pending_appends.push_back(PendingAppend { quiet: frame.quiet, is_confirmed, responded_early });
     Ok(Some((request, append)))
 }
 
@@ -281,8 +284,8 @@ impl raft_server::Raft for PeerService {
         // ends the stream, and the leader opens another.
         let (contact, failover) = (self.contact.clone(), self.failover.clone());
         let pending_appends = PendingAppends::default();
-        let answered = pending_appends.clone();
-        let (early, early_answers) = mpsc::unbounded_channel();
+        let pending_responses = pending_appends.clone();
+        let (early_sender, early_responses) = mpsc::unbounded_channel();
         let checks = AppendChecks {
             admission: self.admission.clone(),
             incarnation: self.incarnation.clone(),
@@ -293,11 +296,11 @@ impl raft_server::Raft for PeerService {
             futures::stream::unfold((request.into_inner(), AppendGuard::None), move |state| {
                 let (contact, pending_appends) = (contact.clone(), pending_appends.clone());
                 let (checks, failover) = (checks.clone(), failover.clone());
-                let early = early.clone();
+                let early_sender = early_sender.clone();
                 async move {
-                    let (mut frames, handed_over) = state;
-                    drop(handed_over);
-                    match next_append(&mut frames, &pending_appends, &checks, &early).await {
+                    let (mut frames, previous_guard) = state;
+                    drop(previous_guard);
+                    match next_append(&mut frames, &pending_appends, &checks, &early_sender).await {
                         Ok(Some((request, append))) => {
                             contact.record_message();
                             Some((request, (frames, append)))
@@ -315,39 +318,41 @@ impl raft_server::Raft for PeerService {
                 }
             });
         let lost_acked_entries = self.lost_acked_entries.clone();
-        let answers = self.raft.stream_append(requests).filter_map(move |answer| {
-            let pending = answered.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        let responses = self.raft.stream_append(requests).filter_map(move |response| {
+            let pending =
+                pending_responses.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
             let pending = pending.expect("openraft answers every request, in order");
-            std::future::ready(match answer {
-                Ok(Ok(_)) if pending.quiet || pending.is_answered => None,
+            std::future::ready(match response {
+                Ok(Ok(_)) if pending.quiet || pending.responded_early => None,
                 Ok(Err(StreamAppendError::Conflict(_))) if pending.is_confirmed => {
                     lost_acked_entries.send_replace(true);
                     Some(Err(Status::unavailable(LOST_ENTRIES)))
                 }
-                // The leader receives the refusal of its next heartbeat, on another stream.
-                Ok(Err(_)) if pending.is_answered => {
+                // Success was already reported, so close the stream. The leader reconnects, and its next
+                // heartbeat is rejected.
+                Ok(Err(_)) if pending.responded_early => {
                     Some(Err(Status::unavailable("this member no longer follows the leader")))
                 }
-                Ok(answer) => Some(frame::encode(&wire::AppendResponse::from(answer))),
+                Ok(response) => Some(frame::encode(&wire::AppendResponse::from(response))),
                 Err(fatal) => Some(Err(unavailable(fatal))),
             })
         });
-        let early_answers = UnboundedReceiverStream::new(early_answers);
-        Ok(Response::new(futures::stream::select(answers, early_answers).boxed()))
+        let early_responses = UnboundedReceiverStream::new(early_responses);
+        Ok(Response::new(futures::stream::select(responses, early_responses).boxed()))
     }
 
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
-        let answer = self.raft.vote(request.into()).await.map_err(unavailable)?;
-        frame::encode(&wire::VoteResponse::from(answer)).map(Response::new)
+        let response = self.raft.vote(request.into()).await.map_err(unavailable)?;
+        frame::encode(&wire::VoteResponse::from(response)).map(Response::new)
     }
 
     async fn pre_vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
-        let answer = self.failover.on_pre_vote(request.into()).await?;
-        frame::encode(&wire::VoteResponse::from(answer)).map(Response::new)
+        let response = self.failover.on_pre_vote(request.into()).await?;
+        frame::encode(&wire::VoteResponse::from(response)).map(Response::new)
     }
 
     async fn leads(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
@@ -359,11 +364,11 @@ impl raft_server::Raft for PeerService {
         self.check_participation()?;
         let request: wire::TransferRequest = frame::decode(request.get_ref())?;
         self.contact.is_transferring.store(true, Ordering::Relaxed);
-        // openraft's timer is off while the leader's messages arrive.
+        // Enable openraft's election timer, which `track_leader` disables while the leader is healthy.
         self.raft.runtime_config().tick(true);
-        let answer = self.raft.handle_transfer_leader(request.into()).await;
-        let answer = wire::TransferResponse::from(answer.map_err(unavailable)?);
-        frame::encode(&answer).map(Response::new)
+        let response = self.raft.handle_transfer_leader(request.into()).await;
+        let response = wire::TransferResponse::from(response.map_err(unavailable)?);
+        frame::encode(&response).map(Response::new)
     }
 
     async fn install_snapshot(
@@ -371,18 +376,24 @@ impl raft_server::Raft for PeerService {
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         self.check_participation()?;
-        let (answers, outgoing) = mpsc::channel(1);
+        let (responses, outgoing) = mpsc::channel(1);
         let (raft, snapshot_receiver) = (self.raft.clone(), self.snapshot_receiver.clone());
-        let (has_room, snapshot_barrier) =
-            (self.admission.has_room.clone(), self.snapshot_barrier.clone());
+        let (has_disk_space, snapshot_barrier) =
+            (self.admission.has_disk_space.clone(), self.snapshot_barrier.clone());
         // Runs in its own task, so that the received data outlives the connection.
         tokio::spawn(async move {
             let parts = request.into_inner();
-            let answer =
-                install(&raft, &snapshot_receiver, &snapshot_barrier, parts, &answers, &*has_room)
-                    .await;
+            let response = install(
+                &raft,
+                &snapshot_receiver,
+                &snapshot_barrier,
+                parts,
+                &responses,
+                &*has_disk_space,
+            )
+            .await;
             // Fails if the leader has closed the stream. It will ask again.
-            let _ = answers.send(answer).await;
+            let _ = responses.send(response).await;
         });
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
     }
@@ -394,8 +405,8 @@ async fn install(
     snapshot_receiver: &SnapshotReceiver,
     snapshot_barrier: &SnapshotBarrier,
     mut parts: Streaming<Frame>,
-    answers: &Answers,
-    has_room: &(dyn Fn() -> bool + Send + Sync),
+    responses: &ResponseSender,
+    has_disk_space: &(dyn Fn() -> bool + Send + Sync),
 ) -> Result<Frame, Status> {
     let mut incoming = snapshot_receiver.admit(&mut parts).await?;
     let known = {
@@ -408,10 +419,11 @@ async fn install(
         incoming.discard();
         return transfer::installed(vote);
     }
-    let snapshot = incoming.receive(&mut parts, answers, has_room).await?;
+    let snapshot = incoming.receive(&mut parts, responses, has_disk_space).await?;
     let _no_appends = snapshot_barrier.wait_for_appends(raft, incoming.vote).await?;
-    let answer = raft.install_full_snapshot(incoming.vote, snapshot).await.map_err(unavailable)?;
-    transfer::installed(answer.vote)
+    let response =
+        raft.install_full_snapshot(incoming.vote, snapshot).await.map_err(unavailable)?;
+    transfer::installed(response.vote)
 }
 
 #[cfg(test)]
@@ -425,7 +437,7 @@ mod tests {
 
     use super::*;
     use crate::codec::LeanCodec;
-    use crate::raft::log_store::{Drive, LogOptions, LogStore};
+    use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
     use crate::raft::types::{LogEntry, LogId};
     use crate::types::MemberId;
     use crate::vfs::MemVfs;
@@ -450,7 +462,7 @@ mod tests {
         let leader = Vote::new_committed(1, 2);
         let disk = MemVfs::default();
         disk.simulate_time(1, Duration::from_secs(60));
-        let options = LogOptions { drive: Drive::Task, ..LogOptions::default() };
+        let options = LogOptions { writer_mode: WriterMode::Task, ..LogOptions::default() };
         let mut log = LogStore::open(Arc::new(disk), "/log".into(), options).expect("an empty log");
         log.save_vote(&leader).await.expect("a vote");
         log.blocking_append((0..5).map(entry).collect::<Vec<_>>()).await.expect("entries");
@@ -459,7 +471,7 @@ mod tests {
 
         let checks = AppendChecks {
             admission: AppendAdmission {
-                has_room: Arc::new(|| true),
+                has_disk_space: Arc::new(|| true),
                 is_stalled: Arc::new(|| false),
                 accepted_bytes: Arc::default(),
             },
@@ -477,12 +489,12 @@ mod tests {
                 leader_commit: None,
             };
             let frame = frame::encode(&wire::AppendRequest::from(&request)).expect("small");
-            let (early, mut answers) = mpsc::unbounded_channel();
+            let (early_sender, mut responses) = mpsc::unbounded_channel();
             let mut frames = sent(Frame { confirmed, ..frame });
             let passed =
-                next_append(&mut frames, &PendingAppends::default(), &checks, &early).await;
+                next_append(&mut frames, &PendingAppends::default(), &checks, &early_sender).await;
             assert!(passed.expect("valid").is_some(), "openraft receives it in any case");
-            answers.try_recv().is_ok()
+            responses.try_recv().is_ok()
         };
         assert!(!is_answered_early(Some(5), 5).await, "entry 5 is not durable");
         assert!(!is_answered_early(Some(4), 0).await, "nothing is confirmed to this leader");
@@ -499,11 +511,11 @@ mod tests {
         let hangs = Arc::new(AtomicBool::new(false));
         let seen = hangs.clone();
         let admission = AppendAdmission {
-            has_room: Arc::new(|| true),
+            has_disk_space: Arc::new(|| true),
             is_stalled: Arc::new(move || seen.load(Ordering::Relaxed)),
             accepted_bytes: Arc::default(),
         };
-        let half = (STALLED_BYTES / 2) as usize;
+        let half = (MAX_STALLED_BYTES / 2) as usize;
         for _ in 0..2 {
             (0..9).for_each(|_| admission.accept(half).expect("the disk makes progress"));
             hangs.store(true, Ordering::Relaxed);

@@ -1,9 +1,8 @@
 //! The start of the log in a cluster that is made from a saved state.
 //!
-//! The members start with the same state, applied up to the same place, and an empty log after it. For
-//! openraft such a cluster has already begun: it is not initialized again, and elects a leader. The place has
-//! term 0, which is before the term of any elected leader. Its index is that of the saved state, because
-//! leases refer to the index of their last renewal.
+//! All members start with the same state, the same applied log id, and an empty log. openraft treats such a
+//! cluster as already initialized, and elects a leader. The log id has term 0, lower than that of any elected
+//! leader. It keeps the index of the saved state, because leases refer to the index of their last renewal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +26,7 @@ impl LogStart {
         LogId { leader_id: CommittedLeaderIdOf::<Raft>::new(0), index: self.index }
     }
 
-    /// The record for the engine beside the machine's own. `members`: all of them voters.
+    /// The engine record that stores the initial [`RaftState`], with all `members` as voters.
     ///
     /// # Errors
     ///

@@ -11,7 +11,7 @@ use tonic::Status;
 use super::log_retention::OutgoingSnapshot;
 use super::types::Membership;
 use crate::machine::{Image, RECORD_OVERHEAD_BYTES};
-use crate::storage::{Batch, Home, Staged};
+use crate::storage::{Batch, StagedState, StateDir};
 
 /// The snapshot type that openraft passes around.
 pub enum SnapshotData {
@@ -20,34 +20,34 @@ pub enum SnapshotData {
     /// A state that this member has made durable in its own engine. It is never read through this value.
     Durable,
     /// A received state: durable, but not in use yet.
-    Staged(Received),
+    StagedState(StagedSnapshot),
 }
 
 /// A state under construction, safe to drop in asynchronous code. Closing the engine and removing its
 /// directory can take long, so this happens on a blocking thread.
-pub struct Received {
+pub struct StagedSnapshot {
     /// `None` once it was consumed.
-    staged: Mutex<Option<Staged>>,
+    staged: Mutex<Option<StagedState>>,
     simulated: bool,
 }
 
-impl Received {
+impl StagedSnapshot {
     /// `simulated`: the disk is simulated, and its calls return at once.
-    pub fn new(staged: Staged, simulated: bool) -> Received {
-        Received { staged: Mutex::new(Some(staged)), simulated }
+    pub fn new(staged: StagedState, simulated: bool) -> StagedSnapshot {
+        StagedSnapshot { staged: Mutex::new(Some(staged)), simulated }
     }
 
     /// Call this only on a thread that may block.
-    pub fn into_inner(mut self) -> Staged {
+    pub fn into_inner(mut self) -> StagedState {
         self.take().expect("only into_inner and drop take it")
     }
 
-    fn take(&mut self) -> Option<Staged> {
+    fn take(&mut self) -> Option<StagedState> {
         self.staged.get_mut().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
-impl Drop for Received {
+impl Drop for StagedSnapshot {
     fn drop(&mut self) {
         let Some(staged) = self.take() else { return };
         match tokio::runtime::Handle::try_current() {
@@ -60,7 +60,7 @@ impl Drop for Received {
 }
 
 /// Stages an image of a state in the same process. Used by tests of the storage.
-pub fn stage(image: Image, home: &Home) -> io::Result<Staged> {
+pub fn stage(image: Image, home: &StateDir) -> io::Result<StagedState> {
     let mut staged = home.stage()?;
     for chunk in image {
         write(&mut staged, chunk.into_iter())?;
@@ -70,7 +70,7 @@ pub fn stage(image: Image, home: &Home) -> io::Result<Staged> {
 
 /// Writes a chunk of an [`Image`].
 pub(super) fn write(
-    staged: &mut Staged,
+    staged: &mut StagedState,
     pairs: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
 ) -> io::Result<()> {
     let mut batch = Batch::default();
@@ -81,7 +81,7 @@ pub(super) fn write(
     staged.engine().apply(batch)
 }
 
-/// A state's place in the log, and its membership.
+/// The last applied log id and the membership, stored with the state machine.
 #[derive(Debug, Clone, Default)]
 pub struct RaftState {
     pub applied: Option<super::types::LogId>,
@@ -122,8 +122,8 @@ mod tests {
     }
 
     impl Engine for Closing {
-        fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
-            self.0.take(batch)
+        fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+            self.0.write_batch(batch)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -162,13 +162,13 @@ mod tests {
         let root: PathBuf = directory.path().join("state");
         let (closed_on, closed) = mpsc::channel();
         let engines = Arc::new(ClosingEngines(Mutex::new(closed_on)));
-        let home = Home::new(root.clone(), Arc::new(OsVfs), engines);
+        let home = StateDir::new(root.clone(), Arc::new(OsVfs), engines);
         drop(home.open().expect("a first state"));
         assert_eq!(closed.recv().expect("closed"), thread::current().id());
 
-        let received = Received::new(home.stage().expect("staged"), home.is_simulated());
+        let received = StagedSnapshot::new(home.stage().expect("staged"), home.is_simulated());
         assert!(root.join("state-2").exists());
-        let data = SnapshotData::Staged(received);
+        let data = SnapshotData::StagedState(received);
         drop(data);
         let closed_on = blocking(false, move || closed.recv().map_err(io::Error::other));
         assert_ne!(closed_on.await.expect("closed"), thread::current().id());

@@ -38,7 +38,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    pub fn with(&self, peer: MemberId) -> Arc<PeerTraffic> {
+    pub fn for_peer(&self, peer: MemberId) -> Arc<PeerTraffic> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || {
             Arc::new(PeerTraffic {
@@ -51,10 +51,10 @@ impl Traffic {
         peers.entry(peer).or_insert_with(new).clone()
     }
 
-    /// Drops the members for which `stays` returns false.
-    pub fn retain(&self, stays: impl Fn(MemberId) -> bool) {
+    /// Keeps only the members for which `keep` returns true.
+    pub fn retain(&self, keep: impl Fn(MemberId) -> bool) {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        peers.retain(|id, _| stays(*id));
+        peers.retain(|id, _| keep(*id));
     }
 
     pub fn all(&self) -> Vec<(MemberId, Arc<PeerTraffic>)> {
@@ -70,15 +70,15 @@ enum Direction {
 }
 
 /// Counts the bytes of a body.
-struct Counted {
+struct CountingBody {
     body: Body,
     traffic: Arc<PeerTraffic>,
     direction: Direction,
     /// Whether this is the answer to one of this member's calls.
-    is_answer: bool,
+    is_outgoing_response: bool,
 }
 
-impl http_body::Body for Counted {
+impl http_body::Body for CountingBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -96,7 +96,7 @@ impl http_body::Body for Counted {
                     Direction::In => this.traffic.received_bytes.add(bytes),
                 }
             }
-            Some(Err(_)) if this.is_answer => this.traffic.sent_failures.increment(),
+            Some(Err(_)) if this.is_outgoing_response => this.traffic.sent_failures.increment(),
             Some(Err(_)) | None => {}
         }
         Poll::Ready(frame)
@@ -141,11 +141,21 @@ where
         let traffic = self.traffic.clone();
         let call = self.service.call(request.map(|body| {
             let traffic = traffic.clone();
-            Body::new(Counted { body, traffic, direction: Direction::Out, is_answer: false })
+            Body::new(CountingBody {
+                body,
+                traffic,
+                direction: Direction::Out,
+                is_outgoing_response: false,
+            })
         }));
         call.map(move |answer| match answer {
             Ok(response) => Ok(response.map(|body| {
-                Body::new(Counted { body, traffic, direction: Direction::In, is_answer: true })
+                Body::new(CountingBody {
+                    body,
+                    traffic,
+                    direction: Direction::In,
+                    is_outgoing_response: true,
+                })
             })),
             Err(error) => {
                 traffic.sent_failures.increment();
@@ -191,19 +201,24 @@ where
         let Some(caller) = caller(request.headers()) else {
             return self.service.call(request).boxed();
         };
-        let traffic = self.traffic.with(caller);
+        let traffic = self.traffic.for_peer(caller);
         let call = self.service.call(request.map(|body| {
             let traffic = traffic.clone();
-            Body::new(Counted { body, traffic, direction: Direction::In, is_answer: false })
+            Body::new(CountingBody {
+                body,
+                traffic,
+                direction: Direction::In,
+                is_outgoing_response: false,
+            })
         }));
         call.map(move |answer| {
             answer.map(|response| {
                 response.map(|body| {
-                    Body::new(Counted {
+                    Body::new(CountingBody {
                         body,
                         traffic,
                         direction: Direction::Out,
-                        is_answer: false,
+                        is_outgoing_response: false,
                     })
                 })
             })
@@ -244,20 +259,20 @@ mod tests {
     async fn both_sides_of_a_call_count_requests_and_answers() {
         let (here, there) = (Traffic::default(), Arc::new(Traffic::default()));
         let served = Incoming::new(tower::service_fn(answer), there.clone());
-        let mut channel = Outgoing::new(served, here.with(MemberId(2)));
+        let mut channel = Outgoing::new(served, here.for_peer(MemberId(2)));
         let request = Request::builder().header(links::ORIGIN_KEY, "1");
         let response = channel.call(request.body(body("sixsix")).unwrap()).await.unwrap();
         read(response.into_body()).await;
         let counts =
             |traffic: &PeerTraffic| (traffic.sent_bytes.get(), traffic.received_bytes.get());
-        assert_eq!(counts(&here.with(MemberId(2))), (6, 4));
-        assert_eq!(counts(&there.with(MemberId(1))), (4, 6));
+        assert_eq!(counts(&here.for_peer(MemberId(2))), (6, 4));
+        assert_eq!(counts(&there.for_peer(MemberId(1))), (4, 6));
         assert_eq!(there.all().len(), 1);
     }
 
     #[tokio::test]
     async fn a_call_that_does_not_reach_the_peer_is_a_failure() {
-        let traffic = Traffic::default().with(MemberId(2));
+        let traffic = Traffic::default().for_peer(MemberId(2));
         let refused =
             tower::service_fn(|_: Request<Body>| async { Err::<Response<Body>, _>("no") });
         let mut channel = Outgoing::new(refused, traffic.clone());

@@ -32,23 +32,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::frame;
-use super::links::Signed;
+use super::links::PeerChannel;
 use super::log_retention::OutgoingSnapshot;
-use super::snapshot::{Received, SnapshotData, blocking, write};
+use super::snapshot::{SnapshotData, StagedSnapshot, blocking, write};
 use super::types::{LogId, SnapshotMeta, SnapshotOf, Vote};
 use super::wire;
 use crate::machine::Image;
 use crate::pb::peer::Frame;
 use crate::pb::peer::raft_client::RaftClient;
-use crate::storage::Home;
+use crate::storage::StateDir;
 
 /// The number of unconfirmed chunks. It is small because HTTP/2 pings, which check the connection, queue
 /// behind them.
-const CHUNKS_AHEAD: usize = 2;
+const CHUNKS_IN_FLIGHT: usize = 2;
 /// The transfer is aborted if the other side sends nothing for this long. A chunk has about 256 KiB.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a broken connection, the sender tries for this long to deliver the next chunk.
-const RESUME_WITHIN: Duration = Duration::from_secs(60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 /// After a broken connection, the receiver keeps a partial snapshot for this long.
 const PARTIAL_RETENTION: Duration = Duration::from_secs(120);
@@ -80,7 +80,7 @@ enum Part<'a> {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Answer {
+enum SnapshotAck {
     /// The receiver has this many chunks. The sender continues after them.
     Has { chunks: u64 },
     /// The state is in use. Contains the receiver's vote, which may be later than the sender's.
@@ -97,8 +97,8 @@ pub struct SnapshotSender {
     encoded: u64,
     /// The last encoded chunks, which the receiver may not have.
     unconfirmed: VecDeque<Frame>,
-    /// The most chunks that the receiver ever had, and since when.
-    farthest: (u64, Instant),
+    /// The highest chunk count that the receiver has confirmed, and when it was reached.
+    max_confirmed: (u64, Instant),
     outgoing: OutgoingSnapshot,
 }
 
@@ -118,7 +118,7 @@ impl SnapshotSender {
             image: *image,
             encoded: 0,
             unconfirmed: VecDeque::new(),
-            farthest: (0, Instant::now()),
+            max_confirmed: (0, Instant::now()),
             outgoing,
         })
     }
@@ -133,7 +133,7 @@ impl SnapshotSender {
     /// becomes too long. The next snapshot starts from the beginning.
     pub async fn run(
         mut self,
-        connect: impl Fn() -> Result<RaftClient<Signed>, Status>,
+        connect: impl Fn() -> Result<RaftClient<PeerChannel>, Status>,
     ) -> Result<Vote, Status> {
         loop {
             let error = match connect() {
@@ -146,9 +146,9 @@ impl SnapshotSender {
                 },
                 Err(error) => error,
             };
-            let (chunks, since) = self.farthest;
-            let is_whole = chunks == self.encoded && self.unconfirmed.is_empty();
-            let timeout = if is_whole { INSTALL_DEADLINE } else { RESUME_WITHIN };
+            let (chunks, since) = self.max_confirmed;
+            let all_confirmed = chunks == self.encoded && self.unconfirmed.is_empty();
+            let timeout = if all_confirmed { INSTALL_DEADLINE } else { RESUME_TIMEOUT };
             if chunks == 0 || !is_connection_error(&error) || since.elapsed() > timeout {
                 return Err(error);
             }
@@ -158,25 +158,25 @@ impl SnapshotSender {
     }
 
     /// Sends as much as possible over one connection.
-    async fn attempt(&mut self, mut client: RaftClient<Signed>) -> Result<Vote, Status> {
-        // Room for all unconfirmed chunks, and for the first and the last message.
-        let (parts, outgoing) = mpsc::channel(CHUNKS_AHEAD + 2);
+    async fn attempt(&mut self, mut client: RaftClient<PeerChannel>) -> Result<Vote, Status> {
+        // Capacity for all unconfirmed chunks, and for the first and the last message.
+        let (parts, outgoing) = mpsc::channel(CHUNKS_IN_FLIGHT + 2);
         let put = async |part: Frame| {
             let sent = parts.send(part).await;
             sent.map_err(|_| Status::unavailable("the peer stopped receiving the snapshot"))
         };
         put(self.begin.clone()).await?;
         let call = client.install_snapshot(ReceiverStream::new(outgoing));
-        let mut answers = within(STALL_TIMEOUT, call).await?.into_inner();
-        match next(STALL_TIMEOUT, &mut answers).await? {
-            Answer::Has { chunks } => self.resume_from(chunks),
-            Answer::Installed(vote) => return Ok(vote.into()),
+        let mut responses = with_deadline(STALL_TIMEOUT, call).await?.into_inner();
+        match next(STALL_TIMEOUT, &mut responses).await? {
+            SnapshotAck::Has { chunks } => self.resume_from(chunks),
+            SnapshotAck::Installed(vote) => return Ok(vote.into()),
         }
         for part in &self.unconfirmed {
             put(part.clone()).await?;
         }
         loop {
-            while self.unconfirmed.len() < CHUNKS_AHEAD
+            while self.unconfirmed.len() < CHUNKS_IN_FLIGHT
                 && let Some(part) = self.encode_next().await?
             {
                 put(part).await?;
@@ -187,9 +187,9 @@ impl SnapshotSender {
             if self.outgoing.is_released() {
                 return Err(Status::aborted("the log grew too long while the snapshot was sent"));
             }
-            match next(STALL_TIMEOUT, &mut answers).await? {
-                Answer::Has { chunks } => self.confirm(chunks),
-                Answer::Installed(_) => {
+            match next(STALL_TIMEOUT, &mut responses).await? {
+                SnapshotAck::Has { chunks } => self.confirm(chunks),
+                SnapshotAck::Installed(_) => {
                     return Err(Status::data_loss(
                         "the receiver reports an installation before the end of the snapshot",
                     ));
@@ -197,9 +197,9 @@ impl SnapshotSender {
             }
         }
         put(frame::encode(&Part::End { chunks: self.encoded })?).await?;
-        match next(INSTALL_DEADLINE, &mut answers).await? {
-            Answer::Installed(vote) => Ok(vote.into()),
-            Answer::Has { .. } => {
+        match next(INSTALL_DEADLINE, &mut responses).await? {
+            SnapshotAck::Installed(vote) => Ok(vote.into()),
+            SnapshotAck::Has { .. } => {
                 Err(Status::data_loss("the receiver did not accept the end of the snapshot"))
             }
         }
@@ -208,13 +208,13 @@ impl SnapshotSender {
     /// Encodes the next chunk. Then pauses for as long as that took, because client requests need the same
     /// processors.
     async fn encode_next(&mut self) -> Result<Option<Frame>, Status> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let Some(chunk) = self.rest.next() else { return Ok(None) };
         let pairs = chunk.into_iter().map(|(k, v)| (ByteBuf::from(k), ByteBuf::from(v))).collect();
         let part = frame::encode(&Part::Chunk { number: self.encoded, pairs })?;
         self.encoded += 1;
         self.unconfirmed.push_back(part.clone());
-        tokio::time::sleep(began.elapsed().min(MAX_PAUSE)).await;
+        tokio::time::sleep(started_at.elapsed().min(MAX_PAUSE)).await;
         Ok(Some(part))
     }
 
@@ -223,12 +223,12 @@ impl SnapshotSender {
         while self.encoded - (self.unconfirmed.len() as u64) < chunks
             && self.unconfirmed.pop_front().is_some()
         {}
-        if chunks > self.farthest.0 {
-            self.farthest = (chunks, Instant::now());
+        if chunks > self.max_confirmed.0 {
+            self.max_confirmed = (chunks, Instant::now());
         }
     }
 
-    /// The same for a new connection. The receiver may have lost chunks that it had confirmed.
+    /// Resumes after the first `chunks` on a new connection. Rewinds if the receiver has lost confirmed chunks.
     fn resume_from(&mut self, chunks: u64) {
         if chunks < self.encoded - self.unconfirmed.len() as u64 {
             self.rest = self.image.clone();
@@ -252,7 +252,7 @@ fn is_connection_error(error: &Status) -> bool {
     )
 }
 
-async fn within<T>(
+async fn with_deadline<T>(
     deadline: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -275,29 +275,29 @@ async fn next<T: serde::de::DeserializeOwned>(
             None => Err(Status::unavailable("the snapshot's connection was closed")),
         }
     };
-    within(deadline, message).await
+    with_deadline(deadline, message).await
 }
 
 /// Receives snapshots from other members, one at a time. Keeps a partial snapshot if its connection breaks.
 pub struct SnapshotReceiver {
-    home: Arc<Home>,
-    turn: watch::Sender<Turn>,
+    home: Arc<StateDir>,
+    active: watch::Sender<ActiveConnection>,
     /// Locked while a snapshot is received and installed.
-    kept: Arc<tokio::sync::Mutex<Option<Partial>>>,
+    kept: Arc<tokio::sync::Mutex<Option<PartialSnapshot>>>,
 }
 
 /// The connection that may deliver a snapshot: the latest, unless it is from an earlier leader.
 #[derive(Default)]
-struct Turn {
+struct ActiveConnection {
     vote: Option<Vote>,
     number: u64,
 }
 
-struct Partial {
-    of: ImageId,
+struct PartialSnapshot {
+    image_id: ImageId,
     /// The connection that received it.
     received_by: u64,
-    staged: Received,
+    staged: StagedSnapshot,
     chunks: u64,
 }
 
@@ -310,22 +310,22 @@ struct ImageId {
 }
 
 /// The receiver's answers to the sender.
-pub type Answers = mpsc::Sender<Result<Frame, Status>>;
+pub type ResponseSender = mpsc::Sender<Result<Frame, Status>>;
 
-/// The right of one connection to deliver a snapshot.
+/// A snapshot being received over one connection. Holds the receiver's lock until dropped.
 pub struct IncomingSnapshot {
     pub vote: Vote,
     pub meta: SnapshotMeta,
-    of: ImageId,
+    image_id: ImageId,
     number: u64,
-    turn: watch::Receiver<Turn>,
-    home: Arc<Home>,
-    kept: OwnedMutexGuard<Option<Partial>>,
+    active: watch::Receiver<ActiveConnection>,
+    home: Arc<StateDir>,
+    kept: OwnedMutexGuard<Option<PartialSnapshot>>,
 }
 
 impl SnapshotReceiver {
-    pub fn new(home: Arc<Home>) -> SnapshotReceiver {
-        SnapshotReceiver { home, turn: watch::Sender::default(), kept: Arc::default() }
+    pub fn new(home: Arc<StateDir>) -> SnapshotReceiver {
+        SnapshotReceiver { home, active: watch::Sender::default(), kept: Arc::default() }
     }
 
     /// Reads the first message of a snapshot, and ends the previous connection.
@@ -342,12 +342,12 @@ impl SnapshotReceiver {
         };
         let (vote, meta) = (Vote::from(vote), SnapshotMeta::from(meta));
         let mut number = 0;
-        let admitted = self.turn.send_if_modified(|turn| {
-            if turn.vote.is_some_and(|latest| vote < latest) {
+        let admitted = self.active.send_if_modified(|active| {
+            if active.vote.is_some_and(|latest| vote < latest) {
                 return false;
             }
-            *turn = Turn { vote: Some(vote), number: turn.number + 1 };
-            number = turn.number;
+            *active = ActiveConnection { vote: Some(vote), number: active.number + 1 };
+            number = active.number;
             true
         });
         if !admitted {
@@ -355,9 +355,9 @@ impl SnapshotReceiver {
         }
         let kept = tokio::time::timeout(HANDOVER_TIMEOUT, self.kept.clone().lock_owned()).await;
         let kept = kept.map_err(|_| Status::unavailable("a snapshot is being installed"))?;
-        let of = ImageId { vote, last: meta.last_log_id, image };
-        let (turn, home) = (self.turn.subscribe(), self.home.clone());
-        Ok(IncomingSnapshot { vote, meta, of, number, turn, home, kept })
+        let image_id = ImageId { vote, last: meta.last_log_id, image };
+        let (active, home) = (self.active.subscribe(), self.home.clone());
+        Ok(IncomingSnapshot { vote, meta, image_id, number, active, home, kept })
     }
 }
 
@@ -368,34 +368,34 @@ impl IncomingSnapshot {
     /// # Errors
     ///
     /// If the connection breaks, or another connection takes over, the received chunks are kept for two
-    /// minutes. If a chunk is out of order, the disk fails, or `has_room` returns false, they are dropped.
+    /// minutes. If a chunk is out of order, the disk fails, or `has_disk_space` returns false, they are dropped.
     pub async fn receive(
         &mut self,
         parts: &mut (impl Stream<Item = Result<Frame, Status>> + Unpin),
-        answers: &Answers,
-        has_room: impl Fn() -> bool,
+        responses: &ResponseSender,
+        has_disk_space: impl Fn() -> bool,
     ) -> Result<SnapshotOf, Status> {
         let simulated = self.home.is_simulated();
-        let partial = self.kept.take().filter(|partial| partial.of == self.of);
+        let partial = self.kept.take().filter(|partial| partial.image_id == self.image_id);
         let (mut staged, mut chunks) = match partial {
             Some(partial) => (partial.staged, partial.chunks),
             None => {
                 let home = self.home.clone();
                 let staged = blocking(simulated, move || home.stage()).await?;
-                (Received::new(staged, simulated), 0)
+                (StagedSnapshot::new(staged, simulated), 0)
             }
         };
         loop {
-            let part = match self.next_part(chunks, parts, answers).await {
+            let part = match self.next_part(chunks, parts, responses).await {
                 Ok(part) => part,
                 Err(error) => {
-                    let (of, received_by) = (self.of, self.number);
-                    *self.kept = Some(Partial { of, received_by, staged, chunks });
-                    self.forget_later();
+                    let (image_id, received_by) = (self.image_id, self.number);
+                    *self.kept = Some(PartialSnapshot { image_id, received_by, staged, chunks });
+                    self.schedule_cleanup();
                     return Err(error);
                 }
             };
-            if !has_room() {
+            if !has_disk_space() {
                 return Err(Status::failed_precondition("the disk of this member is full"));
             }
             let pairs = match part {
@@ -410,16 +410,16 @@ impl IncomingSnapshot {
                     state.engine().flush()?;
                 }
                 write(&mut state, pairs.into_iter().map(|(k, v)| (k.into_vec(), v.into_vec())))?;
-                Ok(Received::new(state, simulated))
+                Ok(StagedSnapshot::new(state, simulated))
             })
             .await?;
         }
         let staged = blocking(simulated, move || {
             let mut state = staged.into_inner();
             state.engine().flush()?;
-            Ok(Received::new(state, simulated))
+            Ok(StagedSnapshot::new(state, simulated))
         });
-        let snapshot = SnapshotData::Staged(staged.await?);
+        let snapshot = SnapshotData::StagedState(staged.await?);
         Ok(SnapshotOf { meta: self.meta.clone(), snapshot })
     }
 
@@ -433,25 +433,25 @@ impl IncomingSnapshot {
         &mut self,
         chunks: u64,
         parts: &mut (impl Stream<Item = Result<Frame, Status>> + Unpin),
-        answers: &Answers,
+        responses: &ResponseSender,
     ) -> Result<Part<'static>, Status> {
         let number = self.number;
-        let answer = frame::encode(&Answer::Has { chunks })?;
+        let response = frame::encode(&SnapshotAck::Has { chunks })?;
         let part = async {
-            let sent = answers.send(Ok(answer)).await;
+            let sent = responses.send(Ok(response)).await;
             sent.map_err(|_| Status::unavailable("the sender of the snapshot has disconnected"))?;
             next(STALL_TIMEOUT, parts).await
         };
         tokio::select! {
             part = part => part,
-            () = superseded(&mut self.turn, number) => {
+            () = superseded(&mut self.active, number) => {
                 Err(Status::aborted("another connection has taken over the transfer"))
             }
         }
     }
 
     /// Drops this connection's partial snapshot after a while, unless another connection has resumed it.
-    fn forget_later(&self) {
+    fn schedule_cleanup(&self) {
         let kept = Arc::downgrade(OwnedMutexGuard::mutex(&self.kept));
         let number = self.number;
         tokio::spawn(async move {
@@ -464,9 +464,9 @@ impl IncomingSnapshot {
 }
 
 /// Returns when another connection takes over, or the member stops.
-async fn superseded(turn: &mut watch::Receiver<Turn>, number: u64) {
+async fn superseded(active: &mut watch::Receiver<ActiveConnection>, number: u64) {
     // Fails if the sender was dropped: the member stops.
-    let _ = turn.wait_for(|turn| turn.number != number).await;
+    let _ = active.wait_for(|active| active.number != number).await;
 }
 
 /// The answer to the sender once the state is in use.
@@ -475,7 +475,7 @@ async fn superseded(turn: &mut watch::Receiver<Turn>, number: u64) {
 ///
 /// Cannot fail in practice, because the message is small.
 pub fn installed(vote: Vote) -> Result<Frame, Status> {
-    frame::encode(&Answer::Installed(vote.into()))
+    frame::encode(&SnapshotAck::Installed(vote.into()))
 }
 
 #[cfg(test)]

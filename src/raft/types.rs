@@ -64,11 +64,11 @@ impl fmt::Display for Payload {
     }
 }
 
-/// Called with the call and the term of a proposal that was not appended, and never will be.
+/// Called with the call id and term of a proposal that was not appended, and never will be.
 pub type OnRefused = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
-/// Receives openraft's refusal of one proposal. Ignores all other results: the outcome of an entry is
-/// reported when it is applied, and the loss of an appended entry by the log itself.
+/// Reports that openraft refused a proposal. Other results are ignored: the applier delivers outcomes, and a
+/// lost entry is detected when an entry of a later term is applied.
 pub struct ProposalResponder<T> {
     call: u64,
     term: u64,
@@ -129,7 +129,8 @@ pub fn has_majority(voters: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
     voters.iter().all(|voters| voters.intersection(granted).count() > voters.len() / 2)
 }
 
-/// Whether `id` is a learner. A member that was added as a voter and has no vote yet is not one.
+/// Whether `id` is a learner as clients see it. False for a member that was added as a voter and is still
+/// catching up.
 pub fn is_learner(membership: &Membership, id: u64) -> bool {
     let node = membership.membership().get_node(&id);
     node.is_some_and(PeerNode::was_added_as_learner)

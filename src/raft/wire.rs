@@ -51,7 +51,7 @@ pub struct Vote {
     committed: bool,
 }
 
-/// Writes a value as an optional one that is present.
+/// Serializes a value as `Some(value)`, and rejects `None` when decoding.
 mod always_some {
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Why a member does not start, or ends.
+//! Errors that prevent a member from starting, or stop it.
 
 use std::path::PathBuf;
 

@@ -34,7 +34,7 @@ const MIN_CLIENTS: u64 = 50;
 
 /// The maximum number of concurrent TLS handshakes. Further connections wait, unanswered, until one
 /// completes or times out.
-const HANDSHAKES: usize = 1_000;
+const MAX_HANDSHAKES: usize = 1_000;
 
 /// How long a new connection to a port with TLS may be silent.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,7 +43,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The pause after an accept error that is not specific to one connection, such as running out of
 /// descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The minimum interval between warnings that the connection limit is reached.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -86,24 +86,24 @@ type PlainOrTls = Either<Plain, Box<TlsStream<Plain>>>;
 pub type Connection = Tracked<AcceptedStream>;
 pub type AcceptedStream = AnyAuthority<PlainOrTls>;
 
-/// Accepts connections on `listener`. Each holds a permit of `room` while it is open. Without a
+/// Accepts connections on `listener`. Each holds a permit of `permits` while it is open. Without a
 /// free permit, new connections wait, unanswered, until another closes. A client whose use of TLS
 /// does not match the listener is rejected.
 pub fn incoming(
     listener: Listener,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let limited = LimitedListener { socket: listener.socket, room, warned: None };
+    let limited = LimitedListener { socket: listener.socket, permits, warned_at: None };
     let accepted = stream::unfold(limited, |mut limited| async move {
         let (stream, permit) = limited.next(KEEP_ALIVE).await;
         Some(((stream, permit), limited))
     });
     match listener.protocols {
         Protocols::Plain => {
-            accepted.map(|(stream, permit)| plain(stream).holding(permit)).left_stream()
+            accepted.map(|(stream, permit)| plain(stream).with_permit(permit)).left_stream()
         }
-        Protocols::Tls(tls) => secured(accepted, tls, false).right_stream(),
-        Protocols::Both(tls) => secured(accepted, tls, true).right_stream(),
+        Protocols::Tls(tls) => accept_tls(accepted, tls, false).right_stream(),
+        Protocols::Both(tls) => accept_tls(accepted, tls, true).right_stream(),
     }
     .map(Ok)
 }
@@ -113,7 +113,7 @@ fn plain(stream: Plain) -> Connection {
     tracked(PlainOrTls::Left(stream), peer)
 }
 
-/// The address of a TCP client, in IPv4 form if it came by IPv4 to a listener for both. `None` for a Unix socket.
+/// The address of a TCP client, with IPv4-mapped addresses converted to IPv4. `None` for a Unix socket.
 fn peer(stream: &Plain) -> Option<SocketAddr> {
     let Either::Left(stream) = stream else { return None };
     let peer = stream.peer_addr().ok()?;
@@ -124,21 +124,21 @@ fn peer(stream: &Plain) -> Option<SocketAddr> {
 /// Handshakes run on their own thread: otherwise the signatures for a thousand reconnecting clients
 /// would delay heartbeats.
 #[allow(clippy::disallowed_methods, reason = "simulations have no TLS")]
-fn secured(
+fn accept_tls(
     accepted: impl Stream<Item = (Plain, OwnedSemaphorePermit)> + Send + 'static,
     tls: Arc<Acceptor>,
     allows_plain: bool,
 ) -> impl Stream<Item = Connection> + Send {
-    let (agreed, mut ready) = mpsc::channel(1);
+    let (sender, mut ready) = mpsc::channel(1);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
-        let all = accepted.for_each_concurrent(HANDSHAKES, |(stream, permit)| {
-            let (tls, agreed) = (&tls, &agreed);
+        let all = accepted.for_each_concurrent(MAX_HANDSHAKES, |(stream, permit)| {
+            let (tls, sender) = (&tls, &sender);
             async move {
                 let peer = peer(&stream);
                 match handshake(stream, tls, allows_plain).await {
                     // The send fails when the member stops.
-                    Ok(stream) => _ = agreed.send(stream.holding(permit)).await,
+                    Ok(stream) => _ = sender.send(stream.with_permit(permit)).await,
                     Err(error) => {
                         tracing::warn!(peer = peer.map(display), %error, "rejected connection");
                     }
@@ -148,7 +148,7 @@ fn secured(
         runtime.block_on(async {
             tokio::select! {
                 biased;
-                () = agreed.closed() => {}
+                () = sender.closed() => {}
                 () = all => {}
             }
         });
@@ -167,13 +167,13 @@ async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Res
     }
     let peer = peer(&stream);
     let accepted = tls.accept(stream).await?;
-    Ok(tracked(PlainOrTls::Right(Box::new(accepted.stream)), peer).secured(accepted.user))
+    Ok(tracked(PlainOrTls::Right(Box::new(accepted.stream)), peer).with_tls(accepted.user))
 }
 
 fn tracked(wire: PlainOrTls, peer: Option<SocketAddr>) -> Connection {
     let stream = AnyAuthority::new(wire);
-    let (round_trip, answers) = (stream.round_trip(), stream.answers());
-    Tracked::from_peer(stream, peer).filtered(round_trip, answers)
+    let (round_trip, grant_tracker) = (stream.round_trip(), stream.grant_tracker());
+    Tracked::from_peer(stream, peer).with_filter_state(round_trip, grant_tracker)
 }
 
 /// Waits for the first byte and leaves it in the socket.
@@ -207,24 +207,24 @@ fn peek(socket: SockRef) -> io::Result<u8> {
 
 struct LimitedListener {
     socket: Socket,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// When the last warning about the connection limit was logged.
-    warned: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
 impl LimitedListener {
     async fn next(&mut self, keep_alive: KeepAlive) -> (Plain, OwnedSemaphorePermit) {
-        let permit = match self.room.clone().try_acquire_owned() {
+        let permit = match self.permits.clone().try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => {
                 self.warn();
-                self.room.clone().acquire_owned().await.expect("the semaphore is never closed")
+                self.permits.clone().acquire_owned().await.expect("the semaphore is never closed")
             }
         };
         let mut failed = false;
         loop {
             let accepted = self.socket.accept().await;
-            let settled = accepted.and_then(|stream| {
+            let configured = accepted.and_then(|stream| {
                 // A Unix socket closes with its process, so it needs no keep-alive.
                 if let Either::Left(stream) = &stream {
                     stream.set_nodelay(true)?;
@@ -232,22 +232,22 @@ impl LimitedListener {
                 }
                 Ok(stream)
             });
-            match settled {
+            match configured {
                 Ok(stream) => return (stream, permit),
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     if !std::mem::replace(&mut failed, true) {
                         tracing::error!(%error, "cannot accept connections; retrying");
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 
     fn warn(&mut self) {
-        if self.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
-            self.warned = Some(Instant::now());
+        if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
+            self.warned_at = Some(Instant::now());
             tracing::warn!(
                 "connection limit reached, no file descriptors to spare: new connections wait until \
                  one closes; raise the limit (ulimit -n, LimitNOFILE) or find the client that opens so many"
@@ -290,7 +290,7 @@ pub fn max_client_connections() -> Result<usize, TooFewFiles> {
 )]
 pub struct TooFewFiles(u64);
 
-/// `None`: without a limit.
+/// How many clients a limit of `files` descriptors allows. `None` means unlimited.
 fn clients_within(files: Option<u64>) -> Result<usize, TooFewFiles> {
     let files = files.unwrap_or(u64::MAX);
     let clients = files.checked_sub(RESERVED_FILES).filter(|clients| *clients >= MIN_CLIENTS);
@@ -317,14 +317,15 @@ mod tests {
     async fn limited(places: usize) -> (LimitedListener, std::net::SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let room = Arc::new(Semaphore::new(places));
-        (LimitedListener { socket: Socket::Tcp(listener), room, warned: None }, address)
+        let permits = Arc::new(Semaphore::new(places));
+        (LimitedListener { socket: Socket::Tcp(listener), permits, warned_at: None }, address)
     }
 
     #[tokio::test]
     async fn a_connection_over_the_limit_waits_until_another_closes() {
-        let (LimitedListener { socket, room, .. }, address) = limited(2).await;
-        let mut incoming = pin!(incoming(Listener { socket, protocols: Protocols::Plain }, room));
+        let (LimitedListener { socket, permits, .. }, address) = limited(2).await;
+        let mut incoming =
+            pin!(incoming(Listener { socket, protocols: Protocols::Plain }, permits));
         let mut clients = Vec::new();
         for _ in 0..3 {
             clients.push(within(TcpStream::connect(address)).await.unwrap());

@@ -22,7 +22,7 @@ use crate::api::Api;
 use crate::config::Config;
 use crate::dial::Stream;
 use crate::node::{
-    Failure, Faults, Node, RunningMember, Settings, StartError, World, bootstrap, until_true,
+    Failure, Faults, Node, Platform, RunningMember, Settings, StartError, bootstrap, until_true,
 };
 
 /// Time between telling clients that their connections accept no new calls (HTTP/2 GOAWAY) and ending their
@@ -57,10 +57,10 @@ impl<S: Stream + 'static> Server<S> {
     pub async fn start(
         config: &Config,
         settings: &Settings,
-        world: World,
+        platform: Platform,
         ports: Ports<S>,
     ) -> Result<Server<S>, StartError> {
-        let (member, faults) = bootstrap::start(settings, world).await?;
+        let (member, faults) = bootstrap::start(settings, platform).await?;
         let api = Api::new(member.node.clone(), api_options(config));
         let mut metrics = Transport::for_clients(config);
         metrics.serve(ports.metrics, &Routes::from(api.metrics_router()));
@@ -111,7 +111,7 @@ impl<S: Stream + 'static> Server<S> {
                     "this member received a snapshot that does not fit into memory beside its current \
                      state: restarting with the new state"
                 );
-                // What clients read until now is the old state, which was valid.
+                // Clients have only read the old state, which is valid, so their calls can finish normally.
                 self.clients.drain().await;
                 Err(ServerError::Restart)
             }
@@ -162,7 +162,8 @@ pub(super) struct ClientSide<S> {
 }
 
 impl<S: Stream + 'static> ClientSide<S> {
-    /// Returns once the member has recovered and serves clients. Without a leader it starts to serve them earlier.
+    /// Returns once the member has recovered and serves clients. If there is no leader, serving starts before
+    /// recovery completes.
     ///
     /// # Errors
     ///
@@ -201,7 +202,7 @@ impl<S: Stream + 'static> ClientSide<S> {
     fn serve(&mut self) {
         let grpc_ports = std::mem::take(&mut self.grpc_ports);
         if self.http_ports.is_empty() {
-            self.transport.serve(grpc_ports, &self.api.everything());
+            self.transport.serve(grpc_ports, &self.api.all_services());
         } else {
             let (grpc, http) = self.api.split_services();
             self.transport.serve(grpc_ports, &grpc);

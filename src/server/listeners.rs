@@ -36,7 +36,7 @@ pub enum Socket {
     Unix { listener: UnixListener, _file: SocketFile },
 }
 
-/// A connection without or below TLS.
+/// A raw connection, before any TLS.
 pub type Plain = Either<TcpStream, UnixStream>;
 
 impl Socket {
@@ -98,18 +98,18 @@ pub async fn listen(
     tls: &Option<Arc<Acceptor>>,
     flag: &'static str,
 ) -> Result<Vec<Listener>, ServerError> {
-    let mut places: Vec<(Address, Vec<bool>)> = Vec::new();
+    let mut addresses: Vec<(Address, Vec<bool>)> = Vec::new();
     for url in urls {
-        let address = covering(&url.address, urls);
-        match places.iter_mut().find(|(place, _)| *place == address && !is_any_port(&address)) {
+        let address = merge_wildcards(&url.address, urls);
+        match addresses.iter_mut().find(|(known, _)| *known == address && !is_any_port(&address)) {
             Some((_, schemes)) => schemes.push(url.is_secure),
-            None => places.push((address, vec![url.is_secure])),
+            None => addresses.push((address, vec![url.is_secure])),
         }
     }
     // 0.0.0.0 also binds the IPv6 port. Other addresses on that port must be bound first.
-    places.sort_by_key(|(address, _)| is_every_ipv4(address));
+    addresses.sort_by_key(|(address, _)| is_ipv4_wildcard(address));
     let mut listeners = Vec::new();
-    for (address, schemes) in places {
+    for (address, schemes) in addresses {
         let socket = bind(&address).await;
         let socket = socket.map_err(|source| ServerError::Listen { address, source, flag })?;
         let protocols = match (tls, schemes.contains(&true), schemes.contains(&false)) {
@@ -126,14 +126,14 @@ fn is_any_port(address: &Address) -> bool {
     matches!(address, Address::Tcp(address) if address.port() == 0)
 }
 
-fn is_every_ipv4(address: &Address) -> bool {
+fn is_ipv4_wildcard(address: &Address) -> bool {
     matches!(address, Address::Tcp(SocketAddr::V4(address)) if address.ip().is_unspecified())
 }
 
 /// Replaces 0.0.0.0 by `[::]` if both are listed, because `[::]` includes all addresses of IPv4.
-fn covering(address: &Address, urls: &[ListenUrl]) -> Address {
+fn merge_wildcards(address: &Address, urls: &[ListenUrl]) -> Address {
     if let Address::Tcp(tcp) = address
-        && is_every_ipv4(address)
+        && is_ipv4_wildcard(address)
         && tcp.port() != 0
     {
         let all = Address::Tcp(SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), tcp.port()));
@@ -151,10 +151,10 @@ async fn bind(address: &Address) -> io::Result<Socket> {
             Ok(Socket::Unix { listener, _file })
         }
         Address::Tcp(address) if address.ip().is_unspecified() => {
-            let everywhere = bind_everywhere(address.port());
-            let Err(error) = everywhere else { return everywhere.map(Socket::Tcp) };
+            let dual_stack = bind_dual_stack(address.port());
+            let Err(error) = dual_stack else { return dual_stack.map(Socket::Tcp) };
             let listener = TcpListener::bind(address).await?;
-            // A machine without IPv6 has no clients that would miss this listener.
+            // A machine without IPv6 fails with another error, which needs no warning.
             if error.kind() == io::ErrorKind::AddrInUse {
                 tracing::warn!(%address, "another program uses this port on IPv6: listening on IPv4 only");
             }
@@ -165,7 +165,7 @@ async fn bind(address: &Address) -> io::Result<Socket> {
 }
 
 /// Listens on all IPv4 and IPv6 addresses, regardless of `net.ipv6.bindv6only`.
-fn bind_everywhere(port: u16) -> io::Result<TcpListener> {
+fn bind_dual_stack(port: u16) -> io::Result<TcpListener> {
     let socket = socket2::Socket::new(Domain::IPV6, Type::STREAM, None)?;
     socket.set_only_v6(false)?;
     socket.set_reuse_address(true)?;
@@ -178,8 +178,8 @@ fn bind_everywhere(port: u16) -> io::Result<TcpListener> {
 /// Replaces a socket file that a killed process has left behind.
 fn bind_unix(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     let bound = UnixListener::bind(path).or_else(|error| {
-        let answer = std::os::unix::net::UnixStream::connect(path);
-        match answer {
+        let probe = std::os::unix::net::UnixStream::connect(path);
+        match probe {
             Err(refused) if refused.kind() == io::ErrorKind::ConnectionRefused => {
                 std::fs::remove_file(path)?;
                 UnixListener::bind(path)
@@ -209,8 +209,8 @@ mod tests {
     async fn a_wildcard_listener_covers_ipv6_unless_that_is_listed_separately() {
         // Loopback addresses only. Listening on all addresses is tested in a network namespace.
         let both = [url("0.0.0.0:2379"), url("[::]:2379")];
-        assert_eq!(covering(&both[0].address, &both), both[1].address);
-        assert_eq!(covering(&both[0].address, &both[..1]), both[0].address);
+        assert_eq!(merge_wildcards(&both[0].address, &both), both[1].address);
+        assert_eq!(merge_wildcards(&both[0].address, &both[..1]), both[0].address);
         let any = [url("127.0.0.1:0"), url("127.0.0.1:0")];
         let listeners = listen(&any, &None, "--listen-client-urls").await.unwrap();
         assert_eq!(listeners.len(), 2);

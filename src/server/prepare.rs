@@ -36,8 +36,8 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
         if let Some((file, wanted)) = etcd_file(config) {
             return Err(ServerError::EtcdData { file, wanted });
         }
-        if let Some(contradiction) = &config.contradiction {
-            return Err(ServerError::Flags(contradiction.clone()));
+        if let Some(bootstrap_error) = &config.bootstrap_error {
+            return Err(ServerError::Flags(bootstrap_error.clone()));
         }
         let default = PathBuf::from(format!("{}.holdfast", config.name));
         if default != config.data_dir && matches!(DataDir::identity(&OsVfs, &default), Ok(Some(_)))
@@ -51,7 +51,7 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
         }
     }
     if let Some(discovery) = &config.discovery {
-        if is_new || !has_begun(&config.data_dir)? {
+        if is_new || !has_raft_state(&config.data_dir)? {
             config.initial_cluster = match discovery {
                 Discovery::Registry(registry) => registry::members(config, registry).await?,
                 Discovery::Srv(records) => srv::members(config, records).await?,
@@ -75,14 +75,14 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
 
 /// Returns whether the cluster of this member was bootstrapped. A member may have stopped while it waited for
 /// the others.
-fn has_begun(data_dir: &Path) -> Result<bool, StartError> {
+fn has_raft_state(data_dir: &Path) -> Result<bool, StartError> {
     // The directory is locked, because opening the log truncates a torn end.
     let data_dir = DataDir::open_stopped(Arc::new(OsVfs), data_dir)?;
     let log = LogStore::open(Arc::new(OsVfs), data_dir.log(), LogOptions::default());
     let log = log.map_err(StartError::Log)?;
-    let has_begun = log.has_begun().map_err(StartError::Log)?;
+    let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
     log.close().map_err(StartError::Log)?;
-    Ok(has_begun)
+    Ok(has_raft_state)
 }
 
 /// Containers of etcd's image run as root, so the folders they mount often belong to root.
@@ -100,7 +100,7 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
     let own = config.initial_advertise_peer_urls.clone();
     config.initial_cluster = vec![(config.name.clone(), own)];
     config.initial_cluster_state = InitialClusterState::New;
-    config.contradiction = None;
+    config.bootstrap_error = None;
     let Settings { data_dir, identity, initial_members: members, .. } = settings(config);
     match forced::force(&NewMember { data_dir, identity, members }).await? {
         Some(restored_member) => tracing::warn!(

@@ -29,7 +29,7 @@ pub fn settings(config: &Config) -> Settings {
         }),
         joins: config.initial_cluster_state == InitialClusterState::Existing,
         founders_wait: config.founders_wait,
-        contradiction: config.contradiction.as_ref().map(ToString::to_string),
+        bootstrap_error: config.bootstrap_error.as_ref().map(ToString::to_string),
         change_rules: config.change_rules,
         client_urls: config.advertise_client_urls.clone(),
         heartbeat_interval: config.heartbeat_interval,

@@ -1,7 +1,7 @@
 //! `--discovery-srv`: the members of a new cluster, listed in SRV records.
 //!
 //! The standard library resolves addresses only. So this queries the name servers in `/etc/resolv.conf` directly, over
-//! UDP, and over TCP if the answer is truncated (RFC 1035, RFC 2782).
+//! UDP, and over TCP if the response is truncated (RFC 1035, RFC 2782).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,12 +18,12 @@ const DNS_PORT: u16 = 53;
 /// Each name server is asked twice, and gets this long to answer.
 const ATTEMPTS: usize = 2;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest answer over UDP without extensions.
+/// The longest response over UDP without extensions.
 const UDP_BYTES: usize = 512;
 const SRV: u16 = 33;
-const INTERNET: u16 = 1;
+const CLASS_IN: u16 = 1;
 /// The response code for a name that does not exist.
-const NO_NAME: u8 = 3;
+const NXDOMAIN: u8 = 3;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SrvError {
@@ -96,9 +96,9 @@ async fn lookup(servers: &[SocketAddr], name: &str) -> io::Result<Vec<String>> {
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "there is no name server");
     for server in servers.iter().cycle().take(ATTEMPTS * servers.len()) {
         let id = SystemEntropy.random_u64().to_le_bytes();
-        let asked =
-            tokio::time::timeout(RESPONSE_TIMEOUT, ask(*server, [id[0], id[1]], name)).await;
-        match asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        let result =
+            tokio::time::timeout(RESPONSE_TIMEOUT, query(*server, [id[0], id[1]], name)).await;
+        match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(targets) => return Ok(targets),
             Err(error) => failure = io::Error::new(error.kind(), format!("{server}: {error}")),
         }
@@ -106,30 +106,30 @@ async fn lookup(servers: &[SocketAddr], name: &str) -> io::Result<Vec<String>> {
     Err(failure)
 }
 
-async fn ask(server: SocketAddr, id: [u8; 2], name: &str) -> io::Result<Vec<String>> {
+async fn query(server: SocketAddr, id: [u8; 2], name: &str) -> io::Result<Vec<String>> {
     let question = question(id, name)?;
     let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).await?;
     // A connected socket drops datagrams from other senders.
     socket.connect(server).await?;
     socket.send(&question).await?;
-    let mut answer = vec![0; UDP_BYTES];
+    let mut response = vec![0; UDP_BYTES];
     let length = loop {
-        let length = socket.recv(&mut answer).await?;
-        if length >= 2 && answer[..2] == id {
+        let length = socket.recv(&mut response).await?;
+        if length >= 2 && response[..2] == id {
             break length;
         }
     };
-    answer.truncate(length);
-    let is_cut = answer.get(2).is_some_and(|flags| flags & 2 != 0);
-    if is_cut {
+    response.truncate(length);
+    let is_truncated = response.get(2).is_some_and(|flags| flags & 2 != 0);
+    if is_truncated {
         let mut stream = TcpStream::connect(server).await?;
         let length = u16::try_from(question.len()).map_err(io::Error::other)?;
         stream.write_all(&[&length.to_be_bytes(), question.as_slice()].concat()).await?;
-        answer = vec![0; usize::from(stream.read_u16().await?)];
-        stream.read_exact(&mut answer).await?;
+        response = vec![0; usize::from(stream.read_u16().await?)];
+        stream.read_exact(&mut response).await?;
     }
-    targets(&answer)
+    targets(&response)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "its answer is malformed"))?
 }
 
@@ -146,14 +146,14 @@ fn question(id: [u8; 2], name: &str) -> io::Result<Vec<u8>> {
     }
     bytes.push(0);
     bytes.extend(SRV.to_be_bytes());
-    bytes.extend(INTERNET.to_be_bytes());
+    bytes.extend(CLASS_IN.to_be_bytes());
     Ok(bytes)
 }
 
-/// Parses an answer; `None` if it is malformed.
-fn targets(answer: &[u8]) -> Option<io::Result<Vec<String>>> {
-    let code = answer.get(3)? & 0xF;
-    if code == NO_NAME {
+/// Parses a response; `None` if it is malformed.
+fn targets(response: &[u8]) -> Option<io::Result<Vec<String>>> {
+    let code = response.get(3)? & 0xF;
+    if code == NXDOMAIN {
         return Some(Ok(Vec::new()));
     }
     if code != 0 {
@@ -161,18 +161,18 @@ fn targets(answer: &[u8]) -> Option<io::Result<Vec<String>>> {
         return Some(Err(io::Error::other(text)));
     }
     let mut at = 12;
-    for _ in 0..u16_at(answer, 4)? {
-        at = name_at(answer, at)?.1 + 4;
+    for _ in 0..u16_at(response, 4)? {
+        at = name_at(response, at)?.1 + 4;
     }
     let mut found = Vec::new();
-    for _ in 0..u16_at(answer, 6)? {
-        let record = name_at(answer, at)?.1;
+    for _ in 0..u16_at(response, 6)? {
+        let record = name_at(response, at)?.1;
         let data = record + 10;
-        if u16_at(answer, record)? == SRV {
-            let port = u16_at(answer, data + 4)?;
-            found.push(format!("{}:{port}", name_at(answer, data + 6)?.0));
+        if u16_at(response, record)? == SRV {
+            let port = u16_at(response, data + 4)?;
+            found.push(format!("{}:{port}", name_at(response, data + 6)?.0));
         }
-        at = data + usize::from(u16_at(answer, record + 8)?);
+        at = data + usize::from(u16_at(response, record + 8)?);
     }
     Some(Ok(found))
 }
@@ -208,8 +208,8 @@ fn name_at(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
 mod tests {
     use super::*;
 
-    /// The answer to `question`: two records, whose targets end with a pointer to `example.org` in the question.
-    fn answer(question: &[u8]) -> Vec<u8> {
+    /// The response to `question`: two records, whose targets end with a pointer to `example.org` in the question.
+    fn response(question: &[u8]) -> Vec<u8> {
         let mut bytes = question.to_vec();
         (bytes[2], bytes[7]) = (0x81, 2);
         let domain = question.windows(7).position(|part| part == b"example").unwrap() - 1;
@@ -231,7 +231,7 @@ mod tests {
         let serve = tokio::spawn(async move {
             let mut question = [0; 512];
             let (length, from) = server.recv_from(&mut question).await.unwrap();
-            server.send_to(&answer(&question[..length]), from).await.unwrap();
+            server.send_to(&response(&question[..length]), from).await.unwrap();
         });
         let found = lookup(&servers, "_etcd-server._tcp.example.org").await.unwrap();
         assert_eq!(found, ["a.example.org:2380", "b.example.org:2380"]);
@@ -241,12 +241,12 @@ mod tests {
     #[test]
     fn a_malformed_response_is_rejected_and_an_unknown_name_has_no_targets() {
         let question = question([1, 2], "_etcd-server._tcp.example.org").unwrap();
-        let whole = answer(&question);
+        let whole = response(&question);
         for length in 0..whole.len() {
             assert!(targets(&whole[..length]).is_none(), "{length}");
         }
         let mut unknown = whole.clone();
-        unknown[3] = NO_NAME;
+        unknown[3] = NXDOMAIN;
         assert_eq!(targets(&unknown).unwrap().unwrap(), [""; 0]);
         let mut pointer_loop = whole;
         pointer_loop[12] = 0xC0;

@@ -96,12 +96,14 @@ impl Transport {
             .http2()
             .timer(TokioTimer::new())
             .max_pending_accept_reset_streams(PENDING_CANCELLED_CALLS)
-            // This limit counts over the whole life of a connection, which would end with its watches and locks.
+            // Disabled: the count never resets, so it would eventually close a long-lived connection with its
+            // watches and locks.
             .max_local_error_reset_streams(None);
         Transport { builder, listeners: JoinSet::new(), closing: CancellationToken::new() }
     }
 
-    /// Serves `services` on each of the `listeners`, in the background. They must always be ready.
+    /// Serves `services` on each of the `listeners`, in the background. `poll_ready` is never called, so the
+    /// services must always be ready.
     pub fn serve<S, T, B>(&mut self, listeners: Vec<Incoming<S>>, services: &T)
     where
         S: Stream + 'static,
@@ -116,7 +118,7 @@ impl Transport {
             let (builder, services) = (self.builder.clone(), services.clone());
             let closing = self.closing.child_token();
             self.listeners.spawn(async move {
-                // Connections begin to close also if this task is aborted.
+                // The guard closes the connections even if this task is aborted.
                 let close_connections = closing.clone().drop_guard();
                 let connections = TaskTracker::new();
                 while let Some(Some(accepted)) = closing.run_until_cancelled(incoming.next()).await
@@ -174,7 +176,7 @@ async fn serve_connection<S, T, B>(
         // Set after the call has begun, so that it does not expire before the service's own deadline.
         let mut deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         std::future::poll_fn(move |context| {
-            // The service goes first, so that it can report the deadline in its own words.
+            // Poll the service first, so that its own deadline error takes precedence.
             match (response.poll_unpin(context), &mut deadline) {
                 (Poll::Pending, Some(deadline)) => deadline
                     .poll_unpin(context)

@@ -6,12 +6,12 @@
 //!
 //! ```text
 //! 'z' first revision (12)   format byte 1, then for each record
-//!                             main revision, from the first one's
+//!                             main revision, as a delta from the first
 //!                             sub revision
 //!                             length of the value
 //!                             the value
-//! 'y' first revision (12)   format byte 1, then for each record of that block that is gone
-//!                             main revision, from the first one's
+//! 'y' first revision (12)   format byte 1, then for each record removed from that block
+//!                             main revision, as a delta from the first
 //!                             sub revision
 //! ```
 //!
@@ -35,8 +35,9 @@ pub const BLOCK_BYTES: usize = 8_680;
 
 const FORMAT: u8 = 1;
 
-/// Two numbers of at most ten bytes, and one of five.
-const MAX_HEAD_BYTES: usize = 20;
+/// The varints before a value: up to ten bytes for the main revision, and five each for the sub revision and
+/// the length.
+const MAX_HEADER_BYTES: usize = 20;
 
 pub fn block_key(first: Revision) -> [u8; 13] {
     key(BLOCK_PREFIX, first)
@@ -95,14 +96,14 @@ impl Block {
     }
 
     /// Whether the block has room for a value of this length.
-    pub fn has_room(&self, value_bytes: usize) -> bool {
-        self.records == 0 || self.bytes.len() + MAX_HEAD_BYTES + value_bytes <= BLOCK_BYTES
+    pub fn has_capacity(&self, value_bytes: usize) -> bool {
+        self.records == 0 || self.bytes.len() + MAX_HEADER_BYTES + value_bytes <= BLOCK_BYTES
     }
 
     /// Appends a record. It must be later than all others in the block.
     pub fn push(&mut self, revision: Revision, value: &[u8]) {
         put_revision(&mut self.bytes, self.first, revision);
-        put_number(&mut self.bytes, value.len() as u64);
+        put_varint(&mut self.bytes, value.len() as u64);
         self.bytes.extend_from_slice(value);
         self.records += 1;
     }
@@ -123,12 +124,12 @@ pub fn read(
     let mut rest = body(bytes).ok_or_else(|| damaged("its format is not known"))?;
     while !rest.is_empty() {
         let revision = take_revision(&mut rest, first);
-        let length = take_number(&mut rest).and_then(|length| usize::try_from(length).ok());
+        let length = take_varint(&mut rest).and_then(|length| usize::try_from(length).ok());
         let value = length.and_then(|length| rest.split_at_checked(length));
-        let (Some(revision), Some((value, behind))) = (revision, value) else {
+        let (Some(revision), Some((value, tail))) = (revision, value) else {
             return Err(damaged("a record cannot be decoded"));
         };
-        rest = behind;
+        rest = tail;
         if !visit(revision, value) {
             return Ok(false);
         }
@@ -137,9 +138,9 @@ pub fn read(
 }
 
 /// Encodes the list of records that were removed from a block.
-pub fn encode_removed(first: Revision, gone: &BTreeSet<Revision>) -> Vec<u8> {
+pub fn encode_removed(first: Revision, removed: &BTreeSet<Revision>) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
-    gone.iter().for_each(|revision| put_revision(&mut bytes, first, *revision));
+    removed.iter().for_each(|revision| put_revision(&mut bytes, first, *revision));
     bytes
 }
 
@@ -147,12 +148,12 @@ pub fn encode_removed(first: Revision, gone: &BTreeSet<Revision>) -> Vec<u8> {
 pub fn decode_removed(first: Revision, bytes: &[u8]) -> io::Result<BTreeSet<Revision>> {
     let damaged = |what: &str| damaged(&removed_key(first), what);
     let mut rest = body(bytes).ok_or_else(|| damaged("its format is not known"))?;
-    let mut gone = BTreeSet::new();
+    let mut removed = BTreeSet::new();
     while !rest.is_empty() {
         let revision = take_revision(&mut rest, first);
-        gone.insert(revision.ok_or_else(|| damaged("a revision cannot be decoded"))?);
+        removed.insert(revision.ok_or_else(|| damaged("a revision cannot be decoded"))?);
     }
-    Ok(gone)
+    Ok(removed)
 }
 
 fn body(bytes: &[u8]) -> Option<&[u8]> {
@@ -165,17 +166,17 @@ fn damaged(key: &[u8], what: &str) -> io::Error {
 }
 
 fn put_revision(bytes: &mut Vec<u8>, first: Revision, revision: Revision) {
-    put_number(bytes, revision.main.wrapping_sub(first.main) as u64);
-    put_number(bytes, u64::from(revision.sub));
+    put_varint(bytes, revision.main.wrapping_sub(first.main) as u64);
+    put_varint(bytes, u64::from(revision.sub));
 }
 
 fn take_revision(bytes: &mut &[u8], first: Revision) -> Option<Revision> {
-    let main = i64::try_from(take_number(bytes)?).ok()?;
-    let sub = u32::try_from(take_number(bytes)?).ok()?;
+    let main = i64::try_from(take_varint(bytes)?).ok()?;
+    let sub = u32::try_from(take_varint(bytes)?).ok()?;
     Some(Revision::new(first.main.checked_add(main)?, sub))
 }
 
-fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
+fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         bytes.push(number as u8 | 0x80);
         number >>= 7;
@@ -183,7 +184,7 @@ fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
     bytes.push(number as u8);
 }
 
-fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
@@ -229,9 +230,9 @@ mod tests {
     #[test]
     fn a_block_has_room_up_to_its_bound_and_for_one_record_of_any_size() {
         let mut block = Block::new(Revision::new(2, 0));
-        assert!(block.has_room(1 << 20));
+        assert!(block.has_capacity(1 << 20));
         let mut main = 2;
-        while block.has_room(256) {
+        while block.has_capacity(256) {
             block.push(Revision::new(main, 0), &[1; 256]);
             main += 1;
         }
@@ -244,9 +245,9 @@ mod tests {
         let first = Revision::new(9, 0);
         let mut block = Block::new(first);
         (9..40).for_each(|main| block.push(Revision::new(main, 1), &[3; 9]));
-        let gone = (9..40).map(|main| Revision::new(main, 1)).collect();
+        let removed = (9..40).map(|main| Revision::new(main, 1)).collect();
         for _ in 0..20_000 {
-            for original in [block.bytes(), &encode_removed(first, &gone)] {
+            for original in [block.bytes(), &encode_removed(first, &removed)] {
                 let mut bytes = original.to_vec();
                 for _ in 0..random.random_range(0..3) {
                     let at = random.random_range(0..bytes.len());
@@ -269,8 +270,8 @@ mod tests {
         block.push(Revision::new(300, 200), b"");
         block.push(Revision::new(445, 1), b"two");
         assert_eq!(block.bytes(), b"\x01\0\0\x03one\0\xc8\x01\0\x91\x01\x01\x03two");
-        let gone = BTreeSet::from([first, Revision::new(445, 1)]);
-        assert_eq!(encode_removed(first, &gone), b"\x01\0\0\x91\x01\x01");
+        let removed = BTreeSet::from([first, Revision::new(445, 1)]);
+        assert_eq!(encode_removed(first, &removed), b"\x01\0\0\x91\x01\x01");
         assert_eq!(block_key(first), *b"z\0\0\0\0\0\0\x01\x2c\0\0\0\0");
         assert_eq!(removed_key(first), *b"y\0\0\0\0\0\0\x01\x2c\0\0\0\0");
     }
@@ -278,7 +279,7 @@ mod tests {
     #[test]
     fn removed_revisions_round_trip() {
         let first = Revision::new(5, 1);
-        let gone = BTreeSet::from([first, Revision::new(5, 2), Revision::new(900, 0)]);
-        assert_eq!(decode_removed(first, &encode_removed(first, &gone)).unwrap(), gone);
+        let removed = BTreeSet::from([first, Revision::new(5, 2), Revision::new(900, 0)]);
+        assert_eq!(decode_removed(first, &encode_removed(first, &removed)).unwrap(), removed);
     }
 }

@@ -19,10 +19,10 @@ use super::sled_files::damaged;
 use super::sled_files::metadata::{Files, split_frame};
 use crate::vfs::{Vfs, replace_file};
 
-const NOTE: &str = "FLUSHED";
-const NOTE_HEAD: &str = "holdfast flushed 1, ";
-/// The beginning of the file in every release. The version of the rest follows.
-const ANY_NOTE_HEAD: &[u8] = b"holdfast flushed ";
+const MARKER_FILE: &str = "FLUSHED";
+const MARKER_PREFIX: &str = "holdfast flushed 1, ";
+/// The file starts with these bytes in every release. The format version follows.
+const MARKER_MAGIC: &[u8] = b"holdfast flushed ";
 
 /// A position in sled's metadata: the length of one log. All earlier logs are complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,14 +32,14 @@ struct Position {
 }
 
 /// Records that everything sled has written so far, in the database in `dir`, is durable.
-pub fn note(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+pub fn record(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
     let files = Files::list(vfs, dir)?;
     let Some(log) = files.logs.last().copied() else { return Ok(()) };
     let length = vfs.open(&files.log(log))?.len()?;
     // sled creates the next log only after it has synced the directory.
     vfs.sync_dir(&files.dir)?;
     let position = Position { log, length };
-    replace_file(vfs, &dir.join(NOTE), position.to_text().as_bytes())
+    replace_file(vfs, &dir.join(MARKER_FILE), position.to_text().as_bytes())
 }
 
 /// Checks that everything recorded as durable in the database in `dir` still exists.
@@ -48,22 +48,22 @@ pub fn note(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
 ///
 /// `InvalidData` with the file and the offset of the damage, or if a later release wrote the file.
 pub fn check(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
-    let path = dir.join(NOTE);
-    let note = match vfs.read(&path) {
+    let path = dir.join(MARKER_FILE);
+    let marker = match vfs.read(&path) {
         Ok(bytes) => bytes,
         // Nothing was flushed yet.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    if note.starts_with(ANY_NOTE_HEAD) && !note.starts_with(NOTE_HEAD.as_bytes()) {
+    if marker.starts_with(MARKER_MAGIC) && !marker.starts_with(MARKER_PREFIX.as_bytes()) {
         let text = format!(
             "{}: this state was written by a later release of Holdfast; start that release",
             path.display()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    let noted = std::str::from_utf8(&note).ok().and_then(Position::from_text);
-    let noted = noted.ok_or_else(|| damaged(&path, 0, "this is not a valid flush record"))?;
+    let durable = std::str::from_utf8(&marker).ok().and_then(Position::from_text);
+    let durable = durable.ok_or_else(|| damaged(&path, 0, "this is not a valid flush record"))?;
     let files = Files::list(vfs, dir)?;
     for id in &files.snapshots {
         let path = files.snapshot(*id);
@@ -72,16 +72,16 @@ pub fn check(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
             return Err(damaged(&path, 0, "its frame is incomplete"));
         }
     }
-    for id in files.covered() + 1..=noted.log {
+    for id in files.covered() + 1..=durable.log {
         let path = files.log(id);
         if !files.logs.contains(&id) {
             return Err(damaged(&path, 0, "it is missing"));
         }
         let bytes = vfs.read(&path)?;
-        let whole = whole_frames(&bytes);
-        let wanted = if id == noted.log { noted.length } else { bytes.len() as u64 };
-        if whole < wanted {
-            return Err(damaged(&path, whole, "a frame that was flushed cannot be read"));
+        let complete = complete_frame_bytes(&bytes);
+        let expected = if id == durable.log { durable.length } else { bytes.len() as u64 };
+        if complete < expected {
+            return Err(damaged(&path, complete, "a frame that was flushed cannot be read"));
         }
     }
     Ok(())
@@ -89,13 +89,13 @@ pub fn check(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
 
 impl Position {
     fn to_text(self) -> String {
-        let place = format!("log {}, length {}", self.log, self.length);
-        format!("{NOTE_HEAD}{place}, crc {:08x}\n", crc32fast::hash(place.as_bytes()))
+        let fields = format!("log {}, length {}", self.log, self.length);
+        format!("{MARKER_PREFIX}{fields}, crc {:08x}\n", crc32fast::hash(fields.as_bytes()))
     }
 
     fn from_text(text: &str) -> Option<Position> {
-        let place = text.strip_prefix(NOTE_HEAD)?.strip_prefix("log ")?;
-        let (log, rest) = place.split_once(", length ")?;
+        let fields = text.strip_prefix(MARKER_PREFIX)?.strip_prefix("log ")?;
+        let (log, rest) = fields.split_once(", length ")?;
         let (length, _) = rest.split_once(", crc ")?;
         let position = Position { log: log.parse().ok()?, length: length.parse().ok()? };
         (position.to_text() == text).then_some(position)
@@ -103,10 +103,10 @@ impl Position {
 }
 
 /// Returns how many bytes at the beginning of `bytes` are complete frames.
-fn whole_frames(bytes: &[u8]) -> u64 {
+fn complete_frame_bytes(bytes: &[u8]) -> u64 {
     let mut rest = bytes;
-    while let Some((_, behind)) = split_frame(rest) {
-        rest = behind;
+    while let Some((_, tail)) = split_frame(rest) {
+        rest = tail;
     }
     (bytes.len() - rest.len()) as u64
 }
@@ -128,8 +128,8 @@ mod tests {
     fn a_note_of_a_later_release_is_distinguished_from_a_damaged_one() {
         let (vfs, dir) = (MemVfs::default(), Path::new("/state"));
         vfs.create_dir_all(dir).expect("made");
-        let refusal = |note: &str| {
-            replace_file(&vfs, &dir.join(NOTE), note.as_bytes()).expect("written");
+        let refusal = |marker: &str| {
+            replace_file(&vfs, &dir.join(MARKER_FILE), marker.as_bytes()).expect("written");
             check(&vfs, dir).expect_err("refused").to_string()
         };
         let later = refusal("holdfast flushed 2, generation 9\n");

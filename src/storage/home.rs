@@ -53,7 +53,7 @@ impl Engines for SledEngines {
     }
 }
 
-/// An engine with another file format than the released one, to test migrations.
+/// An engine whose file format differs from the released one, to test migrations.
 #[cfg(any(test, feature = "next-release"))]
 #[derive(Debug, Clone, Copy)]
 pub struct NextSledEngines {
@@ -92,7 +92,7 @@ impl Engines for MemoryEngines {
 }
 
 /// Opens the current state and stages the next one. Its engines pack the history into blocks ([`Packed`]).
-pub struct Home {
+pub struct StateDir {
     /// The parent of all state directories.
     root: PathBuf,
     vfs: Arc<dyn Vfs>,
@@ -101,7 +101,7 @@ pub struct Home {
 
 /// The content of `CURRENT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct State {
+struct Manifest {
     name: String,
     /// The format of the engine's files.
     format: u32,
@@ -110,23 +110,23 @@ struct State {
 }
 
 /// A state under construction. Dropping it before its activation removes its directory.
-pub struct Staged {
+pub struct StagedState {
     /// `None` once the state was activated or dropped.
     engine: Option<Box<dyn Engine>>,
     name: String,
     path: PathBuf,
     vfs: Arc<dyn Vfs>,
-    /// What its keys and values count in memory, as far as its builder has noted that.
+    /// The estimated memory size of the staged data. The code that fills the engine updates it.
     pub data_bytes: u64,
 }
 
-impl Staged {
+impl StagedState {
     pub fn engine(&mut self) -> &mut dyn Engine {
         self.engine.as_deref_mut().expect("taken only by what consumes the staged state")
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedState {
     fn drop(&mut self) {
         if let Some(engine) = self.engine.take() {
             drop(engine);
@@ -136,20 +136,20 @@ impl Drop for Staged {
     }
 }
 
-impl Home {
+impl StateDir {
     /// Whether the disk is simulated, so that its calls return at once.
     pub fn is_simulated(&self) -> bool {
         self.vfs.simulated_time().is_some()
     }
 
-    /// States below `root` on the file system `vfs`, in engines opened by `engines`.
-    pub fn new(root: PathBuf, vfs: Arc<dyn Vfs>, engines: Arc<dyn Engines>) -> Home {
-        Home { root, vfs, engines }
+    /// Keeps states under `root` on the file system `vfs`, in engines opened by `engines`.
+    pub fn new(root: PathBuf, vfs: Arc<dyn Vfs>, engines: Arc<dyn Engines>) -> StateDir {
+        StateDir { root, vfs, engines }
     }
 
-    /// States below `root` on the real file system.
-    pub fn on_disk(root: PathBuf, cache_bytes: usize) -> Home {
-        Home::new(root, Arc::new(OsVfs), engines(cache_bytes))
+    /// Keeps states under `root` on the real file system.
+    pub fn on_disk(root: PathBuf, cache_bytes: usize) -> StateDir {
+        StateDir::new(root, Arc::new(OsVfs), engines(cache_bytes))
     }
 
     /// Opens the engine with the current state, which is empty on a first start. Removes states that were left
@@ -170,14 +170,14 @@ impl Home {
                 let first = format!("{PREFIX}1");
                 self.vfs.create_dir_all(&self.root.join(&first))?;
                 self.vfs.sync_dir(&self.root)?;
-                self.point_to(&first)?
+                self.set_current(&first)?
             }
         };
         let path = self.root.join(&current.name);
         if !self.vfs.exists(&path)? {
             return Err(self.missing_state_error(&current.name));
         }
-        // The names found may not be durable yet, and the following steps rely on them.
+        // The directory entries may not be durable yet, and the following steps rely on them.
         self.vfs.sync_dir(&self.root)?;
         self.remove(|name| name != current.name)?;
         let engine = if current.format == self.engines.format() {
@@ -189,7 +189,7 @@ impl Home {
     }
 
     /// Copies the state `old` into files of the current format, and makes the copy the current state.
-    fn migrate(&self, old: &State) -> io::Result<Box<dyn Engine>> {
+    fn migrate(&self, old: &Manifest) -> io::Result<Box<dyn Engine>> {
         let (dir, format) = (self.root.join(&old.name), self.engines.format());
         let path = dir.display();
         tracing::info!(%path, from = old.format, to = format, "migrating the state to another storage format");
@@ -206,9 +206,9 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// As [`Home::check_present`], and if the copy cannot be written or read.
+    /// As [`StateDir::check_present`], and if the copy cannot be written or read.
     pub fn open_copy(&self, scratch: &Path) -> io::Result<Box<dyn Engine>> {
-        let state = self.present_state()?;
+        let state = self.require_current()?;
         let path = self.root.join(&state.name);
         let engine = if state.format == self.engines.format() {
             copy_dir(&path, scratch)?;
@@ -226,14 +226,15 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// As [`Home::open`], and if `CURRENT` does not exist.
+    /// As [`StateDir::open`], and if `CURRENT` does not exist.
     pub fn check_present(&self) -> io::Result<()> {
-        self.present_state().map(drop)
+        self.require_current().map(drop)
     }
 
-    fn present_state(&self) -> io::Result<State> {
+    fn require_current(&self) -> io::Result<Manifest> {
         let Some(state) = self.current()? else {
-            return Err(self.lost("this member has a raft log, so it must have had a state"));
+            return Err(self
+                .missing_current_error("this member has a raft log, so it must have had a state"));
         };
         match self.vfs.exists(&self.root.join(&state.name))? {
             true => Ok(state),
@@ -246,35 +247,37 @@ impl Home {
     fn check_nothing_lost(&self) -> io::Result<()> {
         for name in self.directories()? {
             let dir = self.root.join(&name);
-            if number(&name) != Some(1) || !self.vfs.list(&dir)?.is_empty() {
-                return Err(self.lost(&format!("{name} beside it contains a state")));
+            if sequence_number(&name) != Some(1) || !self.vfs.list(&dir)?.is_empty() {
+                return Err(
+                    self.missing_current_error(&format!("{name} beside it contains a state"))
+                );
             }
         }
         Ok(())
     }
 
     /// Creates an empty engine in a new directory.
-    pub fn stage(&self) -> io::Result<Staged> {
+    pub fn stage(&self) -> io::Result<StagedState> {
         let mut staged = self.stage_unpacked()?;
         let engine = staged.engine.take().map(Packed::new);
         staged.engine = engine.map(|engine| Box::new(engine) as Box<dyn Engine>);
         Ok(staged)
     }
 
-    /// As [`Home::stage`], but without packing: the pairs are copied as another engine stores them.
-    fn stage_unpacked(&self) -> io::Result<Staged> {
+    /// As [`StateDir::stage`], but without packing: the pairs are copied as another engine stores them.
+    fn stage_unpacked(&self) -> io::Result<StagedState> {
         let names = self.directories()?;
-        let highest = names.iter().filter_map(|name| number(name)).max().unwrap_or(0);
+        let highest = names.iter().filter_map(|name| sequence_number(name)).max().unwrap_or(0);
         let name = format!("{PREFIX}{}", highest + 1);
         let path = self.root.join(&name);
         self.vfs.create_dir_all(&path)?;
         let engine = self.engines.open(&path)?;
-        Ok(Staged { engine: Some(engine), name, path, vfs: self.vfs.clone(), data_bytes: 0 })
+        Ok(StagedState { engine: Some(engine), name, path, vfs: self.vfs.clone(), data_bytes: 0 })
     }
 
-    /// Makes the staged state, which its engine must have flushed, the current one. [`Home::sweep`] removes the
+    /// Makes the staged state, which its engine must have flushed, the current one. [`StateDir::sweep`] removes the
     /// old directory once its engine is closed.
-    pub fn activate(&self, mut staged: Staged) -> io::Result<Box<dyn Engine>> {
+    pub fn activate(&self, mut staged: StagedState) -> io::Result<Box<dyn Engine>> {
         if !self.vfs.exists(&staged.path)? {
             let text = format!("{} is missing", staged.path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
@@ -283,29 +286,29 @@ impl Home {
             self.vfs.sync_dir(&self.root)?;
         }
         if mutant::is("named-state-removed") {
-            self.point_to(&staged.name)?;
+            self.set_current(&staged.name)?;
         }
         // From here on the directory must stay, because `CURRENT` may refer to it even after an error.
         let engine = staged.engine.take().expect("taken only by what consumes the staged state");
-        self.point_to(&staged.name)?;
+        self.set_current(&staged.name)?;
         Ok(engine)
     }
 
     /// Removes the states older than the current one. Newer ones may be under construction.
     pub fn sweep(&self) -> io::Result<()> {
-        let present = self.current()?.and_then(|state| number(&state.name));
-        self.remove(|name| number(name) < present)
+        let current = self.current()?.and_then(|state| sequence_number(&state.name));
+        self.remove(|name| sequence_number(name) < current)
     }
 
     /// Reads `CURRENT`. Returns `None` if it does not exist.
-    fn current(&self) -> io::Result<Option<State>> {
+    fn current(&self) -> io::Result<Option<Manifest>> {
         let bytes = match self.vfs.read(&self.root.join(CURRENT)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
         let text = String::from_utf8_lossy(&bytes);
-        let Some(state) = State::from_text(&text) else {
+        let Some(state) = Manifest::from_text(&text) else {
             return Err(self.damaged("it does not contain a valid state name and checksum"));
         };
         if state.format != self.engines.format() && !migration::reads(state.format) {
@@ -322,13 +325,13 @@ impl Home {
     }
 
     /// Makes `name`, written in the current format, the current state.
-    fn point_to(&self, name: &str) -> io::Result<State> {
+    fn set_current(&self, name: &str) -> io::Result<Manifest> {
         let format = self.engines.format();
         let release = match format {
             SLED_ALPHA_124 => String::new(),
             _ => Release::CURRENT.to_string(),
         };
-        let state = State { name: name.to_owned(), format, release };
+        let state = Manifest { name: name.to_owned(), format, release };
         let text = state.to_text();
         replace_file(self.vfs.as_ref(), &self.root.join(CURRENT), text.as_bytes())?;
         Ok(state)
@@ -336,7 +339,7 @@ impl Home {
 
     fn directories(&self) -> io::Result<Vec<String>> {
         let names = self.vfs.list(&self.root)?;
-        Ok(names.into_iter().filter(|name| number(name).is_some()).collect())
+        Ok(names.into_iter().filter(|name| sequence_number(name).is_some()).collect())
     }
 
     fn remove(&self, unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
@@ -346,7 +349,7 @@ impl Home {
         Ok(())
     }
 
-    fn lost(&self, why: &str) -> io::Error {
+    fn missing_current_error(&self, why: &str) -> io::Error {
         let file = self.root.join(CURRENT);
         let text = format!(
             "{}: missing, but {why}: {RESTORE_DIRECTORY}; or else {REPLACE_MEMBER}",
@@ -366,14 +369,14 @@ impl Home {
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn sequence_number(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-impl State {
+impl Manifest {
     /// The content of `CURRENT`.
     fn to_text(&self) -> String {
-        let State { name, format, release } = self;
+        let Manifest { name, format, release } = self;
         let record = match *format {
             SLED_ALPHA_124 => name.clone(),
             _ => format!("{name} {FORMAT_PREFIX}{format} {RELEASE_PREFIX}{release}"),
@@ -381,7 +384,7 @@ impl State {
         format!("{record} {:08x}\n", crc32fast::hash(record.as_bytes()))
     }
 
-    fn from_text(text: &str) -> Option<State> {
+    fn from_text(text: &str) -> Option<Manifest> {
         let (record, _checksum) = text.rsplit_once(' ')?;
         let words: Vec<&str> = record.split(' ').collect();
         let (name, format, release) = match words[..] {
@@ -392,8 +395,8 @@ impl State {
             }
             _ => return None,
         };
-        number(name)?;
-        let state = State { name: name.to_owned(), format, release: release.to_owned() };
+        sequence_number(name)?;
+        let state = Manifest { name: name.to_owned(), format, release: release.to_owned() };
         (state.to_text() == text).then_some(state)
     }
 }

@@ -23,8 +23,9 @@ pub struct Memory {
     /// Applied since the last flush, in order.
     unflushed: Vec<Batch>,
     disk: Disk,
-    /// The number of this opening of the disk.
-    opening: u64,
+    /// The disk's epoch when this engine opened it. Each open increments the epoch, which fences older
+    /// engines.
+    epoch: u64,
     /// The file that each flush writes all pairs to.
     file: Option<(Arc<dyn Vfs>, PathBuf)>,
 }
@@ -36,7 +37,7 @@ pub struct Disk(Arc<Mutex<DiskContent>>);
 #[derive(Debug, Default)]
 struct DiskContent {
     flushed: Pairs,
-    opening: u64,
+    epoch: u64,
 }
 
 impl Memory {
@@ -49,10 +50,10 @@ impl Memory {
     /// process that was declared dead must write nothing.
     pub fn open(disk: &Disk) -> Memory {
         let mut content = disk.lock();
-        content.opening += 1;
-        let (visible, opening) = (content.flushed.clone(), content.opening);
+        content.epoch += 1;
+        let (visible, epoch) = (content.flushed.clone(), content.epoch);
         drop(content);
-        Memory { visible, unflushed: Vec::new(), disk: disk.clone(), opening, file: None }
+        Memory { visible, unflushed: Vec::new(), disk: disk.clone(), epoch, file: None }
     }
 
     /// Starts with the data flushed into the directory `dir`, which must exist.
@@ -96,7 +97,7 @@ impl Disk {
 }
 
 impl Engine for Memory {
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         write(&mut self.visible, batch);
         self.unflushed.push(std::mem::take(batch));
         Ok(())
@@ -104,7 +105,7 @@ impl Engine for Memory {
 
     fn flush(&mut self) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        if disk.opening != self.opening {
+        if disk.epoch != self.epoch {
             return Err(io::Error::other("the disk was opened by another engine"));
         }
         for batch in self.unflushed.drain(..) {

@@ -34,7 +34,7 @@ pub fn copy(vfs: &dyn Vfs, dir: &Path, to: &mut dyn Engine) -> io::Result<()> {
         batch_bytes += key.len() + value.len();
         batch.put(key, value);
         if batch_bytes >= BATCH_BYTES {
-            to.take(&mut batch)?;
+            to.write_batch(&mut batch)?;
             (batch_bytes, batches) = (0, batches + 1);
             if batches % BATCHES_PER_FLUSH == 0 {
                 to.flush()?;
@@ -42,6 +42,6 @@ pub fn copy(vfs: &dyn Vfs, dir: &Path, to: &mut dyn Engine) -> io::Result<()> {
         }
         Ok(())
     })?;
-    to.take(&mut batch)?;
+    to.write_batch(&mut batch)?;
     to.flush()
 }

@@ -17,7 +17,7 @@ mod writer;
 
 use std::io;
 
-pub use home::{Engines, Home, MemoryEngines, Staged, engines};
+pub use home::{Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
 pub use sled::Sled;
@@ -75,15 +75,15 @@ pub trait Engine: Send {
     /// # Errors
     ///
     /// After an error the engine may reject all calls, and the member stops.
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()>;
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()>;
 
-    /// As [`Engine::take`], and drops the batch.
+    /// As [`Engine::write_batch`], and drops the batch.
     ///
     /// # Errors
     ///
-    /// As [`Engine::take`].
+    /// As [`Engine::write_batch`].
     fn apply(&mut self, mut batch: Batch) -> io::Result<()> {
-        self.take(&mut batch)
+        self.write_batch(&mut batch)
     }
 
     /// Makes every batch applied before the call durable.

@@ -11,7 +11,7 @@
 //!
 //! ```text
 //! [ 2 3 4 ] [ 5 7 8 9 ] [ 11            the last one is open
-//!             5 9 gone: 7 8 are written again, under the key of 5
+//!             5 9 removed: 7 8 are written again, under the key of 5
 //! ```
 
 use std::cell::RefCell;
@@ -34,32 +34,32 @@ pub struct Packed {
     /// `None` until the blocks are read for the first time.
     directory: RefCell<Option<Directory>>,
     /// The batch for the underlying engine. Empty between uses.
-    below: Batch,
+    inner_batch: Batch,
 }
 
 /// The blocks that the engine holds.
 #[derive(Default)]
 struct Directory {
     /// The blocks by their first revisions.
-    blocks: BTreeMap<Revision, Contents>,
+    blocks: BTreeMap<Revision, BlockInfo>,
     /// The last block, while it may have room.
     open: Option<Block>,
     /// The newest record ever written.
     newest: Option<Revision>,
 }
 
-struct Contents {
+struct BlockInfo {
     records: usize,
-    gone: BTreeSet<Revision>,
+    removed: BTreeSet<Revision>,
 }
 
 impl Packed {
     pub fn new(engine: Box<dyn Engine>) -> Packed {
-        Packed { engine, directory: RefCell::default(), below: Batch::default() }
+        Packed { engine, directory: RefCell::default(), inner_batch: Batch::default() }
     }
 
-    /// Reads all blocks and calls `visit` with each record, in order, until it returns false. Always completes
-    /// the directory.
+    /// Reads all blocks and calls `visit` with each record, in order, until it returns false. Rebuilds the
+    /// whole directory even if `visit` stops early.
     fn read(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
         let mut removed_by_block = BTreeMap::new();
         self.scan_decoding(REMOVED_PREFIX, |key, bytes| {
@@ -68,22 +68,22 @@ impl Packed {
             Ok(())
         })?;
         let mut directory = Directory::default();
-        let mut wanted = true;
+        let mut keep_visiting = true;
         self.scan_decoding(BLOCK_PREFIX, |key, bytes| {
             let first = first_revision(key)?;
-            let noted = removed_by_block.remove(&first).unwrap_or_default();
-            let (mut records, mut gone) = (0, BTreeSet::new());
+            let removed_list = removed_by_block.remove(&first).unwrap_or_default();
+            let (mut records, mut removed) = (0, BTreeSet::new());
             blocks::read(first, bytes, |revision, value| {
                 records += 1;
                 directory.newest = Some(revision);
-                if noted.contains(&revision) {
-                    gone.insert(revision);
-                } else if wanted {
-                    wanted = visit(&record_key(revision), value);
+                if removed_list.contains(&revision) {
+                    removed.insert(revision);
+                } else if keep_visiting {
+                    keep_visiting = visit(&record_key(revision), value);
                 }
                 true
             })?;
-            directory.blocks.insert(first, Contents { records, gone });
+            directory.blocks.insert(first, BlockInfo { records, removed });
             Ok(())
         })?;
         directory.open = self.open_block(&directory)?;
@@ -95,13 +95,13 @@ impl Packed {
     fn open_block(&self, directory: &Directory) -> io::Result<Option<Block>> {
         let Some((first, contents)) = directory.blocks.last_key_value() else { return Ok(None) };
         let Some(records) =
-            u32::try_from(contents.records).ok().filter(|_| contents.gone.is_empty())
+            u32::try_from(contents.records).ok().filter(|_| contents.removed.is_empty())
         else {
             return Ok(None);
         };
         let bytes = self.engine.get(&block_key(*first))?;
         let block = bytes.map(|bytes| Block::resume(*first, records, bytes));
-        Ok(block.filter(|block| block.has_room(0)))
+        Ok(block.filter(|block| block.has_capacity(0)))
     }
 
     fn scan_decoding(
@@ -117,20 +117,21 @@ impl Packed {
         result
     }
 
-    fn ensure_read(&self) -> io::Result<()> {
-        let is_read = self.directory.borrow().is_some();
-        if is_read { Ok(()) } else { self.read(&mut |_, _| false) }
+    fn ensure_loaded(&self) -> io::Result<()> {
+        let is_loaded = self.directory.borrow().is_some();
+        if is_loaded { Ok(()) } else { self.read(&mut |_, _| false) }
     }
 
     fn get_record(&self, revision: Revision) -> io::Result<Option<Vec<u8>>> {
-        self.ensure_read()?;
+        self.ensure_loaded()?;
         let directory = self.directory.borrow();
         let directory = directory.as_ref().expect("it was just read");
         let Some((first, contents)) = directory.block_of(revision) else { return Ok(None) };
-        if contents.gone.contains(&revision) {
+        if contents.removed.contains(&revision) {
             return Ok(None);
         }
-        let bytes = self.engine.get(&block_key(*first))?.ok_or_else(|| lost(*first))?;
+        let bytes =
+            self.engine.get(&block_key(*first))?.ok_or_else(|| missing_block_error(*first))?;
         let mut found = None;
         blocks::read(*first, &bytes, |at, value| {
             found = (at == revision).then(|| value.to_vec());
@@ -141,7 +142,7 @@ impl Packed {
 }
 
 impl Directory {
-    fn block_of(&self, revision: Revision) -> Option<(&Revision, &Contents)> {
+    fn block_of(&self, revision: Revision) -> Option<(&Revision, &BlockInfo)> {
         self.blocks.range(..=revision).next_back()
     }
 
@@ -151,13 +152,13 @@ impl Directory {
             let text = format!("record {}.{} is out of order", revision.main, revision.sub);
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        if self.open.as_ref().is_some_and(|block| !block.has_room(value.len())) {
-            self.count_open();
+        if self.open.as_ref().is_some_and(|block| !block.has_capacity(value.len())) {
+            self.update_open_count();
             let full = self.open.take().expect("checked above");
             batch.put(block_key(full.first()), full.into_bytes());
         }
         let block = self.open.get_or_insert_with(|| {
-            self.blocks.insert(revision, Contents { records: 0, gone: BTreeSet::new() });
+            self.blocks.insert(revision, BlockInfo { records: 0, removed: BTreeSet::new() });
             Block::new(revision)
         });
         block.push(revision, value);
@@ -166,7 +167,7 @@ impl Directory {
     }
 
     /// Updates the number of records of the open block.
-    fn count_open(&mut self) {
+    fn update_open_count(&mut self) {
         if let Some(open) = &self.open
             && let Some(contents) = self.blocks.get_mut(&open.first())
         {
@@ -175,20 +176,20 @@ impl Directory {
     }
 
     /// Adds the removed records to the lists in `batch`. Returns the blocks that need to be rewritten.
-    fn mark_removed(&mut self, gone: Vec<Revision>, batch: &mut Batch) -> Vec<Revision> {
+    fn mark_removed(&mut self, removed: Vec<Revision>, batch: &mut Batch) -> Vec<Revision> {
         let mut touched = BTreeSet::new();
-        for revision in gone {
+        for revision in removed {
             if let Some((first, contents)) = self.blocks.range_mut(..=revision).next_back() {
-                contents.gone.insert(revision);
+                contents.removed.insert(revision);
                 touched.insert(*first);
             }
         }
         for first in &touched {
-            batch.put(removed_key(*first), encode_removed(*first, &self.blocks[first].gone));
+            batch.put(removed_key(*first), encode_removed(*first, &self.blocks[first].removed));
         }
         let is_sparse = |first: &Revision| {
             let contents = &self.blocks[first];
-            contents.gone.len() * 2 >= contents.records
+            contents.removed.len() * 2 >= contents.records
         };
         touched.into_iter().filter(is_sparse).collect()
     }
@@ -197,19 +198,20 @@ impl Directory {
     fn rewrite(&mut self, first: Revision, bytes: &[u8], batch: &mut Batch) -> io::Result<()> {
         let contents =
             self.blocks.get_mut(&first).expect("records were just removed from this block");
-        let mut left = Block::new(first);
+        let mut remaining = Block::new(first);
         blocks::read(first, bytes, |revision, value| {
-            if !contents.gone.contains(&revision) {
-                left.push(revision, value);
+            if !contents.removed.contains(&revision) {
+                remaining.push(revision, value);
             }
             true
         })?;
-        contents.gone.clear();
-        contents.records = left.records() as usize;
+        contents.removed.clear();
+        contents.records = remaining.records() as usize;
         self.open.take_if(|open| open.first() == first);
-        // The list of removed records is deleted last. If a crash leaves it behind, it contains nothing new.
-        if left.records() > 0 {
-            batch.put(block_key(first), left.bytes());
+        // The list of removed records is deleted last. If a crash leaves it behind, it only names records
+        // that no longer exist.
+        if remaining.records() > 0 {
+            batch.put(block_key(first), remaining.bytes());
         } else {
             self.blocks.remove(&first);
             batch.garbage.push(block_key(first).into());
@@ -224,45 +226,45 @@ impl Engine for Packed {
     ///
     /// Errors of the underlying engine; `InvalidInput` for a record that is not later than all others, and for
     /// keys that are reserved for this engine.
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
-        self.ensure_read()?;
-        let Packed { engine, directory, below } = self;
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+        self.ensure_loaded()?;
+        let Packed { engine, directory, inner_batch } = self;
         let directory = directory.get_mut().as_mut().expect("it was just read");
         let mut blocks = Batch::default();
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         let mut appended = false;
         for change in batch.changes.drain(..) {
-            match (kind_of(change.key())?, change) {
-                (Kind::Record(revision), Change::Put { value, .. }) => {
+            match (classify_key(change.key())?, change) {
+                (KeyKind::Record(revision), Change::Put { value, .. }) => {
                     directory.append(revision, &value, &mut blocks)?;
                     appended = true;
                 }
-                (Kind::Record(revision), Change::Remove { .. }) => gone.push(revision),
-                (Kind::Other, change) => below.changes.push(change),
+                (KeyKind::Record(revision), Change::Remove { .. }) => removed.push(revision),
+                (KeyKind::Other, change) => inner_batch.changes.push(change),
             }
         }
-        keep_latest(&mut below.changes);
-        below.changes.append(&mut blocks.changes);
+        keep_latest(&mut inner_batch.changes);
+        inner_batch.changes.append(&mut blocks.changes);
         for key in batch.garbage.drain(..) {
-            match kind_of(&key)? {
-                Kind::Record(revision) => gone.push(revision),
-                Kind::Other => below.garbage.push(key),
+            match classify_key(&key)? {
+                KeyKind::Record(revision) => removed.push(revision),
+                KeyKind::Other => inner_batch.garbage.push(key),
             }
         }
-        directory.count_open();
+        directory.update_open_count();
         if let Some(open) = directory.open.as_ref().filter(|_| appended) {
-            below.put(block_key(open.first()), open.bytes());
+            inner_batch.put(block_key(open.first()), open.bytes());
         }
-        let sparse = directory.mark_removed(gone, below);
-        engine.take(below)?;
+        let sparse = directory.mark_removed(removed, inner_batch);
+        engine.write_batch(inner_batch)?;
         if sparse.is_empty() {
             return Ok(());
         }
         for first in sparse {
-            let bytes = engine.get(&block_key(first))?.ok_or_else(|| lost(first))?;
-            directory.rewrite(first, &bytes, below)?;
+            let bytes = engine.get(&block_key(first))?.ok_or_else(|| missing_block_error(first))?;
+            directory.rewrite(first, &bytes, inner_batch)?;
         }
-        engine.take(below)
+        engine.write_batch(inner_batch)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -270,9 +272,9 @@ impl Engine for Packed {
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        match kind_of(key)? {
-            Kind::Record(revision) => self.get_record(revision),
-            Kind::Other => self.engine.get(key),
+        match classify_key(key)? {
+            KeyKind::Record(revision) => self.get_record(revision),
+            KeyKind::Other => self.engine.get(key),
         }
     }
 
@@ -285,13 +287,13 @@ impl Engine for Packed {
             Some(&(BLOCK_PREFIX | REMOVED_PREFIX)) => Ok(()),
             Some(_) => self.engine.scan(prefix, visit),
             None => {
-                let mut wanted = true;
+                let mut keep_visiting = true;
                 for first in 0..=u8::MAX {
                     self.scan(&[first], &mut |key, value| {
-                        wanted = visit(key, value);
-                        wanted
+                        keep_visiting = visit(key, value);
+                        keep_visiting
                     })?;
-                    if !wanted {
+                    if !keep_visiting {
                         break;
                     }
                 }
@@ -314,21 +316,21 @@ fn keep_latest(changes: &mut Vec<Change>) {
     changes.retain(|_| latest.next() == Some(true));
 }
 
-enum Kind {
+enum KeyKind {
     Record(Revision),
     Other,
 }
 
-fn kind_of(key: &[u8]) -> io::Result<Kind> {
-    let refused = match key.first() {
+fn classify_key(key: &[u8]) -> io::Result<KeyKind> {
+    let reason = match key.first() {
         Some(&RECORD_PREFIX) => match Revision::from_bytes(&key[1..]) {
-            Some(revision) => return Ok(Kind::Record(revision)),
+            Some(revision) => return Ok(KeyKind::Record(revision)),
             None => "contains no revision",
         },
         Some(&(BLOCK_PREFIX | REMOVED_PREFIX)) => "is reserved for blocks",
-        _ => return Ok(Kind::Other),
+        _ => return Ok(KeyKind::Other),
     };
-    let text = format!("the key {} {refused}", key.escape_ascii());
+    let text = format!("the key {} {reason}", key.escape_ascii());
     Err(io::Error::new(io::ErrorKind::InvalidInput, text))
 }
 
@@ -338,7 +340,7 @@ fn record_key(revision: Revision) -> [u8; 13] {
     key
 }
 
-fn lost(first: Revision) -> io::Error {
+fn missing_block_error(first: Revision) -> io::Error {
     let text = format!("the block at {}.{} is missing", first.main, first.sub);
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

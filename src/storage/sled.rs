@@ -1,7 +1,7 @@
 //! The engine on disk: one sled tree.
 //!
-//! This is an alpha because the last stable release, 0.34.7, could not read its own files after 4 of 8 simulated
-//! power cuts. The alpha could after all of them.
+//! Holdfast uses an alpha of sled because the last stable release, 0.34.7, could not read its own files after
+//! 4 of 8 simulated power cuts. The alpha recovered from all 8.
 //!
 //! Restrictions of the current sled alpha, found in its source:
 //!
@@ -34,7 +34,7 @@ use super::{Batch, Change, Engine, flushed};
 use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 
 /// The engine of this release. A leaf is written and cached as a whole, so it must not hold many pairs when
-/// these are blocks of records (`blocks.rs`). Another number of pairs is another file format, see
+/// these are blocks of records (`blocks.rs`). Changing the fanout changes the file format, see
 /// [`super::Engines`].
 pub type Sled = SledWithFanout<32>;
 
@@ -42,22 +42,22 @@ pub type Sled = SledWithFanout<32>;
 const FLUSHER_INTERVAL_MS: usize = 365 * 24 * 60 * 60 * 1000;
 
 /// How many times, and at what interval, opening is tried while the directory is locked.
-const LOCK_TRIES: u32 = 50;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_ATTEMPTS: u32 = 50;
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How many times files are read before they are reported as damaged.
-const DAMAGE_TRIES: u32 = 5;
+const READ_ATTEMPTS: u32 = 5;
 
 const ZSTD_LEVEL: i32 = 1;
 
 /// The database is reopened when this multiple of the cache size was written or scanned.
-const REOPEN_AFTER_CACHES: u64 = 4;
+const REOPEN_CACHE_MULTIPLE: u64 = 4;
 
 /// A scan reopens the database at most this often, because opening takes longer the larger the database is.
-const MAX_REOPENINGS: u64 = 16;
+const MAX_REOPENS_PER_SCAN: u64 = 16;
 
-/// A scan reads ahead this many pieces of this many pairs: a few leaves.
-const PIECE_PAIRS: usize = 32;
-const PIECES_AHEAD: usize = 4;
+/// A scan reads ahead by `READ_AHEAD_CHUNKS` chunks of `CHUNK_PAIRS` pairs, which is a few leaves.
+const CHUNK_PAIRS: usize = 32;
+const READ_AHEAD_CHUNKS: usize = 4;
 
 /// An [`Engine`] in a directory, which it locks. A leaf holds `LEAF_FANOUT` pairs, a number that is fixed when
 /// the database is created.
@@ -70,8 +70,8 @@ pub struct SledWithFanout<const LEAF_FANOUT: usize> {
     cached_since_open: Cell<u64>,
     /// Whether all batches are flushed.
     is_flushed: Cell<bool>,
-    /// Set while sled is running, so it stays set after an error or a panic. The handle is then neither used
-    /// nor dropped.
+    /// Set before each call into sled and cleared on success, so it stays set after an error or a panic. The
+    /// handle is then neither used nor dropped.
     poisoned: Cell<bool>,
     size_bytes: Cell<u64>,
 }
@@ -111,18 +111,18 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
         let Some(db) = db.as_ref().filter(|_| usable) else {
             return Err(io::Error::other("the database failed earlier and has to be reopened"));
         };
-        let answer = catch_unwind(AssertUnwindSafe(|| work(db)));
-        let answer = answer.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()));
-        let answer = answer.map_err(|error| explain(&self.path, error))?;
+        let result = catch_unwind(AssertUnwindSafe(|| work(db)));
+        let result = result.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()));
+        let result = result.map_err(|error| add_context(&self.path, error))?;
         self.poisoned.set(false);
-        Ok(answer)
+        Ok(result)
     }
 
     /// Makes everything durable, and records the durable position.
     fn flush_and_record(&self) -> io::Result<()> {
         self.guarded(|db| {
             db.flush()?;
-            flushed::note(&OsVfs, &self.path)
+            flushed::record(&OsVfs, &self.path)
         })?;
         self.is_flushed.set(true);
         Ok(())
@@ -142,7 +142,7 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
 }
 
 /// Adds to an error which database failed, and what to do about it.
-fn explain(path: &Path, error: io::Error) -> io::Error {
+fn add_context(path: &Path, error: io::Error) -> io::Error {
     let path = path.display();
     let text = match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
@@ -162,26 +162,26 @@ fn scan<const LEAF_FANOUT: usize>(
     visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
 ) -> io::Result<()> {
     thread::scope(|scope| {
-        let (pieces, ahead) = mpsc::sync_channel(PIECES_AHEAD);
+        let (sender, receiver) = mpsc::sync_channel(READ_AHEAD_CHUNKS);
         let db = db.clone();
         let reader = scope.spawn(move || {
-            let mut piece = Vec::new();
+            let mut chunk = Vec::new();
             for pair in db.range::<&[u8], _>(from..) {
                 let (key, value) = pair?;
                 if !key.starts_with(prefix) {
                     break;
                 }
-                piece.push((key, value));
-                if piece.len() == PIECE_PAIRS && pieces.send(mem::take(&mut piece)).is_err() {
+                chunk.push((key, value));
+                if chunk.len() == CHUNK_PAIRS && sender.send(mem::take(&mut chunk)).is_err() {
                     return Ok(());
                 }
             }
             // The send fails if the visitor stopped early.
-            _ = pieces.send(piece);
+            _ = sender.send(chunk);
             Ok(())
         });
-        // `ahead` is dropped here, which stops the reader if the visitor stopped early.
-        ahead.into_iter().flatten().all(|(key, value)| visit(&key, &value));
+        // `receiver` is dropped here, which stops the reader if the visitor stopped early.
+        receiver.into_iter().flatten().all(|(key, value)| visit(&key, &value));
         reader.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
@@ -207,16 +207,18 @@ fn open_db<const LEAF_FANOUT: usize>(
         remove_unwritten_cookie(path)?;
         let opened = catch_unwind(AssertUnwindSafe(|| config.open()));
         let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()));
-        opened.map_err(|error| explain(path, error))
+        opened.map_err(|error| add_context(path, error))
     };
-    for attempt in 1..LOCK_TRIES {
+    for attempt in 1..LOCK_ATTEMPTS {
         match open() {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(LOCK_PAUSE),
-            // A handle that was just dropped may still be changing its files.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData && attempt < DAMAGE_TRIES => {
-                thread::sleep(LOCK_PAUSE);
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                thread::sleep(RETRY_INTERVAL);
             }
-            answer => return answer,
+            // A handle that was just dropped may still be changing its files.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && attempt < READ_ATTEMPTS => {
+                thread::sleep(RETRY_INTERVAL);
+            }
+            result => return result,
         }
     }
     open()
@@ -238,7 +240,7 @@ fn remove_unwritten_cookie(path: &Path) -> io::Result<()> {
 }
 
 impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         self.record_cached(batch.len_bytes());
         self.is_flushed.set(false);
         self.guarded(|db| {
@@ -261,7 +263,7 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.flush_and_record()?;
-        if self.cached_since_open.get() > REOPEN_AFTER_CACHES * self.cache_bytes as u64 {
+        if self.cached_since_open.get() > REOPEN_CACHE_MULTIPLE * self.cache_bytes as u64 {
             self.reopen()?;
         }
         Ok(())
@@ -275,8 +277,8 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
         let mut from = prefix.to_vec();
         loop {
             // A scan of everything would leave half of it in the cache.
-            let max_scan_bytes = (REOPEN_AFTER_CACHES * self.cache_bytes as u64)
-                .max(self.size_bytes() / MAX_REOPENINGS);
+            let max_scan_bytes = (REOPEN_CACHE_MULTIPLE * self.cache_bytes as u64)
+                .max(self.size_bytes() / MAX_REOPENS_PER_SCAN);
             let (mut scanned, mut stopped_at) = (0, None);
             let mut visit_counted = |key: &[u8], value: &[u8]| {
                 let bytes = key.len() + value.len();
@@ -377,11 +379,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
         // More pairs than are ever read ahead.
-        let pairs = 2 * PIECE_PAIRS * (PIECES_AHEAD + 2);
+        let pairs = 2 * CHUNK_PAIRS * (READ_AHEAD_CHUNKS + 2);
         let mut batch = Batch::default();
         (0..pairs).for_each(|n| batch.put(n.to_be_bytes(), [7]));
         sled.apply(batch).unwrap();
-        for enough in [1, 3, PIECE_PAIRS, PIECE_PAIRS + 1, pairs] {
+        for enough in [1, 3, CHUNK_PAIRS, CHUNK_PAIRS + 1, pairs] {
             let mut seen = 0;
             let mut visit = |_: &[u8], _: &[u8]| {
                 seen += 1;

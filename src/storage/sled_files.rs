@@ -2,13 +2,13 @@
 //!
 //! Cargo cannot link two versions of sled 1 into one program. So a release with another engine, or with another
 //! number of pairs in a leaf, reads older states with this module and writes them into its own engine (see
-//! [`super::Home`]).
+//! [`super::StateDir`]).
 //!
 //! ```text
 //! metadata/snapshot_X   where each leaf was when log X ended        metadata.rs
 //! metadata/log_Y        what has changed since, one frame a flush
 //! slabs/SIZE            leaves, in slots of SIZE bytes              leaf.rs
-//! FLUSHED               how far the metadata must read              ../flushed.rs
+//! FLUSHED               durable length of the metadata              ../flushed.rs
 //! ```
 //!
 //! The leaves form a chain: each contains its lowest key and that of the next leaf. The first leaf starts with

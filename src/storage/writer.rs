@@ -5,9 +5,9 @@
 //!                                                  now and then -> Engine::flush -> durable index
 //! ```
 //!
-//! The applier never waits for the disk, only for room in the queue. Batches are merged in order and never
-//! reordered, so a crash always leaves a former state of the machine. The log may be purged up to the durable
-//! index and no further.
+//! The applier never waits for the disk, only for capacity in the queue. Batches are merged in order and
+//! never reordered, so a crash always leaves a former state of the machine. The log may be purged up to the
+//! durable index and no further.
 //!
 //! The first error or panic of the engine ends all writing. It is published as a fault, every later call
 //! returns it, and the member stops.
@@ -25,13 +25,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
 use super::{Batch, Engine};
-use crate::vfs::DiskWork;
+use crate::vfs::DiskActivity;
 
 /// The overhead of a change in the queue, in addition to its bytes.
 const CHANGE_OVERHEAD_BYTES: usize = 64;
 
 /// Smaller flushes measure the latency of the disk, not its throughput.
-const MEASURED_BYTES: u64 = 1 << 20;
+const MIN_MEASURED_BYTES: u64 = 1 << 20;
 
 #[derive(Clone)]
 pub struct WriterOptions {
@@ -43,9 +43,9 @@ pub struct WriterOptions {
     pub linger: Duration,
     /// Queued batches are merged until they reach this size.
     pub merge_bytes: usize,
-    /// The engine is flushed after this many bytes,
+    /// The engine is flushed after this many bytes.
     pub flush_bytes: usize,
-    /// or when the oldest change that is not durable has this age.
+    /// The engine is also flushed when the oldest unflushed change reaches this age.
     pub flush_interval: Duration,
     /// Receives the duration of each flush, on the writer's thread. Must return at once.
     pub flush_observer: Option<FlushObserver>,
@@ -85,31 +85,31 @@ impl From<StorageFault> for io::Error {
 /// see [`StateWriter::close`].
 pub struct StateWriter {
     execution: Execution,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     queue_bytes: u32,
-    /// The number of started plus the number of ended waits for room: odd while a wait is in progress.
+    /// Incremented when a wait for queue capacity starts and again when it ends, so it is odd during a wait.
     waits: AtomicU64,
     shared: Arc<Shared>,
-    work: Arc<DiskWork>,
+    work: Arc<DiskActivity>,
 }
 
 /// Where the writer runs.
 enum Execution {
     Thread { queue: mpsc::Sender<Message>, thread: JoinHandle<()> },
-    Caller(Mutex<Worker>),
+    Inline(Mutex<Worker>),
 }
 
-/// A wait for room in the queue. Dropping it ends the wait.
-struct Wait<'a>(&'a AtomicU64);
+/// A wait for capacity in the queue. Dropping it ends the wait.
+struct WaitGuard<'a>(&'a AtomicU64);
 
-impl Wait<'_> {
-    fn begin(waits: &AtomicU64) -> Wait<'_> {
+impl WaitGuard<'_> {
+    fn begin(waits: &AtomicU64) -> WaitGuard<'_> {
         waits.fetch_add(1, Ordering::Relaxed);
-        Wait(waits)
+        WaitGuard(waits)
     }
 }
 
-impl Drop for Wait<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -125,7 +125,7 @@ struct Shared {
 type Inspection = Box<dyn FnOnce(&dyn Engine) + Send>;
 
 enum Message {
-    Batch { index: u64, batch: Batch, room: OwnedSemaphorePermit },
+    Batch { index: u64, batch: Batch, permit: OwnedSemaphorePermit },
     Flush { done: oneshot::Sender<u64> },
     Replace { engine: Box<dyn Engine>, index: u64, old: oneshot::Sender<Box<dyn Engine>> },
     Inspect(Inspection),
@@ -162,10 +162,10 @@ impl StateWriter {
         options: WriterOptions,
     ) -> StateWriter {
         let (worker, handle) = Worker::new(engine, index, options);
-        handle(Execution::Caller(Mutex::new(worker)))
+        handle(Execution::Inline(Mutex::new(worker)))
     }
 
-    /// Queues the changes of entry `index`, after waiting for room. Returns before they are written.
+    /// Queues the changes of entry `index`, after waiting for capacity. Returns before they are written.
     ///
     /// A single task must call this, in the order of the log. Several batches may have the same index. The
     /// index becomes durable with the first of them, so the others must only contain data that may be lost. If
@@ -176,26 +176,27 @@ impl StateWriter {
     /// The fault, if the engine has failed.
     pub async fn send(&self, index: u64, batch: Batch) -> io::Result<()> {
         let weight = u32::try_from(weight(&batch)).unwrap_or(u32::MAX).min(self.queue_bytes);
-        let room = match Arc::clone(&self.room).try_acquire_many_owned(weight) {
+        let permit = match Arc::clone(&self.capacity).try_acquire_many_owned(weight) {
             Err(TryAcquireError::NoPermits) => {
-                let _waits = Wait::begin(&self.waits);
-                Arc::clone(&self.room).acquire_many_owned(weight).await
+                let _guard = WaitGuard::begin(&self.waits);
+                Arc::clone(&self.capacity).acquire_many_owned(weight).await
             }
-            Ok(room) => Ok(room),
+            Ok(permit) => Ok(permit),
             Err(TryAcquireError::Closed) => return Err(self.shared.error()),
         };
-        let room = room.map_err(|_closed| self.shared.error())?;
-        self.post(Message::Batch { index, batch, room })
+        let permit = permit.map_err(|_closed| self.shared.error())?;
+        self.submit(Message::Batch { index, batch, permit })
     }
 
-    /// The number of the current wait of [`StateWriter::send`] for room. `None` if it is not waiting.
+    /// If [`StateWriter::send`] is blocked on a full queue, returns a sequence number that identifies this
+    /// wait.
     pub fn waits(&self) -> Option<u64> {
         let waits = self.waits.load(Ordering::Relaxed);
         (waits % 2 == 1).then_some(waits / 2)
     }
 
     /// The current disk operation of the writer. Always empty without a thread.
-    pub fn work(&self) -> &DiskWork {
+    pub fn work(&self) -> &DiskActivity {
         &self.work
     }
 
@@ -206,8 +207,8 @@ impl StateWriter {
     /// The fault, if the engine has failed.
     pub async fn flush(&self) -> io::Result<u64> {
         let (done, flushed) = oneshot::channel();
-        self.post(Message::Flush { done })?;
-        self.answer(flushed).await
+        self.submit(Message::Flush { done })?;
+        self.await_response(flushed).await
     }
 
     /// Replaces the engine by `engine`, which holds the state at `index`, after writing all batches sent
@@ -223,8 +224,8 @@ impl StateWriter {
         index: u64,
     ) -> io::Result<Box<dyn Engine>> {
         let (old, replaced) = oneshot::channel();
-        self.post(Message::Replace { engine, index, old })?;
-        self.answer(replaced).await
+        self.submit(Message::Replace { engine, index, old })?;
+        self.await_response(replaced).await
     }
 
     /// Runs `inspect_fn` on the writer's thread, after writing all batches sent before. It blocks all writing, so it
@@ -237,13 +238,13 @@ impl StateWriter {
         &self,
         inspect_fn: impl FnOnce(&dyn Engine) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let (found, seen) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // The send fails if the caller was cancelled, which does not matter.
         let inspect_fn = move |engine: &dyn Engine| {
-            let _ = found.send(inspect_fn(engine));
+            let _ = sender.send(inspect_fn(engine));
         };
-        self.post(Message::Inspect(Box::new(inspect_fn)))?;
-        self.answer(seen).await
+        self.submit(Message::Inspect(Box::new(inspect_fn)))?;
+        self.await_response(receiver).await
     }
 
     /// Writes and flushes all batches sent before, and returns the engine.
@@ -253,8 +254,8 @@ impl StateWriter {
     /// The fault, if the engine has failed. The engine is then dropped.
     pub async fn close(self) -> io::Result<Box<dyn Engine>> {
         let (engine, closed) = oneshot::channel();
-        self.post(Message::Close { engine })?;
-        let engine = self.answer(closed).await?;
+        self.submit(Message::Close { engine })?;
+        let engine = self.await_response(closed).await?;
         if let Execution::Thread { thread, .. } = self.execution {
             // The thread ends after sending the engine.
             thread.join().map_err(|_panic| io::Error::other("the state writer panicked"))?;
@@ -277,7 +278,7 @@ impl StateWriter {
         self.shared.size_bytes.load(Ordering::Relaxed)
     }
 
-    fn post(&self, message: Message) -> io::Result<()> {
+    fn submit(&self, message: Message) -> io::Result<()> {
         match &self.execution {
             Execution::Thread { queue, thread } => {
                 let urgent = !matches!(message, Message::Batch { .. });
@@ -287,15 +288,15 @@ impl StateWriter {
                 }
                 Ok(())
             }
-            Execution::Caller(worker) => {
+            Execution::Inline(worker) => {
                 let mut worker = worker.lock().map_err(|_| self.shared.error())?;
                 worker.handle(message).map_err(|Stopped| self.shared.error())
             }
         }
     }
 
-    async fn answer<T>(&self, answer: oneshot::Receiver<T>) -> io::Result<T> {
-        answer.await.map_err(|_gone| self.shared.error())
+    async fn await_response<T>(&self, response: oneshot::Receiver<T>) -> io::Result<T> {
+        response.await.map_err(|_gone| self.shared.error())
     }
 }
 
@@ -323,7 +324,7 @@ fn weight(batch: &Batch) -> usize {
 }
 
 /// The engine has failed or was returned, so the worker stops. A fault is published before this value is
-/// returned, so a caller without an answer can read it.
+/// returned, so a caller that gets no response can read it.
 struct Stopped;
 
 /// The part of the writer that owns the engine.
@@ -331,14 +332,14 @@ struct Worker {
     /// `None` after the engine was returned or has failed.
     engine: Option<Box<dyn Engine>>,
     options: WriterOptions,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     shared: Arc<Shared>,
     /// The highest index applied, durable or not.
     applied: u64,
     unflushed_bytes: usize,
-    work: Arc<DiskWork>,
+    work: Arc<DiskActivity>,
     /// The buffer for merging batches. Empty between uses, but keeps its memory.
-    merging: Batch,
+    merge_buffer: Batch,
 }
 
 impl Worker {
@@ -349,7 +350,7 @@ impl Worker {
         options: WriterOptions,
     ) -> (Worker, impl FnOnce(Execution) -> StateWriter) {
         let queue_bytes = u32::try_from(options.queue_bytes).unwrap_or(u32::MAX);
-        let room = Arc::new(Semaphore::new(queue_bytes as usize));
+        let capacity = Arc::new(Semaphore::new(queue_bytes as usize));
         let shared = Arc::new(Shared {
             durable: watch::Sender::new(index),
             fault: watch::Sender::new(None),
@@ -358,17 +359,17 @@ impl Worker {
         let worker = Worker {
             engine: Some(engine),
             options,
-            room: Arc::clone(&room),
+            capacity: Arc::clone(&capacity),
             shared: Arc::clone(&shared),
             applied: index,
             unflushed_bytes: 0,
             work: Arc::default(),
-            merging: Batch::default(),
+            merge_buffer: Batch::default(),
         };
         let work = worker.work.clone();
         (worker, move |execution| StateWriter {
             execution,
-            room,
+            capacity,
             queue_bytes,
             waits: AtomicU64::new(0),
             shared,
@@ -382,7 +383,7 @@ impl Worker {
     fn run(&mut self, messages: &mpsc::Receiver<Message>) {
         let mut unflushed_since = None;
         let mut next = None;
-        let mut behind = false;
+        let mut has_backlog = false;
         loop {
             let message = match (next.take(), unflushed_since) {
                 (Some(message), _) => Ok(message),
@@ -393,14 +394,14 @@ impl Worker {
                 }
             };
             let step = match message {
-                Ok(Message::Batch { index, batch, room }) => {
-                    let mut merged = self.merged(index, batch, room);
-                    if !behind {
+                Ok(Message::Batch { index, batch, permit }) => {
+                    let mut merged = self.start_merge(index, batch, permit);
+                    if !has_backlog {
                         // Sending a batch does not unpark this thread; other messages do.
                         thread::park_timeout(self.options.linger);
                     }
-                    next = merged.take_more(messages, self.options.merge_bytes);
-                    behind = merged.weight >= self.options.merge_bytes;
+                    next = merged.merge_queued(messages, self.options.merge_bytes);
+                    has_backlog = merged.weight >= self.options.merge_bytes;
                     unflushed_since.get_or_insert_with(Instant::now);
                     self.apply(merged)
                 }
@@ -425,8 +426,8 @@ impl Worker {
 
     fn handle(&mut self, message: Message) -> Result<(), Stopped> {
         match message {
-            Message::Batch { index, batch, room } => {
-                let merged = self.merged(index, batch, room);
+            Message::Batch { index, batch, permit } => {
+                let merged = self.start_merge(index, batch, permit);
                 self.apply(merged)?;
             }
             Message::Flush { done } => {
@@ -448,23 +449,28 @@ impl Worker {
             })?,
             Message::Close { engine } => {
                 self.flush()?;
-                self.room.close();
+                self.capacity.close();
                 let _ = engine.send(self.engine.take().ok_or(Stopped)?);
             }
         }
         Ok(())
     }
 
-    fn merged(&mut self, index: u64, mut batch: Batch, room: OwnedSemaphorePermit) -> Merged {
+    fn start_merge(
+        &mut self,
+        index: u64,
+        mut batch: Batch,
+        permit: OwnedSemaphorePermit,
+    ) -> MergedBatch {
         let weight = weight(&batch);
-        let mut merging = mem::take(&mut self.merging);
-        merging.changes.append(&mut batch.changes);
-        merging.garbage = batch.garbage;
-        Merged { first_index: index, index, batch: merging, weight, room }
+        let mut merge_buffer = mem::take(&mut self.merge_buffer);
+        merge_buffer.changes.append(&mut batch.changes);
+        merge_buffer.garbage = batch.garbage;
+        MergedBatch { first_index: index, index, batch: merge_buffer, weight, permit }
     }
 
-    fn apply(&mut self, merged: Merged) -> Result<(), Stopped> {
-        let Merged { first_index, index, mut batch, weight, room } = merged;
+    fn apply(&mut self, merged: MergedBatch) -> Result<(), Stopped> {
+        let MergedBatch { first_index, index, mut batch, weight, permit } = merged;
         let applied = self.applied;
         self.work.begin(weight as u64);
         self.call(|engine| {
@@ -473,11 +479,11 @@ impl Worker {
                     format!("a batch of index {first_index} was queued after index {applied}");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
-            engine.take(&mut batch)
+            engine.write_batch(&mut batch)
         })?;
         self.work.end();
-        self.merging = batch;
-        drop(room);
+        self.merge_buffer = batch;
+        drop(permit);
         self.applied = index;
         self.unflushed_bytes += weight;
         if self.unflushed_bytes >= self.options.flush_bytes { self.flush() } else { Ok(()) }
@@ -501,8 +507,8 @@ impl Worker {
             }
             Ok(engine.size_bytes())
         })?;
-        if let Some(took) = self.work.time().filter(|_| bytes >= MEASURED_BYTES) {
-            self.work.note(bytes, took);
+        if let Some(took) = self.work.elapsed().filter(|_| bytes >= MIN_MEASURED_BYTES) {
+            self.work.record_throughput(bytes, took);
         }
         self.work.end();
         self.shared.size_bytes.store(size_bytes, Ordering::Relaxed);
@@ -518,13 +524,15 @@ impl Worker {
     ) -> Result<T, Stopped> {
         let engine = self.engine.as_deref_mut().ok_or(Stopped)?;
         let error = match catch_unwind(AssertUnwindSafe(|| work(engine))) {
-            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) => error,
-            Err(panic) => io::Error::other(format!("the engine panicked: {}", text_of(&*panic))),
+            Err(panic) => {
+                io::Error::other(format!("the engine panicked: {}", panic_message(&*panic)))
+            }
         };
         let fault = StorageFault { kind: error.kind(), message: error.to_string() };
         self.shared.fault.send_replace(Some(fault));
-        self.room.close();
+        self.capacity.close();
         self.engine = None;
         Err(Stopped)
     }
@@ -535,25 +543,25 @@ fn now() -> Instant {
     Instant::now()
 }
 
-fn text_of(panic: &(dyn std::any::Any + Send)) -> &str {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
 /// Consecutive batches of the queue, merged into one.
-struct Merged {
+struct MergedBatch {
     first_index: u64,
     index: u64,
     batch: Batch,
     weight: usize,
-    /// The room in the queue that the batches occupy until they are applied.
-    room: OwnedSemaphorePermit,
+    /// The queue capacity that the batches occupy until they are applied.
+    permit: OwnedSemaphorePermit,
 }
 
-impl Merged {
+impl MergedBatch {
     /// Merges queued batches without waiting, up to `limit_bytes`. Returns the first message that cannot be
     /// merged.
-    fn take_more(
+    fn merge_queued(
         &mut self,
         messages: &mpsc::Receiver<Message>,
         limit_bytes: usize,
@@ -563,15 +571,15 @@ impl Merged {
         while self.weight < limit_bytes && self.batch.garbage.is_empty() {
             match messages.try_recv() {
                 // A wrong order is left to `apply`, which reports it as a fault.
-                Ok(Message::Batch { index, batch, room }) if index < self.index => {
-                    return Some(Message::Batch { index, batch, room });
+                Ok(Message::Batch { index, batch, permit }) if index < self.index => {
+                    return Some(Message::Batch { index, batch, permit });
                 }
-                Ok(Message::Batch { index, batch, room }) => {
+                Ok(Message::Batch { index, batch, permit }) => {
                     self.weight += weight(&batch);
                     self.index = index;
                     self.batch.changes.extend(batch.changes);
                     self.batch.garbage = batch.garbage;
-                    self.room.merge(room);
+                    self.permit.merge(permit);
                 }
                 Ok(message) => return Some(message),
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => return None,

@@ -27,9 +27,9 @@ pub enum LogOutput {
 pub struct Rotation {
     pub max_bytes: u64,
     /// Zero means no limit.
-    pub kept_days: u64,
+    pub max_age_days: u64,
     /// Zero means no limit.
-    pub kept_files: usize,
+    pub max_backups: usize,
 }
 
 /// Writes each line to all outputs.
@@ -133,20 +133,20 @@ impl LogFile {
 
     fn rotate(&mut self, rotation: Rotation) -> io::Result<()> {
         let now_ms = self.clock.wall_ms();
-        let full = self.path.with_file_name(self.name_at(now_ms));
+        let full = self.path.with_file_name(self.rotated_name(now_ms));
         if !full.exists() {
             fs::rename(&self.path, &full)?;
             self.file = append(&self.path)?;
             self.bytes = 0;
         }
-        let mut old = self.full_files()?;
-        let surplus = match rotation.kept_files {
+        let mut old = self.rotated_files()?;
+        let surplus = match rotation.max_backups {
             0 => 0,
             kept => old.len().saturating_sub(kept),
         };
-        let oldest = match rotation.kept_days {
+        let oldest = match rotation.max_age_days {
             0 => String::new(),
-            days => self.name_at(now_ms.saturating_sub(days.saturating_mul(DAY_MS))),
+            days => self.rotated_name(now_ms.saturating_sub(days.saturating_mul(DAY_MS))),
         };
         let outdated = old.iter().filter(|name| **name < oldest).count();
         old.truncate(surplus.max(outdated));
@@ -154,7 +154,7 @@ impl LogFile {
     }
 
     /// The name of a file that became full at this time.
-    fn name_at(&self, ms: u64) -> String {
+    fn rotated_name(&self, ms: u64) -> String {
         let time = Rfc3339(ms).to_string().replace(':', "-");
         let (stem, extension) = self.name_parts();
         format!("{stem}-{}{extension}", time.trim_end_matches('Z'))
@@ -172,7 +172,7 @@ impl LogFile {
     }
 
     /// The names of full files, oldest first.
-    fn full_files(&self) -> io::Result<Vec<String>> {
+    fn rotated_files(&self) -> io::Result<Vec<String>> {
         let (stem, extension) = self.name_parts();
         let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let mut names = Vec::new();
@@ -211,7 +211,7 @@ mod tests {
         let path = folder.path().join("etcd.log");
         std::fs::write(folder.path().join("etcd-old.log"), "not ours").unwrap();
         let clock = Arc::new(ManualClock::at_wall_ms(1_709_251_199_007));
-        let rotation = Rotation { max_bytes: 10, kept_days: 0, kept_files: 2 };
+        let rotation = Rotation { max_bytes: 10, max_age_days: 0, max_backups: 2 };
         let shared: Arc<dyn Clock> = clock.clone();
         let outputs = [LogOutput::File(path.clone())];
         let (outputs, failures) = Outputs::open(&outputs, Some(rotation), &shared);

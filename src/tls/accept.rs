@@ -10,7 +10,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::server::TlsStream;
 
 use super::names::{AllowedNames, common_name};
-use super::reload::Reloading;
+use super::reload::ReloadingConfig;
 use super::{IdentityFiles, Protocol, TlsError, files, trust};
 
 /// The maximum duration of a handshake.
@@ -41,7 +41,7 @@ pub struct Accepted<S> {
 pub struct Acceptor {
     allowed: AllowedNames,
     cn_is_user: bool,
-    config: Reloading<ServerConfig>,
+    config: ReloadingConfig<ServerConfig>,
 }
 
 impl Acceptor {
@@ -50,7 +50,11 @@ impl Acceptor {
     /// If a file cannot be loaded.
     pub fn new(server_tls: ServerTls) -> Result<Acceptor, TlsError> {
         let (allowed, cn_is_user) = (server_tls.allowed.clone(), server_tls.cn_is_user);
-        Ok(Acceptor { allowed, cn_is_user, config: Reloading::new(move || config(&server_tls))? })
+        Ok(Acceptor {
+            allowed,
+            cn_is_user,
+            config: ReloadingConfig::new(move || config(&server_tls))?,
+        })
     }
 
     /// # Errors
@@ -62,13 +66,13 @@ impl Acceptor {
         stream: S,
     ) -> io::Result<Accepted<S>> {
         let acceptor = TlsAcceptor::from(self.config.get().await);
-        let agreed = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
-        let stream = agreed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+        let stream = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = stream.map_err(trust::with_remedy)?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        self.allowed.check(shown)?;
-        let shown = shown.filter(|_| self.cn_is_user);
-        let user = shown.map(|certificate| common_name(certificate).unwrap_or_default());
+        let peer_cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        self.allowed.check(peer_cert)?;
+        let peer_cert = peer_cert.filter(|_| self.cn_is_user);
+        let user = peer_cert.map(|certificate| common_name(certificate).unwrap_or_default());
         Ok(Accepted { stream, user })
     }
 }

@@ -10,7 +10,7 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ANY_PURPOSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
-/// An encoded RSA public key of 2048 bits is longer.
+/// An encoded RSA public key below this size has fewer than 2048 bits.
 const SHORT_RSA_KEY_BYTES: usize = 256;
 
 /// A parsed certificate.
@@ -18,7 +18,7 @@ pub struct CertificateInfo(Certificate);
 
 impl CertificateInfo {
     /// Returns `None` if the bytes are not a certificate.
-    pub fn of(certificate: &CertificateDer) -> Option<CertificateInfo> {
+    pub fn parse(certificate: &CertificateDer) -> Option<CertificateInfo> {
         Certificate::from_der(certificate).ok().map(CertificateInfo)
     }
 
@@ -38,13 +38,13 @@ impl CertificateInfo {
         )
     }
 
-    pub fn is_authority(&self) -> bool {
+    pub fn is_ca(&self) -> bool {
         let constraints = self.0.tbs_certificate().get_extension::<BasicConstraints>();
         matches!(constraints, Ok(Some((_, BasicConstraints { ca: true, .. }))))
     }
 
     /// Whether the certificate allows this purpose. One without a list of purposes allows all.
-    pub fn is_for(&self, purpose: ObjectIdentifier) -> bool {
+    pub fn allows_purpose(&self, purpose: ObjectIdentifier) -> bool {
         match self.0.tbs_certificate().get_extension::<ExtendedKeyUsage>() {
             Ok(Some((_, purposes))) => {
                 purposes.0.iter().any(|found| [purpose, ANY_PURPOSE].contains(found))

@@ -18,9 +18,9 @@ use tokio_rustls::rustls::crypto::{
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
 
-use super::reload::Reloading;
+use super::reload::ReloadingConfig;
 use super::{AllowedNames, IdentityFiles, Protocol, TlsError, files, trust};
-use crate::dial::{Dial, Dialled, Stream, Tcp, host, is_secure};
+use crate::dial::{Dial, DialFuture, Stream, Tcp, host, is_secure};
 
 /// TLS settings for outgoing connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct ClientTls {
     /// The trusted authorities. `None`: those of the system.
     pub trusted_ca: Option<PathBuf>,
     /// Whether to accept any certificate of the server.
-    pub unverified: bool,
+    pub skip_verify: bool,
     pub allowed: AllowedNames,
     pub protocol: Protocol,
 }
@@ -37,7 +37,7 @@ pub struct ClientTls {
 /// Opens TLS connections and verifies the server's certificate.
 pub struct Connector {
     allowed: AllowedNames,
-    config: Reloading<ClientConfig>,
+    config: ReloadingConfig<ClientConfig>,
 }
 
 impl Connector {
@@ -46,7 +46,7 @@ impl Connector {
     /// If a file cannot be loaded.
     pub fn new(client_tls: ClientTls) -> Result<Connector, TlsError> {
         let allowed = client_tls.allowed.clone();
-        Ok(Connector { allowed, config: Reloading::new(move || config(&client_tls))? })
+        Ok(Connector { allowed, config: ReloadingConfig::new(move || config(&client_tls))? })
     }
 
     /// # Errors
@@ -58,20 +58,20 @@ impl Connector {
         let stream = Tcp::connect(url).await?;
         let connected = TlsConnector::from(self.config.get().await).connect(name, stream).await;
         let stream = connected.map_err(trust::with_remedy)?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        self.allowed.check(shown)?;
+        let peer_cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        self.allowed.check(peer_cert)?;
         Ok(stream)
     }
 }
 
 fn config(client_tls: &ClientTls) -> Result<ClientConfig, TlsError> {
-    let ClientTls { identity, trusted_ca, unverified, protocol, .. } = client_tls;
+    let ClientTls { identity, trusted_ca, skip_verify, protocol, .. } = client_tls;
     let provider = protocol.provider();
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocol.versions())
         .map_err(TlsError::Protocol)?;
     let builder = match trusted_ca {
-        _ if *unverified => {
+        _ if *skip_verify => {
             builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
         }
         Some(path) => {
@@ -138,7 +138,7 @@ impl ServerCertVerifier for AnyCertificate {
 pub struct Dialer(pub Option<Arc<Connector>>);
 
 impl Dial for Dialer {
-    fn dial(&self, url: &Uri) -> Dialled {
+    fn dial(&self, url: &Uri) -> DialFuture {
         if !is_secure(url) {
             return Tcp.dial(url);
         }

@@ -44,7 +44,7 @@ type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 pub fn identity(files: &IdentityFiles) -> Result<Identity, TlsError> {
     let key = PrivateKeyDer::from_pem_slice(&bytes(&files.key)?);
     let chain: Vec<CertificateDer> = items(&files.cert)?;
-    let defect = chain.first().and_then(CertificateInfo::of).and_then(|info| info.defect());
+    let defect = chain.first().and_then(CertificateInfo::parse).and_then(|info| info.defect());
     if let Some(defect) = defect {
         return Err(TlsError::Pem { path: files.cert.clone(), problem: defect.to_owned() });
     }

@@ -54,23 +54,28 @@ impl FromStr for Version {
 /// The protocol versions and cipher suites that a handshake may choose from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protocol {
-    pub oldest: Version,
-    pub newest: Version,
+    pub min_version: Version,
+    pub max_version: Version,
     /// Cipher suites for TLS 1.2. Empty: all secure ones. Those of TLS 1.3 are always enabled.
     pub cipher_suites: Vec<CipherSuite>,
 }
 
 impl Default for Protocol {
     fn default() -> Protocol {
-        Protocol { oldest: Version::Tls12, newest: Version::Tls13, cipher_suites: Vec::new() }
+        Protocol {
+            min_version: Version::Tls12,
+            max_version: Version::Tls13,
+            cipher_suites: Vec::new(),
+        }
     }
 }
 
 impl Protocol {
     fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
         let known = [(Version::Tls12, &TLS12), (Version::Tls13, &TLS13)];
-        let open = known.into_iter().filter(|(it, _)| (self.oldest..=self.newest).contains(it));
-        open.map(|(_, version)| version).collect()
+        let enabled =
+            known.into_iter().filter(|(it, _)| (self.min_version..=self.max_version).contains(it));
+        enabled.map(|(_, version)| version).collect()
     }
 
     fn provider(&self) -> Arc<CryptoProvider> {

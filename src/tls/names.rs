@@ -25,11 +25,11 @@ impl AllowedNames {
     /// # Errors
     ///
     /// `PermissionDenied` if the certificate is not allowed, or is missing although names are restricted.
-    pub fn check(&self, shown: Option<&CertificateDer>) -> io::Result<()> {
-        if self.includes(shown) {
+    pub fn check(&self, peer_cert: Option<&CertificateDer>) -> io::Result<()> {
+        if self.includes(peer_cert) {
             return Ok(());
         }
-        let text = match shown.map(common_name) {
+        let text = match peer_cert.map(common_name) {
             None => "a certificate is required, but none was presented".to_owned(),
             Some(None) => "a certificate without a common name is not allowed".to_owned(),
             Some(Some(name)) => {
@@ -39,15 +39,14 @@ impl AllowedNames {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
     }
 
-    fn includes(&self, shown: Option<&CertificateDer>) -> bool {
+    fn includes(&self, peer_cert: Option<&CertificateDer>) -> bool {
         match self {
             AllowedNames::All => true,
             AllowedNames::Common(names) => {
-                shown.and_then(common_name).is_some_and(|name| names.contains(&name))
+                peer_cert.and_then(common_name).is_some_and(|name| names.contains(&name))
             }
-            AllowedNames::Hosts(hosts) => {
-                shown.is_some_and(|shown| hosts.iter().any(|host| is_valid_for(shown, host)))
-            }
+            AllowedNames::Hosts(hosts) => peer_cert
+                .is_some_and(|peer_cert| hosts.iter().any(|host| is_valid_for(peer_cert, host))),
         }
     }
 }

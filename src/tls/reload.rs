@@ -10,60 +10,60 @@ use super::TlsError;
 /// New files apply to new connections after at most this time.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-type Make<C> = dyn Fn() -> Result<C, TlsError> + Send + Sync;
+type Loader<C> = dyn Fn() -> Result<C, TlsError> + Send + Sync;
 
-pub struct Reloading<C> {
-    make: Arc<Make<C>>,
+pub struct ReloadingConfig<C> {
+    load: Arc<Loader<C>>,
     /// The current configuration, and when its files were read.
-    newest: Arc<Mutex<(Instant, Arc<C>)>>,
+    current: Arc<Mutex<(Instant, Arc<C>)>>,
 }
 
-impl<C: Send + Sync + 'static> Reloading<C> {
+impl<C: Send + Sync + 'static> ReloadingConfig<C> {
     /// # Errors
     ///
-    /// Errors of `make`, which reads the files.
+    /// Errors of `load`, which reads the files.
     pub fn new(
-        make: impl Fn() -> Result<C, TlsError> + Send + Sync + 'static,
-    ) -> Result<Reloading<C>, TlsError> {
-        let newest = Arc::new(Mutex::new((Instant::now(), Arc::new(make()?))));
-        Ok(Reloading { make: Arc::new(make), newest })
+        load: impl Fn() -> Result<C, TlsError> + Send + Sync + 'static,
+    ) -> Result<ReloadingConfig<C>, TlsError> {
+        let current = Arc::new(Mutex::new((Instant::now(), Arc::new(load()?))));
+        Ok(ReloadingConfig { load: Arc::new(load), current })
     }
 
-    /// Returns a configuration from files that were read some seconds ago at most. If the files are invalid,
+    /// Returns a configuration from files that were read at most [`RELOAD_INTERVAL`] ago. If the files are invalid,
     /// logs an error and returns the previous configuration.
     pub async fn get(&self) -> Arc<C> {
-        let former = {
-            let mut newest = lock(&self.newest);
-            if newest.0.elapsed() < RELOAD_INTERVAL {
-                return newest.1.clone();
+        let previous = {
+            let mut current = lock(&self.current);
+            if current.0.elapsed() < RELOAD_INTERVAL {
+                return current.1.clone();
             }
             // Other callers use the current configuration meanwhile.
-            newest.0 = Instant::now();
-            newest.1.clone()
+            current.0 = Instant::now();
+            current.1.clone()
         };
-        match self.renew().await {
-            Ok(made) => made,
+        match self.reload().await {
+            Ok(config) => config,
             Err(error) => {
                 tracing::error!(
                     error,
                     "cannot load the new TLS files; still using the previous ones"
                 );
-                former
+                previous
             }
         }
     }
 
     /// Reloads the files. Completes even if the caller is dropped.
     #[allow(clippy::disallowed_methods, reason = "files are read; simulations have no TLS")]
-    async fn renew(&self) -> Result<Arc<C>, String> {
-        let (make, newest) = (self.make.clone(), self.newest.clone());
-        let renewing = tokio::task::spawn_blocking(move || {
-            let made = Arc::new(make()?);
-            lock(&newest).1 = made.clone();
-            Ok(made)
+    async fn reload(&self) -> Result<Arc<C>, String> {
+        let (load, current) = (self.load.clone(), self.current.clone());
+        let task = tokio::task::spawn_blocking(move || {
+            let config = Arc::new(load()?);
+            lock(&current).1 = config.clone();
+            Ok(config)
         });
-        match renewing.await {
-            Ok(made) => made.map_err(|error: TlsError| error.to_string()),
+        match task.await {
+            Ok(config) => config.map_err(|error: TlsError| error.to_string()),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -51,7 +51,7 @@ impl SelfSigned {
 
     fn is_usable(&self) -> bool {
         let Ok((chain, _)) = files::identity(&self.files) else { return false };
-        chain.first().and_then(CertificateInfo::of).is_some_and(|info| info.is_valid_now())
+        chain.first().and_then(CertificateInfo::parse).is_some_and(|info| info.is_valid_now())
     }
 
     fn params(&self) -> Result<CertificateParams, rcgen::Error> {

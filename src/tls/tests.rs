@@ -106,7 +106,7 @@ async fn both_ends_authenticate_each_other() {
     assert!(handshake(&acceptor, ours.client_tls(None)).await.is_err(), "without a certificate");
     let mistrustful =
         ClientTls { trusted_ca: Some(others.file("ca")), ..ours.client_tls(Some(alice)) };
-    let careless = ClientTls { unverified: true, ..mistrustful.clone() };
+    let careless = ClientTls { skip_verify: true, ..mistrustful.clone() };
     let refused = handshake(&acceptor, mistrustful).await.unwrap_err();
     assert!(refused.contains("InvalidCertificate"), "{refused}");
     assert_eq!(handshake(&acceptor, careless).await, Ok(Some("alice".into())));
@@ -262,7 +262,7 @@ async fn a_self_signed_certificate_is_accepted_wherever_it_is_trusted() {
     let stranger = ClientTls { identity: Some(self_signed(&other)), ..client_tls.clone() };
     assert!(handshake(&acceptor, stranger).await.is_err());
     let strict = Acceptor::new(ours.server_tls()).unwrap();
-    let careless = ClientTls { unverified: true, ..client_tls };
+    let careless = ClientTls { skip_verify: true, ..client_tls };
     let refused = handshake(&strict, careless).await.unwrap_err();
     assert!(refused.contains("is a CA certificate"), "{refused}");
 }

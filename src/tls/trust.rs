@@ -1,8 +1,8 @@
-//! Verification of certificates by a file of trusted authorities.
+//! Verification of certificates against a file of trusted authorities.
 //!
-//! `openssl req -x509` makes a certificate of an authority (CA:TRUE), and many deployments use it for servers and
-//! clients as well. The TLS library refuses an authority there. These verifiers accept it if the same certificate is in
-//! the file: its owner could sign any other certificate anyway.
+//! `openssl req -x509` creates a CA certificate (CA:TRUE), and many deployments use it for servers and clients as
+//! well. The TLS library rejects a CA certificate as an end-entity certificate. These verifiers accept it if the
+//! same certificate is in the file: its owner could sign any other certificate anyway.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use x509_cert::der::{Decode as _, Encode as _};
 use super::certificate::CertificateInfo;
 use super::{TlsError, files};
 
-const SERVER: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
-const CLIENT: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
+const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
 /// The certificates of a file with authorities.
 #[derive(Debug)]
@@ -38,27 +38,27 @@ struct Authorities {
 }
 
 impl Authorities {
-    /// Verifies `shown` if it is an authority in this file. Returns `None` for all others, which the TLS library
+    /// Verifies `peer_cert` if it is an authority in this file. Returns `None` for all others, which the TLS library
     /// verifies.
     fn verify_listed(
         &self,
-        shown: &CertificateDer,
+        peer_cert: &CertificateDer,
         purpose: ObjectIdentifier,
         now: UnixTime,
     ) -> Option<Result<(), Error>> {
-        if !self.certificates.iter().any(|certificate| certificate == shown) {
+        if !self.certificates.iter().any(|certificate| certificate == peer_cert) {
             return None;
         }
-        let info = CertificateInfo::of(shown).filter(CertificateInfo::is_authority)?;
+        let info = CertificateInfo::parse(peer_cert).filter(CertificateInfo::is_ca)?;
         let (begin, end) = info.validity();
         let now_s = now.as_secs();
         let refused = if now_s < begin.as_secs() {
             Some(CertificateError::NotValidYet)
         } else if now_s > end.as_secs() {
             Some(CertificateError::Expired)
-        } else if !info.is_for(purpose) {
+        } else if !info.allows_purpose(purpose) {
             Some(CertificateError::InvalidPurpose)
-        } else if self.has_revoked(&info) {
+        } else if self.is_revoked(&info) {
             Some(CertificateError::Revoked)
         } else {
             None
@@ -66,12 +66,12 @@ impl Authorities {
         Some(refused.map_or(Ok(()), |error| Err(error.into())))
     }
 
-    fn has_revoked(&self, info: &CertificateInfo) -> bool {
-        let shown = info.certificate().tbs_certificate();
+    fn is_revoked(&self, info: &CertificateInfo) -> bool {
+        let peer_cert = info.certificate().tbs_certificate();
         let lists = self.revoked.iter().map(|list| &list.tbs_cert_list);
-        let issuer_lists = lists.filter(|list| list.issuer == *shown.issuer());
+        let issuer_lists = lists.filter(|list| list.issuer == *peer_cert.issuer());
         let mut revoked = issuer_lists.flat_map(|list| list.revoked_certificates.iter().flatten());
-        revoked.any(|revoked| revoked.serial_number == *shown.serial_number())
+        revoked.any(|revoked| revoked.serial_number == *peer_cert.serial_number())
     }
 }
 
@@ -87,9 +87,9 @@ fn roots(
     Ok(Arc::new(roots))
 }
 
-/// Verifies client certificates by the authorities in `path` and their revocation list.
+/// Verifies client certificates against the authorities in `path` and their revocation list.
 ///
-/// `own`: the certificate chain of this member. An intermediate authority in it may have signed the list.
+/// `own_chain`: the certificate chain of this member. An intermediate authority in it may have signed the list.
 ///
 /// # Errors
 ///
@@ -97,7 +97,7 @@ fn roots(
 pub fn client_verifier(
     path: &Path,
     revocations: Option<&Path>,
-    own: &[CertificateDer<'static>],
+    own_chain: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let certificates = files::certificates(path)?;
@@ -110,7 +110,7 @@ pub fn client_verifier(
         for der in &lists {
             let parsed =
                 CertificateList::from_der(der).map_err(|error| failed(error.to_string()))?;
-            if !certificates.iter().chain(own).any(|it| has_signed(it, &parsed, provider)) {
+            if !certificates.iter().chain(own_chain).any(|it| has_signed(it, &parsed, provider)) {
                 return Err(failed(format!(
                     "no authority in {} has signed this list, so it would revoke nothing: give the list of \
                      that authority, or add the one that has signed it",
@@ -134,7 +134,8 @@ fn has_signed(
     list: &CertificateList,
     provider: &CryptoProvider,
 ) -> bool {
-    let (Some(info), Ok(message)) = (CertificateInfo::of(certificate), list.tbs_cert_list.to_der())
+    let (Some(info), Ok(message)) =
+        (CertificateInfo::parse(certificate), list.tbs_cert_list.to_der())
     else {
         return false;
     };
@@ -144,7 +145,7 @@ fn has_signed(
     algorithms.iter().any(|it| it.verify_signature(key, &message, signature).is_ok())
 }
 
-/// Verifies server certificates by the authorities in `path`.
+/// Verifies server certificates against the authorities in `path`.
 ///
 /// # Errors
 ///
@@ -175,13 +176,13 @@ impl ClientCertVerifier for ClientVerifier {
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.authorities.verify_listed(shown, CLIENT, now) {
+        match self.authorities.verify_listed(peer_cert, CLIENT_AUTH, now) {
             Some(verified) => verified.map(|()| ClientCertVerified::assertion()),
-            None => self.inner.verify_client_cert(shown, intermediates, now),
+            None => self.inner.verify_client_cert(peer_cert, intermediates, now),
         }
     }
 
@@ -217,19 +218,19 @@ struct ServerVerifier {
 impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        peer_cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.authorities.verify_listed(shown, SERVER, now) {
+        match self.authorities.verify_listed(peer_cert, SERVER_AUTH, now) {
             Some(verified) => {
                 verified?;
-                verify_server_name(&ParsedCertificate::try_from(shown)?, name)?;
+                verify_server_name(&ParsedCertificate::try_from(peer_cert)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
-            None => self.inner.verify_server_cert(shown, intermediates, name, ocsp, now),
+            None => self.inner.verify_server_cert(peer_cert, intermediates, name, ocsp, now),
         }
     }
 

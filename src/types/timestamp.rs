@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// Cluster time in milliseconds since the cluster's first entry.
 ///
-/// Cluster time is not wall-clock time. The leader stamps each entry with the time of the newest entry that it
-/// knew at its promotion, plus the time since then on its monotonic clock. So cluster time never runs backward,
-/// and it stops while there is no leader.
+/// Cluster time is not wall-clock time. The leader stamps each entry with the time of the newest entry that
+/// it had when it became leader, plus the time since then on its monotonic clock. So cluster time never runs
+/// backward, and it stops while there is no leader.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -62,13 +62,13 @@ struct Disk {
     capacity_bytes: Option<u64>,
     operations: u64,
     locked: BTreeSet<PathBuf>,
-    pace: Option<Pace>,
+    latency: Option<Latency>,
     bytes_per_second: Option<u64>,
 }
 
 /// The simulated duration of batches.
 #[derive(Debug, Clone)]
-struct Pace {
+struct Latency {
     rng: StdRng,
     longest: Duration,
 }
@@ -83,7 +83,7 @@ enum Node {
 
 #[derive(Debug, Default, Clone)]
 struct Content {
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<ContentChange>,
 }
@@ -157,13 +157,16 @@ impl MemVfs {
                             if !survives(&mut rng) {
                                 continue;
                             }
-                            let kept = kept_of_sector(rng.as_mut(), piece.len());
+                            let kept = surviving_sector_bytes(rng.as_mut(), piece.len());
                             overwrite(&mut left, start, &piece[..kept]);
                         }
                     }
                 }
             }
-            files.insert(*id, Content { seen: left.clone(), durable: left, unsynced: Vec::new() });
+            files.insert(
+                *id,
+                Content { visible: left.clone(), durable: left, unsynced: Vec::new() },
+            );
         }
         let survivor = Disk {
             files,
@@ -171,7 +174,7 @@ impl MemVfs {
             durable_names: names.clone(),
             names,
             capacity_bytes: disk.capacity_bytes,
-            pace: disk.pace.clone(),
+            latency: disk.latency.clone(),
             ..Disk::default()
         };
         MemVfs { disk: Arc::new(Mutex::new(survivor)) }
@@ -201,11 +204,10 @@ impl MemVfs {
         self.disk().operations
     }
 
-    /// Lets `operation` fail once with `kind`, after `after` more successful operations of its type.
+    /// Makes `operation` fail once with `kind`, after `after` more successful operations of its type.
     ///
     /// A failed sync discards the data that it should have made durable, like Linux: the process still sees the
     /// bytes, but no later sync writes them.
-    /// sees the bytes, no later sync will write them.
     pub fn fail(&self, operation: Operation, after: u64, kind: io::ErrorKind) {
         self.disk().faults.push(Fault { operation, after, kind });
     }
@@ -217,7 +219,7 @@ impl MemVfs {
     }
 
     /// From now on, the total size of the files can grow by this much.
-    pub fn leave_room(&self, bytes: u64) {
+    pub fn set_free_bytes(&self, bytes: u64) {
         let mut disk = self.disk();
         disk.capacity_bytes = Some(disk.used_bytes(None) + bytes);
     }
@@ -225,7 +227,7 @@ impl MemVfs {
     /// From now on, the disk needs no threads, and each batch of the log takes a random time that depends on
     /// `seed`. It is at most `longest` and usually a tenth of that. Also applies to the disk after a power cut.
     pub fn simulate_time(&self, seed: u64, longest: Duration) {
-        self.disk().pace = Some(Pace { rng: StdRng::seed_from_u64(seed), longest });
+        self.disk().latency = Some(Latency { rng: StdRng::seed_from_u64(seed), longest });
     }
 
     /// From now on, the disk writes at most this many bytes per second. With simulated time the limit applies
@@ -239,7 +241,7 @@ impl MemVfs {
         let disk = self.disk();
         let files = disk.names.iter().filter(|(path, _)| parent(path) == Some(dir));
         let lengths = files.filter_map(|(_, node)| match node {
-            Node::File(id) => Some(disk.files[id].seen.len() as u64),
+            Node::File(id) => Some(disk.files[id].visible.len() as u64),
             Node::Dir => None,
         });
         lengths.sum()
@@ -256,8 +258,8 @@ impl MemVfs {
             panic!("{} is no file", path.display());
         };
         let content = disk.files.get_mut(&id).expect("every name of a file has a content");
-        change(&mut content.seen);
-        content.durable = content.seen.clone();
+        change(&mut content.visible);
+        content.durable = content.visible.clone();
         content.unsynced.clear();
     }
 
@@ -314,7 +316,7 @@ impl Disk {
     /// The total size of all files that have a name, apart from `except`.
     fn used_bytes(&self, except: Option<FileId>) -> u64 {
         let named = self.names.values().filter_map(|node| match node {
-            Node::File(id) if Some(*id) != except => Some(self.files[id].seen.len() as u64),
+            Node::File(id) if Some(*id) != except => Some(self.files[id].visible.len() as u64),
             _ => None,
         });
         named.sum()
@@ -322,7 +324,7 @@ impl Disk {
 
     fn check_capacity(&self, id: FileId, new_length: usize) -> io::Result<()> {
         let Some(capacity_bytes) = self.capacity_bytes else { return Ok(()) };
-        let grows = new_length > self.files[&id].seen.len();
+        let grows = new_length > self.files[&id].visible.len();
         if grows && self.used_bytes(Some(id)) + new_length as u64 > capacity_bytes {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "simulated disk is full"));
         }
@@ -333,7 +335,7 @@ impl Disk {
         self.files.get_mut(&id).expect("a handle keeps the content of its file")
     }
 
-    fn parent_exists(&self, path: &Path) -> io::Result<()> {
+    fn check_parent_exists(&self, path: &Path) -> io::Result<()> {
         match parent(path) {
             Some(parent) if self.names.get(parent) != Some(&Node::Dir) => Err(not_found(parent)),
             _ => Ok(()),
@@ -369,7 +371,7 @@ impl Vfs for MemVfs {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
         let mut disk = self.disk();
         disk.begin(Operation::Name)?;
-        disk.parent_exists(path)?;
+        disk.check_parent_exists(path)?;
         if disk.names.contains_key(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -393,7 +395,7 @@ impl Vfs for MemVfs {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.disk();
         disk.begin(Operation::Name)?;
-        disk.parent_exists(to)?;
+        disk.check_parent_exists(to)?;
         if !disk.names.contains_key(from) {
             return Err(not_found(from));
         }
@@ -469,8 +471,8 @@ impl Vfs for MemVfs {
     }
 
     fn simulated_time(&self) -> Option<Duration> {
-        let pace = &mut self.disk().pace;
-        let Pace { rng, longest } = pace.as_mut()?;
+        let latency = &mut self.disk().latency;
+        let Latency { rng, longest } = latency.as_mut()?;
         let usual = if rng.random_ratio(9, 10) { *longest / 10 } else { *longest };
         Some(usual.mul_f64(rng.random()))
     }
@@ -511,7 +513,7 @@ impl MemFile {
     /// How long a sync blocks.
     fn sync_time(&self) -> Duration {
         let mut disk = self.vfs.disk();
-        let Some(rate) = disk.bytes_per_second.filter(|_| disk.pace.is_none()) else {
+        let Some(rate) = disk.bytes_per_second.filter(|_| disk.latency.is_none()) else {
             return Duration::ZERO;
         };
         let unsynced = disk.content(self.id).unsynced.iter().map(|change| match change {
@@ -527,8 +529,8 @@ impl MemFile {
         disk.begin(Operation::Resize)?;
         disk.check_capacity(self.id, length)?;
         let content = disk.content(self.id);
-        if may_shrink || length > content.seen.len() {
-            content.seen.resize(length, 0);
+        if may_shrink || length > content.visible.len() {
+            content.visible.resize(length, 0);
             content.unsynced.push(ContentChange::Resize(length));
         }
         Ok(())
@@ -542,7 +544,7 @@ impl VfsFile for MemFile {
         disk.begin(Operation::Write)?;
         disk.check_capacity(self.id, offset + bytes.len())?;
         let content = disk.content(self.id);
-        overwrite(&mut content.seen, offset, bytes);
+        overwrite(&mut content.visible, offset, bytes);
         content.unsynced.push(ContentChange::Write { offset, bytes: bytes.to_vec() });
         Ok(())
     }
@@ -553,7 +555,7 @@ impl VfsFile for MemFile {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let content = disk.content(self.id);
         let end = offset.checked_add(bytes.len());
-        match end.and_then(|end| content.seen.get(offset..end)) {
+        match end.and_then(|end| content.visible.get(offset..end)) {
             Some(found) => {
                 bytes.copy_from_slice(found);
                 Ok(())
@@ -565,7 +567,7 @@ impl VfsFile for MemFile {
     fn len(&self) -> io::Result<u64> {
         let mut disk = self.vfs.disk();
         disk.check_power()?;
-        Ok(disk.content(self.id).seen.len() as u64)
+        Ok(disk.content(self.id).visible.len() as u64)
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
@@ -661,7 +663,7 @@ fn overwrite(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 /// How many of the `length` bytes of a surviving sector are written.
-fn kept_of_sector(rng: Option<&mut StdRng>, length: usize) -> usize {
+fn surviving_sector_bytes(rng: Option<&mut StdRng>, length: usize) -> usize {
     match rng {
         Some(rng) => {
             let torn = rng.random_ratio(1, 4);

@@ -10,25 +10,25 @@ use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
 
-/// Every disk is allowed the time that a disk with 5 MiB per second needs, however fast it was before, because
-/// a cloud volume may use up its burst credit at any moment.
+/// An operation may always take as long as it would at 5 MiB per second, however fast the disk was before,
+/// because a cloud volume may use up its burst credit at any moment.
 const ALWAYS_ALLOWED_US_PER_MIB: u64 = 200_000;
 
 /// The current operation of one writer. The writer reports each operation, and other threads read it without a
 /// lock.
 #[derive(Debug, Default)]
-pub struct DiskWork {
+pub struct DiskActivity {
     /// The origin of `since_us`. Not set in a simulation, whose writers have no clock.
     started: OnceLock<Instant>,
     /// When the current operation began. Zero if there is none.
     since_us: AtomicU64,
     /// The size of the current operation.
     bytes: AtomicU64,
-    /// The duration of recent large operations. Zero before the first one.
+    /// The time per MiB of recent large operations. Zero before the first one.
     us_per_mib: AtomicU64,
 }
 
-impl DiskWork {
+impl DiskActivity {
     pub fn start_clock(&self) {
         self.started.get_or_init(now);
     }
@@ -51,10 +51,11 @@ impl DiskWork {
     /// gradually.
     ///
     /// For large operations only: small ones measure the latency of the disk, not its throughput.
-    pub fn note(&self, bytes: u64, took: Duration) {
-        let found = to_us(took).saturating_mul(MIB) / bytes.max(1);
-        let known = self.us_per_mib.load(Ordering::Relaxed);
-        let next = if found >= known { found } else { known - (known - found).div_ceil(4) };
+    pub fn record_throughput(&self, bytes: u64, took: Duration) {
+        let sample = to_us(took).saturating_mul(MIB) / bytes.max(1);
+        let estimate = self.us_per_mib.load(Ordering::Relaxed);
+        let next =
+            if sample >= estimate { sample } else { estimate - (estimate - sample).div_ceil(4) };
         self.us_per_mib.store(next.max(1), Ordering::Relaxed);
     }
 
@@ -65,7 +66,7 @@ impl DiskWork {
     }
 
     /// How long the current operation has taken so far. `None` if there is none.
-    pub fn time(&self) -> Option<Duration> {
+    pub fn elapsed(&self) -> Option<Duration> {
         let since_us = self.since_us.load(Ordering::Relaxed);
         let started = self.started.get().filter(|_| since_us > 0)?;
         Some(now().saturating_duration_since(*started + Duration::from_micros(since_us)))
@@ -76,17 +77,18 @@ impl DiskWork {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// How much longer the current operation takes than its size explains, while another writer on the same
-    /// disk writes `beside` bytes.
-    pub fn overdue(&self, beside: u64) -> Duration {
-        let time = self.time().unwrap_or_default();
-        time.saturating_sub(self.allowed(self.bytes().saturating_add(beside)))
+    /// How far the current operation has exceeded the time allowed for its size plus `concurrent_bytes`,
+    /// which another writer is writing to the same disk.
+    pub fn overdue(&self, concurrent_bytes: u64) -> Duration {
+        let time = self.elapsed().unwrap_or_default();
+        time.saturating_sub(self.allowed(self.bytes().saturating_add(concurrent_bytes)))
     }
 
-    /// Twice the time that recent operations took for the same size.
+    /// The time allowed for `bytes`: twice what recent operations took, and at least
+    /// [`ALWAYS_ALLOWED_US_PER_MIB`].
     fn allowed(&self, bytes: u64) -> Duration {
-        let shown = self.us_per_mib.load(Ordering::Relaxed).saturating_mul(2);
-        let us_per_mib = shown.max(ALWAYS_ALLOWED_US_PER_MIB);
+        let doubled_estimate = self.us_per_mib.load(Ordering::Relaxed).saturating_mul(2);
+        let us_per_mib = doubled_estimate.max(ALWAYS_ALLOWED_US_PER_MIB);
         Duration::from_micros(us_per_mib.saturating_mul(bytes) / MIB)
     }
 }
@@ -108,32 +110,32 @@ mod tests {
 
     #[test]
     fn the_estimate_follows_a_slower_disk_at_once_and_a_faster_one_gradually() {
-        let work = DiskWork::default();
+        let work = DiskActivity::default();
         assert_eq!(work.bytes_in(SECOND), None);
-        work.note(100 * MIB, SECOND);
+        work.record_throughput(100 * MIB, SECOND);
         assert_eq!(work.bytes_in(SECOND), Some(100 * MIB));
-        work.note(10 * MIB, SECOND);
+        work.record_throughput(10 * MIB, SECOND);
         assert_eq!(work.bytes_in(SECOND), Some(10 * MIB));
-        work.note(100 * MIB, SECOND);
+        work.record_throughput(100 * MIB, SECOND);
         let after_one = work.bytes_in(SECOND).expect("it is known");
         assert!((11 * MIB..20 * MIB).contains(&after_one), "{after_one}");
-        (0..40).for_each(|_| work.note(100 * MIB, SECOND));
+        (0..40).for_each(|_| work.record_throughput(100 * MIB, SECOND));
         assert!(work.bytes_in(SECOND) > Some(95 * MIB));
     }
 
     #[test]
     fn the_allowed_time_grows_with_the_size_of_the_operation() {
-        let work = DiskWork::default();
+        let work = DiskActivity::default();
         assert_eq!(work.allowed(0), Duration::ZERO);
         assert_eq!(work.allowed(5 * MIB), SECOND, "also before anything was measured");
-        work.note(MIB, SECOND);
+        work.record_throughput(MIB, SECOND);
         assert_eq!(work.allowed(5 * MIB), 10 * SECOND);
         work.begin(MIB);
-        assert_eq!((work.time(), work.overdue(0)), (None, Duration::ZERO), "without a clock");
+        assert_eq!((work.elapsed(), work.overdue(0)), (None, Duration::ZERO), "without a clock");
         work.start_clock();
         work.begin(0);
-        assert!(work.time().is_some());
+        assert!(work.elapsed().is_some());
         work.end();
-        assert_eq!((work.time(), work.bytes()), (None, 0));
+        assert_eq!((work.elapsed(), work.bytes()), (None, 0));
     }
 }

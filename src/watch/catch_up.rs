@@ -5,7 +5,8 @@ use crate::machine::{Event, Rejection, Store};
 use crate::mutant;
 use crate::types::Revision;
 
-/// The maximum of records that one chunk scans. More would block the other tasks of the runtime for too long.
+/// The maximum number of records that one chunk scans. More would block the other tasks of the runtime for
+/// too long.
 const MAX_RECORDS: usize = 1024;
 const MIN_RECORDS: usize = 16;
 
@@ -55,7 +56,7 @@ impl PartialRevision {
 /// The result of reading the history for a watcher.
 pub enum Chunk {
     /// Events of complete revisions. Possibly empty if the watcher wants none of them.
-    Whole(Vec<Event>),
+    Complete(Vec<Event>),
     /// The first part of a revision that is too large for one chunk.
     Partial(PartialRevision),
 }
@@ -74,7 +75,7 @@ pub fn read_chunk(
     };
     let view = store.view();
     if next.main > view.revision() {
-        return Ok(Chunk::Whole(events));
+        return Ok(Chunk::Complete(events));
     }
     let changes = match view.changes(next, watcher.range(), size.0) {
         Ok(changes) => changes,
@@ -82,9 +83,9 @@ pub fn read_chunk(
         Err(other) => unreachable!("revision {} is not in the future, yet: {other}", next.main),
     };
     assert!(changes.next > next, "a chunk from {next:?} ends at {:?}", changes.next);
-    let (interest, known) = (watcher.interest(), events.len());
-    events.extend(changes.events.iter().filter_map(|event| interest.show(event)));
-    size.adapt(events[known..].iter().map(event_bytes).sum());
+    let (filter, previous_len) = (watcher.filter(), events.len());
+    events.extend(changes.events.iter().filter_map(|event| filter.apply(event)));
+    size.adapt(events[previous_len..].iter().map(event_bytes).sum());
     if changes.next.sub > 0 {
         return Ok(Chunk::Partial(PartialRevision {
             watcher: watcher.serial(),
@@ -97,5 +98,5 @@ pub fn read_chunk(
     if !events.is_empty() {
         state.quiet = false;
     }
-    Ok(Chunk::Whole(events))
+    Ok(Chunk::Complete(events))
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::census::{self, Census, Tally};
 use super::index::Index;
+use super::stats::{self, Counters, WatchStats};
 use super::stream::WatchStream;
-use super::watcher::{Interest, Mailbox, Mode, Offer, Watcher};
+use super::watcher::{EventFilter, Mailbox, Mode, OfferResult, Watcher};
 use crate::machine::{Event, Store};
 
 /// See [`Hub::pause`]. The timers of the runtime have a resolution of one millisecond.
@@ -18,7 +18,7 @@ const PAUSE_PER_WATCHER: Duration = Duration::from_micros(15);
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(5);
 
-/// The fan-out decays by this fraction with each publication.
+/// The fan-out decays by 1/16 with each publication.
 const FAN_OUT_DECAY: usize = 16;
 
 /// How many streams a round wakes before the other tasks run. Tokio polls for I/O, and resumes tasks that
@@ -35,21 +35,21 @@ struct Inner {
     /// reader finds all events up to this revision in the mailboxes.
     published: AtomicI64,
     /// How many watchers were ever created.
-    created: AtomicU64,
+    next_serial: AtomicU64,
     /// How many watchers recently received the same event: a decaying maximum.
     fan_out: AtomicUsize,
     /// Notified when a stream's wake-up is deferred.
     round_due: Notify,
-    live: Mutex<Live>,
-    tally: Arc<Tally>,
+    live: Mutex<HubState>,
+    counters: Arc<Counters>,
 }
 
 #[derive(Default)]
-struct Live {
+struct HubState {
     index: Index,
-    /// Streams to wake when a revision is published, which also removes them. A stream occurs at most once for
-    /// each of its progress requests, whose number is limited.
-    expecting: Vec<(i64, Arc<Mailbox>)>,
+    /// Streams that wait for a revision. Each is woken and removed when its revision is published. A stream
+    /// occurs at most once for each of its progress requests, whose number is limited.
+    revision_waiters: Vec<(i64, Arc<Mailbox>)>,
     /// Streams that the next round wakes, without duplicates.
     deferred: Vec<Weak<Mailbox>>,
 }
@@ -61,21 +61,21 @@ impl Hub {
         Hub(Arc::new(Inner {
             store,
             published,
-            created: AtomicU64::new(0),
+            next_serial: AtomicU64::new(0),
             fan_out: AtomicUsize::new(0),
             round_due: Notify::new(),
             live: Mutex::default(),
-            tally: Arc::default(),
+            counters: Arc::default(),
         }))
     }
 
     /// Statistics about the watches of this member.
-    pub fn census(&self) -> Census {
-        self.0.tally.census()
+    pub fn stats(&self) -> WatchStats {
+        self.0.counters.stats()
     }
 
-    pub(super) fn tally(&self) -> &Arc<Tally> {
-        &self.0.tally
+    pub(super) fn counters(&self) -> &Arc<Counters> {
+        &self.0.counters
     }
 
     /// Creates a stream without watches. An idle watch that asked for progress notifications gets one per
@@ -109,12 +109,12 @@ impl Hub {
         };
         for watcher in offered.full {
             live.index.remove(&watcher);
-            census::subtract(&self.0.tally.live, 1);
+            stats::subtract(&self.0.counters.live, 1);
         }
         self.record_fan_out(offered.watchers);
         self.set_published(&mut live, revision);
         if self.pause().is_zero() {
-            release(&offered.deferred);
+            end_deferrals(&offered.deferred);
         } else if !offered.deferred.is_empty() {
             live.deferred.append(&mut offered.deferred);
             self.0.round_due.notify_one();
@@ -149,10 +149,10 @@ impl Hub {
     /// Runs one round. Returns false if no wake-up was deferred.
     pub(super) async fn wake_deferred(&self) -> bool {
         let deferred = std::mem::take(&mut self.lock().deferred);
-        for some in deferred.chunks(WAKE_UPS_PER_YIELD) {
+        for mailboxes in deferred.chunks(WAKE_UPS_PER_YIELD) {
             // Let the other tasks run first: they answer the last write and process the next one.
             tokio::task::yield_now().await;
-            release(some);
+            end_deferrals(mailboxes);
         }
         !deferred.is_empty()
     }
@@ -174,7 +174,7 @@ impl Hub {
     pub fn reset(&self) {
         let mut live = self.lock();
         for watcher in live.index.drain() {
-            census::subtract(&self.0.tally.live, 1);
+            stats::subtract(&self.0.counters.live, 1);
             watcher.fall_behind(self.published());
         }
         self.set_published(&mut live, self.store().revision());
@@ -189,26 +189,26 @@ impl Hub {
         self.0.published.load(Ordering::Acquire)
     }
 
-    /// Creates a watcher for `mailbox`. It is live if `next` was not published yet. Otherwise it is behind, and
-    /// in the mailbox's ring.
+    /// Creates a watcher for `mailbox`. It is live if `next` was not published yet. Otherwise it is behind,
+    /// and in the mailbox's ready list.
     pub(super) fn create(
         &self,
         id: i64,
-        interest: Interest,
+        filter: EventFilter,
         next: i64,
         mailbox: &Arc<Mailbox>,
     ) -> Arc<Watcher> {
-        let serial = self.0.created.fetch_add(1, Ordering::Relaxed);
-        let tally = self.0.tally.clone();
-        census::add(&tally.watchers, 1);
-        let watcher = Watcher::new(id, serial, interest, next, mailbox.clone(), tally);
-        self.join(&watcher);
+        let serial = self.0.next_serial.fetch_add(1, Ordering::Relaxed);
+        let counters = self.0.counters.clone();
+        stats::add(&counters.watchers, 1);
+        let watcher = Watcher::new(id, serial, filter, next, mailbox.clone(), counters);
+        self.try_make_live(&watcher);
         watcher
     }
 
     /// Makes a watcher live if it has read everything up to the last published revision. Otherwise returns it
-    /// to its mailbox's ring.
-    pub(super) fn join(&self, watcher: &Arc<Watcher>) {
+    /// to its mailbox's ready list.
+    pub(super) fn try_make_live(&self, watcher: &Arc<Watcher>) {
         // The lock blocks publications, so the watcher receives every later one.
         let mut live = self.lock();
         let mut state = watcher.state();
@@ -216,22 +216,22 @@ impl Hub {
             state.mode = Mode::Live;
             drop(state);
             live.index.insert(watcher.clone());
-            census::add(&self.0.tally.live, 1);
+            stats::add(&self.0.counters.live, 1);
         } else {
             watcher.enqueue(state);
         }
     }
 
     /// Ends a watcher. It receives no more events.
-    pub(super) fn leave(&self, watcher: &Watcher) {
+    pub(super) fn unregister(&self, watcher: &Watcher) {
         let mut live = self.lock();
         match watcher.end() {
             Mode::Live => {
                 live.index.remove(watcher);
-                census::subtract(&self.0.tally.live, 1);
-                census::subtract(&self.0.tally.watchers, 1);
+                stats::subtract(&self.0.counters.live, 1);
+                stats::subtract(&self.0.counters.watchers, 1);
             }
-            Mode::Behind => census::subtract(&self.0.tally.watchers, 1),
+            Mode::Behind => stats::subtract(&self.0.counters.watchers, 1),
             Mode::Ended => {}
         }
     }
@@ -240,7 +240,7 @@ impl Hub {
     pub(super) fn wake_at(&self, revision: i64, mailbox: &Arc<Mailbox>) {
         let mut live = self.lock();
         if self.published() < revision {
-            live.expecting.push((revision, mailbox.clone()));
+            live.revision_waiters.push((revision, mailbox.clone()));
         }
     }
 
@@ -249,9 +249,9 @@ impl Hub {
         self.lock().index.len()
     }
 
-    fn set_published(&self, live: &mut Live, revision: i64) {
+    fn set_published(&self, live: &mut HubState, revision: i64) {
         self.0.published.store(revision, Ordering::Release);
-        live.expecting.retain(|(expected, mailbox)| {
+        live.revision_waiters.retain(|(expected, mailbox)| {
             let reached = *expected <= revision;
             if reached {
                 mailbox.wake();
@@ -260,19 +260,19 @@ impl Hub {
         });
     }
 
-    fn lock(&self) -> MutexGuard<'_, Live> {
+    fn lock(&self) -> MutexGuard<'_, HubState> {
         self.0.live.lock().expect("no thread panics with the hub locked")
     }
 }
 
 /// Performs the deferred wake-up of these streams, if they still exist.
-fn release(deferred: &[Weak<Mailbox>]) {
-    deferred.iter().filter_map(Weak::upgrade).for_each(|mailbox| mailbox.release());
+fn end_deferrals(deferred: &[Weak<Mailbox>]) {
+    deferred.iter().filter_map(Weak::upgrade).for_each(|mailbox| mailbox.end_deferral());
 }
 
-/// The watchers' responses to the events of a revision.
+/// The combined result of offering a revision's events to the watchers.
 #[derive(Default)]
-struct OfferResults {
+struct OfferSummary {
     /// How many watchers the events were offered to.
     watchers: usize,
     /// Watchers that fell behind.
@@ -281,38 +281,38 @@ struct OfferResults {
     deferred: Vec<Weak<Mailbox>>,
 }
 
-impl OfferResults {
-    fn record(&mut self, watcher: &Arc<Watcher>, answer: Offer) {
+impl OfferSummary {
+    fn record(&mut self, watcher: &Arc<Watcher>, result: OfferResult) {
         self.watchers += 1;
-        match answer {
-            Offer::Done => {}
-            Offer::Deferred => self.deferred.push(Arc::downgrade(watcher.mailbox())),
-            Offer::Full => self.full.push(watcher.clone()),
+        match result {
+            OfferResult::Done => {}
+            OfferResult::Deferred => self.deferred.push(Arc::downgrade(watcher.mailbox())),
+            OfferResult::Full => self.full.push(watcher.clone()),
         }
     }
 }
 
-impl Live {
-    fn offer_one(&self, revision: i64, event: &Event) -> OfferResults {
-        let mut offered = OfferResults::default();
+impl HubState {
+    fn offer_one(&self, revision: i64, event: &Event) -> OfferSummary {
+        let mut offered = OfferSummary::default();
         self.index.visit(event.record.key(), |watcher| {
             offered.record(watcher, watcher.offer(revision, [event].into_iter()));
         });
         offered
     }
 
-    /// As [`Live::offer_one`], for several events. Each watcher gets all of its events at once, so a stream
+    /// As [`HubState::offer_one`], for several events. Each watcher gets all of its events at once, so a stream
     /// never sees a part of a revision.
-    fn offer_many(&self, revision: i64, events: &[Event]) -> OfferResults {
+    fn offer_many(&self, revision: i64, events: &[Event]) -> OfferSummary {
         let mut matches = Vec::new();
         for (order, event) in events.iter().enumerate() {
             self.index.visit(event.record.key(), |watcher| matches.push((watcher, order)));
         }
         matches.sort_unstable_by_key(|(watcher, order)| (watcher.serial(), *order));
-        let mut offered = OfferResults::default();
-        for own in matches.chunk_by(|(a, _), (b, _)| a.serial() == b.serial()) {
-            let watcher = own[0].0;
-            let events = own.iter().map(|(_, order)| &events[*order]);
+        let mut offered = OfferSummary::default();
+        for group in matches.chunk_by(|(a, _), (b, _)| a.serial() == b.serial()) {
+            let watcher = group[0].0;
+            let events = group.iter().map(|(_, order)| &events[*order]);
             offered.record(watcher, watcher.offer(revision, events));
         }
         offered

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::intervals::{End, Intervals, Span};
+use super::intervals::{End, IntervalTree, Span};
 use super::watcher::Watcher;
 use crate::types::KeyRange;
 
@@ -14,21 +14,21 @@ use crate::types::KeyRange;
 #[derive(Default)]
 pub struct Index {
     /// Used for lookups only. Its iteration order is random.
-    keys: HashMap<Bytes, Members>,
-    spans: Intervals<Members>,
+    keys: HashMap<Bytes, WatcherGroup>,
+    spans: IntervalTree<WatcherGroup>,
 }
 
 impl Index {
     /// Adds a watcher that is not in the index. Its range must not be empty.
     pub fn insert(&mut self, watcher: Arc<Watcher>) {
-        match place(watcher.range()) {
-            Place::Key(key) => self.keys.entry(key.clone()).or_default().insert(watcher),
-            Place::Span(span) => match self.spans.get_mut(&span) {
-                Some(members) => members.insert(watcher),
+        match index_key(watcher.range()) {
+            IndexKey::Key(key) => self.keys.entry(key.clone()).or_default().insert(watcher),
+            IndexKey::Span(span) => match self.spans.get_mut(&span) {
+                Some(group) => group.insert(watcher),
                 None => {
-                    let mut members = Members::default();
-                    members.insert(watcher);
-                    self.spans.insert(span, members);
+                    let mut group = WatcherGroup::default();
+                    group.insert(watcher);
+                    self.spans.insert(span, group);
                 }
             },
         }
@@ -36,18 +36,18 @@ impl Index {
 
     /// Removes a watcher that is in the index.
     pub fn remove(&mut self, watcher: &Watcher) {
-        match place(watcher.range()) {
-            Place::Key(key) => {
-                let members = self.keys.get_mut(key).expect("a live watcher is in the index");
-                members.remove(watcher);
-                if members.0.is_empty() {
+        match index_key(watcher.range()) {
+            IndexKey::Key(key) => {
+                let group = self.keys.get_mut(key).expect("a live watcher is in the index");
+                group.remove(watcher);
+                if group.0.is_empty() {
                     self.keys.remove(key);
                 }
             }
-            Place::Span(span) => {
-                let members = self.spans.get_mut(&span).expect("a live watcher is in the index");
-                members.remove(watcher);
-                if members.0.is_empty() {
+            IndexKey::Span(span) => {
+                let group = self.spans.get_mut(&span).expect("a live watcher is in the index");
+                group.remove(watcher);
+                if group.0.is_empty() {
                     self.spans.remove(&span);
                 }
             }
@@ -56,50 +56,50 @@ impl Index {
 
     /// Calls `visit` with each watcher whose range contains `key`.
     pub fn visit<'a>(&'a self, key: &[u8], mut visit: impl FnMut(&'a Arc<Watcher>)) {
-        if let Some(members) = self.keys.get(key) {
-            members.0.iter().for_each(&mut visit);
+        if let Some(group) = self.keys.get(key) {
+            group.0.iter().for_each(&mut visit);
         }
         if !self.spans.is_empty() {
-            self.spans.visit_containing(key, &mut |members| members.0.iter().for_each(&mut visit));
+            self.spans.visit_containing(key, &mut |group| group.0.iter().for_each(&mut visit));
         }
     }
 
     #[cfg(test)]
     pub fn len(&self) -> usize {
-        let mut len = self.keys.values().map(|members| members.0.len()).sum();
-        self.spans.visit_all(&mut |members| len += members.0.len());
+        let mut len = self.keys.values().map(|group| group.0.len()).sum();
+        self.spans.visit_all(&mut |group| len += group.0.len());
         len
     }
 
     /// Removes all watchers and returns them in the order of their creation.
     pub fn drain(&mut self) -> Vec<Arc<Watcher>> {
-        let mut all: Vec<_> = self.keys.drain().flat_map(|(_, members)| members.0).collect();
-        std::mem::take(&mut self.spans).visit_all(&mut |members| all.extend_from_slice(&members.0));
+        let mut all: Vec<_> = self.keys.drain().flat_map(|(_, group)| group.0).collect();
+        std::mem::take(&mut self.spans).visit_all(&mut |group| all.extend_from_slice(&group.0));
         all.sort_unstable_by_key(|watcher| watcher.serial());
         all
     }
 }
 
-enum Place<'a> {
+enum IndexKey<'a> {
     Key(&'a Bytes),
     Span(Span),
 }
 
-fn place(range: &KeyRange) -> Place<'_> {
+fn index_key(range: &KeyRange) -> IndexKey<'_> {
     match range {
-        KeyRange::One(key) => Place::Key(key),
+        KeyRange::One(key) => IndexKey::Key(key),
         KeyRange::Span { start, end } => {
-            Place::Span(Span { start: start.clone(), end: End::Before(end.clone()) })
+            IndexKey::Span(Span { start: start.clone(), end: End::Before(end.clone()) })
         }
-        KeyRange::From(start) => Place::Span(Span { start: start.clone(), end: End::Never }),
+        KeyRange::From(start) => IndexKey::Span(Span { start: start.clone(), end: End::Unbounded }),
     }
 }
 
 /// The watchers of one range. Each watcher stores its slot, so removing one takes O(1).
 #[derive(Default)]
-struct Members(Vec<Arc<Watcher>>);
+struct WatcherGroup(Vec<Arc<Watcher>>);
 
-impl Members {
+impl WatcherGroup {
     fn insert(&mut self, watcher: Arc<Watcher>) {
         watcher.set_slot(self.0.len());
         self.0.push(watcher);

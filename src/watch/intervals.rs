@@ -14,14 +14,14 @@ use bytes::Bytes;
 pub enum End {
     /// Before this key.
     Before(Bytes),
-    Never,
+    Unbounded,
 }
 
 impl End {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
             End::Before(end) => key < end.as_ref(),
-            End::Never => true,
+            End::Unbounded => true,
         }
     }
 }
@@ -33,7 +33,7 @@ pub struct Span {
     pub end: End,
 }
 
-pub struct Intervals<V> {
+pub struct IntervalTree<V> {
     root: Link<V>,
     /// Random priorities, so that no client can choose spans that unbalance the tree. They do not affect
     /// results.
@@ -55,19 +55,19 @@ struct Node<V> {
 }
 
 impl<V> Node<V> {
-    fn refresh(&mut self) {
+    fn update_max_end(&mut self) {
         let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.max_end);
         self.max_end = below.fold(&self.span.end, std::cmp::max).clone();
     }
 }
 
-impl<V> Default for Intervals<V> {
-    fn default() -> Intervals<V> {
-        Intervals { root: None, random: RandomState::new(), inserted: 0 }
+impl<V> Default for IntervalTree<V> {
+    fn default() -> IntervalTree<V> {
+        IntervalTree { root: None, random: RandomState::new(), inserted: 0 }
     }
 }
 
-impl<V> Intervals<V> {
+impl<V> IntervalTree<V> {
     pub fn is_empty(&self) -> bool {
         self.root.is_none()
     }
@@ -125,23 +125,23 @@ fn insert<V>(link: Link<V>, new: Box<Node<V>>) -> Box<Node<V>> {
         }
         node.right = Some(right);
     }
-    node.refresh();
+    node.update_max_end();
     node
 }
 
 fn rotate_right<V>(mut node: Box<Node<V>>, mut left: Box<Node<V>>) -> Box<Node<V>> {
     node.left = left.right.take();
-    node.refresh();
+    node.update_max_end();
     left.right = Some(node);
-    left.refresh();
+    left.update_max_end();
     left
 }
 
 fn rotate_left<V>(mut node: Box<Node<V>>, mut right: Box<Node<V>>) -> Box<Node<V>> {
     node.right = right.left.take();
-    node.refresh();
+    node.update_max_end();
     right.left = Some(node);
-    right.refresh();
+    right.update_max_end();
     right
 }
 
@@ -156,7 +156,7 @@ fn remove<V>(link: Link<V>, span: &Span, removed: &mut Option<V>) -> Link<V> {
             return merge(left, right);
         }
     }
-    node.refresh();
+    node.update_max_end();
     Some(node)
 }
 
@@ -167,11 +167,11 @@ fn merge<V>(left: Link<V>, right: Link<V>) -> Link<V> {
         (Some(mut left), Some(mut right)) => {
             if left.priority > right.priority {
                 left.right = merge(left.right.take(), Some(right));
-                left.refresh();
+                left.update_max_end();
                 Some(left)
             } else {
                 right.left = merge(Some(left), right.left.take());
-                right.refresh();
+                right.update_max_end();
                 Some(right)
             }
         }
@@ -184,7 +184,7 @@ fn visit_containing<'a, V>(link: &'a Link<V>, key: &[u8], visit: &mut impl FnMut
         return;
     }
     visit_containing(&node.left, key, visit);
-    // All spans to the right start after the key, too.
+    // If this span starts after the key, so do all spans to its right.
     if node.span.start.as_ref() <= key {
         if node.span.end.is_after(key) {
             visit(&node.value);
@@ -218,12 +218,12 @@ mod tests {
         for seed in 0..20 {
             let mut random = StdRng::seed_from_u64(seed);
             let key = |n: u32| Bytes::from(format!("{n:03}"));
-            let mut tree = Intervals::default();
+            let mut tree = IntervalTree::default();
             let mut model = BTreeMap::new();
             for step in 0..600 {
                 let start = random.random_range(0..200);
                 let end = match random.random_range(0..20) {
-                    0 => End::Never,
+                    0 => End::Unbounded,
                     _ => End::Before(key(start + random.random_range(1..60))),
                 };
                 let span = Span { start: key(start), end };
@@ -254,10 +254,10 @@ mod tests {
 
     #[test]
     fn stays_shallow_when_spans_come_in_order() {
-        let mut tree = Intervals::default();
+        let mut tree = IntervalTree::default();
         for n in 0..10_000u32 {
             let start = Bytes::copy_from_slice(&n.to_be_bytes());
-            tree.insert(Span { start, end: End::Never }, n);
+            tree.insert(Span { start, end: End::Unbounded }, n);
         }
         assert!(depth(&tree.root) < 60, "depth {}", depth(&tree.root));
     }

@@ -7,18 +7,18 @@
 //! ```
 //!
 //! A watcher is *live* or *behind*. A live watcher is in the hub's index and receives each event when it is
-//! published. A watcher that is behind reads the history from views. When it has read everything up to the last
-//! published revision, it becomes live under the hub's lock, so it misses nothing. When the queue of its stream
-//! is full, it falls behind again. So a slow client costs neither memory nor events, and never delays the
-//! applier.
+//! published. A watcher that is behind reads the history from views. When it has read everything up to the
+//! last published revision, it becomes live under the hub's lock, so it misses nothing. When the queue of its
+//! stream is full, it falls behind again. So a slow client uses bounded memory, loses no events, and never
+//! delays the applier.
 //!
 //! For each watch, a [`WatchStream`] delivers complete revisions, in order and once each.
 
 mod catch_up;
-mod census;
 mod hub;
 mod index;
 mod intervals;
+mod stats;
 mod stream;
 mod watcher;
 
@@ -29,20 +29,21 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use census::Census;
 pub use hub::Hub;
+pub use stats::WatchStats;
 pub use stream::{CreateError, Created, Delivery, WatchSpec, WatchStream};
 
 /// The limit for events that one stream holds and its client has not received yet: keys, values and
-/// [`EVENT_BYTES`] per event. If an event exceeds it, the event's watch falls behind, drops its queued events,
+/// [`EVENT_OVERHEAD_BYTES`] per event. If an event exceeds it, the event's watch falls behind, drops its queued events,
 /// and reads them again from the history later.
 pub const QUEUE_BYTES: usize = 1 << 20;
 
 /// The overhead of an event in a queue, in addition to its keys and values.
-pub const EVENT_BYTES: usize = 128;
+pub const EVENT_OVERHEAD_BYTES: usize = 128;
 
-/// The maximum of watches on one stream.
-pub const WATCHES_PER_STREAM: usize = 100_000;
+/// The maximum number of watches on one stream.
+pub const MAX_WATCHES_PER_STREAM: usize = 100_000;
 
-/// The maximum of pending progress requests on one stream. Further requests share the answer of the last one.
-pub const PROGRESS_REQUESTS: usize = 128;
+/// The maximum number of pending progress requests on one stream. Further requests share the answer of the
+/// last one.
+pub const MAX_PROGRESS_REQUESTS: usize = 128;

@@ -9,10 +9,10 @@ use futures::FutureExt;
 use tokio::time::Sleep;
 
 use super::catch_up::{Chunk, ChunkSize, Compacted, PartialRevision, read_chunk};
-use super::census;
 use super::hub::Hub;
-use super::watcher::{Interest, Mailbox, Mode, Watcher};
-use super::{PROGRESS_REQUESTS, WATCHES_PER_STREAM};
+use super::stats;
+use super::watcher::{EventFilter, Mailbox, Mode, Watcher};
+use super::{MAX_PROGRESS_REQUESTS, MAX_WATCHES_PER_STREAM};
 use crate::machine::Event;
 use crate::types::KeyRange;
 
@@ -65,7 +65,7 @@ pub enum CreateError {
     EmptyRange,
     #[error("the watch id is in use on the stream")]
     DuplicateId,
-    #[error("the stream has {WATCHES_PER_STREAM} watches")]
+    #[error("the stream has {MAX_WATCHES_PER_STREAM} watches")]
     TooMany,
 }
 
@@ -87,10 +87,10 @@ pub struct WatchStream {
     watches: BTreeMap<i64, Watch>,
     next_id: i64,
     chunk_size: ChunkSize,
-    /// The partial revision of the watcher at the front of the mailbox's ring.
+    /// The partial revision of the watcher at the front of the mailbox's ready list.
     partial: Option<PartialRevision>,
     /// Whether to let other tasks run first. Set after reading from the history.
-    owes_yield: bool,
+    should_yield: bool,
     /// The pending progress requests, each with the store's revision at the time of the request.
     progress_requests: VecDeque<i64>,
     /// How many watchers to serve before checking again whether a progress request can be answered.
@@ -111,7 +111,7 @@ struct Watch {
 
 impl WatchStream {
     pub(super) fn new(hub: Hub, progress_interval: Duration) -> WatchStream {
-        census::add(&hub.tally().streams, 1);
+        stats::add(&hub.counters().streams, 1);
         WatchStream {
             hub,
             mailbox: Arc::default(),
@@ -119,7 +119,7 @@ impl WatchStream {
             next_id: 0,
             chunk_size: ChunkSize::default(),
             partial: None,
-            owes_yield: false,
+            should_yield: false,
             progress_requests: VecDeque::new(),
             turns_until_progress_check: 0,
             progress_interval: progress_interval.max(Duration::from_millis(1)),
@@ -144,19 +144,19 @@ impl WatchStream {
         if spec.id.is_some_and(|id| self.watches.contains_key(&id)) {
             return Err(CreateError::DuplicateId);
         }
-        if self.watches.len() >= WATCHES_PER_STREAM {
+        if self.watches.len() >= MAX_WATCHES_PER_STREAM {
             return Err(CreateError::TooMany);
         }
         let id = spec.id.unwrap_or_else(|| self.pick_id());
         let revision = self.hub.store().revision();
         let next = if spec.start_revision == 0 { revision + 1 } else { spec.start_revision };
-        let interest = Interest {
+        let filter = EventFilter {
             range: spec.range,
             puts: !spec.no_put,
             deletes: !spec.no_delete,
             prev_kv: spec.prev_kv,
         };
-        let watcher = self.hub.create(id, interest, next, &self.mailbox);
+        let watcher = self.hub.create(id, filter, next, &self.mailbox);
         let (start_revision, progress_notify) = (spec.start_revision, spec.progress_notify);
         self.watches.insert(id, Watch { watcher, start_revision, progress_notify });
         if spec.progress_notify && self.progress_timer.is_none() {
@@ -178,7 +178,7 @@ impl WatchStream {
     pub fn cancel(&mut self, id: i64) -> bool {
         match self.watches.remove(&id) {
             Some(watch) => {
-                self.hub.leave(&watch.watcher);
+                self.hub.unregister(&watch.watcher);
                 self.partial.take_if(|partial| partial.is_for(&watch.watcher));
                 true
             }
@@ -193,7 +193,7 @@ impl WatchStream {
             return;
         }
         let revision = self.hub.store().revision();
-        if self.progress_requests.len() >= PROGRESS_REQUESTS {
+        if self.progress_requests.len() >= MAX_PROGRESS_REQUESTS {
             self.progress_requests.pop_back();
         }
         self.progress_requests.push_back(revision);
@@ -206,7 +206,7 @@ impl WatchStream {
         loop {
             // Without this, a stream that always has events would block the other tasks.
             tokio::task::consume_budget().await;
-            if std::mem::take(&mut self.owes_yield) {
+            if std::mem::take(&mut self.should_yield) {
                 tokio::task::yield_now().await;
             }
             if let Some(progress) = self.watch_progress() {
@@ -235,7 +235,7 @@ impl WatchStream {
         }
     }
 
-    /// Serves a watcher from the ring: delivers its queued events, or a chunk of the history.
+    /// Serves a watcher from the ready list: delivers its queued events, or a chunk of the history.
     fn serve(&mut self, watcher: &Arc<Watcher>) -> Option<Delivery> {
         let id = watcher.id();
         let (queued, mode) = watcher.take();
@@ -243,15 +243,15 @@ impl WatchStream {
             Mode::Ended => None,
             Mode::Live => self.events(id, queued),
             Mode::Behind if !queued.is_empty() => {
-                self.hub.join(watcher);
+                self.hub.try_make_live(watcher);
                 self.events(id, queued)
             }
             Mode::Behind => {
-                self.owes_yield = true;
+                self.should_yield = true;
                 let partial = self.partial.take().filter(|partial| partial.is_for(watcher));
                 match read_chunk(self.hub.store(), watcher, partial, &mut self.chunk_size) {
-                    Ok(Chunk::Whole(read)) => {
-                        self.hub.join(watcher);
+                    Ok(Chunk::Complete(read)) => {
+                        self.hub.try_make_live(watcher);
                         self.events(id, read)
                     }
                     Ok(Chunk::Partial(partial)) => {
@@ -270,7 +270,7 @@ impl WatchStream {
     }
 
     fn events(&self, id: i64, events: Vec<Event>) -> Option<Delivery> {
-        self.hub.tally().events.add(events.len() as u64);
+        self.hub.counters().events.add(events.len() as u64);
         (!events.is_empty()).then_some(Delivery::Events { id, events })
     }
 
@@ -287,8 +287,8 @@ impl WatchStream {
             let published = self.hub.published();
             let revision = self.mailbox.delivered_up_to(published);
             if revision < *wanted {
-                // The check walks through the whole ring, so do it once per round.
-                self.turns_until_progress_check = self.mailbox.ring_len();
+                // The check walks through the whole ready list, so do it once per round.
+                self.turns_until_progress_check = self.mailbox.ready_len();
                 return None;
             }
             self.progress_requests.pop_front();
@@ -307,7 +307,7 @@ impl WatchStream {
         while let Some(watcher) = self.progress_due.pop_front() {
             let revision = self.hub.published();
             let state = watcher.state();
-            if state.mode == Mode::Live && state.quiet && !state.has_queue() {
+            if state.mode == Mode::Live && state.quiet && !state.has_queued_events() {
                 return Some(Delivery::Progress { id: Some(watcher.id()), revision });
             }
         }
@@ -337,7 +337,7 @@ impl WatchStream {
 
     /// Waits until the mailbox has something or the progress timer elapses.
     async fn idle(&mut self) {
-        let more = self.mailbox.woken();
+        let more = self.mailbox.notified();
         match &mut self.progress_timer {
             None => more.await,
             Some(timer) => tokio::select! {
@@ -352,10 +352,11 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         for watch in self.watches.values() {
-            self.hub.leave(&watch.watcher);
+            self.hub.unregister(&watch.watcher);
         }
-        census::subtract(&self.hub.tally().streams, 1);
-        // Breaks a reference cycle: watchers own the mailbox, and the mailbox owns the watchers in its ring.
+        stats::subtract(&self.hub.counters().streams, 1);
+        // Breaks a reference cycle: watchers own the mailbox, and the mailbox owns the watchers in its ready
+        // list.
         self.mailbox.clear();
     }
 }

@@ -37,7 +37,7 @@ fn a_watch_from_now_sees_only_new_events() {
 }
 
 #[test]
-fn the_census_counts_watchers_and_pending_events() {
+fn stats_count_watchers_and_pending_events() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let mut stream = fixture.stream();
@@ -45,15 +45,15 @@ fn the_census_counts_watchers_and_pending_events() {
     watch(&mut stream, one("a"), 0);
     let behind = watch(&mut stream, one("a"), 1);
     let standing = |fixture: &Fixture| {
-        let census = fixture.hub.census();
-        (census.streams, census.watchers, census.slow_watchers, census.pending_events)
+        let stats = fixture.hub.stats();
+        (stats.streams, stats.watchers, stats.slow_watchers, stats.pending_events)
     };
     assert_eq!(standing(&fixture), (2, 2, 1, 0));
     fixture.put("a", "2");
     assert_eq!(standing(&fixture), (2, 2, 1, 1), "the lagging watch will read it");
     drain(&mut stream);
     assert_eq!(standing(&fixture), (2, 2, 0, 0));
-    assert_eq!(fixture.hub.census().events, 3);
+    assert_eq!(fixture.hub.stats().events, 3);
     fixture.put("a", "3");
     assert!(stream.cancel(behind));
     assert_eq!(standing(&fixture), (2, 1, 0, 1), "its pending events are dropped");
@@ -741,7 +741,7 @@ fn dropping_a_deferred_stream_leaves_nothing_behind() {
     let mailbox = Arc::downgrade(stream.mailbox());
     drop(stream);
     assert_eq!(mailbox.strong_count(), 0);
-    assert_eq!(fixture.hub.census().pending_events, 1, "the other's");
+    assert_eq!(fixture.hub.stats().pending_events, 1, "the other's");
     fixture.round();
     assert_eq!(shown(&drain(&mut other))[&0], ["2 PUT a=1"]);
 }

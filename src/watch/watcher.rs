@@ -1,6 +1,6 @@
 //! One watch from the publisher's side, and the mailbox of its stream.
 //!
-//! Lock order: hub, watcher, ring of a mailbox.
+//! Lock order: hub, watcher, ready list of a mailbox.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,25 +8,25 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
-use super::census::{self, Tally};
-use super::{EVENT_BYTES, QUEUE_BYTES};
+use super::stats::{self, Counters};
+use super::{EVENT_OVERHEAD_BYTES, QUEUE_BYTES};
 use crate::machine::Event;
 use crate::mutant;
 use crate::types::KeyRange;
 
 /// Which events a watch wants.
 #[derive(Debug, Clone)]
-pub struct Interest {
+pub struct EventFilter {
     pub range: KeyRange,
     pub puts: bool,
     pub deletes: bool,
     pub prev_kv: bool,
 }
 
-impl Interest {
+impl EventFilter {
     /// Returns the event in the form that this watch wants, or `None` if it does not want it. The key must be
     /// in its range.
-    pub fn show(&self, event: &Event) -> Option<Event> {
+    pub fn apply(&self, event: &Event) -> Option<Event> {
         let wanted = if event.record.is_tombstone() { self.deletes } else { self.puts };
         wanted.then(|| Event {
             record: event.record.clone(),
@@ -38,15 +38,15 @@ impl Interest {
 /// The size of an event in a queue.
 pub fn event_bytes(event: &Event) -> usize {
     let prev = event.prev.as_ref().map_or(0, |prev| prev.key().len() + prev.value().len());
-    EVENT_BYTES + event.record.key().len() + event.record.value().len() + prev
+    EVENT_OVERHEAD_BYTES + event.record.key().len() + event.record.value().len() + prev
 }
 
 pub struct Watcher {
     id: i64,
     serial: u64,
-    interest: Interest,
+    filter: EventFilter,
     mailbox: Arc<Mailbox>,
-    tally: Arc<Tally>,
+    counters: Arc<Counters>,
     /// The index among the watchers of the same range. Protected by the hub's lock.
     slot: AtomicUsize,
     state: Mutex<State>,
@@ -69,49 +69,49 @@ pub struct State {
     /// Events of complete revisions, in order.
     queue: Vec<Event>,
     queue_bytes: usize,
-    /// Whether the watcher is in its mailbox's ring, or about to be added.
-    in_ring: bool,
+    /// Whether the watcher is in its mailbox's ready list, or about to be added.
+    in_ready_list: bool,
     /// Whether no event was delivered since the last progress interval.
     pub quiet: bool,
 }
 
-/// The response of a live watcher to an event.
+/// The result of offering events to a live watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offer {
+pub enum OfferResult {
     Done,
-    /// The stream was idle, and its wake-up is deferred: the caller must list the mailbox and call
-    /// [`Mailbox::release`] later.
+    /// The stream was idle, and its wake-up is deferred: the caller must schedule a call to
+    /// [`Mailbox::end_deferral`].
     Deferred,
     /// The stream's queue is full. The watcher is now behind and must be removed from the index.
     Full,
 }
 
 impl State {
-    pub fn has_queue(&self) -> bool {
+    pub fn has_queued_events(&self) -> bool {
         !self.queue.is_empty()
     }
 }
 
 impl Watcher {
-    /// Creates a watcher that is behind and not in its mailbox's ring.
+    /// Creates a watcher that is behind and not in its mailbox's ready list.
     pub fn new(
         id: i64,
         serial: u64,
-        interest: Interest,
+        filter: EventFilter,
         next: i64,
         mailbox: Arc<Mailbox>,
-        tally: Arc<Tally>,
+        counters: Arc<Counters>,
     ) -> Arc<Watcher> {
         let state = State {
             mode: Mode::Behind,
             next,
             queue: Vec::new(),
             queue_bytes: 0,
-            in_ring: false,
+            in_ready_list: false,
             quiet: true,
         };
         let slot = AtomicUsize::new(usize::MAX);
-        Arc::new(Watcher { id, serial, interest, mailbox, tally, slot, state: Mutex::new(state) })
+        Arc::new(Watcher { id, serial, filter, mailbox, counters, slot, state: Mutex::new(state) })
     }
 
     pub fn id(&self) -> i64 {
@@ -128,11 +128,11 @@ impl Watcher {
     }
 
     pub fn range(&self) -> &KeyRange {
-        &self.interest.range
+        &self.filter.range
     }
 
-    pub fn interest(&self) -> &Interest {
-        &self.interest
+    pub fn filter(&self) -> &EventFilter {
+        &self.filter
     }
 
     pub fn slot(&self) -> usize {
@@ -152,25 +152,25 @@ impl Watcher {
         self: &Arc<Watcher>,
         revision: i64,
         events: impl Iterator<Item = &'a Event>,
-    ) -> Offer {
+    ) -> OfferResult {
         let mut state = self.state();
         if revision < state.next {
-            return Offer::Done;
+            return OfferResult::Done;
         }
-        let (mut bytes, mut shown) = (0, 0);
-        for event in events.filter_map(|event| self.interest.show(event)) {
+        let (mut bytes, mut count) = (0, 0);
+        for event in events.filter_map(|event| self.filter.apply(event)) {
             bytes += event_bytes(&event);
             state.queue.push(event);
-            shown += 1;
+            count += 1;
             if bytes > QUEUE_BYTES {
                 // The queue is full and will be dropped, so the other events do not matter.
                 break;
             }
         }
         if bytes == 0 {
-            return Offer::Done;
+            return OfferResult::Done;
         }
-        census::add(&self.tally.pending_events, shown);
+        stats::add(&self.counters.pending_events, count);
         state.queue_bytes += bytes;
         let queued_bytes = self.mailbox.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if queued_bytes > QUEUE_BYTES {
@@ -182,12 +182,12 @@ impl Watcher {
             state.mode = Mode::Behind;
             self.clear(&mut state);
             self.enqueue(state);
-            return Offer::Full;
+            return OfferResult::Full;
         }
-        if mark_in_ring(state) && self.mailbox.push_deferred(self.clone()) {
-            Offer::Deferred
+        if mark_ready(state) && self.mailbox.push_deferred(self.clone()) {
+            OfferResult::Deferred
         } else {
-            Offer::Done
+            OfferResult::Done
         }
     }
 
@@ -200,25 +200,25 @@ impl Watcher {
         self.enqueue(state);
     }
 
-    /// Adds the watcher to its mailbox's ring, unless the ring contains it, and wakes the stream.
+    /// Adds the watcher to its mailbox's ready list, unless it is already there, and wakes the stream.
     pub fn enqueue(self: &Arc<Watcher>, state: MutexGuard<'_, State>) {
-        if mark_in_ring(state) {
+        if mark_ready(state) {
             self.mailbox.push(self.clone());
         }
     }
 
-    /// Returns a watcher that is behind, and was just taken from the ring, to the front of the ring.
+    /// Returns a watcher that is behind, and was just taken from the ready list, to the front of that list.
     pub fn return_to_front(self: &Arc<Watcher>) {
-        self.state().in_ring = true;
+        self.state().in_ready_list = true;
         self.mailbox.push_front(self.clone());
     }
 
-    /// Returns the queued events and the mode of a watcher that was just taken from the ring.
+    /// Returns the queued events and the mode of a watcher that was just taken from the ready list.
     pub fn take(&self) -> (Vec<Event>, Mode) {
         let mut state = self.state();
-        state.in_ring = false;
+        state.in_ready_list = false;
         let events = std::mem::take(&mut state.queue);
-        census::subtract(&self.tally.pending_events, events.len());
+        stats::subtract(&self.counters.pending_events, events.len());
         self.clear(&mut state);
         if !events.is_empty() {
             state.quiet = false;
@@ -233,7 +233,7 @@ impl Watcher {
         std::mem::replace(&mut state.mode, Mode::Ended)
     }
 
-    /// The first revision that was not delivered to the stream. Only for a watcher in the ring.
+    /// The first revision that was not delivered to the stream. Only for a watcher in the ready list.
     fn first_undelivered(&self) -> i64 {
         let state = self.state();
         match (state.queue.first(), state.mode) {
@@ -245,27 +245,26 @@ impl Watcher {
 
     fn clear(&self, state: &mut State) {
         let events = std::mem::take(&mut state.queue);
-        census::subtract(&self.tally.pending_events, events.len());
+        stats::subtract(&self.counters.pending_events, events.len());
         let bytes = std::mem::take(&mut state.queue_bytes);
         self.mailbox.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-/// Marks the watcher as being in the ring. Returns whether the caller has to add it.
-fn mark_in_ring(mut state: MutexGuard<'_, State>) -> bool {
-    !std::mem::replace(&mut state.in_ring, true)
+/// Marks the watcher as being in the ready list. Returns whether the caller has to add it.
+fn mark_ready(mut state: MutexGuard<'_, State>) -> bool {
+    !std::mem::replace(&mut state.in_ready_list, true)
 }
 
 /// The queue of watchers that a stream has to serve.
 ///
-/// A stream sleeps only after [`Mailbox::pop`] returned nothing. Then one of two things is true. The ring is
-/// empty, and the next watcher in it wakes the stream or gets the mailbox listed. Or the wake-up is deferred,
-/// so the mailbox is listed and its release wakes the stream. So no watcher is left in a ring without a
-/// wake-up.
+/// A stream sleeps only after [`Mailbox::pop`] returned nothing. If the ready list was empty, adding the next
+/// watcher wakes the stream or schedules a deferred wake-up. Otherwise a deferred wake-up is already
+/// scheduled. Either way, no wake-up is lost.
 #[derive(Default)]
 pub struct Mailbox {
-    ring: Mutex<Ring>,
-    /// Notified when the ring has a watcher to serve, and for progress.
+    ready_list: Mutex<ReadyList>,
+    /// Notified when the ready list has a watcher to serve, and for progress.
     ready: Notify,
     /// The size of all queues of the stream's watchers. Only the publisher adds to it, under the hub's lock. So
     /// it exceeds the limit only while an event is being offered.
@@ -273,35 +272,36 @@ pub struct Mailbox {
 }
 
 #[derive(Default)]
-struct Ring {
+struct ReadyList {
     /// Watchers with queued events, and watchers that are behind. Each occurs at most once, and they are served
     /// in turn.
     watchers: VecDeque<Arc<Watcher>>,
-    /// Whether the wake-up of the stream is deferred. A watcher that has to read the history ends this.
+    /// Whether the wake-up of the stream is deferred. Adding a watcher that is behind ends the deferral.
     is_deferred: bool,
-    /// Whether [`Mailbox::release`] will be called.
-    is_listed: bool,
+    /// Whether [`Mailbox::end_deferral`] will be called.
+    is_wake_scheduled: bool,
 }
 
 impl Mailbox {
-    /// Adds a watcher that has only new events. Returns true if the caller must list the mailbox for a release.
+    /// Adds a watcher that has only new events. Returns true if the caller must schedule a call to
+    /// [`Mailbox::end_deferral`].
     fn push_deferred(&self, watcher: Arc<Watcher>) -> bool {
-        let mut ring = self.lock();
-        ring.watchers.push_back(watcher);
-        // The watcher is served together with those that are already in the ring.
-        if ring.watchers.len() > 1 {
+        let mut ready_list = self.lock();
+        ready_list.watchers.push_back(watcher);
+        // The watcher is served together with those that are already in the ready list.
+        if ready_list.watchers.len() > 1 {
             return false;
         }
-        ring.is_deferred = true;
-        !std::mem::replace(&mut ring.is_listed, true)
+        ready_list.is_deferred = true;
+        !std::mem::replace(&mut ready_list.is_wake_scheduled, true)
     }
 
-    /// Ends the deferral and wakes the stream. Called once for each time the mailbox was listed.
-    pub fn release(&self) {
-        let mut ring = self.lock();
-        ring.is_listed = false;
-        let was_deferred = std::mem::take(&mut ring.is_deferred);
-        drop(ring);
+    /// Ends the deferral and wakes the stream. Called once per scheduled wake-up.
+    pub fn end_deferral(&self) {
+        let mut ready_list = self.lock();
+        ready_list.is_wake_scheduled = false;
+        let was_deferred = std::mem::take(&mut ready_list.is_deferred);
+        drop(ready_list);
         if was_deferred {
             self.wake();
         }
@@ -309,11 +309,11 @@ impl Mailbox {
 
     /// Adds a watcher and wakes the stream, even if its wake-up was deferred.
     fn push(&self, watcher: Arc<Watcher>) {
-        let mut ring = self.lock();
-        ring.watchers.push_back(watcher);
-        let was_deferred = std::mem::take(&mut ring.is_deferred);
-        let first = ring.watchers.len() == 1;
-        drop(ring);
+        let mut ready_list = self.lock();
+        ready_list.watchers.push_back(watcher);
+        let was_deferred = std::mem::take(&mut ready_list.is_deferred);
+        let first = ready_list.watchers.len() == 1;
+        drop(ready_list);
         if first || was_deferred {
             self.wake();
         }
@@ -321,37 +321,37 @@ impl Mailbox {
 
     /// As [`Mailbox::push`], but at the front. Only called by the stream itself, which is awake.
     fn push_front(&self, watcher: Arc<Watcher>) {
-        let mut ring = self.lock();
-        ring.watchers.push_front(watcher);
-        ring.is_deferred = false;
+        let mut ready_list = self.lock();
+        ready_list.watchers.push_front(watcher);
+        ready_list.is_deferred = false;
     }
 
     pub fn wake(&self) {
         self.ready.notify_one();
     }
 
-    /// Returns when the ring may have a watcher or a progress notification may be due. Cancel-safe: no wake-up
-    /// is lost.
-    pub async fn woken(&self) {
+    /// Returns when the ready list may have a watcher or a progress notification may be due. Cancel-safe: no
+    /// wake-up is lost.
+    pub async fn notified(&self) {
         self.ready.notified().await;
     }
 
-    /// Takes the next watcher to serve. `None` if the ring is empty or the wake-up is deferred.
+    /// Takes the next watcher to serve. `None` if the ready list is empty or the wake-up is deferred.
     pub fn pop(&self) -> Option<Arc<Watcher>> {
-        let mut ring = self.lock();
-        if ring.is_deferred { None } else { ring.watchers.pop_front() }
+        let mut ready_list = self.lock();
+        if ready_list.is_deferred { None } else { ready_list.watchers.pop_front() }
     }
 
-    pub fn ring_len(&self) -> usize {
+    pub fn ready_len(&self) -> usize {
         self.lock().watchers.len()
     }
 
     /// The revision up to which the stream has received everything. Before the call, everything up to
     /// `published` must have been offered to the live watchers.
     pub fn delivered_up_to(&self, published: i64) -> i64 {
-        // Copies the ring, because a watcher's lock must be taken before the ring's.
-        let ring = self.lock().watchers.clone();
-        ring.iter().map(|watcher| watcher.first_undelivered() - 1).fold(published, i64::min)
+        // Copies the ready list, because a watcher's lock must be taken before the list's.
+        let ready_list = self.lock().watchers.clone();
+        ready_list.iter().map(|watcher| watcher.first_undelivered() - 1).fold(published, i64::min)
     }
 
     #[cfg(test)]
@@ -363,7 +363,7 @@ impl Mailbox {
         self.lock().watchers.clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().expect("no thread panics with a mailbox locked")
+    fn lock(&self) -> MutexGuard<'_, ReadyList> {
+        self.ready_list.lock().expect("no thread panics with a mailbox locked")
     }
 }

@@ -25,7 +25,7 @@ use holdfast::machine::{
 };
 use holdfast::pb::peer::Frame;
 use holdfast::raft::frame;
-use holdfast::raft::log_store::{Drive, LogOptions, LogStore};
+use holdfast::raft::log_store::{LogOptions, LogStore, WriterMode};
 use holdfast::raft::snapshot::RaftState;
 use holdfast::raft::types::{LogEntry, LogId, Payload, PeerNode, Raft, SnapshotMeta, Vote};
 use holdfast::raft::wire;
@@ -280,7 +280,11 @@ fn log_entries() -> Vec<LogEntry> {
 }
 
 fn open_log(vfs: &MemVfs) -> std::io::Result<LogStore> {
-    let options = LogOptions { segment_bytes: 1024, drive: Drive::Inline, ..LogOptions::default() };
+    let options = LogOptions {
+        segment_bytes: 1024,
+        writer_mode: WriterMode::Inline,
+        ..LogOptions::default()
+    };
     LogStore::open(Arc::new(vfs.clone()), PathBuf::from("/log"), options)
 }
 

@@ -7,7 +7,7 @@ use holdfast::clock::SystemClock;
 use holdfast::raft::applier::{Applier, ApplyTiming};
 use holdfast::raft::log_store::{LogOptions, LogStore};
 use holdfast::raft::types::Raft;
-use holdfast::storage::{Home, StateWriter, WriterOptions};
+use holdfast::storage::{StateDir, StateWriter, WriterOptions};
 use holdfast::vfs::OsVfs;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -21,7 +21,7 @@ impl StoreBuilder<Raft, LogStore, Applier, TempDir> for Builder {
         let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
         let log = LogStore::open(Arc::new(OsVfs), directory.path().join("log"), options)
             .expect("an empty log opens");
-        let home = Home::on_disk(directory.path().join("state"), 1 << 20);
+        let home = StateDir::on_disk(directory.path().join("state"), 1 << 20);
         let engine = home.open().expect("an empty state opens");
         let (machine, state) = Applier::load(engine.as_ref()).expect("an empty state loads");
         let writer =

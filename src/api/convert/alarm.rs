@@ -5,7 +5,7 @@ use tonic::Status;
 use crate::api::status;
 use crate::machine::{Alarm, AlarmAction, AlarmKind};
 use crate::pb::etcdserverpb as pb;
-use crate::pb::etcdserverpb::alarm_request::AlarmAction as Asked;
+use crate::pb::etcdserverpb::alarm_request::AlarmAction as WireAction;
 use crate::types::MemberId;
 
 /// The action of an Alarm call.
@@ -14,7 +14,7 @@ pub enum AlarmOperation {
     /// Lists the alarms with this name, or all. As in etcd, the member id in the request is ignored.
     List(Option<&'static str>),
     Change(AlarmAction),
-    /// Raises or clears no alarm.
+    /// A request to raise or clear the alarm type NONE, which has no effect.
     Nothing,
 }
 
@@ -29,15 +29,15 @@ pub fn alarm(request: &pb::AlarmRequest) -> Result<AlarmOperation, Status> {
         Err(_) => return Err(status::unknown_alarm(request.alarm)),
     };
     let alarm = kind.map(|kind| Alarm { member: MemberId(request.member_id), kind });
-    match Asked::try_from(request.action) {
-        Ok(Asked::Get) => Ok(AlarmOperation::List(kind.map(alarm_name))),
-        Ok(Asked::Activate) => Ok(changed(alarm.map(AlarmAction::Raise))),
-        Ok(Asked::Deactivate) => Ok(changed(alarm.map(AlarmAction::Clear))),
+    match WireAction::try_from(request.action) {
+        Ok(WireAction::Get) => Ok(AlarmOperation::List(kind.map(alarm_name))),
+        Ok(WireAction::Activate) => Ok(to_operation(alarm.map(AlarmAction::Raise))),
+        Ok(WireAction::Deactivate) => Ok(to_operation(alarm.map(AlarmAction::Clear))),
         Err(_) => Err(status::unknown_alarm_action(request.action)),
     }
 }
 
-fn changed(action: Option<AlarmAction>) -> AlarmOperation {
+fn to_operation(action: Option<AlarmAction>) -> AlarmOperation {
     action.map_or(AlarmOperation::Nothing, AlarmOperation::Change)
 }
 

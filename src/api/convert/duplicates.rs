@@ -29,7 +29,7 @@ fn changes_of(branch: &[TxnOp]) -> Result<Changes<'_>, Refusal> {
     let mut all = Changes::default();
     for op in branch {
         if let TxnOp::DeleteRange(delete) = op
-            && let Some(span) = Span::of(&delete.range)
+            && let Some(span) = Span::from_range(&delete.range)
         {
             all.deletes.add(span);
         }
@@ -37,11 +37,11 @@ fn changes_of(branch: &[TxnOp]) -> Result<Changes<'_>, Refusal> {
     for op in branch {
         if let TxnOp::Txn(txn) = op {
             let mut either = changes_of(&txn.success)?;
-            either.absorb(changes_of(&txn.failure)?);
-            if all.forbid_puts_of(&either) {
+            either.merge(changes_of(&txn.failure)?);
+            if all.conflicts_with_puts(&either) {
                 return Err(Refusal::DuplicateKey);
             }
-            all.absorb(either);
+            all.merge(either);
         }
     }
     for op in branch {
@@ -63,7 +63,7 @@ struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     /// Returns whether `other` puts a key that this list puts or deletes.
-    fn forbid_puts_of(&self, other: &Changes<'a>) -> bool {
+    fn conflicts_with_puts(&self, other: &Changes<'a>) -> bool {
         let (few, many) = if self.puts.len() < other.puts.len() {
             (&self.puts, &other.puts)
         } else {
@@ -86,7 +86,7 @@ impl<'a> Changes<'a> {
         self.puts.range::<[u8], _>((Bound::Included(span.start), end)).next().is_some()
     }
 
-    fn absorb(&mut self, mut other: Changes<'a>) {
+    fn merge(&mut self, mut other: Changes<'a>) {
         if self.puts.len() < other.puts.len() {
             mem::swap(&mut self.puts, &mut other.puts);
         }
@@ -115,7 +115,7 @@ struct End<'a> {
 }
 
 impl<'a> Span<'a> {
-    fn of(range: &'a KeyRange) -> Option<Span<'a>> {
+    fn from_range(range: &'a KeyRange) -> Option<Span<'a>> {
         if range.is_empty() {
             return None;
         }
@@ -145,18 +145,18 @@ impl<'a> Spans<'a> {
     }
 
     fn covers(&self, key: &[u8]) -> bool {
-        self.last_from(key).is_some_and(|span| span.end.reaches(key))
+        self.last_at_or_before(key).is_some_and(|span| span.end.reaches(key))
     }
 
     /// The last span that starts at or before `key`.
-    fn last_from(&self, key: &[u8]) -> Option<Span<'a>> {
+    fn last_at_or_before(&self, key: &[u8]) -> Option<Span<'a>> {
         let (start, end) =
             self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         Some(Span { start, end: *end })
     }
 
     fn add(&mut self, mut span: Span<'a>) {
-        if let Some(before) = self.last_from(span.start)
+        if let Some(before) = self.last_at_or_before(span.start)
             && before.end.reaches(span.start)
         {
             span = Span { start: before.start, end: before.end.max(span.end) };
@@ -287,7 +287,7 @@ mod tests {
             let mut spans = Spans::default();
             for op in &ranges {
                 let TxnOp::DeleteRange(delete) = op else { unreachable!() };
-                if let Some(span) = Span::of(&delete.range) {
+                if let Some(span) = Span::from_range(&delete.range) {
                     spans.add(span);
                 }
             }

@@ -145,11 +145,11 @@ pub fn members(members: Vec<Member>) -> Vec<pb::Member> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::Parts;
+    use crate::machine::RecordParts;
     use crate::types::{LeaseId, Revision};
 
     fn record(key: &'static str) -> Record {
-        Record::new(Parts {
+        Record::new(RecordParts {
             key: key.as_bytes(),
             value: b"value",
             create_revision: 2,

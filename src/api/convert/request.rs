@@ -103,8 +103,8 @@ pub fn delete_range(request: pb::DeleteRangeRequest) -> Result<DeleteRange, Refu
     })
 }
 
-/// Converts a transaction with at most `max_ops` comparisons and at most `max_ops` operations in each branch. A
-/// nested transaction may have as many as the longest list of its parent leaves over.
+/// Converts a transaction with at most `max_ops` comparisons and at most `max_ops` operations in each branch. The
+/// limit of a nested transaction is its parent's limit minus the length of the parent's longest list.
 ///
 /// Checks both branches, whichever will run: first each operation, then that no branch changes a key twice (see
 /// [`duplicates`]).
@@ -185,7 +185,7 @@ fn compare(request: pb::Compare) -> Result<Compare, Refusal> {
 /// Whether the transaction can read this member's state without a quorum: it contains ranges, and all of them,
 /// at any depth, are serializable.
 ///
-/// A transaction with comparisons only is not serializable, because its caller did not ask for a stale answer.
+/// A transaction with comparisons only is not serializable, because its caller did not ask for a stale response.
 pub fn is_serializable(request: &pb::TxnRequest) -> bool {
     /// Returns whether there is any range. `None` if a range is not serializable.
     fn ranges(request: &pb::TxnRequest) -> Option<bool> {

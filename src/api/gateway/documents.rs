@@ -12,16 +12,16 @@ pub struct Documents {
     body: Option<axum::body::BodyDataStream>,
     received: BytesMut,
     /// How many bytes of `received` were parsed.
-    seen: usize,
+    scanned: usize,
     /// The current nesting depth of brackets.
     depth: usize,
-    text: Text,
+    text: StringState,
     max_bytes: usize,
 }
 
-/// Brackets inside strings are ignored.
+/// Whether the scanner is inside a JSON string, where brackets do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Text {
+enum StringState {
     Outside,
     Inside,
     Escaped,
@@ -33,9 +33,9 @@ impl Documents {
         Documents {
             body: Some(body.into_data_stream()),
             received: BytesMut::new(),
-            seen: 0,
+            scanned: 0,
             depth: 0,
-            text: Text::Outside,
+            text: StringState::Outside,
             max_bytes,
         }
     }
@@ -49,7 +49,7 @@ impl Documents {
     pub async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             if let Some(end) = self.end() {
-                (self.seen, self.depth, self.text) = (0, 0, Text::Outside);
+                (self.scanned, self.depth, self.text) = (0, 0, StringState::Outside);
                 return Some(Ok(self.received.split_to(end).freeze()));
             }
             if self.received.len() > self.max_bytes {
@@ -79,7 +79,7 @@ impl Documents {
         Ok(())
     }
 
-    /// Receives more of the body. Returns nothing at its end.
+    /// Receives the next chunk of the body. Returns an empty chunk at the end.
     async fn receive(&mut self) -> Result<Bytes, Status> {
         let Some(body) = &mut self.body else { return Ok(Bytes::new()) };
         match body.next().await {
@@ -95,32 +95,32 @@ impl Documents {
 
     /// Returns the end of the first object in `received` if it is complete.
     fn end(&mut self) -> Option<usize> {
-        if self.seen == 0 {
+        if self.scanned == 0 {
             let blank = self.received.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             self.received.advance(blank);
             if self.received.first().is_some_and(|first| *first != b'{') {
                 return Some(self.received.len());
             }
         }
-        while let Some(byte) = self.received.get(self.seen) {
-            self.seen += 1;
+        while let Some(byte) = self.received.get(self.scanned) {
+            self.scanned += 1;
             self.text = match (self.text, byte) {
-                (Text::Inside, b'"') => Text::Outside,
-                (Text::Inside, b'\\') => Text::Escaped,
-                (Text::Inside | Text::Escaped, _) => Text::Inside,
-                (Text::Outside, b'"') => Text::Inside,
-                (Text::Outside, b'{' | b'[') => {
+                (StringState::Inside, b'"') => StringState::Outside,
+                (StringState::Inside, b'\\') => StringState::Escaped,
+                (StringState::Inside | StringState::Escaped, _) => StringState::Inside,
+                (StringState::Outside, b'"') => StringState::Inside,
+                (StringState::Outside, b'{' | b'[') => {
                     self.depth += 1;
-                    Text::Outside
+                    StringState::Outside
                 }
-                (Text::Outside, b'}' | b']') => {
+                (StringState::Outside, b'}' | b']') => {
                     self.depth -= 1;
                     if self.depth == 0 {
-                        return Some(self.seen);
+                        return Some(self.scanned);
                     }
-                    Text::Outside
+                    StringState::Outside
                 }
-                (Text::Outside, _) => Text::Outside,
+                (StringState::Outside, _) => StringState::Outside,
             };
         }
         None

@@ -7,7 +7,7 @@
 //! ```text
 //! body -> documents -> read -> frame -> service
 //!                                          |
-//! HTTP <- answer <------- write <------ messages
+//! HTTP <- response <----- write <------ messages
 //! ```
 //!
 //! One message of a call is in memory at a time. A stream continues as fast as its reader takes data, and ends
@@ -32,9 +32,9 @@ use http::{Method, Request};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::answers::Answers;
 use super::connection::Connection;
 use super::dispatch::Services;
+use super::grant_tracker::GrantTracker;
 use super::large::BlockingPool;
 use super::status;
 use crate::node::{Failure, Node};
@@ -65,18 +65,21 @@ impl Gateway {
 
     pub fn routes(self) -> Router {
         let gateway = Arc::new(self);
-        let answer = any(move |request| {
+        let handler = any(move |request| {
             let gateway = gateway.clone();
             async move {
-                gateway.answer(request).await.unwrap_or_else(|status| response::refusal(&status))
+                gateway
+                    .handle(request)
+                    .await
+                    .unwrap_or_else(|status| response::from_status(&status))
             }
         });
         paths::ROOTS.iter().fold(Router::new(), |router, root| {
-            router.route(root, answer.clone()).route(&format!("{root}{{*path}}"), answer.clone())
+            router.route(root, handler.clone()).route(&format!("{root}{{*path}}"), handler.clone())
         })
     }
 
-    async fn answer(&self, request: Request<Body>) -> Result<Response, Status> {
+    async fn handle(&self, request: Request<Body>) -> Result<Response, Status> {
         match request::deadline(request.headers())? {
             None => self.call(request, None).await,
             Some(deadline) => timeout_at(deadline, self.call(request, Some(deadline)))
@@ -93,12 +96,13 @@ impl Gateway {
     ) -> Result<Response, Status> {
         // As in etcd, only a token authenticates a caller here. A client with a certificate gets an error.
         let connection = request.extensions_mut().get_mut::<Connection>();
-        let certified = connection.and_then(|connection| {
-            // The answer in JSON has none of the headers by which the connection would recognize it.
-            connection.answers = Answers::default();
+        let certificate_user = connection.and_then(|connection| {
+            // Grants cannot be tracked here: the JSON response lacks the mark header that the frame filter looks
+            // for.
+            connection.grant_tracker = GrantTracker::default();
             connection.user.take()
         });
-        if certified.is_some_and(|user| !user.is_empty()) && self.node.auth_enabled() {
+        if certificate_user.is_some_and(|user| !user.is_empty()) && self.node.auth_enabled() {
             return Ok(response::no_login_by_certificate());
         }
         let method =
@@ -108,14 +112,14 @@ impl Gateway {
         }
         let (max_bytes, pool) = (self.max_json_bytes, self.pool.clone());
         let call = request::read_call(method, request, max_bytes, pool).await?;
-        let answer = match self.services.call(method.service, call) {
-            Ok(answer) => answer.await.unwrap_or_else(|never| match never {}),
+        let grpc_response = match self.services.call(method.service, call) {
+            Ok(future) => future.await.unwrap_or_else(|never| match never {}),
             Err(_) => return Err(status::unknown_json_path()),
         };
-        let (head, body) = answer.into_parts();
+        let (head, body) = grpc_response.into_parts();
         let messages = Messages::new(&head.headers, body, deadline);
         let writer = response::Writer { message: method.output, pool: self.pool.clone() };
-        if method.answers_stream {
+        if method.server_streaming {
             Ok(response::stream(&head.headers, messages, writer).await)
         } else {
             response::unary(&head.headers, messages, writer).await

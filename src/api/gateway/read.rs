@@ -2,7 +2,7 @@
 //!
 //! A field can have either of its two names, and `null` omits it. 64-bit numbers can be strings. Bytes are
 //! base64 with either alphabet, with or without padding. Unknown fields and unknown enum names are ignored.
-//! Repeated fields are rejected.
+//! Duplicate fields are rejected.
 
 use std::fmt;
 
@@ -86,7 +86,7 @@ impl<'de> Visitor<'de> for Object<'_> {
     }
 }
 
-/// The field of a message with this name.
+/// Deserializes a JSON key into the message's field of that name.
 struct Name(&'static Message);
 
 impl<'de> DeserializeSeed<'de> for Name {
@@ -139,7 +139,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_unit<E: Error>(self) -> Result<(), E> {
-        if self.is_item { Err(self.refuse("null")) } else { Ok(()) }
+        if self.is_item { Err(self.invalid_value("null")) } else { Ok(()) }
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
@@ -164,7 +164,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
         if self.is_item || !self.field.is_list {
-            return Err(self.refuse("["));
+            return Err(self.invalid_value("["));
         }
         let Value { field, bytes, .. } = self;
         while items.next_element_seed(Value { field, is_item: true, bytes })?.is_some() {}
@@ -179,7 +179,7 @@ impl<'de> Visitor<'de> for Value<'_> {
                 self.write_bytes(&inner);
                 Ok(())
             }
-            _ => Err(self.refuse("{")),
+            _ => Err(self.invalid_value("{")),
         }
     }
 }
@@ -188,7 +188,7 @@ impl Value<'_> {
     /// Encodes `value`. Errors show it as `shown`.
     fn put<E: Error>(self, value: Scalar<'_>, shown: impl fmt::Display) -> Result<(), E> {
         if self.is_item != self.field.is_list {
-            return Err(self.refuse(shown));
+            return Err(self.invalid_value(shown));
         }
         let number = match (&self.field.kind, value) {
             (Kind::Bool, Scalar::Bool(value)) => Some(value.into()),
@@ -209,19 +209,19 @@ impl Value<'_> {
                     None => return Ok(()),
                 }
             }
-            (Kind::Enum(_), value) => whole(value)
+            (Kind::Enum(_), value) => to_integer(value)
                 .and_then(|number| i32::try_from(number).ok())
                 .map(|number| i64::from(number).cast_unsigned()),
-            (Kind::Int64, value) => {
-                whole(value).and_then(|number| i64::try_from(number).ok()).map(i64::cast_unsigned)
-            }
-            (Kind::Uint64, value) => whole(value).and_then(|number| number.try_into().ok()),
+            (Kind::Int64, value) => to_integer(value)
+                .and_then(|number| i64::try_from(number).ok())
+                .map(i64::cast_unsigned),
+            (Kind::Uint64, value) => to_integer(value).and_then(|number| number.try_into().ok()),
             (Kind::Uint32, value) => {
-                whole(value).and_then(|number| u32::try_from(number).ok()).map(u64::from)
+                to_integer(value).and_then(|number| u32::try_from(number).ok()).map(u64::from)
             }
             _ => None,
         };
-        let Some(number) = number else { return Err(self.refuse(shown)) };
+        let Some(number) = number else { return Err(self.invalid_value(shown)) };
         encode_key(self.field.number, WireType::Varint, self.bytes);
         encode_varint(number, self.bytes);
         Ok(())
@@ -233,7 +233,7 @@ impl Value<'_> {
         self.bytes.extend_from_slice(value);
     }
 
-    fn refuse<E: Error>(&self, shown: impl fmt::Display) -> E {
+    fn invalid_value<E: Error>(&self, shown: impl fmt::Display) -> E {
         let Field { kind, json_name, .. } = self.field;
         if matches!(kind, Kind::Message(_)) || self.is_item != self.field.is_list {
             return E::custom(format!("{UNEXPECTED} {shown}"));
@@ -243,7 +243,7 @@ impl Value<'_> {
 }
 
 /// Converts `value` into an integer. Accepts strings and exponents.
-fn whole(value: Scalar<'_>) -> Option<i128> {
+fn to_integer(value: Scalar<'_>) -> Option<i128> {
     match value {
         Scalar::Bool(_) => None,
         Scalar::Integer(number) => Some(number),
@@ -256,7 +256,7 @@ fn whole(value: Scalar<'_>) -> Option<i128> {
                 return None;
             }
             let number: serde_json::Number = serde_json::from_str(text).ok()?;
-            whole(match (number.as_i128(), number.as_f64()) {
+            to_integer(match (number.as_i128(), number.as_f64()) {
                 (Some(number), _) => Scalar::Integer(number),
                 (None, number) => Scalar::Float(number?),
             })

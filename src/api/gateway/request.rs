@@ -24,7 +24,8 @@ const METADATA: &str = "grpc-metadata-";
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// tonic's own timer for the client's deadline would send a gRPC response, so the timer here ends earlier.
+/// The gateway times out this much before the client's deadline, because the transport's own timer would send a
+/// gRPC response.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
 
 /// The size of a message's prefix: the compression flag, which is not set, and the length.
@@ -58,10 +59,10 @@ pub async fn read_call(
     let first = match documents.next().await {
         Some(document) => Some(frame(method, document?, &pool).await?),
         // An empty body means an empty message, or a stream without messages.
-        None if method.takes_stream => None,
+        None if method.client_streaming => None,
         None => Some(Bytes::from_static(&[0; PREFIX_BYTES])),
     };
-    let body = if method.takes_stream {
+    let body = if method.client_streaming {
         let rest = stream::unfold((documents, pool), async |(mut documents, pool)| {
             let frame = next_frame(method, &mut documents, &pool).await?;
             Some((frame, (documents, pool)))

@@ -91,7 +91,7 @@ pub async fn stream(headers: &HeaderMap, mut messages: Messages, writer: Writer)
 }
 
 /// The response for a failed call.
-pub fn refusal(status: &Status) -> Response {
+pub fn from_status(status: &Status) -> Response {
     let mut response = Response::new(Body::from(error(status)));
     *response.status_mut() = http_status(status.code());
     *response.headers_mut() = json_header();

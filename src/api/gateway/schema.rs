@@ -7,8 +7,8 @@ pub struct Method {
     pub name: &'static str,
     pub input: &'static Message,
     pub output: &'static Message,
-    pub takes_stream: bool,
-    pub answers_stream: bool,
+    pub client_streaming: bool,
+    pub server_streaming: bool,
 }
 
 impl Method {

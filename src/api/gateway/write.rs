@@ -19,7 +19,7 @@ pub struct Malformed;
 ///
 /// # Errors
 ///
-/// If prost has not written the bytes. The content of `json` is then invalid.
+/// If the bytes are not in the form that prost produces. The content of `json` is then invalid.
 pub fn write(message: &Message, mut bytes: &[u8], json: &mut String) -> Result<(), Malformed> {
     json.push('{');
     let mut last: Option<&Field> = None;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::concurrency::hold::{Cause, Loss, ToClient};
-use crate::concurrency::locks::{LockState, NotGranted, Standing};
+use crate::concurrency::locks::{LockState, NotGranted, TokenStatus};
 use crate::machine::{ForcedRelease, QueueKey, ReleaseRequest};
 use crate::node::Node;
 use crate::pb::holdfastpb as pb;
@@ -31,13 +31,13 @@ pub fn count(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-pub fn standing(standing: Standing) -> i32 {
+pub fn wire_token_status(status: TokenStatus) -> i32 {
     use check_response::Standing as Wire;
-    i32::from(match standing {
-        Standing::Current => Wire::Current,
-        Standing::Stale => Wire::Stale,
-        Standing::Future => Wire::Future,
-        Standing::Unknown => Wire::Unknown,
+    i32::from(match status {
+        TokenStatus::Current => Wire::Current,
+        TokenStatus::Stale => Wire::Stale,
+        TokenStatus::Future => Wire::Future,
+        TokenStatus::Unknown => Wire::Unknown,
     })
 }
 
@@ -94,7 +94,9 @@ impl ResponseBuilder<'_> {
     }
 
     pub fn hold_response(&self, message: ToClient) -> pb::HoldResponse {
-        let holder = |not: &NotGranted| not.holder.as_ref().map(|key| self.place(key, 0, not.now));
+        let holder = |not_granted: &NotGranted| {
+            not_granted.holder.as_ref().map(|key| self.place(key, 0, not_granted.now))
+        };
         let response = match message {
             ToClient::Queued { lease, place } => Response::Queued(hold_response::Queued {
                 position: count(place.ahead),
@@ -123,9 +125,9 @@ impl ResponseBuilder<'_> {
             ToClient::Released { released } => {
                 Response::Released(hold_response::Released { released })
             }
-            ToClient::NotGranted(not) => Response::NotGranted(hold_response::NotGranted {
-                holder: holder(&not),
-                position: count(not.ahead),
+            ToClient::NotGranted(not_granted) => Response::NotGranted(hold_response::NotGranted {
+                holder: holder(&not_granted),
+                position: count(not_granted.ahead),
             }),
         };
         pb::HoldResponse { header: self.header(), response: Some(response) }

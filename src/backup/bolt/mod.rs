@@ -25,9 +25,9 @@ pub use writer::{Plan, Writer};
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-const PAGE_HEAD_BYTES: usize = 16;
+const PAGE_HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
-const BUCKET_HEAD_BYTES: usize = 16;
+const BUCKET_HEADER_BYTES: usize = 16;
 const META_BYTES: usize = 64;
 
 const BRANCH: u16 = 0x01;

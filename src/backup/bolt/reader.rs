@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
 
 use super::{
-    BRANCH, BUCKET_HEAD_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES,
-    PAGE_HEAD_BYTES, VERSION, fnv_64a,
+    BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES,
+    PAGE_HEADER_BYTES, VERSION, fnv_64a,
 };
 
-const PAGE_SIZES: std::ops::RangeInclusive<u32> = 9..=16;
+const PAGE_SIZE_EXPONENTS: std::ops::RangeInclusive<u32> = 9..=16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BoltError {
@@ -31,7 +31,7 @@ pub struct Bolt<R> {
     pages: u64,
     transaction: u64,
     /// A bitmap of the pages that were read.
-    seen: Vec<u64>,
+    visited: Vec<u64>,
     buckets: BTreeMap<Vec<u8>, Bucket>,
 }
 
@@ -43,7 +43,7 @@ enum Bucket {
     Inline(Vec<u8>, u64),
 }
 
-/// A pair of a leaf.
+/// A key-value pair in a leaf page.
 struct Element<'a> {
     is_bucket: bool,
     key: &'a [u8],
@@ -61,13 +61,13 @@ impl<R: Read + Seek> Bolt<R> {
         let page_bytes = u64::from(meta.page_bytes);
         let pages = bytes / page_bytes;
         let words = usize::try_from(pages.div_ceil(64)).map_err(io::Error::other)?;
-        let (seen, buckets) = (vec![0; words], BTreeMap::new());
+        let (visited, buckets) = (vec![0; words], BTreeMap::new());
         let transaction = meta.transaction;
-        let mut bolt = Bolt { file, page_bytes, pages, transaction, seen, buckets };
+        let mut bolt = Bolt { file, page_bytes, pages, transaction, visited, buckets };
         let mut buckets = BTreeMap::new();
         bolt.walk_tree(meta.root, &mut |page, element| {
             if element.is_bucket {
-                buckets.insert(element.key.to_vec(), bucket(page, element.value)?);
+                buckets.insert(element.key.to_vec(), parse_bucket(page, element.value)?);
             }
             Ok::<(), BoltError>(())
         })?;
@@ -103,7 +103,7 @@ impl<R: Read + Seek> Bolt<R> {
             None => Ok(()),
             Some(Bucket::Tree(root)) => self.walk_tree(root, &mut visit),
             Some(Bucket::Inline(page, number)) => {
-                if flags_of(&page) != LEAF {
+                if page_flags(&page) != LEAF {
                     return Err(damaged(number, "an inline bucket is not a leaf").into());
                 }
                 read_leaf(number, &page, &mut visit)
@@ -119,11 +119,11 @@ impl<R: Read + Seek> Bolt<R> {
         let mut to_read = vec![root];
         while let Some(number) = to_read.pop() {
             let page = self.read_page(number)?;
-            match flags_of(&page) {
+            match page_flags(&page) {
                 LEAF => read_leaf(number, &page, visit)?,
                 BRANCH => {
                     let begin = to_read.len();
-                    for at in 0..count_of(&page) {
+                    for at in 0..element_count(&page) {
                         let element = element_at(number, &page, at)?;
                         to_read.push(u64_at(element, 8));
                     }
@@ -138,36 +138,36 @@ impl<R: Read + Seek> Bolt<R> {
 
     /// Reads a page with its overflow pages. Fails if any of them was read before.
     fn read_page(&mut self, number: u64) -> Result<Vec<u8>, BoltError> {
-        self.mark(number)?;
+        self.mark_visited(number)?;
         let start = number * self.page_bytes;
         let mut page = vec![0; usize::try_from(self.page_bytes).map_err(io::Error::other)?];
         self.read_at(start, &mut page)?;
         if u64_at(&page, 0) != number {
             return Err(damaged(number, "its header has a different page number"));
         }
-        let further = u64::from(u32_at(&page, 12));
-        if further >= self.pages - number {
+        let overflow = u64::from(u32_at(&page, 12));
+        if overflow >= self.pages - number {
             return Err(damaged(number, "it goes beyond the end of the file"));
         }
-        for belonging in number + 1..=number + further {
-            self.mark(belonging)?;
+        for overflow_page in number + 1..=number + overflow {
+            self.mark_visited(overflow_page)?;
         }
         let first_bytes = page.len();
-        let length = usize::try_from((further + 1) * self.page_bytes).map_err(io::Error::other)?;
+        let length = usize::try_from((overflow + 1) * self.page_bytes).map_err(io::Error::other)?;
         page.resize(length, 0);
         self.read_at(start + self.page_bytes, &mut page[first_bytes..])?;
         Ok(page)
     }
 
-    fn mark(&mut self, number: u64) -> Result<(), BoltError> {
+    fn mark_visited(&mut self, number: u64) -> Result<(), BoltError> {
         if number >= self.pages {
             return Err(damaged(number, "it is beyond the end of the file"));
         }
         let (word, bit) = ((number / 64) as usize, 1 << (number % 64));
-        if self.seen[word] & bit != 0 {
+        if self.visited[word] & bit != 0 {
             return Err(damaged(number, "it is part of two trees"));
         }
-        self.seen[word] |= bit;
+        self.visited[word] |= bit;
         Ok(())
     }
 
@@ -187,45 +187,45 @@ struct Meta {
 /// known yet, so all sizes are tried.
 fn newest_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, BoltError> {
     let mut newest: Option<Meta> = None;
-    let places = std::iter::once(0).chain(PAGE_SIZES.map(|power| 1_u64 << power));
-    for at in places {
-        let mut page = [0; PAGE_HEAD_BYTES + META_BYTES];
+    let offsets = std::iter::once(0).chain(PAGE_SIZE_EXPONENTS.map(|power| 1_u64 << power));
+    for at in offsets {
+        let mut page = [0; PAGE_HEADER_BYTES + META_BYTES];
         if bytes < at + page.len() as u64 {
             continue;
         }
         file.seek(SeekFrom::Start(at))?;
         file.read_exact(&mut page)?;
-        let Some(meta) = meta(&page) else { continue };
-        let is_in_place = at == 0 || at == u64::from(meta.page_bytes);
+        let Some(meta) = parse_meta(&page) else { continue };
+        let is_at_valid_offset = at == 0 || at == u64::from(meta.page_bytes);
         let is_newer = newest.as_ref().is_none_or(|it| it.transaction < meta.transaction);
-        if is_in_place && is_newer {
+        if is_at_valid_offset && is_newer {
             newest = Some(meta);
         }
     }
     newest.ok_or(BoltError::NotBolt)
 }
 
-fn meta(page: &[u8]) -> Option<Meta> {
-    let meta = &page[PAGE_HEAD_BYTES..];
+fn parse_meta(page: &[u8]) -> Option<Meta> {
+    let meta = &page[PAGE_HEADER_BYTES..];
     let page_bytes = u32_at(meta, 8);
-    let is_valid = flags_of(page) & META != 0
+    let is_valid = page_flags(page) & META != 0
         && u32_at(meta, 0) == MAGIC
         && u32_at(meta, 4) == VERSION
         && page_bytes.is_power_of_two()
-        && PAGE_SIZES.contains(&page_bytes.trailing_zeros())
+        && PAGE_SIZE_EXPONENTS.contains(&page_bytes.trailing_zeros())
         && u64_at(meta, 56) == fnv_64a(&meta[..56]);
     is_valid.then(|| Meta { page_bytes, root: u64_at(meta, 16), transaction: u64_at(meta, 48) })
 }
 
-fn bucket(page: u64, value: &[u8]) -> Result<Bucket, BoltError> {
-    if value.len() < BUCKET_HEAD_BYTES {
+fn parse_bucket(page: u64, value: &[u8]) -> Result<Bucket, BoltError> {
+    if value.len() < BUCKET_HEADER_BYTES {
         return Err(damaged(page, "a bucket without a root"));
     }
     match u64_at(value, 0) {
-        0 if value.len() < BUCKET_HEAD_BYTES + PAGE_HEAD_BYTES => {
+        0 if value.len() < BUCKET_HEADER_BYTES + PAGE_HEADER_BYTES => {
             Err(damaged(page, "a bucket without a page"))
         }
-        0 => Ok(Bucket::Inline(value[BUCKET_HEAD_BYTES..].to_vec(), page)),
+        0 => Ok(Bucket::Inline(value[BUCKET_HEADER_BYTES..].to_vec(), page)),
         root => Ok(Bucket::Tree(root)),
     }
 }
@@ -235,7 +235,7 @@ fn read_leaf<E: From<BoltError>>(
     page: &[u8],
     visit: &mut impl FnMut(u64, Element<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    for at in 0..count_of(page) {
+    for at in 0..element_count(page) {
         let element = element_at(number, page, at)?;
         let is_bucket = u32_at(element, 0) & IS_BUCKET != 0;
         let sizes = [4, 8, 12].map(|offset| u32_at(element, offset) as usize);
@@ -250,18 +250,18 @@ fn read_leaf<E: From<BoltError>>(
     Ok(())
 }
 
-/// The page from its element `at` on.
+/// Returns the bytes from the element with index `at` to the end of the page.
 fn element_at(number: u64, page: &[u8], at: usize) -> Result<&[u8], BoltError> {
-    let element = page.get(PAGE_HEAD_BYTES + at * ELEMENT_BYTES..);
+    let element = page.get(PAGE_HEADER_BYTES + at * ELEMENT_BYTES..);
     let element = element.filter(|rest| rest.len() >= ELEMENT_BYTES);
     element.ok_or_else(|| damaged(number, "its elements do not fit into the page"))
 }
 
-fn flags_of(page: &[u8]) -> u16 {
+fn page_flags(page: &[u8]) -> u16 {
     u16::from_le_bytes([page[8], page[9]])
 }
 
-fn count_of(page: &[u8]) -> usize {
+fn element_count(page: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([page[10], page[11]]))
 }
 

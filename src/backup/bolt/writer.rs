@@ -12,8 +12,8 @@
 //! ```
 
 use super::{
-    BRANCH, BUCKET_HEAD_BYTES, ELEMENT_BYTES, FREELIST, IS_BUCKET, LEAF, MAGIC, META, META_BYTES,
-    PAGE_HEAD_BYTES, VERSION, fnv_64a,
+    BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, FREELIST, IS_BUCKET, LEAF, MAGIC, META, META_BYTES,
+    PAGE_HEADER_BYTES, VERSION, fnv_64a,
 };
 
 const PAGE_BYTES: usize = 4096;
@@ -66,12 +66,13 @@ enum Element {
 }
 
 impl Page {
-    fn has_room(&self, bytes: usize) -> bool {
+    fn can_fit(&self, bytes: usize) -> bool {
         let elements = self.elements.len() + 1;
-        let filled = PAGE_HEAD_BYTES + elements * ELEMENT_BYTES + self.content_bytes;
-        // A full branch passes one child on to the next.
-        let always = if self.is_branch() { MIN_CHILDREN + 1 } else { 1 };
-        elements <= always || elements <= MAX_ELEMENTS && filled + bytes <= PAGE_BYTES
+        let filled = PAGE_HEADER_BYTES + elements * ELEMENT_BYTES + self.content_bytes;
+        // A page accepts this many elements whatever their size. A branch needs one more than `MIN_CHILDREN`,
+        // because its last child moves to the next branch when it is full.
+        let min_elements = if self.is_branch() { MIN_CHILDREN + 1 } else { 1 };
+        elements <= min_elements || elements <= MAX_ELEMENTS && filled + bytes <= PAGE_BYTES
     }
 
     fn add(&mut self, element: Element, key: &[u8], value_bytes: usize) {
@@ -93,31 +94,31 @@ impl Page {
 
     /// Its length in pages.
     fn pages(&self) -> usize {
-        let bytes = PAGE_HEAD_BYTES + self.elements.len() * ELEMENT_BYTES + self.content_bytes;
+        let bytes = PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.content_bytes;
         bytes.div_ceil(PAGE_BYTES)
     }
 
-    fn write(&self, number: u64, to: &mut Vec<u8>) {
-        let begin = to.len();
+    fn write(&self, number: u64, out: &mut Vec<u8>) {
+        let begin = out.len();
         let flags = if self.is_branch() { BRANCH } else { LEAF };
-        write_head(to, number, flags, self.elements.len(), self.pages() - 1);
-        let mut content_at = 0;
+        write_page_header(out, number, flags, self.elements.len(), self.pages() - 1);
+        let mut content_offset = 0;
         for (at, element) in self.elements.iter().enumerate() {
-            let position = (self.elements.len() - at) * ELEMENT_BYTES + content_at;
+            let position = (self.elements.len() - at) * ELEMENT_BYTES + content_offset;
             let numbers = match *element {
                 Element::Pair { flags, key_bytes, value_bytes } => {
-                    content_at += key_bytes + value_bytes;
+                    content_offset += key_bytes + value_bytes;
                     [flags, position as u32, key_bytes as u32, value_bytes as u32]
                 }
                 Element::Child { page, key_bytes } => {
-                    content_at += key_bytes;
+                    content_offset += key_bytes;
                     [position as u32, key_bytes as u32, page as u32, (page >> 32) as u32]
                 }
             };
-            to.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
+            out.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
         }
-        to.extend(&self.content);
-        to.resize(begin + self.pages() * PAGE_BYTES, 0);
+        out.extend(&self.content);
+        out.resize(begin + self.pages() * PAGE_BYTES, 0);
     }
 
     fn is_branch(&self) -> bool {
@@ -126,18 +127,18 @@ impl Page {
 }
 
 impl Writer {
-    /// Finds the layout of a file. [`Writer::finish`] returns it, and [`Writer::take`] nothing.
+    /// Starts the planning pass, which produces no bytes. [`Writer::finish`] returns the layout.
     pub fn plan() -> Writer {
         Writer::new(None)
     }
 
-    /// Writes a file, whose layout is known from the same buckets and pairs.
+    /// Starts the writing pass. The caller must add the same buckets and pairs as in the planning pass.
     pub fn write(plan: Plan) -> Writer {
         let mut writer = Writer::new(Some(plan));
         for transaction in 0..=1 {
             writer.write_meta(plan, transaction);
         }
-        write_head(&mut writer.written, FREELIST_PAGE, FREELIST, 0, 0);
+        write_page_header(&mut writer.written, FREELIST_PAGE, FREELIST, 0, 0);
         writer.written.resize(3 * PAGE_BYTES, 0);
         writer
     }
@@ -156,13 +157,13 @@ impl Writer {
         self.put_element(0, key, value_bytes, write);
     }
 
-    /// Ends the open bucket, which has the pairs that were put since the last one ended.
+    /// Closes the current bucket and names it. It contains the pairs added since the previous call.
     pub fn end_bucket(&mut self, name: &'static str) {
         let value = match self.end_tree() {
             Some(root) => [root.to_le_bytes(), [0; 8]].concat(),
             None => {
-                let mut value = vec![0; BUCKET_HEAD_BYTES];
-                write_head(&mut value, 0, LEAF, 0, 0);
+                let mut value = vec![0; BUCKET_HEADER_BYTES];
+                write_page_header(&mut value, 0, LEAF, 0, 0);
                 value
             }
         };
@@ -183,7 +184,7 @@ impl Writer {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort_unstable_by_key(|(name, _)| *name);
         for (name, value) in buckets {
-            let write = |to: &mut Vec<u8>| to.extend(&value);
+            let write = |out: &mut Vec<u8>| out.extend(&value);
             self.put_element(IS_BUCKET, name.as_bytes(), value.len(), write);
         }
         let root = self.end_tree().expect("there is a bucket");
@@ -200,7 +201,7 @@ impl Writer {
         write: impl FnOnce(&mut Vec<u8>),
     ) {
         let element = Element::Pair { flags, key_bytes: key.len(), value_bytes };
-        let page = self.page_with_room(0, key.len() + value_bytes);
+        let page = self.page_with_capacity(0, key.len() + value_bytes);
         page.add(element, key, value_bytes);
         if self.plan.is_some() {
             let page = &mut self.levels[0];
@@ -210,13 +211,13 @@ impl Writer {
         }
     }
 
-    /// The page at `level` that the next element of `bytes` goes to.
-    fn page_with_room(&mut self, level: usize, bytes: usize) -> &mut Page {
+    /// Returns the open page at `level`. Starts a new page first if an element of `bytes` does not fit.
+    fn page_with_capacity(&mut self, level: usize, bytes: usize) -> &mut Page {
         if level == self.levels.len() {
             self.levels.push(Page::default());
         }
-        if !self.levels[level].has_room(bytes) {
-            // The next element may be the last one, which must not be alone in its branch.
+        if !self.levels[level].can_fit(bytes) {
+            // Move one child to the new branch, so that it has two children even if the next element is the last.
             let sibling = self.levels[level].pop_child();
             let (number, first_key) = self.end_page(level);
             self.add_child(level + 1, number, first_key);
@@ -228,10 +229,10 @@ impl Writer {
     }
 
     fn add_child(&mut self, level: usize, page: u64, key: Vec<u8>) {
-        let is_written = self.plan.is_some();
-        let parent = self.page_with_room(level, key.len());
+        let is_write_pass = self.plan.is_some();
+        let parent = self.page_with_capacity(level, key.len());
         parent.add(Element::Child { page, key_bytes: key.len() }, &key, 0);
-        if is_written {
+        if is_write_pass {
             parent.content.extend(&key);
         }
         parent.last_key = key;
@@ -267,7 +268,7 @@ impl Writer {
     /// The transaction numbers are those of a new file, which bbolt has not written to.
     fn write_meta(&mut self, plan: Plan, transaction: u64) {
         let begin = self.written.len();
-        write_head(&mut self.written, transaction, META, 0, 0);
+        write_page_header(&mut self.written, transaction, META, 0, 0);
         let meta = self.written.len();
         let numbers = [MAGIC, VERSION, PAGE_BYTES as u32, 0];
         self.written.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
@@ -280,11 +281,11 @@ impl Writer {
     }
 }
 
-fn write_head(to: &mut Vec<u8>, number: u64, flags: u16, elements: usize, overflow: usize) {
-    to.extend(number.to_le_bytes());
-    to.extend(flags.to_le_bytes());
-    to.extend((elements as u16).to_le_bytes());
-    to.extend((overflow as u32).to_le_bytes());
+fn write_page_header(out: &mut Vec<u8>, number: u64, flags: u16, elements: usize, overflow: usize) {
+    out.extend(number.to_le_bytes());
+    out.extend(flags.to_le_bytes());
+    out.extend((elements as u16).to_le_bytes());
+    out.extend((overflow as u32).to_le_bytes());
 }
 
 #[cfg(test)]
@@ -303,7 +304,7 @@ mod tests {
         let mut file = Vec::new();
         for (name, pairs) in buckets {
             for (key, value) in pairs {
-                writer.put(key, value.len(), |to| to.extend(value));
+                writer.put(key, value.len(), |out| out.extend(value));
                 file.extend(writer.take());
             }
             writer.end_bucket(name);

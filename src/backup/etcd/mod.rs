@@ -34,22 +34,22 @@ const META: &str = "meta";
 const AUTH: &str = "auth";
 const USERS: &str = "authUsers";
 const ROLES: &str = "authRoles";
-/// Buckets that etcd has too, and fills itself.
-const OTHERS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
+/// Buckets that are written empty, because etcd fills them itself.
+const EMPTY_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
 
 const SCHEDULED_COMPACTION: &str = "scheduledCompactRev";
 const FINISHED_COMPACTION: &str = "finishedCompactRev";
-const INDEX: &str = "consistent_index";
+const CONSISTENT_INDEX: &str = "consistent_index";
 const TERM: &str = "term";
-const VOTERS: &str = "confState";
+const CONF_STATE: &str = "confState";
 const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";
 
 const HOLDFAST: &str = "holdfast";
 
-/// bbolt counts its transactions from here in a new file, so a file that etcd has written to has a higher number.
-/// Its bucket "holdfast" describes an earlier state then.
-const UNTOUCHED_TRANSACTION: u64 = 1;
+/// The transaction id of a new bbolt file. A higher id means that etcd has written to the file, so its bucket
+/// "holdfast" is stale.
+const INITIAL_TRANSACTION_ID: u64 = 1;
 
 /// etcd's `mvccpb.KeyValue`.
 #[derive(Clone, PartialEq, Message)]

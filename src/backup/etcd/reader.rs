@@ -9,15 +9,15 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::super::bolt::{Bolt, BoltError};
-use super::super::format::{Header, split_pairs};
+use super::super::format::{Header, decode_pairs};
 use super::{
-    AUTH, AUTH_ENABLED, AUTH_REVISION, FINISHED_COMPACTION, HOLDFAST, INDEX, KEYS, LEASES, META,
-    ROLES, SCHEDULED_COMPACTION, StoredKeyValue, StoredLease, StoredPermission, StoredRole,
-    StoredUser, TERM, UNTOUCHED_TRANSACTION, USERS, parse_revision,
+    AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED_COMPACTION, HOLDFAST,
+    INITIAL_TRANSACTION_ID, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, StoredKeyValue,
+    StoredLease, StoredPermission, StoredRole, StoredUser, TERM, USERS, parse_revision,
 };
 use crate::machine::{
-    ClusterVersion, NEVER_COMPACTED, Pair, Parts, PasswordHash, Permission, PermissionKind, Record,
-    StateNumbers, StatePart,
+    ClusterVersion, NEVER_COMPACTED, Pair, PasswordHash, Permission, PermissionKind, Record,
+    RecordParts, StateMeta, StatePart,
 };
 use crate::types::{KeyRange, LeaseId, Revision, Timestamp};
 
@@ -42,11 +42,11 @@ pub struct EtcdFile<R> {
     bytes: u64,
     header: Header,
     /// Whether Holdfast has written it, and etcd has not changed it since.
-    is_own: bool,
+    is_from_holdfast: bool,
     /// All pairs except the records.
     tables: Vec<Pair>,
     leases: BTreeSet<LeaseId>,
-    /// Keys that name a lease which does not exist. They are read as keys without one.
+    /// Keys that refer to a lease that does not exist. They are read as keys without a lease.
     orphans: BTreeSet<Bytes>,
 }
 
@@ -58,25 +58,25 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// If the file has content that neither etcd nor Holdfast writes.
     pub fn open(mut file: R, bytes: u64) -> Result<EtcdFile<R>, EtcdError> {
         let mut bolt = Bolt::open(&mut file, bytes)?;
-        let is_own =
-            bolt.transaction() == UNTOUCHED_TRANSACTION && bolt.has_bucket(HOLDFAST.as_bytes());
+        let is_from_holdfast =
+            bolt.transaction() == INITIAL_TRANSACTION_ID && bolt.has_bucket(HOLDFAST.as_bytes());
         let (tables, orphans, leases) = Default::default();
-        if is_own {
-            let (header, tables) = read_own_tables(&mut bolt)?;
-            return Ok(EtcdFile { file, bytes, header, is_own, tables, leases, orphans });
+        if is_from_holdfast {
+            let (header, tables) = read_holdfast_tables(&mut bolt)?;
+            return Ok(EtcdFile { file, bytes, header, is_from_holdfast, tables, leases, orphans });
         }
-        let mut found = Foreign { header: foreign_header(), tables, leases, orphans };
+        let mut found = ImportedTables { header: default_etcd_header(), tables, leases, orphans };
         found.read(&mut bolt)?;
-        let Foreign { header, tables, leases, orphans } = found;
-        Ok(EtcdFile { file, bytes, header, is_own, tables, leases, orphans })
+        let ImportedTables { header, tables, leases, orphans } = found;
+        Ok(EtcdFile { file, bytes, header, is_from_holdfast, tables, leases, orphans })
     }
 
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    pub fn is_own(&self) -> bool {
-        self.is_own
+    pub fn is_from_holdfast(&self) -> bool {
+        self.is_from_holdfast
     }
 
     /// How many keys named a lease that does not exist.
@@ -103,37 +103,39 @@ impl<R: Read + Seek> EtcdFile<R> {
                 && !self.leases.contains(&lease)
                 && self.orphans.contains(record.key())
             {
-                record = Record::new(Parts { lease: LeaseId::NONE, ..record.parts() });
+                record = Record::new(RecordParts { lease: LeaseId::NONE, ..record.parts() });
             }
             visit(StatePart::Record(record).encode().expect("records are stored"))
-                .map_err(Stop::Visit)
+                .map_err(EarlyExit::Visit)
         })
         .map_err(|stop| match stop {
-            Stop::Visit(error) => error,
-            Stop::Read(error) => error.into(),
+            EarlyExit::Visit(error) => error,
+            EarlyExit::Read(error) => error.into(),
         })
     }
 }
 
 /// Why reading has ended early.
-enum Stop<E> {
+enum EarlyExit<E> {
     Visit(E),
     Read(EtcdError),
 }
 
-impl<E> From<BoltError> for Stop<E> {
-    fn from(error: BoltError) -> Stop<E> {
-        Stop::Read(error.into())
+impl<E> From<BoltError> for EarlyExit<E> {
+    fn from(error: BoltError) -> EarlyExit<E> {
+        EarlyExit::Read(error.into())
     }
 }
 
-impl<E> From<EtcdError> for Stop<E> {
-    fn from(error: EtcdError) -> Stop<E> {
-        Stop::Read(error)
+impl<E> From<EtcdError> for EarlyExit<E> {
+    fn from(error: EtcdError) -> EarlyExit<E> {
+        EarlyExit::Read(error)
     }
 }
 
-fn read_own_tables<R: Read + Seek>(bolt: &mut Bolt<R>) -> Result<(Header, Vec<Pair>), EtcdError> {
+fn read_holdfast_tables<R: Read + Seek>(
+    bolt: &mut Bolt<R>,
+) -> Result<(Header, Vec<Pair>), EtcdError> {
     let damaged = |what| EtcdError::Bucket { bucket: HOLDFAST, what };
     let (mut header, mut tables) = (None, Vec::new());
     bolt.read_bucket(HOLDFAST.as_bytes(), |_, value| {
@@ -142,7 +144,7 @@ fn read_own_tables<R: Read + Seek>(bolt: &mut Bolt<R>) -> Result<(Header, Vec<Pa
             header = Some(found.map_err(|_| damaged("the header is malformed"))?);
             return Ok(());
         }
-        tables.extend(split_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
+        tables.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
         Ok::<(), EtcdError>(())
     })?;
     Ok((header.ok_or(damaged("there is no header"))?, tables))
@@ -176,7 +178,7 @@ fn read_records<R: Read + Seek, E: From<EtcdError> + From<BoltError>>(
     })
 }
 
-/// `None` when its numbers contradict each other.
+/// Converts etcd's `KeyValue` to a record. `None` if the key is empty, or its revisions or version are invalid.
 fn record(revision: Revision, stored: StoredKeyValue) -> Option<Record> {
     let StoredKeyValue { key, create_revision, mod_revision, version, value, lease } = stored;
     let is_valid = mod_revision == revision.main
@@ -184,7 +186,7 @@ fn record(revision: Revision, stored: StoredKeyValue) -> Option<Record> {
         && version >= 1
         && !key.is_empty();
     is_valid.then(|| {
-        Record::new(Parts {
+        Record::new(RecordParts {
             key: &key,
             value: &value,
             create_revision,
@@ -196,14 +198,14 @@ fn record(revision: Revision, stored: StoredKeyValue) -> Option<Record> {
 }
 
 /// The tables collected from a file that etcd wrote.
-struct Foreign {
+struct ImportedTables {
     header: Header,
     tables: Vec<Pair>,
     leases: BTreeSet<LeaseId>,
     orphans: BTreeSet<Bytes>,
 }
 
-fn foreign_header() -> Header {
+fn default_etcd_header() -> Header {
     Header {
         release: "etcd".to_owned(),
         cluster_id: String::new(),
@@ -214,7 +216,7 @@ fn foreign_header() -> Header {
     }
 }
 
-impl Foreign {
+impl ImportedTables {
     fn read<R: Read + Seek>(&mut self, bolt: &mut Bolt<R>) -> Result<(), EtcdError> {
         let (compacted, has_metadata) = self.read_metadata(bolt)?;
         self.read_leases(bolt)?;
@@ -237,7 +239,7 @@ impl Foreign {
         let revision = newest.max(compacted).max(1);
         self.header.revision = revision;
         let (now, version) = (Timestamp(0), ClusterVersion::FIRST);
-        self.add(StatePart::Numbers(StateNumbers { revision, compacted, now, version }));
+        self.add(StatePart::Meta(StateMeta { revision, compacted, now, version }));
         Ok(())
     }
 
@@ -259,7 +261,7 @@ impl Foreign {
                 let (revision, _) =
                     parse_revision(value).ok_or(EtcdError::Bucket { bucket: META, what })?;
                 compacted = compacted.max(revision.main);
-            } else if key == INDEX.as_bytes() {
+            } else if key == CONSISTENT_INDEX.as_bytes() {
                 self.header.applied_index = number();
             } else if key == TERM.as_bytes() {
                 self.header.term = number();
@@ -301,7 +303,7 @@ impl Foreign {
             Ok::<(), EtcdError>(())
         })?;
         if enabled || revision > 0 {
-            self.add(StatePart::AuthNumbers { enabled, revision: revision.max(1) });
+            self.add(StatePart::AuthMeta { enabled, revision: revision.max(1) });
         }
         bolt.read_bucket(USERS.as_bytes(), |_, value| {
             let stored = StoredUser::decode(value).ok().filter(|user| !user.name.is_empty());

@@ -18,12 +18,12 @@ use sha2::{Digest, Sha256};
 use super::super::bolt::{Plan, Writer};
 use super::super::format::{HASH_BYTES, Header, encode_header, encode_pairs, payload_bytes};
 use super::{
-    AUTH, AUTH_ENABLED, AUTH_REVISION, FINISHED_COMPACTION, HOLDFAST, INDEX, KEYS, LEASES, META,
-    OTHERS, ROLES, SCHEDULED_COMPACTION, StoredLease, StoredPermission, StoredRole, StoredUser,
-    StoredUserOptions, TERM, USERS, VOTERS, revision_key,
+    AUTH, AUTH_ENABLED, AUTH_REVISION, CONF_STATE, CONSISTENT_INDEX, EMPTY_BUCKETS,
+    FINISHED_COMPACTION, HOLDFAST, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, StoredLease,
+    StoredPermission, StoredRole, StoredUser, StoredUserOptions, TERM, USERS, revision_key,
 };
 use crate::machine::{
-    Fault, Image, Pair, Permission, PermissionKind, Record, StateNumbers, StatePart, schema,
+    Fault, Image, Pair, Permission, PermissionKind, Record, StateMeta, StatePart, schema,
 };
 use crate::types::{KeyRange, Revision};
 
@@ -35,7 +35,7 @@ pub struct Encoder {
     writer: Writer,
     image: Image,
     header: Header,
-    numbers: StateNumbers,
+    numbers: StateMeta,
     next: Step,
     /// The revision of the last record written.
     last: Revision,
@@ -71,7 +71,7 @@ impl Encoder {
     ///
     /// # Errors
     ///
-    /// [`Fault::Corrupt`] for an image without numbers, which no machine yields.
+    /// [`Fault::Corrupt`] if the image lacks its metadata record, which the state machine always includes.
     pub fn plan(image: Image, header: Header) -> Result<Encoder, Fault> {
         Encoder::new(Writer::plan(), image, header)
     }
@@ -88,7 +88,7 @@ impl Encoder {
     fn new(writer: Writer, image: Image, header: Header) -> Result<Encoder, Fault> {
         let mut numbers = None;
         for pair in image.tables().iter().take(1) {
-            if let StatePart::Numbers(found) = StatePart::decode(pair)? {
+            if let StatePart::Meta(found) = StatePart::decode(pair)? {
                 numbers = Some(found);
             }
         }
@@ -109,7 +109,7 @@ impl Encoder {
         })
     }
 
-    /// Does the next step. Returns the layout after the last.
+    /// Runs one step. Returns the layout once the file is complete, and `None` before that.
     ///
     /// # Errors
     ///
@@ -121,7 +121,7 @@ impl Encoder {
             Step::Auth => {
                 self.put_auth()?;
                 self.put_meta();
-                OTHERS.iter().for_each(|name| self.writer.end_bucket(name));
+                EMPTY_BUCKETS.iter().for_each(|name| self.writer.end_bucket(name));
                 Step::Records
             }
             Step::Records => self.put_records(),
@@ -133,7 +133,7 @@ impl Encoder {
         Ok(None)
     }
 
-    /// The bytes written since the last call. After the last step the hash is at its end.
+    /// The bytes written since the last call. After the last step, they include the trailing hash.
     pub fn take(&mut self) -> Vec<u8> {
         let mut bytes = self.writer.take();
         self.hash.update(&bytes);
@@ -144,7 +144,7 @@ impl Encoder {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.writer.put(key, value.len(), |to| to.extend(value));
+        self.writer.put(key, value.len(), |out| out.extend(value));
     }
 
     fn put_internal(&mut self, pair: usize, entries: u64) -> Step {
@@ -160,11 +160,11 @@ impl Encoder {
             return Step::Leases { pair: 0, negative: false };
         }
         let key = entries.to_be_bytes();
-        self.writer.put(&key, payload_bytes(pairs), |to| encode_pairs(pairs, to));
+        self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
         Step::Internal { pair: pair + pairs.len(), entries: entries + 1 }
     }
 
-    /// etcd orders them by id as unsigned numbers, so negative ones come last.
+    /// Writes the next batch of leases. etcd sorts lease ids as unsigned numbers, so negative ids come last.
     fn put_leases(&mut self, pair: usize, negative: bool) -> Result<Step, Fault> {
         let tables = self.image.tables();
         let end = tables.len().min(pair + PAIRS_PER_STEP);
@@ -179,11 +179,12 @@ impl Encoder {
             if let StatePart::Lease { id, ttl_seconds, .. } = StatePart::decode(pair)?
                 && (id.0 < 0) == negative
             {
-                // The remaining time is only in our own bucket. Without lease checkpoints, which are off by default,
-                // etcd would use it for every later renewal too, while it reports the full TTL to the client.
+                // Store the remaining time only in the bucket "holdfast". Without lease checkpoints (off by
+                // default), etcd would renew the lease for only that time on every keep-alive, but report the full
+                // TTL to the client.
                 let lease = StoredLease { id: id.0, ttl_seconds, remaining_seconds: 0 };
                 let value = lease.encode_to_vec();
-                self.writer.put(&id.0.to_be_bytes(), value.len(), |to| to.extend(&value));
+                self.writer.put(&id.0.to_be_bytes(), value.len(), |out| out.extend(&value));
             }
         }
         Ok(Step::Leases { pair: end, negative })
@@ -194,7 +195,7 @@ impl Encoder {
         let is_auth = |(key, _): &&Pair| schema::subject(key) == Some(schema::Subject::Auth);
         for pair in self.image.tables().iter().filter(is_auth) {
             match StatePart::decode(pair)? {
-                StatePart::AuthNumbers { enabled, revision } => numbers = (enabled, revision),
+                StatePart::AuthMeta { enabled, revision } => numbers = (enabled, revision),
                 StatePart::User { name, password_hash, roles } => {
                     let options = StoredUserOptions { no_password: password_hash.is_none() };
                     let password = password_hash.map_or_else(Vec::new, |hash| hash.0.into_bytes());
@@ -227,9 +228,9 @@ impl Encoder {
         let voters = serde_json::json!({ "voters": voters, "auto_leave": false }).to_string();
         let compacted = revision_key(Revision::first_of(self.numbers.compacted), false);
         let mut fields = vec![
-            (INDEX, self.header.applied_index.to_be_bytes().to_vec()),
+            (CONSISTENT_INDEX, self.header.applied_index.to_be_bytes().to_vec()),
             (TERM, self.header.term.to_be_bytes().to_vec()),
-            (VOTERS, voters.into_bytes()),
+            (CONF_STATE, voters.into_bytes()),
         ];
         if self.numbers.compacted > 0 {
             fields.push((SCHEDULED_COMPACTION, compacted.clone()));
@@ -245,7 +246,7 @@ impl Encoder {
         for record in &records {
             let value = KeyValue(record);
             let key = revision_key(record.mod_revision(), record.is_tombstone());
-            self.writer.put(&key, value.len(), |to| value.write(to));
+            self.writer.put(&key, value.len(), |out| value.write(out));
             self.last = record.mod_revision();
         }
         if !records.is_empty() {
@@ -253,7 +254,7 @@ impl Encoder {
         }
         // etcd derives its revision from the last change. Its own tools also write an empty change
         // to bump the revision.
-        let StateNumbers { revision, compacted, .. } = self.numbers;
+        let StateMeta { revision, compacted, .. } = self.numbers;
         if revision > self.last.main.max(compacted).max(1) {
             self.put(&revision_key(Revision::first_of(revision), false), &[]);
         }
@@ -301,26 +302,26 @@ impl KeyValue<'_> {
         bytes(self.0.key()) + numbers + bytes(self.0.value()) + number(self.0.lease().0)
     }
 
-    fn write(&self, to: &mut Vec<u8>) {
-        put_bytes(to, 1, self.0.key());
-        self.numbers().iter().for_each(|(field, number)| put_number(to, *field, *number));
-        put_bytes(to, 5, self.0.value());
-        put_number(to, 6, self.0.lease().0);
+    fn write(&self, out: &mut Vec<u8>) {
+        put_bytes(out, 1, self.0.key());
+        self.numbers().iter().for_each(|(field, number)| put_number(out, *field, *number));
+        put_bytes(out, 5, self.0.value());
+        put_number(out, 6, self.0.lease().0);
     }
 }
 
-fn put_bytes(to: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
-        to.push(field << 3 | 2);
-        encode_varint(bytes.len() as u64, to);
-        to.extend(bytes);
+        out.push(field << 3 | 2);
+        encode_varint(bytes.len() as u64, out);
+        out.extend(bytes);
     }
 }
 
-fn put_number(to: &mut Vec<u8>, field: u8, number: i64) {
+fn put_number(out: &mut Vec<u8>, field: u8, number: i64) {
     if number != 0 {
-        to.push(field << 3);
-        encode_varint(number as u64, to);
+        out.push(field << 3);
+        encode_varint(number as u64, out);
     }
 }
 
@@ -334,7 +335,7 @@ mod tests {
 
     use super::super::StoredKeyValue;
     use super::*;
-    use crate::machine::Parts;
+    use crate::machine::RecordParts;
     use crate::types::LeaseId;
 
     #[test]
@@ -344,7 +345,7 @@ mod tests {
         {
             let (key, mod_revision) = (b"key".as_slice(), Revision::new(1 << 40, 3));
             let lease = LeaseId(lease);
-            let parts = Parts { key, value, create_revision, mod_revision, version, lease };
+            let parts = RecordParts { key, value, create_revision, mod_revision, version, lease };
             let record = Record::new(parts);
             let expected = StoredKeyValue {
                 key: key.into(),
@@ -377,7 +378,7 @@ mod tests {
             for main in 2..keys + 2 {
                 let key = format!("large/{main:010}");
                 let at = usize::try_from(main % 10_000).expect("small");
-                let record = Record::new(Parts {
+                let record = Record::new(RecordParts {
                     key: key.as_bytes(),
                     value: &noise[at..at + 10_000],
                     create_revision: main,
@@ -387,7 +388,7 @@ mod tests {
                 });
                 let value = KeyValue(&record);
                 let key = revision_key(record.mod_revision(), false);
-                writer.put(&key, value.len(), |to| value.write(to));
+                writer.put(&key, value.len(), |out| value.write(out));
                 file.write_all(&writer.take()).expect("written");
             }
             writer.end_bucket(KEYS);

@@ -1,4 +1,4 @@
-//! Selects the code of each benchmark, and implements the one that writes.
+//! Dispatches to the selected benchmark, and implements the benchmark `put`.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use tonic::Status;
 use super::channels::Channels;
 use super::connection::Connection;
 use super::cpu::CpuMeter;
-use super::keys::{KeySpace, random_of, value};
-use super::load::{Client, Measured, closed_loop};
+use super::keys::{KeySpace, seeded_rng, value};
+use super::load::{Client, Measurement, closed_loop};
 use super::{
     BenchError, Case, Options, catch_up, elections, keep_alive, lease_calls, lease_end, queues,
     reads, txns, watch, watch_prefix,
@@ -27,7 +27,7 @@ pub async fn run(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     match options.case {
         Case::Put => put(options, channels, meter).await,
         Case::Range => reads::range(options, channels, meter, false).await,
@@ -51,12 +51,12 @@ pub async fn run(
     }
 }
 
-/// Runs one client per number in a closed loop.
+/// Creates `options.clients` clients by calling `client` with each index, and runs them in a closed loop.
 pub async fn drive<C: Client>(
     options: &Options,
     meter: &CpuMeter,
     client: impl FnMut(usize) -> C,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let clients = (0..options.clients as usize).map(client).collect();
     let plan = options.plan();
     closed_loop(clients, &plan, Arc::new(plan.window()), meter).await
@@ -70,7 +70,7 @@ struct Put {
 }
 
 impl Client for Put {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let key = self.keys.random(&mut self.random);
         let value = self.value.clone();
         self.kv.put(PutRequest { key, value, ..PutRequest::default() }).await?;
@@ -82,14 +82,14 @@ async fn put(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let (keys, value) = (KeySpace::new(options), value(options));
     keys.fill(channels, &value).await?;
     drive(options, meter, |number| Put {
-        kv: KvClient::new(channels.of(number)),
+        kv: KvClient::new(channels.for_client(number)),
         keys: keys.clone(),
         value: value.clone(),
-        random: random_of(number),
+        random: seeded_rng(number),
     })
     .await
 }

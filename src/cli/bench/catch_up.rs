@@ -12,7 +12,7 @@ use super::channels::Channels;
 use super::connection::Connection;
 use super::cpu::CpuMeter;
 use super::keys::{KeySpace, value};
-use super::load::Measured;
+use super::load::Measurement;
 use super::tally::{Tally, Window};
 use super::watch::{WatchedRange, open};
 use super::{BenchError, Options};
@@ -30,30 +30,32 @@ pub async fn run(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let keys = KeySpace::named(options, "history");
     let failed = |source| BenchError::Prepare { what: "writing the history", source };
-    if keys.existing(channels).await.map_err(failed)? != keys.count {
+    if keys.count_existing(channels).await.map_err(failed)? != keys.count {
         write(&keys, channels, &value(options)).await.map_err(failed)?;
     }
-    let start_revision = first_revision(channels.of(0), &keys).await.map_err(failed)?;
+    let start_revision = first_revision(channels.for_client(0), &keys).await.map_err(failed)?;
 
     let range = WatchedRange { key: keys.key(0), range_end: keys.end(), start_revision };
     let mut tally = Tally::new();
     let before = meter.read()?;
     let window = Window::new(Duration::ZERO, Duration::ZERO, Some(0));
-    if let Err(status) = read(channels.of(0), range, keys.count.into(), &window, &mut tally).await {
+    if let Err(status) =
+        read(channels.for_client(0), range, keys.count.into(), &window, &mut tally).await
+    {
         tally.errors.add(&status);
     }
     let cpu = meter.read()?.since(before);
-    let open = tally.last.map_or(Duration::ZERO, |last| last - window.opens);
-    Ok(Measured { tally, open, cpu, notes: Default::default() })
+    let elapsed = tally.last.map_or(Duration::ZERO, |last| last - window.opens_at);
+    Ok(Measurement { tally, elapsed, cpu, extra_metrics: Default::default() })
 }
 
 /// Puts each key once, in any order.
 async fn write(keys: &KeySpace, channels: &Channels, value: &Bytes) -> Result<(), Status> {
     let puts = (0..keys.count).map(|number| {
-        let mut kv = KvClient::new(channels.of(number as usize));
+        let mut kv = KvClient::new(channels.for_client(number as usize));
         let (key, value) = (keys.key(number), value.clone());
         async move { kv.put(PutRequest { key, value, ..PutRequest::default() }).await.map(drop) }
     });
@@ -70,8 +72,8 @@ async fn first_revision(channel: Connection, keys: &KeySpace) -> Result<i64, Sta
         sort_target: SortTarget::Create.into(),
         ..RangeRequest::default()
     };
-    let answer = KvClient::new(channel).range(request).await?.into_inner();
-    let first = answer.kvs.first().map(|kv| kv.create_revision);
+    let response = KvClient::new(channel).range(request).await?.into_inner();
+    let first = response.kvs.first().map(|kv| kv.create_revision);
     first.ok_or_else(|| Status::not_found("the history is gone"))
 }
 
@@ -83,24 +85,24 @@ async fn read(
     window: &Window,
     tally: &mut Tally,
 ) -> Result<(), Status> {
-    let mut answers = open(channel, range).await?;
+    let mut responses = open(channel, range).await?;
     let mut last_revision = 0;
     while tally.operations < count {
-        let answer = tokio::time::timeout(EVENT_TIMEOUT, answers.message())
+        let response = tokio::time::timeout(EVENT_TIMEOUT, responses.message())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for an event"))??;
-        let answer = answer.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
-        if answer.canceled {
-            return Err(Status::cancelled(answer.cancel_reason));
+        let response = response.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
+        if response.canceled {
+            return Err(Status::cancelled(response.cancel_reason));
         }
         let now = Instant::now();
-        for event in answer.events {
+        for event in response.events {
             let revision = event.kv.map_or(0, |kv| kv.mod_revision);
             if revision <= last_revision {
                 return Err(Status::data_loss("an event arrived out of order"));
             }
             last_revision = revision;
-            tally.record(window, window.opens, now, Ok(()));
+            tally.record(window, window.opens_at, now, Ok(()));
         }
     }
     Ok(())

@@ -48,7 +48,7 @@ impl Channels {
     }
 
     /// The connection of client number `client`.
-    pub fn of(&self, client: usize) -> Connection {
+    pub fn for_client(&self, client: usize) -> Connection {
         self.channels[client % self.channels.len()].clone()
     }
 
@@ -60,7 +60,7 @@ impl Channels {
 /// Logs in once for all calls of a run. The token stays valid, because members only forget unused tokens.
 async fn log_in(options: &Options) -> Result<Option<HeaderValue>, BenchError> {
     let mut endpoints = options.cluster.open()?;
-    let token = endpoints.ask(CALL_TIMEOUT, |channel| async move {
+    let token = endpoints.call_with_retry(CALL_TIMEOUT, |channel| async move {
         channel.token().await.map(tonic::Response::new)
     });
     Ok(token.await?)
@@ -76,7 +76,7 @@ async fn with_role(
     let channels = Channels::connect(endpoints, tls, endpoints.len(), token).await?;
     let mut found = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
-        let mut member = MaintenanceClient::new(channels.of(number));
+        let mut member = MaintenanceClient::new(channels.for_client(number));
         let status = member.status(StatusRequest::default()).await;
         let status = status
             .map_err(|source| BenchError::Prepare { what: "finding the leader", source })?

@@ -39,11 +39,11 @@ impl CpuMeter {
     pub fn read(&self) -> Result<CpuTime, BenchError> {
         let mut sum = 0.0;
         for &pid in &self.pids {
-            sum += seconds_of(&format!("/proc/{pid}/stat"))
+            sum += read_cpu_seconds(&format!("/proc/{pid}/stat"))
                 .map_err(|source| BenchError::Cpu { pid, source })?;
         }
         let servers = (!self.pids.is_empty()).then_some(sum);
-        Ok(CpuTime { servers, client: seconds_of("/proc/self/stat").ok() })
+        Ok(CpuTime { servers, client: read_cpu_seconds("/proc/self/stat").ok() })
     }
 }
 
@@ -58,7 +58,7 @@ impl CpuTime {
     }
 }
 
-fn seconds_of(path: &str) -> io::Result<f64> {
+fn read_cpu_seconds(path: &str) -> io::Result<f64> {
     let stat = fs::read_to_string(path)?;
     let ticks = ticks(&stat).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, stat.clone()))?;
     Ok(ticks as f64 / TICKS_PER_SECOND)

@@ -14,7 +14,7 @@ use super::connection::Connection;
 use super::cpu::CpuMeter;
 use super::keys::value;
 use super::leases::Leases;
-use super::load::{Client, Measured, closed_loop};
+use super::load::{Client, Measurement, closed_loop};
 use super::queues::name;
 use super::tally::{Tally, Window};
 use super::{BenchError, Options};
@@ -23,18 +23,18 @@ use crate::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
 
-const STAMP_BYTES: usize = size_of::<u64>();
+const TIMESTAMP_BYTES: usize = size_of::<u64>();
 
 /// How long the observers may take to receive the last proclamation.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_POLL: Duration = Duration::from_millis(10);
 
 /// Makes the holder of `lease` the leader of an election without other candidates.
 async fn elect(channel: Connection, name: Bytes, lease: i64) -> Result<LeaderKey, BenchError> {
     let failed = |source| BenchError::Prepare { what: "campaigning", source };
-    let request = CampaignRequest { name, lease, value: Bytes::from_static(&[0; STAMP_BYTES]) };
-    let answer = ElectionClient::new(channel).campaign(request).await.map_err(failed)?;
-    answer.into_inner().leader.ok_or_else(|| failed(Status::internal("an answer without a key")))
+    let request = CampaignRequest { name, lease, value: Bytes::from_static(&[0; TIMESTAMP_BYTES]) };
+    let response = ElectionClient::new(channel).campaign(request).await.map_err(failed)?;
+    response.into_inner().leader.ok_or_else(|| failed(Status::internal("an answer without a key")))
 }
 
 struct Leader {
@@ -43,7 +43,7 @@ struct Leader {
 }
 
 impl Client for Leader {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         self.elections.proclaim(self.request.clone()).await.map(drop)
     }
 }
@@ -52,7 +52,7 @@ pub async fn proclaim(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let clients = options.clients as usize;
     let leases = Leases::grant(channels, clients).await?;
     let value = value(options);
@@ -60,18 +60,18 @@ pub async fn proclaim(
     for number in 0..clients {
         // One election per client, whatever `--names` says, because a second candidate would wait.
         let name = format!("{}/proclaim/{number:06}", options.prefix).into();
-        leaders.push(elect(channels.of(number), name, leases.of(number)).await?);
+        leaders.push(elect(channels.for_client(number), name, leases.for_client(number)).await?);
     }
-    let mut measured = drive(options, meter, |number| Leader {
-        elections: ElectionClient::new(channels.of(number)),
+    let mut measurement = drive(options, meter, |number| Leader {
+        elections: ElectionClient::new(channels.for_client(number)),
         request: ProclaimRequest { leader: Some(leaders[number].clone()), value: value.clone() },
     })
     .await?;
-    measured.tally.errors.merge(&leases.revoke(channels).await);
-    Ok(measured)
+    measurement.tally.errors.merge(&leases.revoke(channels).await);
+    Ok(measurement)
 }
 
-/// Proclaims values that contain the time of sending and a number.
+/// Proclaims values that begin with their send time.
 struct Proclaimer {
     elections: ElectionClient<Connection>,
     leader: LeaderKey,
@@ -81,19 +81,19 @@ struct Proclaimer {
 }
 
 impl Client for Proclaimer {
-    async fn operate(&mut self) -> Result<(), Status> {
-        let mut value = BytesMut::zeroed(self.value_bytes.max(STAMP_BYTES));
-        let stamp = nanoseconds(self.origin);
-        value[..STAMP_BYTES].copy_from_slice(&stamp.to_be_bytes());
+    async fn run_operation(&mut self) -> Result<(), Status> {
+        let mut value = BytesMut::zeroed(self.value_bytes.max(TIMESTAMP_BYTES));
+        let timestamp = elapsed_ns(self.origin);
+        value[..TIMESTAMP_BYTES].copy_from_slice(&timestamp.to_be_bytes());
         let request = ProclaimRequest { leader: Some(self.leader.clone()), value: value.freeze() };
         self.elections.proclaim(request).await?;
-        self.newest.store(stamp, Ordering::Relaxed);
+        self.newest.store(timestamp, Ordering::Relaxed);
         Ok(())
     }
 }
 
 struct Observer {
-    answers: Streaming<LeaderResponse>,
+    responses: Streaming<LeaderResponse>,
     origin: Instant,
     window: Arc<Window>,
     tally: Arc<Mutex<Tally>>,
@@ -104,27 +104,28 @@ struct Observer {
 impl Observer {
     async fn run(mut self) {
         loop {
-            let observed = match self.answers.message().await {
-                Ok(Some(answer)) => answer.kv.map(|kv| kv.value).unwrap_or_default(),
+            let observed = match self.responses.message().await {
+                Ok(Some(response)) => response.kv.map(|kv| kv.value).unwrap_or_default(),
                 Ok(None) => {
-                    return self.failed(&Status::unavailable("the server ended the stream"));
+                    return self.record_error(&Status::unavailable("the server ended the stream"));
                 }
-                Err(status) => return self.failed(&status),
+                Err(status) => return self.record_error(&status),
             };
             let now = Instant::now();
-            let stamp = observed.first_chunk::<STAMP_BYTES>().map_or(0, |s| u64::from_be_bytes(*s));
-            let before = self.newest.swap(stamp, Ordering::Relaxed);
+            let timestamp =
+                observed.first_chunk::<TIMESTAMP_BYTES>().map_or(0, |s| u64::from_be_bytes(*s));
+            let before = self.newest.swap(timestamp, Ordering::Relaxed);
             let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
-            if stamp < before {
+            if timestamp < before {
                 tally.errors.add(&Status::data_loss("an older proclamation after a newer one"));
-            } else if stamp > 0 {
-                let began = self.origin + Duration::from_nanos(stamp);
-                tally.record(&self.window, began, now, Ok(()));
+            } else if timestamp > 0 {
+                let started_at = self.origin + Duration::from_nanos(timestamp);
+                tally.record(&self.window, started_at, now, Ok(()));
             }
         }
     }
 
-    fn failed(&self, status: &Status) {
+    fn record_error(&self, status: &Status) {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner).errors.add(status);
     }
 }
@@ -135,11 +136,12 @@ pub async fn observe(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let observers = options.clients as usize;
     let leases = Leases::grant(channels, 1).await?;
     let election = name(options, "observed", 0);
-    let leader = elect(channels.of(observers), election.clone(), leases.of(0)).await?;
+    let leader =
+        elect(channels.for_client(observers), election.clone(), leases.for_client(0)).await?;
     let plan = options.plan();
     let (window, origin) = (Arc::new(plan.window()), Instant::now());
     let tallies: Vec<_> = (0..plan.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
@@ -147,13 +149,13 @@ pub async fn observe(
     let mut running = JoinSet::new();
     for (number, newest) in observed.iter().enumerate() {
         let request = LeaderRequest { name: election.clone() };
-        let answers = ElectionClient::new(channels.of(number))
+        let responses = ElectionClient::new(channels.for_client(number))
             .observe(request)
             .await
             .map_err(|source| BenchError::Prepare { what: "observing", source })?
             .into_inner();
         let observer = Observer {
-            answers,
+            responses,
             origin,
             window: Arc::clone(&window),
             tally: Arc::clone(&tallies[number % tallies.len()]),
@@ -163,34 +165,36 @@ pub async fn observe(
     }
     let newest = Arc::new(AtomicU64::new(0));
     let proclaimer = Proclaimer {
-        elections: ElectionClient::new(channels.of(observers)),
+        elections: ElectionClient::new(channels.for_client(observers)),
         leader,
         value_bytes: options.value_size,
         origin,
         newest: Arc::clone(&newest),
     };
-    let mut measured = closed_loop(vec![proclaimer], &plan, window, meter).await?;
+    let mut measurement = closed_loop(vec![proclaimer], &plan, window, meter).await?;
     let behind = await_last(&observed, newest.load(Ordering::Relaxed)).await;
     drop(running);
 
-    let proclaimed = std::mem::replace(&mut measured.tally, Tally::new());
+    let proclaimed = std::mem::replace(&mut measurement.tally, Tally::new());
     for shard in &tallies {
-        measured.tally.merge(&shard.lock().unwrap_or_else(PoisonError::into_inner));
+        measurement.tally.merge(&shard.lock().unwrap_or_else(PoisonError::into_inner));
     }
-    measured.tally.errors.merge(&proclaimed.errors);
+    measurement.tally.errors.merge(&proclaimed.errors);
     if behind > 0 {
-        measured.tally.errors.add_kind("last value not received".to_owned(), behind);
+        measurement.tally.errors.add_kind("last value not received".to_owned(), behind);
     }
-    let seconds = measured.open.as_secs_f64().max(f64::EPSILON);
-    measured.notes.insert("proclaims_per_second", proclaimed.operations as f64 / seconds);
-    measured.tally.errors.merge(&leases.revoke(channels).await);
-    Ok(measured)
+    let seconds = measurement.elapsed.as_secs_f64().max(f64::EPSILON);
+    measurement
+        .extra_metrics
+        .insert("proclaims_per_second", proclaimed.operations as f64 / seconds);
+    measurement.tally.errors.merge(&leases.revoke(channels).await);
+    Ok(measurement)
 }
 
 /// Waits until every observer has received the last acknowledged proclamation. Returns how many have not after
-/// [`CATCH_UP`].
+/// [`CATCH_UP_TIMEOUT`].
 async fn await_last(observed: &[Arc<AtomicU64>], last: u64) -> u64 {
-    let deadline = Instant::now() + CATCH_UP;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let behind =
             observed.iter().filter(|observed| observed.load(Ordering::Relaxed) < last).count();
@@ -201,6 +205,6 @@ async fn await_last(observed: &[Arc<AtomicU64>], last: u64) -> u64 {
     }
 }
 
-fn nanoseconds(origin: Instant) -> u64 {
+fn elapsed_ns(origin: Instant) -> u64 {
     u64::try_from(origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }

@@ -13,7 +13,7 @@ use super::channels::Channels;
 use super::connection::Connection;
 use super::cpu::CpuMeter;
 use super::leases::{grant_many, revoke_many};
-use super::load::{Client, Measured, closed_loop};
+use super::load::{Client, Measurement, closed_loop};
 use super::{BenchError, Options};
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -22,13 +22,13 @@ use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 const TTL_SECONDS: i64 = 600;
 
 /// How many streams are opened concurrently.
-const OPENED_TOGETHER: usize = 64;
+const OPENS_IN_FLIGHT: usize = 64;
 
 /// A stream that keeps one lease alive.
 pub struct KeepAlive {
     id: i64,
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
-    answers: Streaming<LeaseKeepAliveResponse>,
+    responses: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl KeepAlive {
@@ -37,17 +37,17 @@ impl KeepAlive {
         let (requests, outgoing) = mpsc::channel(1);
         let gone = |_| Status::unavailable("the stream of requests is gone");
         requests.send(LeaseKeepAliveRequest { id }).await.map_err(gone)?;
-        let answers =
+        let responses =
             LeaseClient::new(channel).lease_keep_alive(ReceiverStream::new(outgoing)).await?;
-        let mut opened = KeepAlive { id, requests, answers: answers.into_inner() };
-        opened.answer().await?;
+        let mut opened = KeepAlive { id, requests, responses: responses.into_inner() };
+        opened.receive_response().await?;
         Ok(opened)
     }
 
-    async fn answer(&mut self) -> Result<(), Status> {
-        match self.answers.message().await? {
-            Some(answer) if answer.id == self.id && answer.ttl > 0 => Ok(()),
-            Some(answer) if answer.id == self.id => Err(Status::not_found("the lease ended")),
+    async fn receive_response(&mut self) -> Result<(), Status> {
+        match self.responses.message().await? {
+            Some(response) if response.id == self.id && response.ttl > 0 => Ok(()),
+            Some(response) if response.id == self.id => Err(Status::not_found("the lease ended")),
             Some(_) => Err(Status::internal("an answer for another lease")),
             None => Err(Status::unavailable("the server ended the stream")),
         }
@@ -55,18 +55,18 @@ impl KeepAlive {
 }
 
 impl Client for KeepAlive {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let gone = |_| Status::unavailable("the stream has ended");
         self.requests.send(LeaseKeepAliveRequest { id: self.id }).await.map_err(gone)?;
-        self.answer().await
+        self.receive_response().await
     }
 }
 
 /// Opens a stream for each lease, a few at a time, distributed over all connections.
 pub async fn open_all(channels: &Channels, ids: &[i64]) -> Result<Vec<KeepAlive>, BenchError> {
     stream::iter(ids.iter().enumerate())
-        .map(|(client, &id)| KeepAlive::open(channels.of(client), id))
-        .buffered(OPENED_TOGETHER)
+        .map(|(client, &id)| KeepAlive::open(channels.for_client(client), id))
+        .buffered(OPENS_IN_FLIGHT)
         .try_collect()
         .await
         .map_err(|source| BenchError::Prepare { what: "keeping a lease alive", source })
@@ -76,11 +76,11 @@ pub async fn run(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let ids = grant_many(channels, options.clients as usize, TTL_SECONDS).await?;
     let clients = open_all(channels, &ids).await?;
     let plan = options.plan();
-    let mut measured = closed_loop(clients, &plan, plan.window().into(), meter).await?;
-    measured.tally.errors.merge(&revoke_many(channels, &ids).await);
-    Ok(measured)
+    let mut measurement = closed_loop(clients, &plan, plan.window().into(), meter).await?;
+    measurement.tally.errors.merge(&revoke_many(channels, &ids).await);
+    Ok(measurement)
 }

@@ -58,28 +58,28 @@ impl KeySpace {
     }
 
     /// Counts the existing keys.
-    pub async fn existing(&self, channels: &Channels) -> Result<u32, Status> {
+    pub async fn count_existing(&self, channels: &Channels) -> Result<u32, Status> {
         let (key, range_end) = (self.key(0), self.end());
         let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-        let answer = KvClient::new(channels.of(0)).range(request).await?.into_inner();
-        Ok(u32::try_from(answer.count).unwrap_or(u32::MAX))
+        let response = KvClient::new(channels.for_client(0)).range(request).await?.into_inner();
+        Ok(u32::try_from(response.count).unwrap_or(u32::MAX))
     }
 
     /// Writes every key once, unless all exist.
     pub async fn fill(&self, channels: &Channels, value: &Bytes) -> Result<(), BenchError> {
         let failed = |source| BenchError::Prepare { what: "writing the keys", source };
-        if self.existing(channels).await.map_err(failed)? == self.count {
+        if self.count_existing(channels).await.map_err(failed)? == self.count {
             return Ok(());
         }
         let fit = FILL_BYTES_MAX / (self.key_bytes + value.len()).max(1);
         let step = u32::try_from(fit).unwrap_or(u32::MAX).clamp(1, KEYS_PER_FILL);
-        let fills = (0..self.count).step_by(step as usize).enumerate().map(|(turn, start)| {
+        let fills = (0..self.count).step_by(step as usize).enumerate().map(|(batch, start)| {
             let numbers = start..self.count.min(start.saturating_add(step));
             // Each key has a different value, so that no engine can save space.
             let success = numbers
                 .map(|number| put_op(self.key(number), &random_bytes(number as usize, value.len())))
                 .collect();
-            let mut kv = KvClient::new(channels.of(turn));
+            let mut kv = KvClient::new(channels.for_client(batch));
             async move { kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop) }
         });
         stream::iter(fills)
@@ -97,11 +97,11 @@ pub fn value(options: &Options) -> Bytes {
 
 fn random_bytes(seed: usize, length: usize) -> Bytes {
     let mut bytes = vec![0; length];
-    random_of(seed).fill_bytes(&mut bytes);
+    seeded_rng(seed).fill_bytes(&mut bytes);
     bytes.into()
 }
 
-pub fn random_of(client: usize) -> SmallRng {
+pub fn seeded_rng(client: usize) -> SmallRng {
     SmallRng::seed_from_u64(client as u64)
 }
 

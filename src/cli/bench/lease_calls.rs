@@ -9,7 +9,7 @@ use super::connection::Connection;
 use super::cpu::CpuMeter;
 use super::keys::value;
 use super::leases::{grant, revoke};
-use super::load::{Client, Measured};
+use super::load::{Client, Measurement};
 use super::{BenchError, Options};
 use crate::pb::etcdserverpb::PutRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -25,7 +25,7 @@ struct Grant {
 }
 
 impl Client for Grant {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         grant(self.channel.clone(), TTL_SECONDS).await.map(drop)
     }
 }
@@ -35,8 +35,8 @@ pub async fn grant_only(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
-    drive(options, meter, |number| Grant { channel: channels.of(number) }).await
+) -> Result<Measurement, BenchError> {
+    drive(options, meter, |number| Grant { channel: channels.for_client(number) }).await
 }
 
 struct Cycle {
@@ -46,7 +46,7 @@ struct Cycle {
 }
 
 impl Client for Cycle {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let lease = grant(self.channel.clone(), TTL_SECONDS).await?;
         let mut kv = KvClient::new(self.channel.clone());
         for key in &self.keys {
@@ -62,10 +62,10 @@ pub async fn cycle(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let value = value(options);
     drive(options, meter, |number| Cycle {
-        channel: channels.of(number),
+        channel: channels.for_client(number),
         keys: (0..KEYS_PER_LEASE)
             .map(|n| format!("{}/cycle/{number:06}/{n:02}", options.prefix).into())
             .collect(),

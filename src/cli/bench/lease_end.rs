@@ -1,4 +1,4 @@
-//! The benchmark `lease-end`: leases with a key each expire together, and the delay of their ends is measured.
+//! The benchmark `lease-end`: measures how late leases expire when many, with one key each, are due at once.
 //!
 //! All leases are renewed at once and then left alone. A lease must not end before its TTL has passed since the
 //! *sending* of that renewal. The delay counts from the same time, so it includes the transport of the renewal
@@ -16,7 +16,7 @@ use super::cpu::CpuMeter;
 use super::keep_alive::{KeepAlive, open_all};
 use super::keys::value;
 use super::leases::{grant_many, revoke_many};
-use super::load::{Client, Measured};
+use super::load::{Client, Measurement};
 use super::tally::{Tally, Window};
 use super::watch::{WatchedRange, open};
 use super::{BenchError, Options};
@@ -41,32 +41,34 @@ pub async fn run(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let others = grant_many(channels, options.others as usize, OTHERS_TTL_SECONDS).await?;
     let ids = grant_many(channels, options.clients as usize, TTL_SECONDS).await?;
     let streams = open_all(channels, &ids).await?;
-    let prepared = |what| move |source| BenchError::Prepare { what, source };
+    let prepare_error = |what| move |source| BenchError::Prepare { what, source };
     let key = |number: usize| Bytes::from(format!("{}/ending/{number:06}", options.prefix));
     let range = WatchedRange::prefix(format!("{}/ending/", options.prefix));
-    let mut deletes = open(channels.of(0), range).await.map_err(prepared("opening the watch"))?;
+    let mut deletes =
+        open(channels.for_client(0), range).await.map_err(prepare_error("opening the watch"))?;
     let value = value(options);
     let puts = ids.iter().enumerate().map(|(number, &lease)| {
-        let (mut kv, key, value) = (KvClient::new(channels.of(number)), key(number), value.clone());
+        let (mut kv, key, value) =
+            (KvClient::new(channels.for_client(number)), key(number), value.clone());
         async move { kv.put(PutRequest { key, value, lease, ..PutRequest::default() }).await }
     });
     stream::iter(puts)
         .buffer_unordered(CALLS_IN_FLIGHT)
         .try_for_each(|_| async { Ok(()) })
         .await
-        .map_err(prepared("putting a key"))?;
+        .map_err(prepare_error("putting a key"))?;
 
     let renewed: Vec<Instant> = stream::iter(streams)
         .map(renew)
         .buffered(CALLS_IN_FLIGHT)
         .try_collect()
         .await
-        .map_err(prepared("renewing a lease"))?;
-    let ends: HashMap<Bytes, Instant> =
+        .map_err(prepare_error("renewing a lease"))?;
+    let deadlines: HashMap<Bytes, Instant> =
         renewed.iter().enumerate().map(|(number, sent)| (key(number), *sent + TTL)).collect();
 
     let first = *renewed.iter().min().expect("there is at least one client") + TTL;
@@ -75,7 +77,7 @@ pub async fn run(
     let mut tally = Tally::new();
     let seen = tokio::time::timeout_at(
         (last + MAX_EXPIRY_DELAY).into(),
-        await_deletes(&mut deletes, &ends, &mut tally),
+        await_deletes(&mut deletes, &deadlines, &mut tally),
     )
     .await
     .unwrap_or_else(|_| Err(Status::deadline_exceeded("a lease has not ended")));
@@ -83,36 +85,36 @@ pub async fn run(
         tally.errors.add(&status);
     }
     let cpu = meter.read()?.since(before);
-    let open = tally.last.map_or(Duration::ZERO, |last| last.saturating_duration_since(first));
-    let mut measured = Measured { tally, open, cpu, notes: Default::default() };
-    measured.notes.insert("ends_within_ms", (last - first).as_secs_f64() * 1_000.0);
-    measured.tally.errors.merge(&revoke_many(channels, &others).await);
-    Ok(measured)
+    let elapsed = tally.last.map_or(Duration::ZERO, |last| last.saturating_duration_since(first));
+    let mut measurement = Measurement { tally, elapsed, cpu, extra_metrics: Default::default() };
+    measurement.extra_metrics.insert("ends_within_ms", (last - first).as_secs_f64() * 1_000.0);
+    measurement.tally.errors.merge(&revoke_many(channels, &others).await);
+    Ok(measurement)
 }
 
-/// Renews a lease for the last time. Returns when the renewal was sent.
+/// Renews a lease for the last time. Returns the time at which the renewal was sent.
 async fn renew(mut stream: KeepAlive) -> Result<Instant, Status> {
     let sent = Instant::now();
-    stream.operate().await?;
+    stream.run_operation().await?;
     Ok(sent)
 }
 
-/// Receives events until each key of `ends` was deleted.
+/// Receives events until each key of `deadlines` was deleted.
 async fn await_deletes(
     deletes: &mut Streaming<WatchResponse>,
-    ends: &HashMap<Bytes, Instant>,
+    deadlines: &HashMap<Bytes, Instant>,
     tally: &mut Tally,
 ) -> Result<(), Status> {
     let window = Window::new(Duration::ZERO, Duration::ZERO, Some(0));
-    let mut waiting = ends.clone();
+    let mut waiting = deadlines.clone();
     while !waiting.is_empty() {
-        let answer = deletes.message().await?;
-        let answer = answer.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
-        if answer.canceled {
-            return Err(Status::cancelled(answer.cancel_reason));
+        let response = deletes.message().await?;
+        let response = response.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
+        if response.canceled {
+            return Err(Status::cancelled(response.cancel_reason));
         }
         let now = Instant::now();
-        for event in answer.events {
+        for event in response.events {
             if event.r#type() != EventType::Delete {
                 continue;
             }

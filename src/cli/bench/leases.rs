@@ -38,7 +38,7 @@ impl Leases {
         for connection in 0..channels.len() {
             let ids: Vec<_> =
                 ids.iter().copied().skip(connection).step_by(channels.len()).collect();
-            let (channel, errors) = (channels.of(connection), Arc::clone(&errors));
+            let (channel, errors) = (channels.for_client(connection), Arc::clone(&errors));
             keep_alives.spawn(async move {
                 if let Err(status) = keep_alive(channel, ids).await {
                     let mut errors = errors.lock().unwrap_or_else(PoisonError::into_inner);
@@ -50,7 +50,7 @@ impl Leases {
     }
 
     /// The lease of client number `client`.
-    pub fn of(&self, client: usize) -> i64 {
+    pub fn for_client(&self, client: usize) -> i64 {
         self.ids[client]
     }
 
@@ -71,7 +71,7 @@ pub async fn grant_many(
     ttl_seconds: i64,
 ) -> Result<Vec<i64>, BenchError> {
     stream::iter(0..count)
-        .map(|client| grant(channels.of(client), ttl_seconds))
+        .map(|client| grant(channels.for_client(client), ttl_seconds))
         .buffered(CALLS_IN_FLIGHT)
         .try_collect()
         .await
@@ -81,7 +81,7 @@ pub async fn grant_many(
 /// Revokes leases, a few at a time, until the first error. Returns the errors.
 pub async fn revoke_many(channels: &Channels, ids: &[i64]) -> Errors {
     let revoked = stream::iter(ids.iter().enumerate())
-        .map(|(client, &id)| revoke(channels.of(client), id))
+        .map(|(client, &id)| revoke(channels.for_client(client), id))
         .buffer_unordered(CALLS_IN_FLIGHT)
         .try_collect::<()>()
         .await;
@@ -106,9 +106,9 @@ async fn keep_alive(channel: Connection, ids: Vec<i64>) -> Result<(), Status> {
     let ticks = IntervalStream::new(tokio::time::interval(KEEP_ALIVE_INTERVAL));
     let requests =
         ticks.flat_map(move |_| stream::iter(ids.clone())).map(|id| LeaseKeepAliveRequest { id });
-    let mut answers = LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner();
-    while let Some(answer) = answers.message().await? {
-        if answer.ttl <= 0 {
+    let mut responses = LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        if response.ttl <= 0 {
             return Err(Status::not_found("a lease expired"));
         }
     }

@@ -38,19 +38,19 @@ impl Plan {
 /// One client of the closed loop.
 pub trait Client: Send + 'static {
     /// Runs one operation, from the first request to the last answer. It is never repeated.
-    fn operate(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
+    fn run_operation(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
 }
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Measured {
+pub struct Measurement {
     pub tally: Tally,
     /// The length of the measurement window.
-    pub open: Duration,
+    pub elapsed: Duration,
     /// The CPU time used within the window.
     pub cpu: CpuTime,
     /// Additional numbers of the benchmark for the report.
-    pub notes: BTreeMap<&'static str, f64>,
+    pub extra_metrics: BTreeMap<&'static str, f64>,
 }
 
 /// Runs `clients` until `window` closes and their last operations have ended.
@@ -63,7 +63,7 @@ pub async fn closed_loop<C: Client>(
     plan: &Plan,
     window: Arc<Window>,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let tallies: Vec<_> = (0..plan.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
     let mut running = JoinSet::new();
     for (number, client) in clients.into_iter().enumerate() {
@@ -71,11 +71,11 @@ pub async fn closed_loop<C: Client>(
         running.spawn(drive(client, plan.timeout, Arc::clone(&window), tally).boxed());
     }
 
-    tokio::time::sleep_until(window.opens.into()).await;
+    tokio::time::sleep_until(window.opens_at.into()).await;
     let before = meter.read()?;
-    let after = match window.closes() {
-        Some(closes) => {
-            tokio::time::sleep_until(closes.into()).await;
+    let after = match window.closes_at() {
+        Some(closes_at) => {
+            tokio::time::sleep_until(closes_at.into()).await;
             let after = meter.read()?;
             join(&mut running).await;
             after
@@ -90,9 +90,9 @@ pub async fn closed_loop<C: Client>(
     for shard in &tallies {
         tally.merge(&shard.lock().unwrap_or_else(PoisonError::into_inner));
     }
-    let closed = window.closes().or(tally.last).unwrap_or(window.opens);
-    let open = closed.saturating_duration_since(window.opens);
-    Ok(Measured { tally, open, cpu: after.since(before), notes: BTreeMap::new() })
+    let closed = window.closes_at().or(tally.last).unwrap_or(window.opens_at);
+    let elapsed = closed.saturating_duration_since(window.opens_at);
+    Ok(Measurement { tally, elapsed, cpu: after.since(before), extra_metrics: BTreeMap::new() })
 }
 
 async fn join(running: &mut JoinSet<()>) {
@@ -107,22 +107,22 @@ async fn drive<C: Client>(
     window: Arc<Window>,
     tally: Arc<Mutex<Tally>>,
 ) {
-    let mut began = Instant::now();
-    while window.admits(began) {
-        let result = tokio::time::timeout(timeout, client.operate())
+    let mut started_at = Instant::now();
+    while window.admits(started_at) {
+        let result = tokio::time::timeout(timeout, client.run_operation())
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("given up by the generator")));
         let ended = Instant::now();
         tally.lock().unwrap_or_else(PoisonError::into_inner).record(
             &window,
-            began,
+            started_at,
             ended,
             result.as_ref().copied(),
         );
-        began = ended;
+        started_at = ended;
         if result.is_err() {
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;
-            began = Instant::now();
+            started_at = Instant::now();
         }
     }
 }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     impl Client for Flaky {
-        async fn operate(&mut self) -> Result<(), Status> {
+        async fn run_operation(&mut self) -> Result<(), Status> {
             match self.calls.fetch_add(1, Ordering::Relaxed) % 3 {
                 2 => Err(Status::unavailable("no leader")),
                 _ => Ok(()),
@@ -151,7 +151,7 @@ mod tests {
     struct Silent;
 
     impl Client for Silent {
-        async fn operate(&mut self) -> Result<(), Status> {
+        async fn run_operation(&mut self) -> Result<(), Status> {
             std::future::pending().await
         }
     }
@@ -166,7 +166,7 @@ mod tests {
         }
     }
 
-    async fn run<C: Client>(clients: Vec<C>, total: u64) -> Measured {
+    async fn run<C: Client>(clients: Vec<C>, total: u64) -> Measurement {
         let plan = plan(total);
         let meter = CpuMeter::new(&[]).unwrap();
         closed_loop(clients, &plan, Arc::new(plan.window()), &meter).await.unwrap()
@@ -176,16 +176,16 @@ mod tests {
     async fn an_error_is_counted_and_not_retried() {
         let calls = Arc::new(AtomicU64::new(0));
         let clients = (0..2).map(|_| Flaky { calls: Arc::clone(&calls) }).collect();
-        let measured = run(clients, 30).await;
+        let measurement = run(clients, 30).await;
         assert_eq!(calls.load(Ordering::Relaxed), 30);
-        assert_eq!(measured.tally.operations, 20);
-        assert_eq!(measured.tally.errors.kinds["Unavailable: no leader"], 10);
+        assert_eq!(measurement.tally.operations, 20);
+        assert_eq!(measurement.tally.errors.kinds["Unavailable: no leader"], 10);
     }
 
     #[tokio::test]
     async fn an_unanswered_operation_times_out() {
-        let measured = run(vec![Silent], 1).await;
-        assert_eq!(measured.tally.operations, 0);
-        assert_eq!(measured.tally.errors.total(), 1);
+        let measurement = run(vec![Silent], 1).await;
+        assert_eq!(measurement.tally.operations, 0);
+        assert_eq!(measurement.tally.errors.total(), 1);
     }
 }

@@ -245,17 +245,17 @@ fn runtime(options: &Options) -> Result<Runtime, BenchError> {
 
 async fn measure(options: &Options) -> Result<Report, BenchError> {
     let meter = CpuMeter::new(&options.pids)?;
-    let measured = async {
+    let measurement = async {
         let channels = Channels::open(options).await?;
-        let measured = cases::run(options, &channels, &meter).await?;
-        Ok(Report::new(options, channels.len(), measured))
+        let measurement = cases::run(options, &channels, &meter).await?;
+        Ok(Report::new(options, channels.len(), measurement))
     };
-    match measured.await {
+    match measurement.await {
         Err(error @ (BenchError::Connect { .. } | BenchError::Prepare { .. })) => {
             let diagnosis = options.cluster.open()?.diagnose().await;
             Err(diagnosis.map_or(error, BenchError::Session))
         }
-        measured => measured,
+        measurement => measurement,
     }
 }
 

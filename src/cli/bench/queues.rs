@@ -1,8 +1,7 @@
 //! The benchmarks `lock` and `campaign`: join a queue, reach its front, and leave.
 //!
-//! If several clients share a name, they also measure the *hand-over*: from the sending of the request that
-//! ends one turn (Unlock, Resign) to the answer that starts the next one. During that time no client holds the
-//! lock, however many wait.
+//! If several clients share a name, they also measure the *hand-over*: the time from one holder sending Unlock or
+//! Resign to the next holder receiving its grant. During that time no client holds the lock, however many wait.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -17,7 +16,7 @@ use super::connection::Connection;
 use super::cpu::CpuMeter;
 use super::keys::value;
 use super::leases::Leases;
-use super::load::{Client, Measured};
+use super::load::{Client, Measurement};
 use super::tally::Tally;
 use super::{BenchError, Options};
 use crate::pb::v3electionpb::election_client::ElectionClient;
@@ -34,10 +33,10 @@ fn names(options: &Options) -> usize {
     options.names.unwrap_or(options.clients).min(options.clients) as usize
 }
 
-/// When the last turn of each name ended, and the durations of all hand-overs.
+/// When each lock or election was last released, and the durations of all hand-overs.
 struct HandOvers {
-    opens: Instant,
-    ended: Vec<Mutex<Option<Instant>>>,
+    opens_at: Instant,
+    released_at: Vec<Mutex<Option<Instant>>>,
     took: Mutex<Histogram<u64>>,
 }
 
@@ -47,32 +46,32 @@ impl HandOvers {
         let names = names(options);
         (names < options.clients as usize).then(|| {
             Arc::new(HandOvers {
-                opens: Instant::now() + options.warmup,
-                ended: (0..names).map(|_| Mutex::default()).collect(),
+                opens_at: Instant::now() + options.warmup,
+                released_at: (0..names).map(|_| Mutex::default()).collect(),
                 took: Mutex::new(Tally::new().latencies),
             })
         })
     }
 
-    /// The request that is sent next ends a turn of the name.
-    fn ends(&self, number: usize) {
-        *locked(&self.ended[number % self.ended.len()]) = Some(Instant::now());
+    /// Records that client `number` is about to send Unlock or Resign.
+    fn record_release(&self, number: usize) {
+        *locked(&self.released_at[number % self.released_at.len()]) = Some(Instant::now());
     }
 
-    /// The last answer has started a turn of the name.
-    fn begins(&self, number: usize) {
-        let ended = locked(&self.ended[number % self.ended.len()]).take();
-        if let Some(ended) = ended.filter(|ended| *ended >= self.opens) {
-            let took = u64::try_from(ended.elapsed().as_micros()).unwrap_or(u64::MAX);
+    /// Records that client `number` has become the holder, which completes a hand-over.
+    fn record_acquire(&self, number: usize) {
+        let released_at = locked(&self.released_at[number % self.released_at.len()]).take();
+        if let Some(released_at) = released_at.filter(|released_at| *released_at >= self.opens_at) {
+            let took = u64::try_from(released_at.elapsed().as_micros()).unwrap_or(u64::MAX);
             locked(&self.took).saturating_record(took);
         }
     }
 
-    fn note(&self, measured: &mut Measured) {
+    fn add_metrics(&self, measurement: &mut Measurement) {
         let took = locked(&self.took);
         let ms = |quantile| took.value_at_quantile(quantile) as f64 / 1_000.0;
-        measured.notes.insert("hand_over_p50_ms", ms(0.5));
-        measured.notes.insert("hand_over_p99_ms", ms(0.99));
+        measurement.extra_metrics.insert("hand_over_p50_ms", ms(0.5));
+        measurement.extra_metrics.insert("hand_over_p99_ms", ms(0.99));
     }
 }
 
@@ -88,11 +87,11 @@ struct Lock {
 }
 
 impl Client for Lock {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let key = self.locks.lock(self.request.clone()).await?.into_inner().key;
         if let Some(hand_overs) = &self.hand_overs {
-            hand_overs.begins(self.number);
-            hand_overs.ends(self.number);
+            hand_overs.record_acquire(self.number);
+            hand_overs.record_release(self.number);
         }
         self.locks.unlock(UnlockRequest { key }).await?;
         Ok(())
@@ -103,21 +102,24 @@ pub async fn lock(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let leases = Leases::grant(channels, options.clients as usize).await?;
     let hand_overs = HandOvers::new(options);
-    let mut measured = drive(options, meter, |number| Lock {
+    let mut measurement = drive(options, meter, |number| Lock {
         number,
-        locks: LockClient::new(channels.of(number)),
-        request: LockRequest { name: name(options, "lock", number), lease: leases.of(number) },
+        locks: LockClient::new(channels.for_client(number)),
+        request: LockRequest {
+            name: name(options, "lock", number),
+            lease: leases.for_client(number),
+        },
         hand_overs: hand_overs.clone(),
     })
     .await?;
     if let Some(hand_overs) = hand_overs {
-        hand_overs.note(&mut measured);
+        hand_overs.add_metrics(&mut measurement);
     }
-    measured.tally.errors.merge(&leases.revoke(channels).await);
-    Ok(measured)
+    measurement.tally.errors.merge(&leases.revoke(channels).await);
+    Ok(measurement)
 }
 
 struct Campaign {
@@ -128,13 +130,13 @@ struct Campaign {
 }
 
 impl Client for Campaign {
-    async fn operate(&mut self) -> Result<(), Status> {
-        let answer = self.elections.campaign(self.request.clone()).await?.into_inner();
+    async fn run_operation(&mut self) -> Result<(), Status> {
+        let response = self.elections.campaign(self.request.clone()).await?.into_inner();
         if let Some(hand_overs) = &self.hand_overs {
-            hand_overs.begins(self.number);
-            hand_overs.ends(self.number);
+            hand_overs.record_acquire(self.number);
+            hand_overs.record_release(self.number);
         }
-        self.elections.resign(ResignRequest { leader: answer.leader }).await?;
+        self.elections.resign(ResignRequest { leader: response.leader }).await?;
         Ok(())
     }
 }
@@ -143,26 +145,26 @@ pub async fn campaign(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let leases = Leases::grant(channels, options.clients as usize).await?;
     let value = value(options);
     let hand_overs = HandOvers::new(options);
-    let mut measured = drive(options, meter, |number| Campaign {
+    let mut measurement = drive(options, meter, |number| Campaign {
         number,
-        elections: ElectionClient::new(channels.of(number)),
+        elections: ElectionClient::new(channels.for_client(number)),
         request: CampaignRequest {
             name: name(options, "election", number),
-            lease: leases.of(number),
+            lease: leases.for_client(number),
             value: value.clone(),
         },
         hand_overs: hand_overs.clone(),
     })
     .await?;
     if let Some(hand_overs) = hand_overs {
-        hand_overs.note(&mut measured);
+        hand_overs.add_metrics(&mut measurement);
     }
-    measured.tally.errors.merge(&leases.revoke(channels).await);
-    Ok(measured)
+    measurement.tally.errors.merge(&leases.revoke(channels).await);
+    Ok(measurement)
 }
 
 #[cfg(test)]
@@ -174,19 +176,20 @@ mod tests {
     #[test]
     fn a_hand_over_is_measured_between_consecutive_holders_of_a_lock() {
         let hand_overs = HandOvers {
-            opens: Instant::now(),
-            ended: (0..2).map(|_| Mutex::default()).collect(),
+            opens_at: Instant::now(),
+            released_at: (0..2).map(|_| Mutex::default()).collect(),
             took: Mutex::new(Tally::new().latencies),
         };
-        hand_overs.begins(0);
+        hand_overs.record_acquire(0);
         assert_eq!(locked(&hand_overs.took).len(), 0, "the first holder has no predecessor");
-        *locked(&hand_overs.ended[0]) = Some(Instant::now());
-        hand_overs.begins(1);
+        *locked(&hand_overs.released_at[0]) = Some(Instant::now());
+        hand_overs.record_acquire(1);
         assert_eq!(locked(&hand_overs.took).len(), 0, "it is another name");
-        hand_overs.begins(2);
+        hand_overs.record_acquire(2);
         assert_eq!(locked(&hand_overs.took).len(), 1);
-        *locked(&hand_overs.ended[0]) = hand_overs.opens.checked_sub(Duration::from_secs(1));
-        hand_overs.begins(0);
+        *locked(&hand_overs.released_at[0]) =
+            hand_overs.opens_at.checked_sub(Duration::from_secs(1));
+        hand_overs.record_acquire(0);
         assert_eq!(locked(&hand_overs.took).len(), 1, "that was before the window");
     }
 }

@@ -9,8 +9,8 @@ use super::cases::drive;
 use super::channels::Channels;
 use super::connection::Connection;
 use super::cpu::CpuMeter;
-use super::keys::{KeySpace, random_of, value};
-use super::load::{Client, Measured};
+use super::keys::{KeySpace, seeded_rng, value};
+use super::load::{Client, Measurement};
 use super::{BenchError, Options};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -26,13 +26,13 @@ struct Range {
 }
 
 impl Client for Range {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let key = self.keys.random(&mut self.random);
         let serializable = self.serializable;
         let request = RangeRequest { key, serializable, ..RangeRequest::default() };
-        let answer = self.kv.range(request).await?.into_inner();
+        let response = self.kv.range(request).await?.into_inner();
         // A fast wrong answer must not count as a success.
-        if answer.kvs.len() == 1 { Ok(()) } else { Err(Status::not_found("key is missing")) }
+        if response.kvs.len() == 1 { Ok(()) } else { Err(Status::not_found("key is missing")) }
     }
 }
 
@@ -42,13 +42,13 @@ pub async fn range(
     channels: &Channels,
     meter: &CpuMeter,
     serializable: bool,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let keys = KeySpace::new(options);
     keys.fill(channels, &value(options)).await?;
     drive(options, meter, |number| Range {
-        kv: KvClient::new(channels.of(number)),
+        kv: KvClient::new(channels.for_client(number)),
         keys: keys.clone(),
-        random: random_of(number),
+        random: seeded_rng(number),
         serializable,
     })
     .await
@@ -62,7 +62,7 @@ struct Page {
 }
 
 impl Client for Page {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let wanted = PAGE_KEYS.min(self.keys.count);
         let first = self.random.random_range(0..=self.keys.count - wanted);
         let request = RangeRequest {
@@ -71,9 +71,9 @@ impl Client for Page {
             limit: wanted.into(),
             ..RangeRequest::default()
         };
-        let answer = self.kv.range(request).await?.into_inner();
+        let response = self.kv.range(request).await?.into_inner();
         let count = i64::from(self.keys.count - first);
-        if answer.kvs.len() == wanted as usize && answer.count == count {
+        if response.kvs.len() == wanted as usize && response.count == count {
             Ok(())
         } else {
             Err(Status::not_found("the page is not what was written"))
@@ -86,14 +86,14 @@ pub async fn page(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let keys = KeySpace::new(options);
     keys.fill(channels, &value(options)).await?;
     drive(options, meter, |number| Page {
-        kv: KvClient::new(channels.of(number)),
+        kv: KvClient::new(channels.for_client(number)),
         end: keys.end(),
         keys: keys.clone(),
-        random: random_of(number),
+        random: seeded_rng(number),
     })
     .await
 }
@@ -105,15 +105,15 @@ struct Count {
 }
 
 impl Client for Count {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let request = RangeRequest {
             key: self.keys.key(0),
             range_end: self.end.clone(),
             count_only: true,
             ..RangeRequest::default()
         };
-        let answer = self.kv.range(request).await?.into_inner();
-        if answer.count == i64::from(self.keys.count) {
+        let response = self.kv.range(request).await?.into_inner();
+        if response.count == i64::from(self.keys.count) {
             Ok(())
         } else {
             Err(Status::not_found("the count is not what was written"))
@@ -126,11 +126,11 @@ pub async fn count(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let keys = KeySpace::new(options);
     keys.fill(channels, &value(options)).await?;
     drive(options, meter, |number| Count {
-        kv: KvClient::new(channels.of(number)),
+        kv: KvClient::new(channels.for_client(number)),
         end: keys.end(),
         keys: keys.clone(),
     })

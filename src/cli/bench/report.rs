@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use super::Options;
-use super::load::Measured;
+use super::load::Measurement;
 
 /// The results of one run. The field names are the keys of `--json`.
 #[derive(Debug, Serialize)]
@@ -30,13 +30,13 @@ pub struct Report {
     /// CPU time of the generator.
     client_cpu_seconds_per_1000: Option<f64>,
     #[serde(flatten)]
-    notes: BTreeMap<&'static str, f64>,
+    extra_metrics: BTreeMap<&'static str, f64>,
 }
 
 impl Report {
-    pub fn new(options: &Options, connections: usize, measured: Measured) -> Report {
-        let Measured { tally, open, cpu, notes } = measured;
-        let seconds = open.as_secs_f64();
+    pub fn new(options: &Options, connections: usize, measurement: Measurement) -> Report {
+        let Measurement { tally, elapsed, cpu, extra_metrics } = measurement;
+        let seconds = elapsed.as_secs_f64();
         let operations = tally.operations;
         let milliseconds = |quantile| tally.latencies.value_at_quantile(quantile) as f64 / 1_000.0;
         let per_1000 = |seconds: Option<f64>| {
@@ -61,7 +61,7 @@ impl Report {
             error_kinds: tally.errors.kinds,
             cpu_seconds_per_1000: per_1000(cpu.servers),
             client_cpu_seconds_per_1000: per_1000(cpu.client),
-            notes,
+            extra_metrics,
         }
     }
 }
@@ -96,7 +96,7 @@ impl fmt::Display for Report {
                 writeln!(out, "  CPU          {seconds:.4} s for 1,000 operations, {who}")?;
             }
         }
-        for (name, number) in &self.notes {
+        for (name, number) in &self.extra_metrics {
             writeln!(out, "  {name} {number:.1}")?;
         }
         Ok(())

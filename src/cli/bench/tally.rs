@@ -17,7 +17,7 @@ const ERROR_KINDS_MAX: usize = 20;
 
 /// The time in which operations count.
 pub struct Window {
-    pub opens: Instant,
+    pub opens_at: Instant,
     end: End,
 }
 
@@ -30,18 +30,18 @@ enum End {
 impl Window {
     /// Opens after `warmup` and closes `duration` later, or after `total` operations if given.
     pub fn new(warmup: Duration, duration: Duration, total: Option<u64>) -> Window {
-        let opens = Instant::now() + warmup;
+        let opens_at = Instant::now() + warmup;
         let end = match total {
             Some(total) => End::After(AtomicU64::new(total)),
-            None => End::At(opens + duration),
+            None => End::At(opens_at + duration),
         };
-        Window { opens, end }
+        Window { opens_at, end }
     }
 
     /// When the window closes, if this is known in advance.
-    pub fn closes(&self) -> Option<Instant> {
+    pub fn closes_at(&self) -> Option<Instant> {
         match self.end {
-            End::At(closes) => Some(closes),
+            End::At(closes_at) => Some(closes_at),
             End::After(_) => None,
         }
     }
@@ -49,8 +49,8 @@ impl Window {
     /// Whether an operation may start at `now`. Counts it if the number of operations is limited.
     pub fn admits(&self, now: Instant) -> bool {
         match &self.end {
-            End::At(closes) => now < *closes,
-            End::After(_) if now < self.opens => true,
+            End::At(closes_at) => now < *closes_at,
+            End::After(_) if now < self.opens_at => true,
             End::After(left) => left
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
                 .is_ok(),
@@ -77,26 +77,26 @@ impl Tally {
         Tally { operations: 0, latencies, errors: Errors::default(), last: None }
     }
 
-    /// Records an operation as far as it belongs to `window`.
+    /// Records an operation if it belongs to `window`, by the rules at the top of this file.
     pub fn record(
         &mut self,
         window: &Window,
-        began: Instant,
+        started_at: Instant,
         ended: Instant,
         result: Result<(), &Status>,
     ) {
-        let (measured, counts) = match window.end {
-            End::At(closes) => (ended >= window.opens, ended <= closes),
-            End::After(_) => (began >= window.opens, true),
+        let (is_measured, counts_for_throughput) = match window.end {
+            End::At(closes_at) => (ended >= window.opens_at, ended <= closes_at),
+            End::After(_) => (started_at >= window.opens_at, true),
         };
-        if !measured {
+        if !is_measured {
             return;
         }
         self.last = self.last.max(Some(ended));
         match result {
             Ok(()) => {
-                self.operations += u64::from(counts);
-                let microseconds = ended.saturating_duration_since(began).as_micros();
+                self.operations += u64::from(counts_for_throughput);
+                let microseconds = ended.saturating_duration_since(started_at).as_micros();
                 self.latencies.saturating_record(u64::try_from(microseconds).unwrap_or(u64::MAX));
             }
             Err(status) => self.errors.add(status),
@@ -125,8 +125,8 @@ impl Errors {
     }
 
     pub fn add_kind(&mut self, kind: String, count: u64) {
-        let room = self.kinds.len() < ERROR_KINDS_MAX || self.kinds.contains_key(&kind);
-        let kind = if room { kind } else { "other".to_owned() };
+        let has_capacity = self.kinds.len() < ERROR_KINDS_MAX || self.kinds.contains_key(&kind);
+        let kind = if has_capacity { kind } else { "other".to_owned() };
         *self.kinds.entry(kind).or_default() += count;
     }
 
@@ -151,9 +151,9 @@ mod tests {
     fn the_warmup_does_not_count() {
         let window = Window::new(SECOND, SECOND, None);
         let mut tally = Tally::new();
-        tally.record(&window, window.opens - SECOND, window.opens - SECOND / 2, Ok(()));
+        tally.record(&window, window.opens_at - SECOND, window.opens_at - SECOND / 2, Ok(()));
         assert_eq!((tally.operations, tally.latencies.len()), (0, 0));
-        tally.record(&window, window.opens - SECOND / 2, window.opens + SECOND / 2, Ok(()));
+        tally.record(&window, window.opens_at - SECOND / 2, window.opens_at + SECOND / 2, Ok(()));
         assert_eq!((tally.operations, tally.latencies.len()), (1, 1));
     }
 
@@ -161,7 +161,7 @@ mod tests {
     fn an_operation_that_outlasts_the_window_shows_in_the_latencies_only() {
         let window = Window::new(SECOND, SECOND, None);
         let mut tally = Tally::new();
-        tally.record(&window, window.opens, window.opens + 5 * SECOND, Ok(()));
+        tally.record(&window, window.opens_at, window.opens_at + 5 * SECOND, Ok(()));
         assert_eq!(tally.operations, 0);
         assert!(tally.latencies.max() >= 4_990_000);
     }
@@ -170,10 +170,10 @@ mod tests {
     fn a_total_admits_exactly_that_many_after_the_warmup() {
         let window = Window::new(SECOND, SECOND, Some(2));
         let admitted = |at| window.admits(at);
-        assert!(admitted(window.opens - SECOND / 2));
-        assert!(admitted(window.opens));
-        assert!(admitted(window.opens));
-        assert!(!admitted(window.opens));
+        assert!(admitted(window.opens_at - SECOND / 2));
+        assert!(admitted(window.opens_at));
+        assert!(admitted(window.opens_at));
+        assert!(!admitted(window.opens_at));
     }
 
     #[test]

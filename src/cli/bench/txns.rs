@@ -12,8 +12,8 @@ use super::cases::drive;
 use super::channels::Channels;
 use super::connection::Connection;
 use super::cpu::CpuMeter;
-use super::keys::{KeySpace, put_op, random_of, value};
-use super::load::{Client, Measured};
+use super::keys::{KeySpace, put_op, seeded_rng, value};
+use super::load::{Client, Measurement};
 use super::{BenchError, Options};
 use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -29,14 +29,14 @@ struct Txn {
     key: Bytes,
     value: Bytes,
     /// The last modification revision that this client knows.
-    known: i64,
-    seen: Arc<Compares>,
+    known_revision: i64,
+    stats: Arc<CompareStats>,
 }
 
 /// The results of all comparisons, including the warm-up.
 #[derive(Default)]
-struct Compares {
-    made: AtomicU64,
+struct CompareStats {
+    total: AtomicU64,
     failed: AtomicU64,
 }
 
@@ -55,7 +55,7 @@ impl Txn {
     fn request(&self) -> TxnRequest {
         let read = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
         TxnRequest {
-            compare: vec![unchanged(self.key.clone(), self.known)],
+            compare: vec![unchanged(self.key.clone(), self.known_revision)],
             success: vec![put_op(self.key.clone(), &self.value)],
             failure: vec![RequestOp { request: Some(request_op::Request::RequestRange(read)) }],
         }
@@ -63,19 +63,19 @@ impl Txn {
 }
 
 impl Client for Txn {
-    async fn operate(&mut self) -> Result<(), Status> {
-        let answer = self.kv.txn(self.request()).await?.into_inner();
-        self.seen.made.fetch_add(1, Ordering::Relaxed);
-        if answer.succeeded {
-            self.known = answer.header.map_or(0, |header| header.revision);
+    async fn run_operation(&mut self) -> Result<(), Status> {
+        let response = self.kv.txn(self.request()).await?.into_inner();
+        self.stats.total.fetch_add(1, Ordering::Relaxed);
+        if response.succeeded {
+            self.known_revision = response.header.map_or(0, |header| header.revision);
             return Ok(());
         }
-        self.seen.failed.fetch_add(1, Ordering::Relaxed);
-        let read = answer.responses.into_iter().next().and_then(|op| op.response);
+        self.stats.failed.fetch_add(1, Ordering::Relaxed);
+        let read = response.responses.into_iter().next().and_then(|op| op.response);
         let Some(response_op::Response::ResponseRange(mut range)) = read else {
             return Err(Status::internal("the branch that ran is not in the answer"));
         };
-        self.known = range.kvs.pop().map_or(0, |kv| kv.mod_revision);
+        self.known_revision = range.kvs.pop().map_or(0, |kv| kv.mod_revision);
         Ok(())
     }
 }
@@ -85,51 +85,54 @@ pub async fn compare_and_swap(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let (keys, value) = (KeySpace::new(options), value(options));
-    let seen = Arc::new(Compares::default());
-    let mut measured = drive(options, meter, |number| Txn {
-        kv: KvClient::new(channels.of(number)),
+    let stats = Arc::new(CompareStats::default());
+    let mut measurement = drive(options, meter, |number| Txn {
+        kv: KvClient::new(channels.for_client(number)),
         key: keys.key(u32::try_from(number).unwrap_or(u32::MAX) % keys.count),
         value: value.clone(),
-        known: 0,
-        seen: Arc::clone(&seen),
+        known_revision: 0,
+        stats: Arc::clone(&stats),
     })
     .await?;
-    let (made, failed) = (seen.made.load(Ordering::Relaxed), seen.failed.load(Ordering::Relaxed));
-    measured.notes.insert("compares_failed_percent", failed as f64 * 100.0 / made.max(1) as f64);
-    Ok(measured)
+    let (total, failed) =
+        (stats.total.load(Ordering::Relaxed), stats.failed.load(Ordering::Relaxed));
+    measurement
+        .extra_metrics
+        .insert("compares_failed_percent", failed as f64 * 100.0 / total.max(1) as f64);
+    Ok(measurement)
 }
 
 /// After this many attempts, client libraries that implement optimistic changes give up.
-const MANY_ATTEMPTS: u64 = 10;
+const CLIENT_ATTEMPT_LIMIT: u64 = 10;
 
 struct Change {
     kv: KvClient<Connection>,
     keys: KeySpace,
     value: Bytes,
     random: SmallRng,
-    seen: Arc<Attempts>,
+    stats: Arc<AttemptStats>,
 }
 
 /// The attempts of all changes, including the warm-up.
 #[derive(Default)]
-struct Attempts {
+struct AttemptStats {
     changes: AtomicU64,
     attempts: AtomicU64,
-    with_many: AtomicU64,
+    over_limit: AtomicU64,
 }
 
 impl Client for Change {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         let key = self.keys.random(&mut self.random);
         let mut attempts = 0;
         loop {
             let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
             let found = self.kv.range(read).await?.into_inner().kvs.pop();
-            let known = found.map_or(0, |found| found.mod_revision);
+            let known_revision = found.map_or(0, |found| found.mod_revision);
             let write = TxnRequest {
-                compare: vec![unchanged(key.clone(), known)],
+                compare: vec![unchanged(key.clone(), known_revision)],
                 success: vec![put_op(key.clone(), &self.value)],
                 failure: Vec::new(),
             };
@@ -138,9 +141,11 @@ impl Client for Change {
                 break;
             }
         }
-        self.seen.changes.fetch_add(1, Ordering::Relaxed);
-        self.seen.attempts.fetch_add(attempts, Ordering::Relaxed);
-        self.seen.with_many.fetch_add(u64::from(attempts > MANY_ATTEMPTS), Ordering::Relaxed);
+        self.stats.changes.fetch_add(1, Ordering::Relaxed);
+        self.stats.attempts.fetch_add(attempts, Ordering::Relaxed);
+        self.stats
+            .over_limit
+            .fetch_add(u64::from(attempts > CLIENT_ATTEMPT_LIMIT), Ordering::Relaxed);
         Ok(())
     }
 }
@@ -150,24 +155,24 @@ pub async fn change(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let (keys, value) = (KeySpace::new(options), value(options));
     keys.fill(channels, &value).await?;
-    let seen = Arc::new(Attempts::default());
-    let mut measured = drive(options, meter, |number| Change {
-        kv: KvClient::new(channels.of(number)),
+    let stats = Arc::new(AttemptStats::default());
+    let mut measurement = drive(options, meter, |number| Change {
+        kv: KvClient::new(channels.for_client(number)),
         keys: keys.clone(),
         value: value.clone(),
-        random: random_of(number),
-        seen: Arc::clone(&seen),
+        random: seeded_rng(number),
+        stats: Arc::clone(&stats),
     })
     .await?;
-    let changes = seen.changes.load(Ordering::Relaxed).max(1) as f64;
-    let attempts = seen.attempts.load(Ordering::Relaxed) as f64;
-    let with_many = seen.with_many.load(Ordering::Relaxed) as f64;
-    measured.notes.insert("attempts_per_change", attempts / changes);
-    measured.notes.insert("over_10_attempts_percent", with_many * 100.0 / changes);
-    Ok(measured)
+    let changes = stats.changes.load(Ordering::Relaxed).max(1) as f64;
+    let attempts = stats.attempts.load(Ordering::Relaxed) as f64;
+    let over_limit = stats.over_limit.load(Ordering::Relaxed) as f64;
+    measurement.extra_metrics.insert("attempts_per_change", attempts / changes);
+    measurement.extra_metrics.insert("over_10_attempts_percent", over_limit * 100.0 / changes);
+    Ok(measurement)
 }
 
 struct ManyPuts {
@@ -178,14 +183,14 @@ struct ManyPuts {
 }
 
 impl Client for ManyPuts {
-    async fn operate(&mut self) -> Result<(), Status> {
+    async fn run_operation(&mut self) -> Result<(), Status> {
         // Neighbouring keys, because a transaction may put each key only once.
         let puts = TXN_PUTS.min(self.keys.count);
         let first = self.random.random_range(0..=self.keys.count - puts);
         let success: Vec<_> =
             (first..first + puts).map(|n| put_op(self.keys.key(n), &self.value)).collect();
-        let answer = self.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-        if answer.get_ref().responses.len() == puts as usize {
+        let response = self.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        if response.get_ref().responses.len() == puts as usize {
             Ok(())
         } else {
             Err(Status::internal("a put is not in the answer"))
@@ -198,13 +203,13 @@ pub async fn ten_puts(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let (keys, value) = (KeySpace::new(options), value(options));
     drive(options, meter, |number| ManyPuts {
-        kv: KvClient::new(channels.of(number)),
+        kv: KvClient::new(channels.for_client(number)),
         keys: keys.clone(),
         value: value.clone(),
-        random: random_of(number),
+        random: seeded_rng(number),
     })
     .await
 }

@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 use super::channels::Channels;
 use super::connection::Connection;
 use super::cpu::CpuMeter;
-use super::load::{Client, Measured, closed_loop};
+use super::load::{Client, Measurement, closed_loop};
 use super::tally::{Tally, Window};
 use super::{BenchError, Options};
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -24,10 +24,10 @@ use crate::pb::etcdserverpb::watch_client::WatchClient;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 
-const STAMP_BYTES: usize = size_of::<u64>();
+const TIMESTAMP_BYTES: usize = size_of::<u64>();
 
 /// How long the watchers may take to receive the events from within the window.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_POLL: Duration = Duration::from_millis(10);
 
 struct Writer {
@@ -39,10 +39,10 @@ struct Writer {
 }
 
 impl Client for Writer {
-    async fn operate(&mut self) -> Result<(), Status> {
-        let mut value = BytesMut::zeroed(self.value_bytes.max(STAMP_BYTES));
-        let stamp = u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        value[..STAMP_BYTES].copy_from_slice(&stamp.to_be_bytes());
+    async fn run_operation(&mut self) -> Result<(), Status> {
+        let mut value = BytesMut::zeroed(self.value_bytes.max(TIMESTAMP_BYTES));
+        let timestamp = u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        value[..TIMESTAMP_BYTES].copy_from_slice(&timestamp.to_be_bytes());
         let (key, value) = (self.key.clone(), value.freeze());
         self.kv.put(PutRequest { key, value, ..PutRequest::default() }).await?;
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -51,7 +51,7 @@ impl Client for Writer {
 }
 
 struct Watcher {
-    answers: Streaming<WatchResponse>,
+    responses: Streaming<WatchResponse>,
     origin: Instant,
     window: Arc<Window>,
     tally: Arc<Mutex<Tally>>,
@@ -61,30 +61,35 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self) {
         loop {
-            let answer = match self.answers.message().await {
-                Ok(Some(answer)) if !answer.canceled => answer,
-                Ok(Some(answer)) => return self.failed(&Status::cancelled(answer.cancel_reason)),
-                Ok(None) => return self.failed(&Status::unavailable("the server ended the watch")),
-                Err(status) => return self.failed(&status),
+            let response = match self.responses.message().await {
+                Ok(Some(response)) if !response.canceled => response,
+                Ok(Some(response)) => {
+                    return self.record_error(&Status::cancelled(response.cancel_reason));
+                }
+                Ok(None) => {
+                    return self.record_error(&Status::unavailable("the server ended the watch"));
+                }
+                Err(status) => return self.record_error(&status),
             };
             let ended = Instant::now();
             let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
-            for event in &answer.events {
+            for event in &response.events {
                 let value = event.kv.as_ref().map(|kv| &kv.value[..]);
-                match value.and_then(<[u8]>::first_chunk::<STAMP_BYTES>) {
-                    Some(stamp) => {
-                        let began = self.origin + Duration::from_nanos(u64::from_be_bytes(*stamp));
-                        tally.record(&self.window, began, ended, Ok(()));
+                match value.and_then(<[u8]>::first_chunk::<TIMESTAMP_BYTES>) {
+                    Some(timestamp) => {
+                        let started_at =
+                            self.origin + Duration::from_nanos(u64::from_be_bytes(*timestamp));
+                        tally.record(&self.window, started_at, ended, Ok(()));
                     }
                     None => tally.errors.add(&Status::data_loss("an event that was not written")),
                 }
             }
             drop(tally);
-            self.seen.fetch_add(answer.events.len() as u64, Ordering::Relaxed);
+            self.seen.fetch_add(response.events.len() as u64, Ordering::Relaxed);
         }
     }
 
-    fn failed(&self, status: &Status) {
+    fn record_error(&self, status: &Status) {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner).errors.add(status);
     }
 }
@@ -123,9 +128,9 @@ pub async fn open(
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     // The end of the request stream would end the watch.
     let requests = stream::iter([request]).chain(stream::pending());
-    let mut answers = WatchClient::new(channel).watch(requests).await?.into_inner();
-    match answers.message().await? {
-        Some(answer) if answer.created && !answer.canceled => Ok(answers),
+    let mut responses = WatchClient::new(channel).watch(requests).await?.into_inner();
+    match responses.message().await? {
+        Some(response) if response.created && !response.canceled => Ok(responses),
         _ => Err(Status::unavailable("the watch was not created")),
     }
 }
@@ -135,11 +140,12 @@ pub async fn run(
     options: &Options,
     channels: &Channels,
     meter: &CpuMeter,
-) -> Result<Measured, BenchError> {
+) -> Result<Measurement, BenchError> {
     let watchers = options.clients as usize;
     let key = Bytes::from(format!("{}/watched", options.prefix));
     let streams = try_join_all(
-        (0..watchers).map(|number| open(channels.of(number), WatchedRange::one(key.clone()))),
+        (0..watchers)
+            .map(|number| open(channels.for_client(number), WatchedRange::one(key.clone()))),
     )
     .await
     .map_err(|source| BenchError::Prepare { what: "opening a watch", source })?;
@@ -149,41 +155,41 @@ pub async fn run(
     let tallies: Vec<_> = (0..plan.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
     let seen: Vec<_> = (0..watchers).map(|_| Arc::new(AtomicU64::new(0))).collect();
     let mut running = JoinSet::new();
-    for (number, answers) in streams.into_iter().enumerate() {
+    for (number, responses) in streams.into_iter().enumerate() {
         let (window, seen) = (Arc::clone(&window), Arc::clone(&seen[number]));
         let tally = Arc::clone(&tallies[number % tallies.len()]);
-        running.spawn(Watcher { answers, origin, window, tally, seen }.run());
+        running.spawn(Watcher { responses, origin, window, tally, seen }.run());
     }
 
     let acknowledged = Arc::new(AtomicU64::new(0));
     let writer = Writer {
-        kv: KvClient::new(channels.of(watchers)),
+        kv: KvClient::new(channels.for_client(watchers)),
         key,
         value_bytes: options.value_size,
         origin,
         acknowledged: Arc::clone(&acknowledged),
     };
-    let mut measured = closed_loop(vec![writer], &plan, window, meter).await?;
+    let mut measurement = closed_loop(vec![writer], &plan, window, meter).await?;
     let written = acknowledged.load(Ordering::Relaxed);
     let missing = await_events(&seen, written).await;
     drop(running);
 
-    let writes = std::mem::replace(&mut measured.tally, Tally::new());
+    let writes = std::mem::replace(&mut measurement.tally, Tally::new());
     for shard in &tallies {
-        measured.tally.merge(&shard.lock().unwrap_or_else(PoisonError::into_inner));
+        measurement.tally.merge(&shard.lock().unwrap_or_else(PoisonError::into_inner));
     }
-    measured.tally.errors.merge(&writes.errors);
+    measurement.tally.errors.merge(&writes.errors);
     if missing > 0 {
-        measured.tally.errors.add_kind("events not delivered".to_owned(), missing);
+        measurement.tally.errors.add_kind("events not delivered".to_owned(), missing);
     }
-    let seconds = measured.open.as_secs_f64().max(f64::EPSILON);
-    measured.notes.insert("writes_per_second", writes.operations as f64 / seconds);
-    Ok(measured)
+    let seconds = measurement.elapsed.as_secs_f64().max(f64::EPSILON);
+    measurement.extra_metrics.insert("writes_per_second", writes.operations as f64 / seconds);
+    Ok(measurement)
 }
 
-/// Waits until every watcher has received `written` events. Returns how many are missing after [`CATCH_UP`].
+/// Waits until every watcher has received `written` events. Returns how many are missing after [`CATCH_UP_TIMEOUT`].
 pub async fn await_events(seen: &[Arc<AtomicU64>], written: u64) -> u64 {
-    let deadline = Instant::now() + CATCH_UP;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         // A write without an answer may have succeeded, so there may be more events.
         let missing =

@@ -21,8 +21,8 @@ use crate::pb::holdfastpb::{Lock, Place};
 use crate::pb::mvccpb::KeyValue;
 use crate::types::LeaseId;
 
-/// The maximum of keys in one answer.
-const PAGE: i64 = 1_000;
+/// The maximum number of keys in one response.
+const PAGE_KEYS: i64 = 1_000;
 
 pub fn print_notice() {
     eprintln!(
@@ -31,44 +31,44 @@ pub fn print_notice() {
 }
 
 pub async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
-    let lock = queue(endpoints, name).await?;
-    timed(endpoints, lock).await
+    let lock = read_lock(endpoints, name).await?;
+    with_remaining_ttls(endpoints, lock).await
 }
 
 pub async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
-    let mut locks = locks(read(endpoints, prefix).await?);
+    let mut locks = group_into_locks(read(endpoints, prefix).await?);
     locks.retain(|lock| lock.name.starts_with(prefix.as_bytes()));
     fetch_remaining_ttls(endpoints, locks.iter_mut().filter_map(|lock| lock.holder.as_mut()))
         .await?;
     Ok(locks)
 }
 
-/// Prints the lock now and whenever its queue changes, until the watch ends. Returns the reason for that.
+/// Prints the lock now and whenever its queue changes, until the watch ends. Returns why it ended.
 pub async fn watch(
     endpoints: &mut Endpoints,
     name: &str,
     on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
     // Read before opening the watch, because a rejected watch does not trigger a new login.
-    let mut last = queue(endpoints, name).await?;
-    on_change(timed(endpoints, last.clone()).await?)?;
+    let mut last = read_lock(endpoints, name).await?;
+    on_change(with_remaining_ttls(endpoints, last.clone()).await?)?;
     let prefix = format!("{name}/");
     let create = WatchCreateRequest {
-        range_end: end_of(prefix.as_bytes()),
+        range_end: prefix_end(prefix.as_bytes()),
         key: prefix.into(),
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let opened = endpoints.ask(endpoints.time_limit(), |channel| {
+    let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         // The watch would end with the stream of requests.
         let requests = stream::iter([request.clone()]).chain(stream::pending());
         async move { WatchClient::new(channel).watch(requests).await }
     });
-    let mut answers = opened.await?;
+    let mut responses = opened.await?;
     loop {
-        match answers.message().await {
-            Ok(Some(answer)) if answer.canceled => {
-                let refused = Status::cancelled(answer.cancel_reason);
+        match responses.message().await {
+            Ok(Some(response)) if response.canceled => {
+                let refused = Status::cancelled(response.cancel_reason);
                 return Err(SessionError::Refused(refused).into());
             }
             // The first message only confirms the watch. Print the changes that came before it.
@@ -76,23 +76,23 @@ pub async fn watch(
             Ok(None) => return Ok("the stream ended".to_owned()),
             Err(status) => return Ok(reason(&status)),
         }
-        let now = queue(endpoints, name).await?;
-        if now != last {
-            last = now;
-            on_change(timed(endpoints, last.clone()).await?)?;
+        let current = read_lock(endpoints, name).await?;
+        if current != last {
+            last = current;
+            on_change(with_remaining_ttls(endpoints, last.clone()).await?)?;
         }
     }
 }
 
 /// Reads the lock from its keys.
-async fn queue(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
-    let locks = locks(read(endpoints, &format!("{name}/")).await?);
+async fn read_lock(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
+    let locks = group_into_locks(read(endpoints, &format!("{name}/")).await?);
     let found = locks.into_iter().find(|lock| lock.name == name);
     Ok(found.unwrap_or_else(|| Lock { name: name.to_owned().into(), ..Lock::default() }))
 }
 
-/// Adds the remaining time of each place to `lock`.
-async fn timed(endpoints: &Endpoints, mut lock: Lock) -> Result<Lock, SessionError> {
+/// Fills in the remaining lease time of the holder and of each waiter.
+async fn with_remaining_ttls(endpoints: &Endpoints, mut lock: Lock) -> Result<Lock, SessionError> {
     fetch_remaining_ttls(endpoints, lock.holder.iter_mut().chain(&mut lock.waiters)).await?;
     Ok(lock)
 }
@@ -103,11 +103,11 @@ async fn fetch_remaining_ttls<'a>(
     places: impl Iterator<Item = &'a mut Place>,
 ) -> Result<(), SessionError> {
     let each = stream::iter(places.map(Ok));
-    let asked = each.try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, |place| {
+    let requests = each.try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, |place| {
         let mut endpoints = endpoints.clone();
         async move {
             let request = LeaseTimeToLiveRequest { id: place.lease, keys: false };
-            let left = endpoints.ask(endpoints.time_limit(), |channel| async move {
+            let left = endpoints.call_with_retry(endpoints.time_limit(), |channel| async move {
                 LeaseClient::new(channel).lease_time_to_live(request).await
             });
             match left.await {
@@ -123,25 +123,30 @@ async fn fetch_remaining_ttls<'a>(
             Ok(())
         }
     });
-    asked.await
+    requests.await
 }
 
 /// Reads the queue keys that begin with `prefix`, page by page.
 async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, SessionError> {
     let mut key =
         if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.to_owned().into() };
-    let range_end = end_of(prefix.as_bytes());
+    let range_end = prefix_end(prefix.as_bytes());
     let mut found = Vec::new();
     loop {
-        let page = endpoints.ask(endpoints.time_limit(), |channel| {
+        let page = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let (key, range_end) = (key.clone(), range_end.clone());
-            let request =
-                RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() };
+            let request = RangeRequest {
+                key,
+                range_end,
+                limit: PAGE_KEYS,
+                keys_only: true,
+                ..Default::default()
+            };
             async move { KvClient::new(channel).range(request).await }
         });
         let page = page.await?;
         let last = page.kvs.last().map(|last| last.key.clone());
-        found.extend(page.kvs.into_iter().filter(|found| name_of(found).is_some()));
+        found.extend(page.kvs.into_iter().filter(|found| lock_name(found).is_some()));
         match last {
             Some(last) if page.more => key = [&last[..], &[0]].concat().into(),
             _ => return Ok(found),
@@ -150,7 +155,7 @@ async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, 
 }
 
 /// The end of the range of all keys that begin with `prefix`. One zero byte means no end.
-fn end_of(prefix: &[u8]) -> Bytes {
+fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -162,16 +167,16 @@ fn end_of(prefix: &[u8]) -> Bytes {
 }
 
 /// The name of the lock to whose queue this key belongs.
-fn name_of(found: &KeyValue) -> Option<Bytes> {
+fn lock_name(found: &KeyValue) -> Option<Bytes> {
     let slash = found.key.iter().rposition(|byte| *byte == b'/')?;
     let is_place = slash > 0 && names_lease(&found.key, LeaseId(found.lease));
     is_place.then(|| found.key.slice(..slash))
 }
 
-fn locks(found: Vec<KeyValue>) -> Vec<Lock> {
+fn group_into_locks(found: Vec<KeyValue>) -> Vec<Lock> {
     let mut queues: BTreeMap<Bytes, Vec<KeyValue>> = BTreeMap::new();
     for found in found {
-        if let Some(name) = name_of(&found) {
+        if let Some(name) = lock_name(&found) {
             queues.entry(name).or_default().push(found);
         }
     }
@@ -213,7 +218,7 @@ mod tests {
             key("/1f", 7, 0x1f),
             key("1f", 8, 0x1f),
         ];
-        let locks = locks(found);
+        let locks = group_into_locks(found);
         let listed: Vec<(&[u8], i64, i64)> = locks
             .iter()
             .map(|lock| (&lock.name[..], lock.holder.as_ref().unwrap().token, lock.waiting))
@@ -223,8 +228,8 @@ mod tests {
 
     #[test]
     fn a_prefix_ends_at_its_incremented_last_byte() {
-        assert_eq!(end_of(b"a/"), &b"a0"[..]);
-        assert_eq!(end_of(b"a\xff"), &b"b"[..]);
-        assert_eq!(end_of(b""), &b"\0"[..]);
+        assert_eq!(prefix_end(b"a/"), &b"a0"[..]);
+        assert_eq!(prefix_end(b"a\xff"), &b"b"[..]);
+        assert_eq!(prefix_end(b""), &b"\0"[..]);
     }
 }

@@ -29,7 +29,7 @@ use crate::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
 
-const UNREACHABLE: u8 = 76;
+const EXIT_UNREACHABLE: u8 = 76;
 
 /// Concurrent requests for single keys.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
@@ -41,7 +41,7 @@ pub struct Options {
     #[command(subcommand)]
     action: Option<Action>,
     #[command(flatten)]
-    shared: Shared,
+    common: CommonOptions,
 }
 
 const LOCKS_HELP: &str = "\
@@ -58,21 +58,21 @@ enum Action {
         #[arg(default_value = "")]
         prefix: String,
         #[command(flatten)]
-        shared: Shared,
+        common: CommonOptions,
     },
     /// Show one lock with its holder and waiters
     Show {
         /// Name of the lock
         name: String,
         #[command(flatten)]
-        shared: Shared,
+        common: CommonOptions,
     },
     /// Show one lock now and after each change, until a signal
     Watch {
         /// Name of the lock
         name: String,
         #[command(flatten)]
-        shared: Shared,
+        common: CommonOptions,
     },
     /// Release a lock by force. Its holder may still be working, and only fencing prevents its writes
     Release {
@@ -88,7 +88,7 @@ enum Action {
         #[arg(long)]
         by: Option<String>,
         #[command(flatten)]
-        shared: Shared,
+        common: CommonOptions,
     },
 }
 
@@ -99,7 +99,7 @@ pub struct ElectionsOptions {
     #[command(subcommand)]
     action: Option<ElectionsAction>,
     #[command(flatten)]
-    shared: Shared,
+    common: CommonOptions,
 }
 
 #[derive(Debug, Clone, Subcommand)]
@@ -110,12 +110,12 @@ enum ElectionsAction {
         #[arg(default_value = "")]
         prefix: String,
         #[command(flatten)]
-        shared: Shared,
+        common: CommonOptions,
     },
 }
 
 #[derive(Debug, Clone, Args)]
-struct Shared {
+struct CommonOptions {
     #[command(flatten)]
     output: OutputOptions,
 
@@ -137,15 +137,15 @@ enum LocksError {
 
 /// Runs the subcommand `locks`. The exit code is 1 if a request is rejected.
 pub async fn run(options: Options) -> ExitCode {
-    let all = Action::Ls { prefix: String::new(), shared: options.shared };
-    code(act(options.action.unwrap_or(all)).await)
+    let all = Action::Ls { prefix: String::new(), common: options.common };
+    code(run_action(options.action.unwrap_or(all)).await)
 }
 
 /// Runs the subcommand `elections`.
 pub async fn elections(options: ElectionsOptions) -> ExitCode {
-    let all = ElectionsAction::Ls { prefix: String::new(), shared: options.shared };
-    let ElectionsAction::Ls { prefix, shared } = options.action.unwrap_or(all);
-    code(list_elections(&prefix, &shared).await)
+    let all = ElectionsAction::Ls { prefix: String::new(), common: options.common };
+    let ElectionsAction::Ls { prefix, common } = options.action.unwrap_or(all);
+    code(list_elections(&prefix, &common).await)
 }
 
 fn code(done: Result<(), LocksError>) -> ExitCode {
@@ -158,39 +158,41 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
         Err(error) => {
             eprintln!("holdfast: {error}");
             match error {
-                LocksError::Session(SessionError::Unreachable(_)) => ExitCode::from(UNREACHABLE),
+                LocksError::Session(SessionError::Unreachable(_)) => {
+                    ExitCode::from(EXIT_UNREACHABLE)
+                }
                 _ => ExitCode::FAILURE,
             }
         }
     }
 }
 
-async fn act(action: Action) -> Result<(), LocksError> {
+async fn run_action(action: Action) -> Result<(), LocksError> {
     match action {
-        Action::Ls { prefix, shared } => {
-            let mut endpoints = shared.cluster.open()?;
+        Action::Ls { prefix, common } => {
+            let mut endpoints = common.cluster.open()?;
             let locks = list(&mut endpoints, &prefix).await?;
-            print(&locks, shared.output.is_json(), table::format_locks)
+            print(&locks, common.output.is_json(), table::format_locks)
         }
-        Action::Show { name, shared } => {
-            let mut endpoints = shared.cluster.open()?;
+        Action::Show { name, common } => {
+            let mut endpoints = common.cluster.open()?;
             let (lock, is_inferred) = find(&mut endpoints, &name).await?;
             if is_inferred {
                 inferred::print_notice();
             }
             let locks = with_values(&endpoints, vec![lock]).await?;
-            print_with_value(&locks, shared.output.is_json(), |locks| {
+            print_with_value(&locks, common.output.is_json(), |locks| {
                 locks.iter().map(|(lock, value)| table::format_places(lock, value)).collect()
             })
         }
-        Action::Watch { name, shared } => {
-            let endpoints = shared.cluster.open()?;
-            watch(endpoints, &name, shared.output.is_json()).await
+        Action::Watch { name, common } => {
+            let endpoints = common.cluster.open()?;
+            watch(endpoints, &name, common.output.is_json()).await
         }
-        Action::Release { name, token, reason, by, shared } => {
-            let mut endpoints = shared.cluster.open()?;
+        Action::Release { name, token, reason, by, common } => {
+            let mut endpoints = common.cluster.open()?;
             let by = by.unwrap_or_else(default_owner);
-            release(&mut endpoints, &name, token, &reason, &by, &shared).await
+            release(&mut endpoints, &name, token, &reason, &by, &common).await
         }
     }
 }
@@ -204,7 +206,7 @@ async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), Ses
 }
 
 async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
-    let found = endpoints.ask(endpoints.time_limit(), |channel| {
+    let found = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         let request = GetRequest { name: name.to_owned().into() };
         async move { LocksClient::new(channel).get(request).await }
     });
@@ -218,14 +220,14 @@ async fn release(
     token: i64,
     reason: &str,
     by: &str,
-    shared: &Shared,
+    common: &CommonOptions,
 ) -> Result<(), LocksError> {
     let not_available = |error: SessionError| match error.is_unimplemented() {
         true => LocksError::NotAvailable,
         false => error.into(),
     };
     let before = get(endpoints, name).await.map_err(not_available)?;
-    let released = endpoints.ask(endpoints.time_limit(), |channel| {
+    let released = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         let request = ForceReleaseRequest {
             name: name.to_owned().into(),
             token,
@@ -248,20 +250,20 @@ async fn release(
     };
     let place = before.holder.iter().chain(&before.waiters).find(|place| place.token == token);
     let owner = place.map_or_else(|| "a holder that no longer exists".to_owned(), owner_text);
-    let text = match shared.output.is_json() {
+    let text = match common.output.is_json() {
         true => json_line(&json!({ "name": name, "token": token, "taken_from": owner })),
         false => format!("taken from {owner}\n"),
     };
     write(text)
 }
 
-async fn list_elections(prefix: &str, shared: &Shared) -> Result<(), LocksError> {
-    let mut endpoints = shared.cluster.open()?;
+async fn list_elections(prefix: &str, common: &CommonOptions) -> Result<(), LocksError> {
+    let mut endpoints = common.cluster.open()?;
     let locks = list(&mut endpoints, prefix).await?;
     let mut elections = with_values(&endpoints, locks).await?;
     // Holders of locks do not proclaim a value.
     elections.retain(|(_, value)| !value.is_empty());
-    print_with_value(&elections, shared.output.is_json(), table::format_elections)
+    print_with_value(&elections, common.output.is_json(), table::format_elections)
 }
 
 /// A lock and the value that its holder proclaims. Empty if there is none or the caller may not read it.
@@ -275,7 +277,7 @@ async fn with_values(
         let mut endpoints = endpoints.clone();
         async move {
             let Some(holder) = &lock.holder else { return Ok((lock, Bytes::new())) };
-            let read = endpoints.ask(endpoints.time_limit(), |channel| {
+            let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
                 let request = RangeRequest { key: holder.key.clone(), ..RangeRequest::default() };
                 async move { KvClient::new(channel).range(request).await }
             });
@@ -306,7 +308,7 @@ async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, Sess
 async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
     let (mut locks, mut after) = (Vec::new(), Bytes::new());
     loop {
-        let page = endpoints.ask(endpoints.time_limit(), |channel| {
+        let page = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let prefix = prefix.to_owned().into();
             let request = ListRequest { prefix, limit: 0, after: after.clone() };
             async move { LocksClient::new(channel).list(request).await }
@@ -333,7 +335,7 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
         })
     };
     loop {
-        let opened = endpoints.ask(endpoints.time_limit(), |channel| {
+        let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let request = WatchRequest { name: name.to_owned().into(), prefix: false };
             async move { LocksClient::new(channel).watch(request).await }
         });
@@ -345,19 +347,19 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
             opened => follow(opened?, &mut on_change).await?,
         };
         eprintln!("holdfast: {}: reopening the watch: {why}", endpoints.address());
-        endpoints.turn();
+        endpoints.rotate();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Prints all received states until the stream ends. Returns the reason for that.
+/// Prints all received states until the stream ends. Returns why it ended.
 async fn follow(
-    mut answers: tonic::Streaming<WatchResponse>,
+    mut responses: tonic::Streaming<WatchResponse>,
     on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
     loop {
-        match answers.message().await {
-            Ok(Some(answer)) => answer.lock.map_or(Ok(()), &mut *on_change)?,
+        match responses.message().await {
+            Ok(Some(response)) => response.lock.map_or(Ok(()), &mut *on_change)?,
             Ok(None) => return Ok("the stream ended".to_owned()),
             Err(status) => return Ok(reason(&status)),
         }
@@ -423,11 +425,11 @@ mod tests {
     #[test]
     fn without_a_subcommand_all_locks_are_listed() {
         let options = parse(&["--json"]).unwrap();
-        assert!(options.action.is_none() && options.shared.output.is_json());
-        let Some(Action::Ls { prefix, shared }) = parse(&["ls", "-w", "json"]).unwrap().action
+        assert!(options.action.is_none() && options.common.output.is_json());
+        let Some(Action::Ls { prefix, common }) = parse(&["ls", "-w", "json"]).unwrap().action
         else {
             panic!("it is ls");
         };
-        assert_eq!((prefix.as_str(), shared.output.is_json()), ("", true));
+        assert_eq!((prefix.as_str(), common.output.is_json()), ("", true));
     }
 }

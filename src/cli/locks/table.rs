@@ -10,7 +10,7 @@ use crate::cli::table::aligned;
 use crate::pb::holdfastpb::{Forced, Lock, Place};
 
 /// The text for a missing or unknown value.
-const NOTHING: &str = "-";
+const PLACEHOLDER: &str = "-";
 
 /// One line per lock, with its holder.
 pub fn format_locks(locks: &[Lock]) -> String {
@@ -25,7 +25,7 @@ pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
         ["NAME", "LEADER", "ADDRESS", "LEASE", "LEFT", "LEADS", "TERM", "WAITING", "VALUE"];
     let rows = elections.iter().map(|(lock, value)| {
         let mut row = row(lock, lock.holder.as_ref(), lock.waiting.to_string());
-        row.push(text_of(value));
+        row.push(value_text(value));
         row
     });
     aligned(&header, rows.collect())
@@ -36,26 +36,28 @@ pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
 pub fn format_places(lock: &Lock, value: &Bytes) -> String {
     let header = ["NAME", "HOLDER", "ADDRESS", "LEASE", "LEFT", "HELD", "TOKEN", "POSITION"];
     let holder = lock.holder.as_ref();
-    let mut rows = vec![row(lock, holder, holder.map_or(NOTHING, |_| "holder").to_owned())];
+    let mut rows = vec![row(lock, holder, holder.map_or(PLACEHOLDER, |_| "holder").to_owned())];
     for place in &lock.waiters {
         let waits = match place.inferred {
             true => place.position.to_string(),
-            false => format!("{} (waits {})", place.position, time(place.waited_ms)),
+            false => format!("{} (waits {})", place.position, format_duration(place.waited_ms)),
         };
         rows.push(row(lock, Some(place), waits));
     }
     let mut table = aligned(&header, rows);
     if !value.is_empty() {
-        table += &format!("value: {}\n", text_of(value));
+        table += &format!("value: {}\n", value_text(value));
     }
     if let Some(asked) = holder.and_then(|holder| holder.asked.as_ref()) {
         let told = if asked.told { "told" } else { "not told yet" };
-        let (by, reason) = (shown(&asked.by), shown(&asked.reason));
-        table += &format!("asked for by {by} {} ago, {told}: {reason}\n", time(asked.age_ms));
+        let (by, reason) = (or_placeholder(&asked.by), or_placeholder(&asked.reason));
+        table +=
+            &format!("asked for by {by} {} ago, {told}: {reason}\n", format_duration(asked.age_ms));
     }
     for forced in &lock.forced {
-        let (by, owner, reason) = (releaser(forced), shown(&forced.owner), shown(&forced.reason));
-        let (token, ago) = (forced.token, time(forced.age_ms));
+        let (by, owner, reason) =
+            (releaser(forced), or_placeholder(&forced.owner), or_placeholder(&forced.reason));
+        let (token, ago) = (forced.token, format_duration(forced.age_ms));
         table += &format!("token {token} was taken from {owner} by {by} {ago} ago: {reason}\n");
     }
     table
@@ -67,8 +69,8 @@ fn releaser(forced: &Forced) -> String {
     let known = known.iter().filter(|(_, what)| !what.is_empty());
     let known = known.map(|(kind, what)| format!("{kind}{}", printable(what)));
     match known.collect::<Vec<_>>().join(" ") {
-        known if known.is_empty() => shown(&forced.by),
-        known => format!("{} ({known})", shown(&forced.by)),
+        known if known.is_empty() => or_placeholder(&forced.by),
+        known => format!("{} ({known})", or_placeholder(&forced.by)),
     }
 }
 
@@ -76,7 +78,7 @@ fn releaser(forced: &Forced) -> String {
 fn row(lock: &Lock, place: Option<&Place>, last: String) -> Vec<String> {
     let mut row = vec![lock.name.escape_ascii().to_string()];
     match place {
-        None => row.extend([NOTHING; 6].map(str::to_owned)),
+        None => row.extend([PLACEHOLDER; 6].map(str::to_owned)),
         Some(place) => {
             let owner = match (place.inferred, place.owner.as_str(), place.user.as_str()) {
                 (true, ..) => "(inferred)".to_owned(),
@@ -84,14 +86,18 @@ fn row(lock: &Lock, place: Option<&Place>, last: String) -> Vec<String> {
                 (false, owner, "") => owner.to_owned(),
                 (false, owner, user) => format!("{owner} ({user})"),
             };
-            let known = |time: String| if place.inferred { NOTHING.to_owned() } else { time };
+            let known = |time: String| if place.inferred { PLACEHOLDER.to_owned() } else { time };
             let holds = place.position == 0;
             row.extend([
-                shown(&owner),
-                shown(&place.client),
+                or_placeholder(&owner),
+                or_placeholder(&place.client),
                 format!("{:x}", place.lease),
-                if place.ttl_seconds > 0 { time(place.left_ms) } else { NOTHING.to_owned() },
-                if holds { known(time(place.held_ms)) } else { NOTHING.to_owned() },
+                if place.ttl_seconds > 0 {
+                    format_duration(place.left_ms)
+                } else {
+                    PLACEHOLDER.to_owned()
+                },
+                if holds { known(format_duration(place.held_ms)) } else { PLACEHOLDER.to_owned() },
                 place.token.to_string(),
             ]);
         }
@@ -150,16 +156,16 @@ fn forced_json(forced: &Forced) -> Value {
     })
 }
 
-fn shown(text: &str) -> String {
-    if text.is_empty() { NOTHING.to_owned() } else { printable(text) }
+fn or_placeholder(text: &str) -> String {
+    if text.is_empty() { PLACEHOLDER.to_owned() } else { printable(text) }
 }
 
-fn text_of(value: &Bytes) -> String {
+fn value_text(value: &Bytes) -> String {
     printable(&String::from_utf8_lossy(value))
 }
 
 /// Formats milliseconds in a suitable unit.
-pub fn time(ms: i64) -> String {
+pub fn format_duration(ms: i64) -> String {
     let time = Duration::from_millis(u64::try_from(ms).unwrap_or(0));
     match time.as_secs() {
         0..60 => format!("{}.{}s", time.as_secs(), time.subsec_millis() / 100),
@@ -254,6 +260,6 @@ mod tests {
 
     #[test]
     fn durations_are_printed_in_a_suitable_unit() {
-        assert_eq!([900, 61_000, 7_500_000].map(time), ["0.9s", "1m01s", "2h05m"]);
+        assert_eq!([900, 61_000, 7_500_000].map(format_duration), ["0.9s", "1m01s", "2h05m"]);
     }
 }

@@ -22,10 +22,11 @@ pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infa
         if let Ok((lock, _)) = find(&mut endpoints, &name).await
             && let Some(holder) = &lock.holder
         {
-            let before = lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
-            let state = Some((holder.token, before));
+            let waiters_ahead =
+                lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
+            let state = Some((holder.token, waiters_ahead));
             if last_shown != state && holder.owner != owner {
-                eprintln!("holdfast: waiting for {name}: {}", text(&lock, before));
+                eprintln!("holdfast: waiting for {name}: {}", text(&lock, waiters_ahead));
                 last_shown = state;
             }
         }
@@ -34,19 +35,19 @@ pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infa
 }
 
 /// `held by HOST:PID for 12.0s, 2 others before you`
-fn text(lock: &Lock, before: usize) -> String {
+fn text(lock: &Lock, waiters_ahead: usize) -> String {
     let Some(holder) = &lock.holder else { return String::new() };
     let mut text = format!("held by {}", owner_text(holder));
     if holder.owner.is_empty() && !holder.client.is_empty() {
         text += &format!(" at {}", holder.client);
     }
     if !holder.inferred {
-        text += &format!(" for {}", table::time(holder.held_ms));
+        text += &format!(" for {}", table::format_duration(holder.held_ms));
     }
-    match before {
+    match waiters_ahead {
         0 => {}
         1 => text += ", 1 other before you",
-        _ => text += &format!(", {before} others before you"),
+        _ => text += &format!(", {waiters_ahead} others before you"),
     }
     text
 }
@@ -62,14 +63,14 @@ mod tests {
         let key = Place { inferred: true, key: "a/1f".into(), ..Place::default() };
         let client = "10.0.0.1:5".to_owned();
         let recipe = Place { inferred: false, client, held_ms: 2_000, ..key.clone() };
-        for (holder, before, expected) in [
+        for (holder, waiters_ahead, expected) in [
             (&place, 0, "held by vm:7 for 12.0s"),
             (&place, 1, "held by vm:7 for 12.0s, 1 other before you"),
             (&key, 2, "held by key a/1f, 2 others before you"),
             (&recipe, 0, "held by key a/1f at 10.0.0.1:5 for 2.0s"),
         ] {
             let lock = Lock { holder: Some(holder.clone()), ..Lock::default() };
-            assert_eq!(text(&lock, before), expected);
+            assert_eq!(text(&lock, waiters_ahead), expected);
         }
     }
 }

@@ -57,7 +57,7 @@ impl ClusterOptions {
 
     /// As [`ClusterOptions::open`], for some of the endpoints.
     pub fn open_only(&self, endpoints: &[String]) -> Result<Endpoints, SessionError> {
-        Ok(self.open_without_login(endpoints)?.logged_in(self.login.login()?))
+        Ok(self.open_without_login(endpoints)?.with_login(self.login.login()?))
     }
 
     /// As [`ClusterOptions::open_only`], without a login.

@@ -29,7 +29,7 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum of bytes to read from `/health`.
 const HEALTH_BYTES: usize = 1 << 10;
 
-/// The error of members with authentication for a caller without a login.
+/// The error text for an anonymous request while authentication is enabled.
 pub const NO_USER: &str = "user name is empty";
 
 const NO_LEADER: &str = "it has no leader: a majority of the members must run and reach each other";
@@ -38,7 +38,7 @@ const NO_LEADER: &str = "it has no leader: a majority of the members must run an
 #[derive(Clone)]
 pub struct Endpoints {
     members: Vec<Member>,
-    at: usize,
+    current: usize,
     login: Option<Arc<Login>>,
     time_limit: Duration,
     /// The last error of each member that has failed, by its index.
@@ -79,11 +79,11 @@ impl Endpoints {
         });
         let members = members.collect::<Result<_, _>>()?;
         let (time_limit, failures) = (CALL_TIMEOUT, BTreeMap::new());
-        Ok(Endpoints { members, at: 0, login: None, time_limit, failures })
+        Ok(Endpoints { members, current: 0, login: None, time_limit, failures })
     }
 
     /// Sets the login, which the first call uses to get a token.
-    pub fn logged_in(self, login: Option<Login>) -> Endpoints {
+    pub fn with_login(self, login: Option<Login>) -> Endpoints {
         Endpoints { login: login.map(Arc::new), ..self }
     }
 
@@ -98,12 +98,12 @@ impl Endpoints {
     }
 
     pub fn channel(&self) -> Channel {
-        Channel { inner: self.members[self.at].channel.clone(), login: self.login.clone() }
+        Channel { inner: self.members[self.current].channel.clone(), login: self.login.clone() }
     }
 
     /// The address of the current member.
     pub fn address(&self) -> &str {
-        self.members[self.at].address()
+        self.members[self.current].address()
     }
 
     pub fn len(&self) -> usize {
@@ -112,20 +112,20 @@ impl Endpoints {
 
     /// Switches to the next member after a failure, unless the current one only requires a new login. Returns
     /// whether it has switched.
-    pub fn turn(&mut self) -> bool {
-        let turns = !self.login.as_ref().is_some_and(|login| login.was_refused());
-        if turns {
-            self.at = (self.at + 1) % self.members.len();
+    pub fn rotate(&mut self) -> bool {
+        let should_rotate = !self.login.as_ref().is_some_and(|login| login.take_token_rejection());
+        if should_rotate {
+            self.current = (self.current + 1) % self.members.len();
         }
-        turns
+        should_rotate
     }
 
     /// Records why the current member has failed, for [`Endpoints::unreachable_error`].
     pub fn record_failure(&mut self, failure: &Status) {
-        self.failures.insert(self.at, reason(failure));
+        self.failures.insert(self.current, reason(failure));
     }
 
-    /// The error that no member can be reached, with the reason for each member that was tried.
+    /// Builds [`SessionError::Unreachable`], with the reason for each member that was tried.
     pub async fn unreachable_error(&self) -> SessionError {
         let reasons = self.failures.iter().map(async |(at, failure)| {
             let member = &self.members[*at];
@@ -146,17 +146,17 @@ impl Endpoints {
 
     /// Explains why a call to the current member has failed with `status`.
     pub async fn explain(&self, status: &Status) -> String {
-        let diagnosis = self.members[self.at].diagnose().await;
+        let diagnosis = self.members[self.current].diagnose().await;
         diagnosis.unwrap_or_else(|| reason(status))
     }
 
     /// Returns when the current member has reported twice within a second that it has no leader. An election
     /// takes less time.
-    pub async fn leaderless(&self) -> Status {
+    pub async fn wait_until_leaderless(&self) -> Status {
         let mut was_leaderless = false;
         loop {
             tokio::time::sleep(DIAGNOSIS_TIMEOUT).await;
-            let is_leaderless = self.members[self.at].is_leaderless().await;
+            let is_leaderless = self.members[self.current].is_leaderless().await;
             if is_leaderless && was_leaderless {
                 return Status::unavailable(NO_LEADER);
             }
@@ -164,14 +164,18 @@ impl Endpoints {
         }
     }
 
-    /// Makes a call that does not wait for other clients, on one endpoint after the other until one answers.
-    /// Gives up when each was tried and `limit` has passed.
+    /// Tries `call` on each endpoint in turn until one responds. Gives up once all were tried and `limit` has
+    /// passed. Each attempt is limited to [`CALL_TIMEOUT`], so `call` must not block on other clients.
     ///
     /// # Errors
     ///
-    /// [`SessionError::Refused`] with the first error that other endpoints would return, too; otherwise
+    /// [`SessionError::Refused`] for the first error that is not retryable; otherwise
     /// [`SessionError::Unreachable`].
-    pub async fn ask<T, C, F>(&mut self, limit: Duration, call: C) -> Result<T, SessionError>
+    pub async fn call_with_retry<T, C, F>(
+        &mut self,
+        limit: Duration,
+        call: C,
+    ) -> Result<T, SessionError>
     where
         C: Fn(Channel) -> F,
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -180,12 +184,12 @@ impl Endpoints {
         let mut logged_in_again = false;
         loop {
             match within(CALL_TIMEOUT, call(self.channel())).await {
-                Ok(answer) => return Ok(answer.into_inner()),
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status) if !is_retryable(&status) => return Err(SessionError::Refused(status)),
                 Err(status) => self.record_failure(&status),
             }
             // Only the login had expired, so repeat the call once, even after the limit.
-            if !self.turn() && !std::mem::replace(&mut logged_in_again, true) {
+            if !self.rotate() && !std::mem::replace(&mut logged_in_again, true) {
                 continue;
             }
             if outage.expired_after_failure(self.len()) {
@@ -203,9 +207,9 @@ impl Member {
 
     /// Looks for the reason why a member does not answer calls.
     async fn diagnose(&self) -> Option<String> {
-        let (is_leaderless, speaks) = tokio::join!(self.is_leaderless(), self.speaks_tls());
+        let (is_leaderless, uses_tls) = tokio::join!(self.is_leaderless(), self.speaks_tls());
         let address = self.address();
-        match (crate::dial::is_secure(&self.url), speaks) {
+        match (crate::dial::is_secure(&self.url), uses_tls) {
             _ if is_leaderless => Some(NO_LEADER.to_owned()),
             (false, Some(true)) => Some(format!("it speaks TLS: write https://{address}")),
             (true, Some(false)) => Some(format!("it does not speak TLS: write http://{address}")),
@@ -216,21 +220,21 @@ impl Member {
     /// Whether the member reports that it has no leader. etcd does not report this way.
     async fn is_leaderless(&self) -> bool {
         let request = Request::get("/health").body(Body::empty()).expect("a valid request");
-        let asked = async {
+        let probe = async {
             let mut channel = self.channel.clone();
-            let answer = channel.ready().await.ok()?.call(request).await.ok()?;
-            let body = axum::body::Body::new(answer.into_body());
+            let response = channel.ready().await.ok()?.call(request).await.ok()?;
+            let body = axum::body::Body::new(response.into_body());
             let body = axum::body::to_bytes(body, HEALTH_BYTES).await.ok()?;
             serde_json::from_slice::<serde_json::Value>(&body).ok()
         };
-        let health = tokio::time::timeout(DIAGNOSIS_TIMEOUT, asked).await.ok().flatten();
+        let health = tokio::time::timeout(DIAGNOSIS_TIMEOUT, probe).await.ok().flatten();
         health.is_some_and(|health| health["reason"] == "RAFT NO LEADER")
     }
 
     /// Whether the member uses TLS. `None` if there is no connection.
     async fn speaks_tls(&self) -> Option<bool> {
         let connector =
-            Connector::new(ClientTls { unverified: true, ..ClientTls::default() }).ok()?;
+            Connector::new(ClientTls { skip_verify: true, ..ClientTls::default() }).ok()?;
         let connected = connector.connect(&self.url).map(|connected| match connected {
             Ok(_) => Some(true),
             // Only a TLS alert proves that the other end uses TLS.
@@ -250,8 +254,8 @@ pub async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let late = |_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}")));
-    tokio::time::timeout(limit, call).await.unwrap_or_else(late)
+    let timed_out = |_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}")));
+    tokio::time::timeout(limit, call).await.unwrap_or_else(timed_out)
 }
 
 /// Whether another member, or the same one later, may return a different result.
@@ -276,11 +280,11 @@ fn is_learner_error(status: &Status) -> bool {
     status.message().ends_with("rpc not supported for learner")
 }
 
-/// Whether the session of a place in the queue has ended, which every member would report.
-pub fn has_ended(status: &Status) -> bool {
+/// Whether `status` means that the lease or key of a holder or waiter is gone. Every member would report the same.
+pub fn is_session_ended(status: &Status) -> bool {
     match status.code() {
         Code::NotFound | Code::FailedPrecondition => !is_learner_error(status),
-        // The errors of etcd, see above.
+        // etcd's lock and election services use this code for every error.
         Code::Unknown => {
             let ends = ["requested lease not found", "session is expired"];
             ends.iter().any(|end| status.message().ends_with(end))
@@ -293,12 +297,12 @@ pub fn has_ended(status: &Status) -> bool {
 pub fn reason(status: &Status) -> String {
     match status.source() {
         Some(source) => root_cause(source),
-        None => refusal(status),
+        None => rejection_message(status),
     }
 }
 
 /// The error text of a member, for people.
-pub fn refusal(status: &Status) -> String {
+pub fn rejection_message(status: &Status) -> String {
     let message = status.message().trim_start_matches("holdfast: ");
     if message.ends_with(NO_USER) {
         return format!(
@@ -322,11 +326,11 @@ mod tests {
 
     #[test]
     fn an_ended_session_is_distinguished_from_a_failure() {
-        assert!(has_ended(&Status::not_found("holdfast: lease not found")));
-        assert!(has_ended(&Status::unknown("etcdserver: requested lease not found")));
-        assert!(!has_ended(&Status::unknown("context canceled")));
+        assert!(is_session_ended(&Status::not_found("holdfast: lease not found")));
+        assert!(is_session_ended(&Status::unknown("etcdserver: requested lease not found")));
+        assert!(!is_session_ended(&Status::unknown("context canceled")));
         let learner = Status::failed_precondition("etcdserver: rpc not supported for learner");
-        assert!(!has_ended(&learner) && is_retryable(&learner));
+        assert!(!is_session_ended(&learner) && is_retryable(&learner));
     }
 
     #[test]
@@ -341,10 +345,10 @@ mod tests {
         let urls = ["a:1".into(), "http://b:2".into()];
         let open = |urls: &[String]| Endpoints::new(urls, &TlsOptions::default(), CALL_TIMEOUT);
         let mut endpoints = open(&urls).unwrap();
-        endpoints.turn();
-        assert_eq!(endpoints.at, 1);
-        endpoints.turn();
-        assert_eq!(endpoints.at, 0);
+        endpoints.rotate();
+        assert_eq!(endpoints.current, 1);
+        endpoints.rotate();
+        assert_eq!(endpoints.current, 0);
         assert!(open(&["unix://a:1".into()]).is_err());
     }
 }

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::endpoints::{Endpoints, has_ended, is_retryable, reason, within};
+use super::endpoints::{Endpoints, is_retryable, is_session_ended, reason, within};
 use super::login::Channel;
 use super::{
-    HeldPlace, HoldState, OutageTimer, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE, ReleaseResult,
-    Session, SessionError, Taken, holder_text, lease, printable, publish, renew_every,
+    AcquireResult, HeldPlace, HoldState, OutageTimer, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE,
+    ReleaseResult, Session, SessionError, holder_text, lease, printable, publish, renewal_interval,
     response_timeout, seconds,
 };
 use crate::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request};
@@ -25,26 +25,27 @@ use crate::pb::holdfastpb::hold_response::{Granted, Lost, Released, Renewed, Res
 use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::{HoldRequest, HoldResponse};
 
-/// Queued messages to the member. It reads them at once, so a full queue means that it does not respond.
+/// The capacity of the request queue. A healthy member reads requests at once, so a full queue means that it is
+/// unresponsive.
 const MAX_QUEUED_REQUESTS: usize = 4;
-/// The maximum silence of a member while this process waits for the lock.
+/// How long a member may take to respond while this process waits for the lock.
 const QUEUED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes the lock or waits for it. Stores the lease in the session as soon as it exists.
-pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
-    let Session { endpoints, wanted, lease } = session;
+pub async fn acquire(session: &mut Session) -> Result<AcquireResult, SessionError> {
+    let Session { endpoints, place_request, lease } = session;
     let started_at = Instant::now();
-    let mut outage = wanted.outage();
+    let mut outage = place_request.outage_timer();
     loop {
         let id = match lease {
             Some(id) => *id,
-            None => *lease.insert(lease::grant(endpoints, wanted).await?.id),
+            None => *lease.insert(lease::grant(endpoints, place_request).await?.id),
         };
-        let wait = wanted.wait.map(|wait| wait.saturating_sub(started_at.elapsed()));
-        match enter(endpoints, wanted, id, wait, &mut outage).await {
-            Ok(taken) => return Ok(taken),
+        let wait = place_request.wait.map(|wait| wait.saturating_sub(started_at.elapsed()));
+        match acquire_on_endpoint(endpoints, place_request, id, wait, &mut outage).await {
+            Ok(result) => return Ok(result),
             // The lease of a waiter may expire while no member is reachable. Queue again with a new lease.
-            Err(status) if has_ended(&status) => {
+            Err(status) if is_session_ended(&status) => {
                 *lease = None;
                 // Only the key may have been deleted, so revoke the lease as well.
                 lease::revoke(endpoints, id).await;
@@ -52,14 +53,14 @@ pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
             }
             Err(status) if is_retryable(&status) => {
                 // An overloaded member is still reachable.
-                if status.code() == Code::ResourceExhausted && wanted.wait.is_none() {
-                    outage.answered();
+                if status.code() == Code::ResourceExhausted && place_request.wait.is_none() {
+                    outage.reset();
                 }
                 endpoints.record_failure(&status);
             }
             Err(status) => return Err(SessionError::Refused(status)),
         }
-        endpoints.turn();
+        endpoints.rotate();
         if outage.expired_after_failure(endpoints.len()) {
             return Err(endpoints.unreachable_error().await);
         }
@@ -68,56 +69,64 @@ pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
 }
 
 /// Takes the lock through the current endpoint.
-async fn enter(
+async fn acquire_on_endpoint(
     endpoints: &Endpoints,
-    wanted: &PlaceRequest,
+    place_request: &PlaceRequest,
     lease: i64,
     wait: Option<Duration>,
     outage: &mut OutageTimer,
-) -> Result<Taken, Status> {
+) -> Result<AcquireResult, Status> {
     let open = Open {
-        name: wanted.name.clone().into(),
-        owner: wanted.owner.clone(),
-        ttl_seconds: wanted.ttl_seconds,
+        name: place_request.name.clone().into(),
+        owner: place_request.owner.clone(),
+        ttl_seconds: place_request.ttl_seconds,
         wait_ms: wait.map(|wait| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX)),
         lease,
     };
-    let mut leaderless = pin!(endpoints.leaderless());
+    let mut leaderless = pin!(endpoints.wait_until_leaderless());
     let mut stream = tokio::select! {
         opened = Stream::open(endpoints.channel(), open, QUEUED_RESPONSE_TIMEOUT) => opened?,
         status = &mut leaderless => return Err(status),
     };
-    let mut asked = Some(stream.ping());
-    let mut next = Instant::now() + renew_every(wanted.ttl());
+    let mut ping_sent_at = Some(stream.ping());
+    let mut next_ping_at = Instant::now() + renewal_interval(place_request.ttl());
     loop {
-        let silent = asked.map(|asked| asked + QUEUED_RESPONSE_TIMEOUT);
-        let answer = tokio::select! {
-            answer = stream.answers.message() => {
-                answer?.ok_or_else(|| Status::unavailable("the stream ended"))?
+        let response_deadline =
+            ping_sent_at.map(|ping_sent_at| ping_sent_at + QUEUED_RESPONSE_TIMEOUT);
+        let message = tokio::select! {
+            message = stream.responses.message() => {
+                message?.ok_or_else(|| Status::unavailable("the stream ended"))?
             }
-            () = sleep_until(silent.unwrap_or(next)), if silent.is_some() => {
+            () = sleep_until(response_deadline.unwrap_or(next_ping_at)), if response_deadline.is_some() => {
                 return Err(Status::deadline_exceeded("the member does not answer"));
             }
-            status = &mut leaderless, if silent.is_some() => return Err(status),
-            () = sleep_until(next), if silent.is_none() => {
-                asked = Some(stream.ping());
-                next = Instant::now() + renew_every(wanted.ttl());
+            status = &mut leaderless, if response_deadline.is_some() => return Err(status),
+            () = sleep_until(next_ping_at), if response_deadline.is_none() => {
+                ping_sent_at = Some(stream.ping());
+                next_ping_at = Instant::now() + renewal_interval(place_request.ttl());
                 continue;
             }
         };
-        outage.answered();
-        asked = None;
-        leaderless.set(endpoints.leaderless());
-        match answer.response {
+        outage.reset();
+        ping_sent_at = None;
+        leaderless.set(endpoints.wait_until_leaderless());
+        match message.response {
             Some(Response::Granted(granted)) => {
-                let revision = answer.header.map_or(0, |header| header.revision);
-                let (endpoints, wanted) = (endpoints.clone(), wanted.clone());
-                return Ok(Taken::Granted(held_place(
-                    endpoints, wanted, stream, granted, revision,
+                let revision = message.header.map_or(0, |header| header.revision);
+                let (endpoints, place_request) = (endpoints.clone(), place_request.clone());
+                return Ok(AcquireResult::Granted(held_place(
+                    endpoints,
+                    place_request,
+                    stream,
+                    granted,
+                    revision,
                 )));
             }
-            Some(Response::NotGranted(not)) => {
-                return Ok(Taken::Busy(holder_text(not.holder.as_ref(), not.position)));
+            Some(Response::NotGranted(not_granted)) => {
+                return Ok(AcquireResult::Busy(holder_text(
+                    not_granted.holder.as_ref(),
+                    not_granted.position,
+                )));
             }
             Some(Response::Lost(Lost { reason, .. })) => return Err(Status::unavailable(reason)),
             // A position in the queue, or a message of a later version.
@@ -128,14 +137,14 @@ async fn enter(
 
 fn held_place(
     endpoints: Endpoints,
-    wanted: PlaceRequest,
+    place_request: PlaceRequest,
     mut stream: Stream,
     granted: Granted,
     revision: i64,
 ) -> HeldPlace {
-    // The remaining time in the grant was correct when it was sent, which is unknown here. So only this ping
-    // confirms the lease.
-    let asked = stream.ping();
+    // The grant may have been delayed for an unknown time, so its remaining TTL is unreliable. Only the response to
+    // this ping confirms the lease.
+    let ping_sent_at = stream.ping();
     let (publisher, state) = watch::channel(HoldState::Unconfirmed);
     let (release, released) = oneshot::channel();
     let (key, token) = (granted.key.clone(), granted.token);
@@ -143,12 +152,12 @@ fn held_place(
         endpoints,
         lease: granted.lease,
         token,
-        wanted,
+        place_request,
         ttl: seconds(granted.ttl_seconds),
-        confirmed: Instant::now(),
+        confirmed_at: Instant::now(),
         publisher,
-        asked: Some(asked),
-        next: asked,
+        ping_sent_at: Some(ping_sent_at),
+        next_ping_at: ping_sent_at,
     };
     let keeper = tokio::spawn(keeper.run(stream, released));
     HeldPlace { key, token, revision, state, release, keeper }
@@ -157,20 +166,21 @@ fn held_place(
 /// One Hold stream.
 struct Stream {
     request_sender: mpsc::Sender<HoldRequest>,
-    answers: Streaming<HoldResponse>,
+    responses: Streaming<HoldResponse>,
     pings: u64,
 }
 
 impl Stream {
     async fn open(channel: Channel, open: Open, limit: Duration) -> Result<Stream, Status> {
-        let (request_sender, waiting) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (request_sender, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         send(&request_sender, Request::Open(open));
         let mut client = LocksClient::new(channel);
-        let answers = within(limit, client.hold(ReceiverStream::new(waiting))).await?.into_inner();
-        Ok(Stream { request_sender, answers, pings: 0 })
+        let responses =
+            within(limit, client.hold(ReceiverStream::new(request_receiver))).await?.into_inner();
+        Ok(Stream { request_sender, responses, pings: 0 })
     }
 
-    /// Requests a renewal. Returns a time that is not later than the sending.
+    /// Requests a renewal. Returns a timestamp taken just before the request is sent.
     fn ping(&mut self) -> Instant {
         self.pings += 1;
         let sent = Instant::now();
@@ -179,37 +189,37 @@ impl Stream {
     }
 }
 
-/// Sends a message if the member reads. A member that has ended the stream does not read, but its last messages
-/// are still to be received. In all other cases the missing answer reveals the problem.
+/// Queues a request, or drops it if the queue is full or closed. That is not an error here: if the member has ended
+/// the stream, the caller must still read its last messages, and otherwise the response times out.
 fn send(request_sender: &mpsc::Sender<HoldRequest>, request: Request) {
     let _ = request_sender.try_send(HoldRequest { request: Some(request) });
 }
 
 /// Why a stream needs a replacement, or is no longer used.
-enum End {
+enum StreamEnd {
     /// The last ping is not answered in time, but may be answered later.
-    Silent,
+    Unresponsive,
     Broken,
     Lost(String),
     /// The command has exited.
     Released,
     /// The command has exited while the stream was not usable.
-    ReleasedElsewhere,
+    ReleasedWhileReconnecting,
 }
 
 struct HoldKeeper {
     endpoints: Endpoints,
-    wanted: PlaceRequest,
+    place_request: PlaceRequest,
     lease: i64,
     token: i64,
     ttl: Duration,
     /// The lease is valid for at least its TTL from this time.
-    confirmed: Instant,
+    confirmed_at: Instant,
     publisher: watch::Sender<HoldState>,
     /// When the unanswered ping was sent.
-    asked: Option<Instant>,
+    ping_sent_at: Option<Instant>,
     /// When to send the next ping.
-    next: Instant,
+    next_ping_at: Instant,
 }
 
 impl HoldKeeper {
@@ -220,14 +230,14 @@ impl HoldKeeper {
     ) -> ReleaseResult {
         loop {
             let end = match self.serve(&mut stream, &mut release).await {
-                End::Silent => self.replace(&mut stream, true, &mut release).await,
-                End::Broken => self.replace(&mut stream, false, &mut release).await,
+                StreamEnd::Unresponsive => self.reconnect(&mut stream, true, &mut release).await,
+                StreamEnd::Broken => self.reconnect(&mut stream, false, &mut release).await,
                 end => Err(end),
             };
             match end {
                 Ok(()) => {}
-                Err(End::Lost(reason)) => return self.lose_and_revoke(reason).await,
-                Err(End::ReleasedElsewhere) => {
+                Err(StreamEnd::Lost(reason)) => return self.lose_and_revoke(reason).await,
+                Err(StreamEnd::ReleasedWhileReconnecting) => {
                     return lease::revoke(&mut self.endpoints, self.lease).await;
                 }
                 Err(_) => return self.release(stream).await,
@@ -235,51 +245,51 @@ impl HoldKeeper {
         }
     }
 
-    /// Opens the stream again on the next endpoints, one after the other. If the present stream is only silent, its
-    /// member may be overloaded. Then the first answer counts, from either stream, and each attempt gets twice as long
-    /// as the one before, because the other members may be overloaded too.
-    async fn replace(
+    /// Opens the stream again on the next endpoints, one after the other. If the old stream is still open
+    /// (`is_open`), its member may only be overloaded, so whichever stream responds first is kept. The timeout
+    /// doubles with each attempt, because the other members may be overloaded too.
+    async fn reconnect(
         &mut self,
         stream: &mut Stream,
         mut is_open: bool,
         release: &mut oneshot::Receiver<()>,
-    ) -> Result<(), End> {
+    ) -> Result<(), StreamEnd> {
         let mut limit = response_timeout(self.ttl);
         loop {
-            self.endpoints.turn();
+            self.endpoints.rotate();
             let mut reopened = pin!(self.reopen(limit));
             let opened = loop {
-                let expires = sleep_until(self.confirmed + self.ttl);
+                let expires = sleep_until(self.confirmed_at + self.ttl);
                 tokio::select! {
                     biased;
-                    // Also if the handle was dropped.
-                    _ = &mut *release => return Err(End::ReleasedElsewhere),
-                    answer = stream.answers.message(), if is_open => match answer {
-                        Ok(Some(answer)) => {
-                            if let Some(reason) = self.handle(stream.pings, answer.response) {
-                                return Err(End::Lost(reason));
+                    // This also fires if the `HeldPlace` was dropped.
+                    _ = &mut *release => return Err(StreamEnd::ReleasedWhileReconnecting),
+                    message = stream.responses.message(), if is_open => match message {
+                        Ok(Some(message)) => {
+                            if let Some(reason) = self.handle(stream.pings, message.response) {
+                                return Err(StreamEnd::Lost(reason));
                             }
-                            if self.asked.is_none() {
+                            if self.ping_sent_at.is_none() {
                                 return Ok(());
                             }
                         }
-                        Err(status) if has_ended(&status) => return Err(End::Lost(reason(&status))),
+                        Err(status) if is_session_ended(&status) => return Err(StreamEnd::Lost(reason(&status))),
                         Ok(None) | Err(_) => is_open = false,
                     },
                     opened = &mut reopened => break opened,
                     () = expires => {
                         let reason = "its lease was not confirmed before it could expire";
-                        return Err(End::Lost(reason.to_owned()));
+                        return Err(StreamEnd::Lost(reason.to_owned()));
                     }
                 }
             };
             match opened {
                 Ok(Ok(opened)) => {
                     *stream = opened;
-                    self.asked = Some(stream.ping());
+                    self.ping_sent_at = Some(stream.ping());
                     return Ok(());
                 }
-                Ok(Err(reason)) => return Err(End::Lost(reason)),
+                Ok(Err(reason)) => return Err(StreamEnd::Lost(reason)),
                 // Try the next endpoint while the lease may be valid.
                 Err(_) => limit *= 2,
             }
@@ -287,41 +297,46 @@ impl HoldKeeper {
         }
     }
 
-    fn lost(&self, reason: &str) -> ReleaseResult {
+    fn publish_loss(&self, reason: &str) -> ReleaseResult {
         // The text may contain the reason that a user gave for a forced release.
         let reason = printable(reason);
         publish(&self.publisher, HoldState::Lost(reason.clone()));
         ReleaseResult::Gone(reason)
     }
 
-    /// As [`HoldKeeper::lost`], for a lease that may outlive its key.
+    /// As [`HoldKeeper::publish_loss`], for a lease that may outlive its key.
     async fn lose_and_revoke(mut self, reason: String) -> ReleaseResult {
-        let left = self.lost(&reason);
+        let result = self.publish_loss(&reason);
         // If no member answers, the lease expires.
         lease::revoke(&mut self.endpoints, self.lease).await;
-        left
+        result
     }
 
-    async fn serve(&mut self, stream: &mut Stream, release: &mut oneshot::Receiver<()>) -> End {
+    async fn serve(
+        &mut self,
+        stream: &mut Stream,
+        release: &mut oneshot::Receiver<()>,
+    ) -> StreamEnd {
         loop {
-            let silent = self.asked.map(|asked| asked + response_timeout(self.ttl));
+            let response_deadline =
+                self.ping_sent_at.map(|ping_sent_at| ping_sent_at + response_timeout(self.ttl));
             tokio::select! {
                 biased;
-                _ = &mut *release => return End::Released,
-                answer = stream.answers.message() => match answer {
-                    Ok(Some(answer)) => {
-                        if let Some(reason) = self.handle(stream.pings, answer.response) {
-                            return End::Lost(reason);
+                _ = &mut *release => return StreamEnd::Released,
+                message = stream.responses.message() => match message {
+                    Ok(Some(message)) => {
+                        if let Some(reason) = self.handle(stream.pings, message.response) {
+                            return StreamEnd::Lost(reason);
                         }
                     }
-                    Err(status) if has_ended(&status) => return End::Lost(reason(&status)),
-                    Ok(None) | Err(_) => return End::Broken,
+                    Err(status) if is_session_ended(&status) => return StreamEnd::Lost(reason(&status)),
+                    Ok(None) | Err(_) => return StreamEnd::Broken,
                 },
-                () = sleep_until(silent.unwrap_or(self.next)) => {
-                    if silent.is_some() {
-                        return End::Silent;
+                () = sleep_until(response_deadline.unwrap_or(self.next_ping_at)) => {
+                    if response_deadline.is_some() {
+                        return StreamEnd::Unresponsive;
                     }
-                    self.asked = Some(stream.ping());
+                    self.ping_sent_at = Some(stream.ping());
                 }
             }
         }
@@ -331,20 +346,27 @@ impl HoldKeeper {
     fn handle(&mut self, pings: u64, response: Option<Response>) -> Option<String> {
         match response {
             Some(Response::Renewed(Renewed { ping_id, ttl_seconds })) => {
-                // An answer to an earlier ping proves less.
+                // Only the response to the latest ping proves that the lease was renewed after `sent`.
                 if ping_id == pings
-                    && let Some(sent) = self.asked.take()
+                    && let Some(sent) = self.ping_sent_at.take()
                 {
-                    (self.confirmed, self.ttl) = (sent, seconds(ttl_seconds));
-                    self.next = sent + renew_every(self.ttl);
+                    (self.confirmed_at, self.ttl) = (sent, seconds(ttl_seconds));
+                    self.next_ping_at = sent + renewal_interval(self.ttl);
                     publish(&self.publisher, HoldState::Held { since: sent, ttl: self.ttl });
                 }
                 None
             }
-            Some(Response::RevokeRequested(wish)) => {
-                let by = if wish.by.is_empty() { "somebody" } else { &printable(&wish.by) };
-                let name = &self.wanted.name;
-                eprintln!("holdfast: {by} asks for the lock {name}: {}", printable(&wish.reason));
+            Some(Response::RevokeRequested(revoke_request)) => {
+                let by = if revoke_request.by.is_empty() {
+                    "somebody"
+                } else {
+                    &printable(&revoke_request.by)
+                };
+                let name = &self.place_request.name;
+                eprintln!(
+                    "holdfast: {by} asks for the lock {name}: {}",
+                    printable(&revoke_request.reason)
+                );
                 None
             }
             Some(Response::Lost(Lost { reason, .. })) => Some(reason),
@@ -361,9 +383,9 @@ impl HoldKeeper {
         limit: Duration,
     ) -> impl Future<Output = Result<Result<Stream, String>, Status>> + use<> {
         let open = Open {
-            name: self.wanted.name.clone().into(),
-            owner: self.wanted.owner.clone(),
-            ttl_seconds: self.wanted.ttl_seconds,
+            name: self.place_request.name.clone().into(),
+            owner: self.place_request.owner.clone(),
+            ttl_seconds: self.place_request.ttl_seconds,
             wait_ms: Some(0),
             lease: self.lease,
         };
@@ -371,7 +393,7 @@ impl HoldKeeper {
         async move {
             let opened = within(limit, async {
                 let mut stream = Stream::open(channel, open, limit).await?;
-                let first = stream.answers.message().await?;
+                let first = stream.responses.message().await?;
                 Ok((stream, first.and_then(|first| first.response)))
             });
             match opened.await {
@@ -379,17 +401,17 @@ impl HoldKeeper {
                     Ok(Ok(stream))
                 }
                 Ok((stream, Some(Response::Granted(_)))) => {
-                    // This call has created a new place in the queue, which is useless. If this message is lost,
-                    // the place ends with its lease.
+                    // A different token means that the lock was lost and this call acquired it anew, so release it.
+                    // If the request is lost, the lock is released when the lease ends.
                     send(&stream.request_sender, Request::Release(GiveUp {}));
                     Ok(Err("the key was deleted".to_owned()))
                 }
                 Ok((_, Some(Response::Lost(Lost { reason, .. })))) => Ok(Err(reason)),
-                Ok((_, Some(Response::NotGranted(not)))) => {
-                    Ok(Err(holder_text(not.holder.as_ref(), not.position)))
+                Ok((_, Some(Response::NotGranted(not_granted)))) => {
+                    Ok(Err(holder_text(not_granted.holder.as_ref(), not_granted.position)))
                 }
                 Ok(_) => Err(Status::unavailable("the stream ended")),
-                Err(status) if has_ended(&status) => Ok(Err(reason(&status))),
+                Err(status) if is_session_ended(&status) => Ok(Err(reason(&status))),
                 Err(status) => Err(status),
             }
         }
@@ -397,9 +419,9 @@ impl HoldKeeper {
 
     async fn release(mut self, mut stream: Stream) -> ReleaseResult {
         send(&stream.request_sender, Request::Release(GiveUp {}));
-        let answered = timeout(RELEASE_TIMEOUT / 2, async {
-            while let Ok(Some(answer)) = stream.answers.message().await {
-                match answer.response {
+        let confirmation = timeout(RELEASE_TIMEOUT / 2, async {
+            while let Ok(Some(message)) = stream.responses.message().await {
+                match message.response {
                     Some(Response::Released(Released { released: true })) => {
                         return Some(ReleaseResult::Released);
                     }
@@ -414,11 +436,11 @@ impl HoldKeeper {
             }
             None
         });
-        let left = answered.await.ok().flatten();
-        if left.is_none() {
-            self.endpoints.turn();
+        let result = confirmation.await.ok().flatten();
+        if result.is_none() {
+            self.endpoints.rotate();
         }
         let revoked = lease::revoke(&mut self.endpoints, self.lease).await;
-        left.unwrap_or(revoked)
+        result.unwrap_or(revoked)
     }
 }

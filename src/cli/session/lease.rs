@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::endpoints::{CALL_TIMEOUT, Endpoints, has_ended, is_retryable, reason, within};
+use super::endpoints::{CALL_TIMEOUT, Endpoints, is_retryable, is_session_ended, reason, within};
 use super::login::Channel;
 use super::{
-    HeldPlace, HoldState, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE, ReleaseResult, Session,
-    SessionError, Taken, holder_text, publish, renew_every, response_timeout, seconds,
+    AcquireResult, HeldPlace, HoldState, PlaceRequest, RELEASE_TIMEOUT, RETRY_PAUSE, ReleaseResult,
+    Session, SessionError, holder_text, publish, renewal_interval, response_timeout, seconds,
 };
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
@@ -37,8 +37,8 @@ use crate::pb::mvccpb::event::EventType;
 use crate::pb::v3electionpb::{self, election_client::ElectionClient};
 use crate::pb::v3lockpb::{self, lock_client::LockClient};
 
-/// etcd's calls always wait. So an attempt without waiting first checks that the lock has no holder, and then
-/// gets this long.
+/// etcd's Lock and Campaign always block. So `--try` first checks that there is no holder, and then makes the call
+/// with this timeout.
 const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a waiting call.
@@ -50,72 +50,75 @@ enum WaitResult {
 /// Takes the place or waits for it. Stores the lease in the session as soon as it exists.
 ///
 /// If the lease ends, this queues again with a new lease. It gives up if no member can be reached.
-pub async fn take(session: &mut Session) -> Result<Taken, SessionError> {
+pub async fn acquire(session: &mut Session) -> Result<AcquireResult, SessionError> {
     let started_at = Instant::now();
     loop {
-        match queue(session, started_at).await {
+        match acquire_with_new_lease(session, started_at).await {
             Err(SessionError::Ended(_)) => {}
-            taken => return taken,
+            result => return result,
         }
-        session.endpoints.turn();
+        session.endpoints.rotate();
         sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Queues with a new lease, until that lease ends.
-async fn queue(session: &mut Session, started_at: Instant) -> Result<Taken, SessionError> {
-    let Session { endpoints, wanted, lease } = session;
-    // The time before the successful attempt to grant the lease.
-    let limit = wanted.outage().limit;
+async fn acquire_with_new_lease(
+    session: &mut Session,
+    started_at: Instant,
+) -> Result<AcquireResult, SessionError> {
+    let Session { endpoints, place_request, lease } = session;
+    // `since` records when the successful grant request was sent. The TTL is counted from then.
+    let limit = place_request.outage_timer().limit;
     let since = std::cell::Cell::new(started_at);
-    let granted = endpoints.ask(limit, |channel| {
+    let granted = endpoints.call_with_retry(limit, |channel| {
         since.set(Instant::now());
-        let request = LeaseGrantRequest { ttl: wanted.ttl_seconds, id: 0 };
+        let request = LeaseGrantRequest { ttl: place_request.ttl_seconds, id: 0 };
         async move { LeaseClient::new(channel).lease_grant(request).await }
     });
     let granted = granted.await?;
-    let earlier = lease.replace(granted.id);
+    let previous_lease = lease.replace(granted.id);
     let ttl = seconds(granted.ttl);
     let (publisher, mut state) = watch::channel(HoldState::Held { since: since.get(), ttl });
-    let alive = LeaseKeeper {
+    let keep_alive = LeaseKeeper {
         endpoints: endpoints.clone(),
         lease: granted.id,
         publisher: publisher.clone(),
         since: since.get(),
         ttl,
     };
-    let alive = AbortOnDrop(tokio::spawn(alive.keep()).abort_handle());
-    if let Some(earlier) = earlier {
+    let keep_alive = AbortOnDrop(tokio::spawn(keep_alive.keep()).abort_handle());
+    if let Some(previous_lease) = previous_lease {
         // The earlier lease may still exist, and then its place in the queue comes before the new one.
-        revoke(endpoints, earlier).await;
+        revoke(endpoints, previous_lease).await;
     }
-    let entered = tokio::select! {
-        entered = enter(endpoints, wanted, granted.id, started_at) => entered?,
+    let wait_result = tokio::select! {
+        wait_result = wait_for_grant(endpoints, place_request, granted.id, started_at) => wait_result?,
         // Only the task that renews the lease uses this channel so far.
-        lost = lost(&mut state) => return Err(SessionError::Ended(lost)),
+        lost = wait_until_lost(&mut state) => return Err(SessionError::Ended(lost)),
     };
-    let (key, revision) = match entered {
+    let (key, revision) = match wait_result {
         WaitResult::Granted { key, revision } => (key, revision),
-        WaitResult::Busy(holder) => return Ok(Taken::Busy(holder)),
+        WaitResult::Busy(holder) => return Ok(AcquireResult::Busy(holder)),
     };
-    let found = endpoints.ask(limit, |channel| read_key(channel, key.clone())).await?;
+    let found = endpoints.call_with_retry(limit, |channel| read_key(channel, key.clone())).await?;
     let Some(token) = found.kvs.first().map(|found| found.create_revision) else {
         return Err(SessionError::Ended("its key was deleted at once".to_owned()));
     };
     let (release, released) = oneshot::channel();
     let place = Place { key: key.clone(), token, lease: granted.id };
-    let keeper = keep(endpoints.clone(), place, publisher, state.clone(), alive, released);
+    let keeper = keep(endpoints.clone(), place, publisher, state.clone(), keep_alive, released);
     let keeper = tokio::spawn(keeper);
-    Ok(Taken::Granted(HeldPlace { key, token, revision, state, release, keeper }))
+    Ok(AcquireResult::Granted(HeldPlace { key, token, revision, state, release, keeper }))
 }
 
 /// Grants a lease.
 pub async fn grant(
     endpoints: &mut Endpoints,
-    wanted: &PlaceRequest,
+    place_request: &PlaceRequest,
 ) -> Result<LeaseGrantResponse, SessionError> {
-    let granted = endpoints.ask(wanted.outage().limit, |channel| {
-        let request = LeaseGrantRequest { ttl: wanted.ttl_seconds, id: 0 };
+    let granted = endpoints.call_with_retry(place_request.outage_timer().limit, |channel| {
+        let request = LeaseGrantRequest { ttl: place_request.ttl_seconds, id: 0 };
         async move { LeaseClient::new(channel).lease_grant(request).await }
     });
     granted.await
@@ -123,7 +126,7 @@ pub async fn grant(
 
 /// Revokes a lease, which deletes its key.
 pub async fn revoke(endpoints: &mut Endpoints, id: i64) -> ReleaseResult {
-    let revoked = endpoints.ask(RELEASE_TIMEOUT / 2, |channel| async move {
+    let revoked = endpoints.call_with_retry(RELEASE_TIMEOUT / 2, |channel| async move {
         LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await
     });
     match timeout(RELEASE_TIMEOUT, revoked).await {
@@ -137,36 +140,41 @@ pub async fn revoke(endpoints: &mut Endpoints, id: i64) -> ReleaseResult {
 }
 
 /// Waits through one endpoint after the other, with the same lease.
-async fn enter(
+async fn wait_for_grant(
     endpoints: &mut Endpoints,
-    wanted: &PlaceRequest,
+    place_request: &PlaceRequest,
     lease: i64,
     started_at: Instant,
 ) -> Result<WaitResult, SessionError> {
-    let mut outage = wanted.outage();
+    let mut outage = place_request.outage_timer();
     let mut wait_call =
-        if wanted.value.is_some() { WaitCall::Campaign } else { WaitCall::EtcdLock };
+        if place_request.value.is_some() { WaitCall::Campaign } else { WaitCall::EtcdLock };
     loop {
-        let left = wanted.wait.map(|wait| wait.saturating_sub(started_at.elapsed()));
-        let asked = Instant::now();
-        let status = match ask(endpoints.channel(), wait_call, wanted, lease, left).await {
-            Ok(entered) => return Ok(entered),
-            Err(status)
-                if status.code() == Code::Unimplemented && wait_call == WaitCall::Campaign =>
+        let remaining = place_request.wait.map(|wait| wait.saturating_sub(started_at.elapsed()));
+        let sent_at = Instant::now();
+        let status =
+            match call_and_wait(endpoints.channel(), wait_call, place_request, lease, remaining)
+                .await
             {
-                wait_call = WaitCall::EtcdCampaign;
-                continue;
-            }
-            Err(status) if has_ended(&status) => return Err(SessionError::Ended(reason(&status))),
-            Err(status) if is_retryable(&status) => status,
-            Err(status) => return Err(SessionError::Refused(status)),
-        };
-        // A member that let the call wait was reachable, whatever the result.
-        if status.code() != Code::DeadlineExceeded && asked.elapsed() > CALL_TIMEOUT {
-            outage.answered();
+                Ok(wait_result) => return Ok(wait_result),
+                Err(status)
+                    if status.code() == Code::Unimplemented && wait_call == WaitCall::Campaign =>
+                {
+                    wait_call = WaitCall::EtcdCampaign;
+                    continue;
+                }
+                Err(status) if is_session_ended(&status) => {
+                    return Err(SessionError::Ended(reason(&status)));
+                }
+                Err(status) if is_retryable(&status) => status,
+                Err(status) => return Err(SessionError::Refused(status)),
+            };
+        // If the call blocked for this long, the member was reachable, whatever the result.
+        if status.code() != Code::DeadlineExceeded && sent_at.elapsed() > CALL_TIMEOUT {
+            outage.reset();
         }
         endpoints.record_failure(&status);
-        endpoints.turn();
+        endpoints.rotate();
         if outage.expired_after_failure(endpoints.len()) {
             return Err(endpoints.unreachable_error().await);
         }
@@ -182,57 +190,57 @@ enum WaitCall {
     EtcdLock,
 }
 
-async fn ask(
+async fn call_and_wait(
     channel: Channel,
     wait_call: WaitCall,
-    wanted: &PlaceRequest,
+    place_request: &PlaceRequest,
     lease: i64,
     wait: Option<Duration>,
 ) -> Result<WaitResult, Status> {
-    let name = Bytes::from(wanted.name.clone());
-    let value = Bytes::from(wanted.value.clone().unwrap_or_default());
+    let name = Bytes::from(place_request.name.clone());
+    let value = Bytes::from(place_request.value.clone().unwrap_or_default());
     if wait_call == WaitCall::Campaign {
         let request = holdfastpb::CampaignRequest {
             name,
             lease,
-            ttl_seconds: wanted.ttl_seconds,
-            owner: wanted.owner.clone(),
+            ttl_seconds: place_request.ttl_seconds,
+            owner: place_request.owner.clone(),
             value,
             wait_ms: wait.map(|wait| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX)),
         };
         let mut client = ElectionsClient::new(channel);
-        let answer = match wait {
+        let response = match wait {
             Some(wait) => {
                 within(wait.saturating_add(CALL_TIMEOUT), client.campaign(request)).await?
             }
             None => client.campaign(request).await?,
         };
-        let answer = answer.into_inner();
-        return Ok(match answer.elected {
+        let response = response.into_inner();
+        return Ok(match response.elected {
             true => WaitResult::Granted {
-                key: answer.key,
-                revision: answer.header.map_or(0, |header| header.revision),
+                key: response.key,
+                revision: response.header.map_or(0, |header| header.revision),
             },
-            false => WaitResult::Busy(holder_text(answer.leader.as_ref(), answer.position)),
+            false => WaitResult::Busy(holder_text(response.leader.as_ref(), response.position)),
         });
     }
     // If a call of etcd is cancelled, its key remains until the lease ends.
-    let waits = async {
+    let blocking_call = async {
         if wait_call == WaitCall::EtcdLock {
             let request = v3lockpb::LockRequest { name: name.clone(), lease };
-            let answer = LockClient::new(channel.clone()).lock(request).await?.into_inner();
-            Ok::<_, Status>((answer.key, answer.header))
+            let response = LockClient::new(channel.clone()).lock(request).await?.into_inner();
+            Ok::<_, Status>((response.key, response.header))
         } else {
             let request = v3electionpb::CampaignRequest { name: name.clone(), lease, value };
-            let answer = ElectionClient::new(channel.clone()).campaign(request).await?;
-            let answer = answer.into_inner();
-            let key = answer.leader.unwrap_or_default().key;
-            Ok((key, answer.header))
+            let response = ElectionClient::new(channel.clone()).campaign(request).await?;
+            let response = response.into_inner();
+            let key = response.leader.unwrap_or_default().key;
+            Ok((key, response.header))
         }
     };
     let limit = match wait {
         Some(Duration::ZERO) => {
-            if let Some(holder) = first(channel.clone(), &wanted.name).await? {
+            if let Some(holder) = describe_holder(channel.clone(), &place_request.name).await? {
                 return Ok(WaitResult::Busy(holder));
             }
             Some(TRY_TIMEOUT)
@@ -240,8 +248,8 @@ async fn ask(
         wait => wait,
     };
     let waited = match limit {
-        Some(limit) => timeout(limit, waits).await.ok(),
-        None => Some(waits.await),
+        Some(limit) => timeout(limit, blocking_call).await.ok(),
+        None => Some(blocking_call.await),
     };
     match waited {
         Some(waited) => {
@@ -249,14 +257,14 @@ async fn ask(
             Ok(WaitResult::Granted { key, revision: header.map_or(0, |header| header.revision) })
         }
         None => {
-            let holder = first(channel.clone(), &wanted.name).await?;
+            let holder = describe_holder(channel.clone(), &place_request.name).await?;
             Ok(WaitResult::Busy(holder.unwrap_or_else(|| "the time limit has passed".to_owned())))
         }
     }
 }
 
-/// The first place in the queue, as far as the keys show it.
-async fn first(channel: Channel, name: &str) -> Result<Option<String>, Status> {
+/// Describes the holder, inferred from the oldest key under `name/`. `None` if there is no such key.
+async fn describe_holder(channel: Channel, name: &str) -> Result<Option<String>, Status> {
     let request = RangeRequest {
         key: format!("{name}/").into(),
         range_end: format!("{name}0").into(),
@@ -266,8 +274,8 @@ async fn first(channel: Channel, name: &str) -> Result<Option<String>, Status> {
         ..RangeRequest::default()
     };
     let mut client = KvClient::new(channel);
-    let answer = within(CALL_TIMEOUT, client.range(request)).await?.into_inner();
-    Ok(answer.kvs.first().map(|first| {
+    let response = within(CALL_TIMEOUT, client.range(request)).await?.into_inner();
+    Ok(response.kvs.first().map(|first| {
         let place = holdfastpb::Place {
             key: first.key.clone(),
             token: first.create_revision,
@@ -307,25 +315,25 @@ async fn keep(
     place: Place,
     publisher: watch::Sender<HoldState>,
     mut state: watch::Receiver<HoldState>,
-    alive: AbortOnDrop,
+    keep_alive: AbortOnDrop,
     release: oneshot::Receiver<()>,
 ) -> ReleaseResult {
     let reason = tokio::select! {
         biased;
-        // Also if the handle was dropped.
+        // This also fires if the `HeldPlace` was dropped.
         _ = release => {
-            drop(alive);
+            drop(keep_alive);
             return revoke(&mut endpoints, place.lease).await;
         }
-        reason = lost(&mut state) => {
-            drop(alive);
+        reason = wait_until_lost(&mut state) => {
+            drop(keep_alive);
             // A renewal that was not answered may still be applied.
             revoke(&mut endpoints, place.lease).await;
             reason
         }
-        reason = gone(endpoints.clone(), &place) => {
+        reason = wait_until_key_lost(endpoints.clone(), &place) => {
             publish(&publisher, HoldState::Lost(reason.clone()));
-            drop(alive);
+            drop(keep_alive);
             // The lease still exists if the key was deleted or detached from it. If no member answers, the
             // lease expires.
             revoke(&mut endpoints, place.lease).await;
@@ -336,7 +344,7 @@ async fn keep(
 }
 
 /// Waits until the place is lost, and returns the reason.
-async fn lost(state: &mut watch::Receiver<HoldState>) -> String {
+async fn wait_until_lost(state: &mut watch::Receiver<HoldState>) -> String {
     let lost = state.wait_for(|state| matches!(state, HoldState::Lost(_))).await;
     match lost.as_deref() {
         Ok(HoldState::Lost(reason)) => reason.clone(),
@@ -357,7 +365,7 @@ struct LeaseKeeper {
 impl LeaseKeeper {
     async fn keep(mut self) {
         let reason = loop {
-            sleep_until(self.since + renew_every(self.ttl)).await;
+            sleep_until(self.since + renewal_interval(self.ttl)).await;
             let expires = self.since + self.ttl;
             match timeout_at(expires, self.renew()).await {
                 Ok((since, Some(ttl))) => {
@@ -371,23 +379,23 @@ impl LeaseKeeper {
         publish(&self.publisher, HoldState::Lost(reason.to_owned()));
     }
 
-    /// Renews through the current endpoint. If the answer is late, it asks the next one as well and still accepts
-    /// every answer, because an overloaded member is slow but alive. Returns when the answered request was sent, and
-    /// the TTL, which is `None` if the lease has ended.
+    /// Renews through the current endpoint. If the response is late, also tries the next endpoint but keeps the
+    /// earlier requests open, because an overloaded member is slow but alive. Returns the send time of the
+    /// successful request, and the TTL, which is `None` if the lease has ended.
     async fn renew(&mut self) -> (Instant, Option<Duration>) {
         let mut requests = FuturesUnordered::new();
         loop {
             requests.push(renew_once(self.endpoints.channel(), self.lease));
-            let mut late = pin!(sleep(response_timeout(self.ttl)));
+            let mut response_timer = pin!(sleep(response_timeout(self.ttl)));
             while !requests.is_empty() {
                 tokio::select! {
-                    Some(answer) = requests.next() => if let Ok(renewed) = answer {
+                    Some(response) = requests.next() => if let Ok(renewed) = response {
                         return renewed;
                     },
-                    () = &mut late => break,
+                    () = &mut response_timer => break,
                 }
             }
-            self.endpoints.turn();
+            self.endpoints.rotate();
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -396,28 +404,29 @@ impl LeaseKeeper {
 async fn renew_once(channel: Channel, lease: i64) -> Result<(Instant, Option<Duration>), Status> {
     let sent = Instant::now();
     let request = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
-    let mut answers = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
-    let answer = answers.message().await?;
-    let ttl = answer.ok_or_else(|| Status::unavailable("the stream ended"))?.ttl;
+    let mut responses = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
+    let response = responses.message().await?;
+    let ttl = response.ok_or_else(|| Status::unavailable("the stream ended"))?.ttl;
     Ok((sent, (ttl > 0).then(|| seconds(ttl))))
 }
 
 /// Waits until the key was deleted or replaced, and returns the reason.
-async fn gone(mut endpoints: Endpoints, place: &Place) -> String {
+async fn wait_until_key_lost(mut endpoints: Endpoints, place: &Place) -> String {
     loop {
-        // Ignore all errors: without news about the key, the lease determines how long the place lasts.
-        if let Ok(reason) = follow(endpoints.channel(), place).await {
+        // Ignore all errors: while the key cannot be watched, the lease alone determines how long the place is
+        // held.
+        if let Ok(reason) = watch_key(endpoints.channel(), place).await {
             return reason;
         }
-        endpoints.turn();
+        endpoints.rotate();
         sleep(RETRY_PAUSE).await;
     }
 }
 
-async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
+async fn watch_key(channel: Channel, place: &Place) -> Result<String, Status> {
     let found =
         within(CALL_TIMEOUT, read_key(channel.clone(), place.key.clone())).await?.into_inner();
-    if let Some(reason) = verdict(found.kvs.first(), place) {
+    if let Some(reason) = loss_reason(found.kvs.first(), place) {
         return Ok(reason);
     }
     let revision = found.header.map_or(0, |header| header.revision);
@@ -426,19 +435,19 @@ async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
         start_revision: revision + 1,
         ..WatchCreateRequest::default()
     };
-    let (request_sender, waiting) = mpsc::channel(1);
+    let (request_sender, request_receiver) = mpsc::channel(1);
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     request_sender.try_send(request).map_err(|_| Status::internal("the queue is new"))?;
     let mut client = WatchClient::new(channel);
-    let opened = client.watch(ReceiverStream::new(waiting));
-    let mut answers = within(CALL_TIMEOUT, opened).await?.into_inner();
-    while let Some(answer) = answers.message().await? {
-        if answer.canceled {
+    let opened = client.watch(ReceiverStream::new(request_receiver));
+    let mut responses = within(CALL_TIMEOUT, opened).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        if response.canceled {
             break;
         }
-        for event in answer.events {
-            let kept = event.kv.filter(|_| event.r#type == i32::from(EventType::Put));
-            if let Some(reason) = verdict(kept.as_ref(), place) {
+        for event in response.events {
+            let current = event.kv.filter(|_| event.r#type == i32::from(EventType::Put));
+            if let Some(reason) = loss_reason(current.as_ref(), place) {
                 return Ok(reason);
             }
         }
@@ -448,8 +457,8 @@ async fn follow(channel: Channel, place: &Place) -> Result<String, Status> {
     Err(Status::unavailable("the watch ended"))
 }
 
-/// Why this is no longer the key of the place. `None` if it is.
-fn verdict(found: Option<&KeyValue>, place: &Place) -> Option<String> {
+/// Returns why `place` is lost, given the current state of its key. `None` if it is still held.
+fn loss_reason(found: Option<&KeyValue>, place: &Place) -> Option<String> {
     match found {
         Some(found) if found.create_revision != place.token => Some("the key was deleted"),
         Some(found) if found.lease != place.lease => Some("the key was taken from its lease"),
@@ -467,11 +476,11 @@ mod tests {
     fn a_key_must_stay_the_same_with_the_same_lease() {
         let place = Place { key: "a/1".into(), token: 5, lease: 1 };
         let found = KeyValue { create_revision: 5, lease: 1, ..KeyValue::default() };
-        assert_eq!(verdict(Some(&found), &place), None);
-        assert!(verdict(None, &place).is_some());
+        assert_eq!(loss_reason(Some(&found), &place), None);
+        assert!(loss_reason(None, &place).is_some());
         let again = KeyValue { create_revision: 6, ..found.clone() };
-        assert!(verdict(Some(&again), &place).is_some());
+        assert!(loss_reason(Some(&again), &place).is_some());
         let detached = KeyValue { lease: 0, ..found };
-        assert!(verdict(Some(&detached), &place).is_some());
+        assert!(loss_reason(Some(&detached), &place).is_some());
     }
 }

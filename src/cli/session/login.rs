@@ -32,7 +32,7 @@ pub const VARIABLES: [&str; 2] = ["ETCDCTL_USER", "ETCDCTL_PASSWORD"];
 pub const TOKEN: &str = "token";
 
 /// Errors for an expired token, and for a missing token after authentication was enabled.
-const REFUSALS: [&str; 4] = [
+const TOKEN_ERRORS: [&str; 4] = [
     "invalid auth token",
     "revision of auth store is old",
     "revision in header is old",
@@ -106,7 +106,7 @@ enum Token {
     Refused,
     /// The cluster does not use authentication.
     NotNeeded,
-    Given(HeaderValue),
+    Issued(HeaderValue),
 }
 
 impl Login {
@@ -116,31 +116,31 @@ impl Login {
 
     /// Returns the token for a call through `channel`. Logs in if necessary.
     async fn token(self: &Arc<Self>, channel: transport::Channel) -> Result<Token, Status> {
-        let known = self.known().clone();
-        if matches!(known, Token::NotNeeded | Token::Given(_)) {
-            return Ok(known);
+        let cached = self.cached_token().clone();
+        if matches!(cached, Token::NotNeeded | Token::Issued(_)) {
+            return Ok(cached);
         }
         let login = self.clone();
         // Completes even if the caller times out, so that the next call finds the token.
-        let asked = tokio::spawn(async move {
-            let token = login.ask(channel).await?;
-            *login.known() = token.clone();
+        let task = tokio::spawn(async move {
+            let token = login.authenticate(channel).await?;
+            *login.cached_token() = token.clone();
             Ok(token)
         });
-        asked.await.map_err(|error| Status::internal(error.to_string()))?
+        task.await.map_err(|error| Status::internal(error.to_string()))?
     }
 
     /// Logs in and returns the token.
-    async fn ask(&self, channel: transport::Channel) -> Result<Token, Status> {
+    async fn authenticate(&self, channel: transport::Channel) -> Result<Token, Status> {
         let request =
             AuthenticateRequest { name: self.name.clone(), password: self.password.0.clone() };
         let mut client = AuthClient::new(channel);
         match within(CALL_TIMEOUT, client.authenticate(request)).await {
-            Ok(answer) => {
-                let token = HeaderValue::try_from(answer.into_inner().token);
+            Ok(response) => {
+                let token = HeaderValue::try_from(response.into_inner().token);
                 let mut token = token.map_err(|_| Status::internal("the token is not text"))?;
                 token.set_sensitive(true);
-                Ok(Token::Given(token))
+                Ok(Token::Issued(token))
             }
             Err(status) if status.message().ends_with("authentication is not enabled") => {
                 Ok(Token::NotNeeded)
@@ -149,30 +149,31 @@ impl Login {
         }
     }
 
-    /// Whether the last call has failed only because of its token. Call this once per failure.
-    pub fn was_refused(&self) -> bool {
-        let mut known = self.known();
-        let refused = *known == Token::Refused;
+    /// Whether the last call has failed only because of its token. Clears that state, so call this once per
+    /// failure.
+    pub fn take_token_rejection(&self) -> bool {
+        let mut cached = self.cached_token();
+        let refused = *cached == Token::Refused;
         if refused {
-            *known = Token::Unknown;
+            *cached = Token::Unknown;
         }
         refused
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, Token> {
+    fn cached_token(&self) -> std::sync::MutexGuard<'_, Token> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// If `answer` rejects the token `used`, forgets that token and changes the error to one that callers
+    /// If `headers` reject the token `used`, forgets that token and changes the error to one that callers
     /// retry.
-    fn handle_token_rejection(&self, used: &Token, answer: &mut HeaderMap) {
-        let Some(status) = Status::from_header_map(answer) else { return };
-        if REFUSALS.iter().any(|refusal| status.message().ends_with(refusal)) {
-            let mut known = self.known();
-            if *known == *used {
-                *known = Token::Refused;
+    fn handle_token_rejection(&self, used: &Token, headers: &mut HeaderMap) {
+        let Some(status) = Status::from_header_map(headers) else { return };
+        if TOKEN_ERRORS.iter().any(|refusal| status.message().ends_with(refusal)) {
+            let mut cached = self.cached_token();
+            if *cached == *used {
+                *cached = Token::Refused;
             }
-            answer.insert(Status::GRPC_STATUS, HeaderValue::from(Code::Unavailable as i32));
+            headers.insert(Status::GRPC_STATUS, HeaderValue::from(Code::Unavailable as i32));
         }
     }
 }
@@ -189,7 +190,7 @@ impl Channel {
     pub async fn token(&self) -> Result<Option<HeaderValue>, Status> {
         let Some(login) = &self.login else { return Ok(None) };
         Ok(match login.token(self.inner.clone()).await? {
-            Token::Given(token) => Some(token),
+            Token::Issued(token) => Some(token),
             Token::NotNeeded | Token::Unknown | Token::Refused => None,
         })
     }
@@ -213,25 +214,25 @@ impl Service<Request<Body>> for Channel {
         let mut channel = std::mem::replace(&mut self.inner, other.clone());
         async move {
             let token = login.token(other).await?;
-            if let Token::Given(token) = &token {
+            if let Token::Issued(token) = &token {
                 request.headers_mut().insert(TOKEN, token.clone());
             }
-            let mut answer = channel.call(request).await?;
-            login.handle_token_rejection(&token, answer.headers_mut());
-            Ok(answer.map(|body| Body::new(Answer { body, login, token })))
+            let mut response = channel.call(request).await?;
+            login.handle_token_rejection(&token, response.headers_mut());
+            Ok(response.map(|body| Body::new(TokenCheckingBody { body, login, token })))
         }
         .boxed()
     }
 }
 
 /// A response body that also checks the final status, because it may reject the token, too.
-struct Answer {
+struct TokenCheckingBody {
     body: Body,
     login: Arc<Login>,
     token: Token,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for TokenCheckingBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -284,25 +285,25 @@ mod tests {
         let login = login("alice:secret", None).unwrap().unwrap();
         let mut token = HeaderValue::from_static("secret.7");
         token.set_sensitive(true);
-        *login.known() = Token::Given(token);
+        *login.cached_token() = Token::Issued(token);
         assert!(!format!("{login:?}").contains("secret"));
     }
 
     #[test]
     fn a_refused_token_is_dropped_unless_it_was_already_replaced() {
         let login = login("alice:secret", None).unwrap().unwrap();
-        let [old, new] = ["a.1", "a.2"].map(|token| Token::Given(HeaderValue::from_static(token)));
+        let [old, new] = ["a.1", "a.2"].map(|token| Token::Issued(HeaderValue::from_static(token)));
         let refused = || {
             let status = Status::unauthenticated("etcdserver: invalid auth token");
             status.into_http::<()>().headers().clone()
         };
-        *login.known() = new.clone();
-        let mut answer = refused();
-        login.handle_token_rejection(&old, &mut answer);
-        assert_eq!(*login.known(), new);
-        assert_eq!(Status::from_header_map(&answer).unwrap().code(), Code::Unavailable);
+        *login.cached_token() = new.clone();
+        let mut response = refused();
+        login.handle_token_rejection(&old, &mut response);
+        assert_eq!(*login.cached_token(), new);
+        assert_eq!(Status::from_header_map(&response).unwrap().code(), Code::Unavailable);
         login.handle_token_rejection(&new, &mut refused());
-        assert!(login.was_refused() && !login.was_refused());
-        assert_eq!(*login.known(), Token::Unknown);
+        assert!(login.take_token_rejection() && !login.take_token_rejection());
+        assert_eq!(*login.cached_token(), Token::Unknown);
     }
 }

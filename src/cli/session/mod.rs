@@ -51,7 +51,7 @@ impl PlaceRequest {
         seconds(self.ttl_seconds)
     }
 
-    fn outage(&self) -> OutageTimer {
+    fn outage_timer(&self) -> OutageTimer {
         OutageTimer::new(self.wait.map_or(self.time_limit, |wait| wait.min(self.time_limit)))
     }
 }
@@ -82,7 +82,7 @@ pub enum SessionError {
     Ended(String),
     #[error("the cluster is out of reach: {0}")]
     Unreachable(String),
-    #[error("{}", endpoints::refusal(.0))]
+    #[error("{}", endpoints::rejection_message(.0))]
     Refused(Status),
 }
 
@@ -94,7 +94,7 @@ impl SessionError {
 }
 
 /// The result of taking a place.
-pub enum Taken {
+pub enum AcquireResult {
     Granted(HeldPlace),
     /// Not granted within the time limit. The text names the holder.
     Busy(String),
@@ -124,7 +124,7 @@ pub struct HeldPlace {
 
 impl HeldPlace {
     /// Waits until the remaining time is known or the place is lost.
-    pub async fn confirmed(&mut self) {
+    pub async fn wait_until_confirmed(&mut self) {
         // The sender is dropped only after it has published a loss, which also ends this wait.
         let _ = self.state.wait_for(|state| *state != HoldState::Unconfirmed).await;
     }
@@ -134,7 +134,7 @@ impl HeldPlace {
         // If the task has ended, the place was lost, and its result contains the reason.
         let _ = self.release.send(());
         match self.keeper.await {
-            Ok(left) => left,
+            Ok(result) => result,
             Err(error) => ReleaseResult::Unknown(error.to_string()),
         }
     }
@@ -143,31 +143,31 @@ impl HeldPlace {
 /// A request for a place, and the lease that was created for it.
 pub struct Session {
     endpoints: Endpoints,
-    wanted: PlaceRequest,
+    place_request: PlaceRequest,
     lease: Option<i64>,
 }
 
 impl Session {
-    pub fn new(endpoints: Endpoints, wanted: PlaceRequest) -> Session {
-        Session { endpoints, wanted, lease: None }
+    pub fn new(endpoints: Endpoints, place_request: PlaceRequest) -> Session {
+        Session { endpoints, place_request, lease: None }
     }
 
     /// Takes the place, or waits for it up to the time limit. If the future is dropped before it completes,
     /// call [`Session::abandon`].
-    pub async fn take(&mut self) -> Result<Taken, SessionError> {
-        let mut taken = match self.wanted.value {
-            None => Some(hold::take(self).await),
+    pub async fn acquire(&mut self) -> Result<AcquireResult, SessionError> {
+        let mut result = match self.place_request.value {
+            None => Some(hold::acquire(self).await),
             Some(_) => None,
         };
-        taken = taken.filter(|it| !matches!(it, Err(error) if error.is_unimplemented()));
-        let taken = match taken {
-            Some(taken) => taken,
-            None => lease::take(self).await,
+        result = result.filter(|it| !matches!(it, Err(error) if error.is_unimplemented()));
+        let result = match result {
+            Some(result) => result,
+            None => lease::acquire(self).await,
         };
-        if !matches!(taken, Ok(Taken::Granted(_))) {
+        if !matches!(result, Ok(AcquireResult::Granted(_))) {
             self.abandon().await;
         }
-        taken
+        result
     }
 
     /// Revokes the lease of an abandoned wait, which removes its place in the queue.
@@ -192,7 +192,7 @@ impl OutageTimer {
         OutageTimer { since: Instant::now(), failures: 0, limit }
     }
 
-    fn answered(&mut self) {
+    fn reset(&mut self) {
         (self.since, self.failures) = (Instant::now(), 0);
     }
 
@@ -205,7 +205,7 @@ impl OutageTimer {
 
 /// The interval for renewing a lease of `ttl`. It allows three attempts, one after the other, within two thirds
 /// of the TTL.
-fn renew_every(ttl: Duration) -> Duration {
+fn renewal_interval(ttl: Duration) -> Duration {
     ttl / 4
 }
 
@@ -219,11 +219,11 @@ fn seconds(seconds: i64) -> Duration {
 }
 
 /// Publishes a new state, unless the place is already lost, because that is final.
-fn publish(publisher: &watch::Sender<HoldState>, news: HoldState) {
+fn publish(publisher: &watch::Sender<HoldState>, new_state: HoldState) {
     publisher.send_if_modified(|state| {
         let open = !matches!(state, HoldState::Lost(_));
         if open {
-            *state = news;
+            *state = new_state;
         }
         open
     });
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn two_more_endpoints_are_asked_before_two_thirds_of_the_ttl() {
         for ttl in [3, 10, 60].map(seconds) {
-            let third = renew_every(ttl) + 2 * (response_timeout(ttl) + RETRY_PAUSE);
+            let third = renewal_interval(ttl) + 2 * (response_timeout(ttl) + RETRY_PAUSE);
             assert!(third < ttl * 2 / 3, "{ttl:?}");
         }
     }
@@ -282,7 +282,7 @@ mod tests {
         let mut outage = OutageTimer::new(Duration::ZERO);
         assert!(!outage.expired_after_failure(2));
         assert!(outage.expired_after_failure(2));
-        outage.answered();
+        outage.reset();
         assert!(!outage.expired_after_failure(2));
     }
 

@@ -49,20 +49,21 @@ impl TlsOptions {
     /// The first endpoint with another scheme than http or https; invalid TLS files.
     pub fn open(&self, endpoints: &[String]) -> Result<(Vec<String>, Arc<Dialer>), SessionError> {
         let [trusted_ca, cert, key] = [&self.cacert, &self.cert, &self.key].map(path);
-        let unverified = self.insecure_skip_tls_verify;
+        let skip_verify = self.insecure_skip_tls_verify;
         // As in etcdctl.
-        let asks_for_tls = trusted_ca.is_some()
+        let requires_tls = trusted_ca.is_some()
             || cert.is_some()
-            || unverified
+            || skip_verify
             || self.insecure_transport == Some(false);
-        let default = if asks_for_tls { "https" } else { "http" };
+        let default = if requires_tls { "https" } else { "http" };
         let urls = endpoints.iter().map(|endpoint| {
             with_scheme(endpoint, default).ok_or_else(|| SessionError::Scheme(endpoint.clone()))
         });
         let urls: Vec<String> = urls.collect::<Result<_, _>>()?;
         let connector = if urls.iter().any(|url| url.starts_with("https")) {
             let identity = cert.zip(key).map(|(cert, key)| IdentityFiles { cert, key });
-            let client_tls = ClientTls { identity, trusted_ca, unverified, ..ClientTls::default() };
+            let client_tls =
+                ClientTls { identity, trusted_ca, skip_verify, ..ClientTls::default() };
             Some(Connector::new(client_tls)?)
         } else {
             None

@@ -26,7 +26,10 @@ fn https_urls_enable_tls() {
     assert_eq!(members.allowed, AllowedNames::Common(vec!["a".into(), "b".into()]));
     let calling = found.tls.outgoing.unwrap();
     assert_eq!(calling.identity, Some(members.identity));
-    assert_eq!((calling.trusted_ca, calling.protocol.oldest), (Some("pa".into()), Version::Tls13));
+    assert_eq!(
+        (calling.trusted_ca, calling.protocol.min_version),
+        (Some("pa".into()), Version::Tls13)
+    );
     assert_eq!(calling.allowed, members.allowed);
     assert_eq!(config(&[]).tls, Tls::default());
 

@@ -103,10 +103,10 @@ fn certificates_are_generated_only_if_none_are_configured() {
         ["--listen-peer-urls=https://127.0.0.1:2380", "--initial-advertise-peer-urls=https://a:2"];
     let tls = config(&[peers.as_slice(), &["--peer-auto-tls"]].concat()).tls;
     let calling = tls.outgoing.unwrap();
-    assert!(calling.unverified && calling.identity == Some(tls.peers.unwrap().identity));
+    assert!(calling.skip_verify && calling.identity == Some(tls.peers.unwrap().identity));
     // With a trusted authority, certificates can be verified after all.
     let flags = ["--peer-auto-tls", "--peer-trusted-ca-file=a"];
-    assert!(!config(&[peers.as_slice(), &flags].concat()).tls.outgoing.unwrap().unverified);
+    assert!(!config(&[peers.as_slice(), &flags].concat()).tls.outgoing.unwrap().skip_verify);
 }
 
 #[test]
@@ -117,10 +117,10 @@ fn log_outputs_are_configurable() {
     let both = [LogOutput::Stdout, LogOutput::File("/var/log/etcd.log".into())];
     assert_eq!(log(&["--log-outputs=stdout,/var/log/etcd.log"]).outputs, both);
     let rotated = ["--log-outputs=a.log", "--enable-log-rotation"];
-    let standard = Rotation { max_bytes: 100 << 20, kept_days: 0, kept_files: 0 };
+    let standard = Rotation { max_bytes: 100 << 20, max_age_days: 0, max_backups: 0 };
     assert_eq!(log(&rotated).rotation, Some(standard));
     let json = r#"--log-rotation-config-json={"maxsize": 1, "maxage": 2, "maxbackups": 3}"#;
-    let own = Rotation { max_bytes: 1 << 20, kept_days: 2, kept_files: 3 };
+    let own = Rotation { max_bytes: 1 << 20, max_age_days: 2, max_backups: 3 };
     assert_eq!(log(&[rotated.as_slice(), &[json]].concat()).rotation, Some(own));
     let warned = config(&["--enable-log-rotation"]);
     assert_eq!((warned.log.rotation, warned.warnings.len()), (None, 1));
@@ -148,7 +148,7 @@ fn only_one_source_of_members_is_allowed() {
 #[test]
 fn unsafe_options_warn() {
     let unsafe_member = config(&["--unsafe-no-fsync"]);
-    assert!(!unsafe_member.syncs && unsafe_member.warnings.len() == 1);
+    assert!(!unsafe_member.fsync_enabled && unsafe_member.warnings.len() == 1);
     assert!(config(&["--force-new-cluster"]).force_new_cluster);
     assert_eq!(config(&["--wal-dir=/wal"]).wal_dir, Some("/wal".into()));
     let hosts = |text: &str| config(&[&format!("--host-whitelist={text}")]).allowed_hosts;

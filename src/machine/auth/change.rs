@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rights::Rights;
 use super::{
-    Auth, AuthRefusal, MAX_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLES, MAX_ROLES_PER_USER, MAX_USERS,
+    Auth, AuthRejection, MAX_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLES, MAX_ROLES_PER_USER, MAX_USERS,
     PasswordHash, Permission, ROOT, Role, User, compare_ranges, encode_role, encode_user,
 };
 use crate::machine::apply::Edit;
@@ -19,11 +19,11 @@ use crate::types::KeyRange;
 pub enum AuthChange {
     Enable,
     Disable,
-    /// A login. Members keep the tokens, not the state machine, which only confirms that the password was
-    /// checked with the current tables.
+    /// A login. Tokens are kept by each member, outside the state machine. Applying this only confirms that
+    /// the password was checked at the current auth revision.
     Authenticate {
         user: String,
-        /// The hash of the secret part of the token. The secret itself is in no entry.
+        /// The hash of the secret part of the token. The secret itself never enters the log.
         token_sha256: [u8; 32],
         auth_revision: u64,
     },
@@ -68,40 +68,40 @@ impl Edit<'_> {
         change: &AuthChange,
     ) -> Result<Reply, Rejection> {
         let before = (self.auth.enabled, self.auth.revision);
-        let mut tables = Tables { auth: self.auth, batch: self.writer.batch() };
-        tables.apply(change)?;
+        let mut editor = AuthEditor { auth: self.auth, batch: self.writer.batch() };
+        editor.apply(change)?;
         if (self.auth.enabled, self.auth.revision) != before {
-            let numbers = self.auth.encode_numbers();
-            self.writer.batch().put(schema::AUTH_KEY, numbers);
+            let meta = self.auth.encode_meta();
+            self.writer.batch().put(schema::AUTH_KEY, meta);
         }
         Ok(Reply::AuthChanged { auth_revision: self.auth.revision })
     }
 }
 
-/// The tables while one entry changes them, and the changes to store.
-struct Tables<'t> {
+/// Applies one entry to the auth tables, and adds the changes to `batch`.
+struct AuthEditor<'t> {
     auth: &'t mut Arc<Auth>,
     batch: &'t mut Batch,
 }
 
-type Done = Result<(), AuthRefusal>;
+type AuthResult = Result<(), AuthRejection>;
 
-impl Tables<'_> {
-    fn apply(&mut self, change: &AuthChange) -> Done {
+impl AuthEditor<'_> {
+    fn apply(&mut self, change: &AuthChange) -> AuthResult {
         match change {
             AuthChange::Enable => self.enable(),
             AuthChange::Disable => {
                 if self.auth.enabled {
-                    self.changed().enabled = false;
+                    self.bump_revision().enabled = false;
                 }
                 Ok(())
             }
             AuthChange::Authenticate { user, token_sha256: _, auth_revision } => {
                 if !self.auth.enabled {
-                    return Err(AuthRefusal::Disabled);
+                    return Err(AuthRejection::Disabled);
                 }
                 if *auth_revision != self.auth.revision || self.auth.user(user).is_none() {
-                    return Err(AuthRefusal::OldRevision);
+                    return Err(AuthRejection::OldRevision);
                 }
                 Ok(())
             }
@@ -109,9 +109,9 @@ impl Tables<'_> {
             AuthChange::UserDelete { name } => self.delete_user(name),
             AuthChange::UserChangePassword { name, password_hash } => {
                 self.change_user(name, |user| {
-                    // As in etcd, a user without a password does not get one by this.
-                    if let Some(present) = &mut user.password_hash {
-                        present.clone_from(password_hash);
+                    // As in etcd, a passwordless user stays passwordless.
+                    if let Some(current) = &mut user.password_hash {
+                        current.clone_from(password_hash);
                     }
                     Ok(())
                 })
@@ -119,80 +119,81 @@ impl Tables<'_> {
             AuthChange::UserGrantRole { user, role } => self.grant_role(user, role),
             AuthChange::UserRevokeRole { user, role } => {
                 if self.auth.enabled && user == ROOT && role == ROOT {
-                    return Err(AuthRefusal::InvalidManagement);
+                    return Err(AuthRejection::InvalidManagement);
                 }
                 self.change_user(user, |user| {
-                    user.roles.remove(role).then_some(()).ok_or(AuthRefusal::RoleNotGranted)
+                    user.roles.remove(role).then_some(()).ok_or(AuthRejection::RoleNotGranted)
                 })
             }
             AuthChange::RoleAdd { name } => self.add_role(name),
             AuthChange::RoleDelete { name } => self.delete_role(name),
             AuthChange::RoleGrantPermission { role, permission } => self.grant(role, permission),
             AuthChange::RoleRevokePermission { role, range } => self.change_role(role, |role| {
-                let held = role.permissions.binary_search_by(|it| compare_ranges(&it.range, range));
-                let at = held.map_err(|_| AuthRefusal::PermissionNotGranted)?;
+                let found =
+                    role.permissions.binary_search_by(|it| compare_ranges(&it.range, range));
+                let at = found.map_err(|_| AuthRejection::PermissionNotGranted)?;
                 role.permissions.remove(at);
                 Ok(())
             }),
         }
     }
 
-    /// Returns the tables for a change, and raises their revision.
-    fn changed(&mut self) -> &mut Auth {
+    /// Increments the auth revision and returns the tables for modification.
+    fn bump_revision(&mut self) -> &mut Auth {
         let auth = Arc::make_mut(self.auth);
         auth.revision += 1;
         auth
     }
 
     /// As in etcd, this does not raise the revision of the tables.
-    fn enable(&mut self) -> Done {
+    fn enable(&mut self) -> AuthResult {
         if self.auth.enabled {
             return Ok(());
         }
-        let root = self.auth.user(ROOT).ok_or(AuthRefusal::RootUserNotFound)?;
+        let root = self.auth.user(ROOT).ok_or(AuthRejection::RootUserNotFound)?;
         if !root.roles.contains(ROOT) {
-            return Err(AuthRefusal::RootRoleNotGranted);
+            return Err(AuthRejection::RootRoleNotGranted);
         }
         Arc::make_mut(self.auth).enabled = true;
         Ok(())
     }
 
-    fn add_user(&mut self, name: &str, password_hash: &Option<PasswordHash>) -> Done {
-        check_name(name, AuthRefusal::UserEmpty)?;
+    fn add_user(&mut self, name: &str, password_hash: &Option<PasswordHash>) -> AuthResult {
+        check_name(name, AuthRejection::UserEmpty)?;
         if self.auth.users.contains_key(name) {
-            return Err(AuthRefusal::UserExists);
+            return Err(AuthRejection::UserExists);
         }
         if self.auth.users.len() >= MAX_USERS {
-            return Err(AuthRefusal::TooManyUsers);
+            return Err(AuthRejection::TooManyUsers);
         }
         let password_hash = password_hash.clone();
         let user = User { password_hash, roles: Default::default(), rights: Rights::default() };
         self.batch.put(schema::user_key(name), encode_user(&user));
-        self.changed().users.insert(name.to_owned(), Arc::new(user));
+        self.bump_revision().users.insert(name.to_owned(), Arc::new(user));
         Ok(())
     }
 
-    fn delete_user(&mut self, name: &str) -> Done {
+    fn delete_user(&mut self, name: &str) -> AuthResult {
         if self.auth.enabled && name == ROOT {
-            return Err(AuthRefusal::InvalidManagement);
+            return Err(AuthRejection::InvalidManagement);
         }
-        self.auth.user(name).ok_or(AuthRefusal::UserNotFound)?;
-        self.changed().users.remove(name);
+        self.auth.user(name).ok_or(AuthRejection::UserNotFound)?;
+        self.bump_revision().users.remove(name);
         self.batch.remove(schema::user_key(name));
         Ok(())
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> Done {
-        let user = self.auth.user(name).ok_or(AuthRefusal::UserNotFound)?;
+    fn grant_role(&mut self, name: &str, role: &str) -> AuthResult {
+        let user = self.auth.user(name).ok_or(AuthRejection::UserNotFound)?;
         // Role root has all permissions, even if it does not exist.
         if role != ROOT && self.auth.role(role).is_none() {
-            return Err(AuthRefusal::RoleNotFound);
+            return Err(AuthRejection::RoleNotFound);
         }
         if user.roles.contains(role) {
             return Ok(());
         }
         if user.roles.len() >= MAX_ROLES_PER_USER {
-            return Err(AuthRefusal::TooManyRolesOfUser);
+            return Err(AuthRejection::TooManyRolesOfUser);
         }
         self.change_user(name, |user| {
             user.roles.insert(role.to_owned());
@@ -200,27 +201,27 @@ impl Tables<'_> {
         })
     }
 
-    fn add_role(&mut self, name: &str) -> Done {
-        check_name(name, AuthRefusal::RoleEmpty)?;
+    fn add_role(&mut self, name: &str) -> AuthResult {
+        check_name(name, AuthRejection::RoleEmpty)?;
         if self.auth.roles.contains_key(name) {
-            return Err(AuthRefusal::RoleExists);
+            return Err(AuthRejection::RoleExists);
         }
         if self.auth.roles.len() >= MAX_ROLES {
-            return Err(AuthRefusal::TooManyRoles);
+            return Err(AuthRejection::TooManyRoles);
         }
         self.batch.put(schema::role_key(name), encode_role(&Role::default()));
-        self.changed().roles.insert(name.to_owned(), Arc::default());
+        self.bump_revision().roles.insert(name.to_owned(), Arc::default());
         Ok(())
     }
 
     /// Also removes the role from all users.
-    fn delete_role(&mut self, name: &str) -> Done {
+    fn delete_role(&mut self, name: &str) -> AuthResult {
         if self.auth.enabled && name == ROOT {
-            return Err(AuthRefusal::InvalidManagement);
+            return Err(AuthRejection::InvalidManagement);
         }
-        self.auth.role(name).ok_or(AuthRefusal::RoleNotFound)?;
+        self.auth.role(name).ok_or(AuthRejection::RoleNotFound)?;
         let users = self.users_with(name);
-        let auth = self.changed();
+        let auth = self.bump_revision();
         auth.roles.remove(name);
         for user in &users {
             let user = auth.users.get_mut(user).expect("it was found in the table");
@@ -231,10 +232,10 @@ impl Tables<'_> {
         Ok(())
     }
 
-    fn grant(&mut self, role: &str, permission: &Permission) -> Done {
+    fn grant(&mut self, role: &str, permission: &Permission) -> AuthResult {
         // Also checked before the proposal. An empty range would break the order of the others.
         if permission.range.is_empty() || permission.range.start().is_empty() {
-            return Err(AuthRefusal::InvalidManagement);
+            return Err(AuthRejection::InvalidManagement);
         }
         self.change_role(role, |role| {
             let permissions = &mut role.permissions;
@@ -243,24 +244,32 @@ impl Tables<'_> {
                 Err(at) => permissions.insert(at, permission.clone()),
             }
             let bytes: usize = permissions.iter().map(Permission::bytes).sum();
-            if bytes > MAX_ROLE_BYTES { Err(AuthRefusal::RoleTooLarge) } else { Ok(()) }
+            if bytes > MAX_ROLE_BYTES { Err(AuthRejection::RoleTooLarge) } else { Ok(()) }
         })
     }
 
-    fn change_user(&mut self, name: &str, change: impl FnOnce(&mut User) -> Done) -> Done {
-        let mut user = self.auth.user(name).ok_or(AuthRefusal::UserNotFound)?.clone();
+    fn change_user(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut User) -> AuthResult,
+    ) -> AuthResult {
+        let mut user = self.auth.user(name).ok_or(AuthRejection::UserNotFound)?.clone();
         change(&mut user)?;
-        self.changed().users.insert(name.to_owned(), Arc::new(user));
+        self.bump_revision().users.insert(name.to_owned(), Arc::new(user));
         self.store_user(name);
         Ok(())
     }
 
-    fn change_role(&mut self, name: &str, change: impl FnOnce(&mut Role) -> Done) -> Done {
-        let mut role = self.auth.role(name).ok_or(AuthRefusal::RoleNotFound)?.clone();
+    fn change_role(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut Role) -> AuthResult,
+    ) -> AuthResult {
+        let mut role = self.auth.role(name).ok_or(AuthRejection::RoleNotFound)?.clone();
         change(&mut role)?;
         self.batch.put(schema::role_key(name), encode_role(&role));
         let users = self.users_with(name);
-        let auth = self.changed();
+        let auth = self.bump_revision();
         auth.roles.insert(name.to_owned(), Arc::new(role));
         users.iter().for_each(|user| auth.update_rights(user));
         Ok(())
@@ -279,10 +288,10 @@ impl Tables<'_> {
     }
 }
 
-fn check_name(name: &str, empty: AuthRefusal) -> Done {
+fn check_name(name: &str, empty: AuthRejection) -> AuthResult {
     match name.len() {
         0 => Err(empty),
-        length if length > MAX_NAME_BYTES => Err(AuthRefusal::NameTooLong),
+        length if length > MAX_NAME_BYTES => Err(AuthRejection::NameTooLong),
         _ => Ok(()),
     }
 }

@@ -1,9 +1,9 @@
 //! Users, roles and their permissions.
 //!
 //! The tables are replicated state: they change by entries ([`AuthChange`]) and are stored pair by pair.
-//! While authentication is enabled, [`Auth::check`] is called for every entry before it is applied, with
-//! the tables as of the previous entry. So the result does not depend on the member that received a call,
-//! or on how much of the log that had applied.
+//! While authentication is enabled, [`Auth::check`] is called for every entry before it is applied, with the
+//! tables as of the previous entry. So the result does not depend on the member that received a call, or on
+//! how far that member had applied the log.
 //!
 //! A table never changes in place: readers have an [`Arc`] of it. The rights of a user are computed when
 //! they change, not when they are checked.
@@ -57,14 +57,14 @@ pub enum Principal {
 
 /// Why a command is refused because of users, roles or permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AuthRefusal {
+pub enum AuthRejection {
     #[error("there is no user root")]
     RootUserNotFound,
     #[error("user root does not have role root")]
     RootRoleNotGranted,
     #[error("the user exists already")]
     UserExists,
-    /// Also: the caller is not authenticated.
+    /// Also returned if the caller is not authenticated.
     #[error("the user has no name")]
     UserEmpty,
     #[error("there is no such user")]
@@ -101,7 +101,7 @@ pub enum AuthRefusal {
     RoleTooLarge,
 }
 
-impl AuthRefusal {
+impl AuthRejection {
     /// A number for the digest. Do not reorder the variants, which would change it.
     pub(super) fn number(self) -> i64 {
         self as i64
@@ -114,7 +114,7 @@ pub enum PermissionKind {
     Read,
     Write,
     ReadWrite,
-    /// A number that etcd does not define, but stores: it allows nothing.
+    /// An undefined permission type. It is stored, as in etcd, and allows nothing.
     Unknown(i32),
 }
 
@@ -127,12 +127,12 @@ pub struct Permission {
 impl Permission {
     /// The size of the permission in a role.
     fn bytes(&self) -> usize {
-        const NUMBERS: usize = 16;
+        const OVERHEAD_BYTES: usize = 16;
         let end = match &self.range {
             KeyRange::Span { end, .. } => end.len(),
             KeyRange::One(_) | KeyRange::From(_) => 0,
         };
-        NUMBERS + self.range.start().len() + end
+        OVERHEAD_BYTES + self.range.start().len() + end
     }
 }
 
@@ -214,11 +214,11 @@ impl Auth {
         self.roles.iter().map(|(name, role)| (name.as_str(), role.as_ref()))
     }
 
-    /// Computes the rights of a user again.
+    /// Recomputes a user's rights from its roles.
     fn update_rights(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else { return };
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
-        let rights = Rights::of(user.roles.contains(ROOT), roles.map(Arc::as_ref));
+        let rights = Rights::from_roles(user.roles.contains(ROOT), roles.map(Arc::as_ref));
         if rights != user.rights {
             Arc::make_mut(user).rights = rights;
         }
@@ -234,15 +234,15 @@ impl Auth {
         if *self == Auth::default() {
             return Vec::new();
         }
-        let numbers = (schema::AUTH_KEY.into(), self.encode_numbers());
+        let meta = (schema::AUTH_KEY.into(), self.encode_meta());
         let users = self.users.iter();
         let users = users.map(|(name, user)| (schema::user_key(name), encode_user(user)));
         let roles = self.roles.iter();
         let roles = roles.map(|(name, role)| (schema::role_key(name), encode_role(role)));
-        std::iter::once(numbers).chain(users).chain(roles).collect()
+        std::iter::once(meta).chain(users).chain(roles).collect()
     }
 
-    fn encode_numbers(&self) -> Vec<u8> {
+    fn encode_meta(&self) -> Vec<u8> {
         codec::encode(&StoredAuth { enabled: self.enabled, revision: self.revision }, 10)
     }
 }
@@ -275,13 +275,13 @@ pub(super) struct AuthLoader {
 }
 
 impl AuthLoader {
-    pub fn numbers(&mut self, value: &[u8]) -> Result<(), Fault> {
+    pub fn load_meta(&mut self, value: &[u8]) -> Result<(), Fault> {
         let stored: StoredAuth = decode("auth numbers", value)?;
         (self.auth.enabled, self.auth.revision) = (stored.enabled, stored.revision);
         Ok(())
     }
 
-    pub fn user(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub fn load_user(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let name = schema::name(key).ok_or_else(|| codec::bad_key("user", key))?;
         let StoredUser { password_hash, roles } = decode("user", value)?;
         let roles = roles.into_iter().collect();
@@ -290,7 +290,7 @@ impl AuthLoader {
         Ok(())
     }
 
-    pub fn role(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub fn load_role(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let name = schema::name(key).ok_or_else(|| codec::bad_key("role", key))?;
         let permissions: Vec<Permission> = decode("role", value)?;
         if !permissions.is_sorted_by(|a, b| compare_ranges(&a.range, &b.range).is_lt()) {
@@ -313,6 +313,6 @@ fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T,
     codec::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
 }
 
-fn one(key: &Bytes) -> KeyRange {
+fn single_key(key: &Bytes) -> KeyRange {
     KeyRange::One(key.clone())
 }

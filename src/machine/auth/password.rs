@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A bcrypt hash in its usual text form, or another text, which matches no password. It is computed before
-/// an entry is proposed, so no entry contains the password itself.
+/// A bcrypt hash in its usual text form, or any other string, which matches no password. It is computed
+/// before an entry is proposed, so no entry contains the password itself.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(pub String);
 

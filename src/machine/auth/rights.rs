@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::one;
-use super::{Auth, AuthChange, AuthRefusal, Permission, PermissionKind, Principal, ROOT, Role};
+use super::single_key;
+use super::{Auth, AuthChange, AuthRejection, Permission, PermissionKind, Principal, ROOT, Role};
 use crate::machine::{
     AlarmAction, Command, DeleteRange, Enqueue, Entry, Fence, FencedWrite, Join, LeaseTable,
     Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease, Txn, TxnOp,
@@ -29,11 +29,11 @@ pub(super) struct Rights {
 }
 
 impl Rights {
-    pub fn of<'r>(is_root: bool, roles: impl Iterator<Item = &'r Role>) -> Rights {
+    pub fn from_roles<'r>(is_root: bool, roles: impl Iterator<Item = &'r Role>) -> Rights {
         let permissions: Vec<&Permission> = roles.flat_map(|role| &role.permissions).collect();
         let spans = |kinds: [PermissionKind; 2]| {
             let granted = permissions.iter().filter(|it| kinds.contains(&it.kind));
-            Spans::of(granted.map(|permission| &permission.range))
+            Spans::from_ranges(granted.map(|permission| &permission.range))
         };
         Rights {
             is_root,
@@ -43,7 +43,7 @@ impl Rights {
     }
 }
 
-/// A set of keys, as spans in order, with a gap between any two.
+/// A set of keys, as sorted spans that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Spans(Vec<(Bytes, End)>);
 
@@ -51,18 +51,18 @@ struct Spans(Vec<(Bytes, End)>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
     Before(Bytes),
-    Never,
+    Unbounded,
 }
 
 impl End {
-    fn of(range: &KeyRange) -> End {
+    fn from_range(range: &KeyRange) -> End {
         match range {
             KeyRange::Span { start, end } if start < end => End::Before(end.clone()),
             // As in etcd, an empty range counts as its start key.
             KeyRange::One(start) | KeyRange::Span { start, .. } => {
                 End::Before([start, &b"\0"[..]].concat().into())
             }
-            KeyRange::From(_) => End::Never,
+            KeyRange::From(_) => End::Unbounded,
         }
     }
 
@@ -70,47 +70,48 @@ impl End {
     fn reaches(&self, start: &Bytes) -> bool {
         match self {
             End::Before(end) => start <= end,
-            End::Never => true,
+            End::Unbounded => true,
         }
     }
 
     fn cmp(&self, other: &End) -> Ordering {
         match (self, other) {
             (End::Before(one), End::Before(other)) => one.cmp(other),
-            (End::Before(_), End::Never) => Ordering::Less,
-            (End::Never, End::Before(_)) => Ordering::Greater,
-            (End::Never, End::Never) => Ordering::Equal,
+            (End::Before(_), End::Unbounded) => Ordering::Less,
+            (End::Unbounded, End::Before(_)) => Ordering::Greater,
+            (End::Unbounded, End::Unbounded) => Ordering::Equal,
         }
     }
 }
 
 impl Spans {
-    fn of<'r>(ranges: impl Iterator<Item = &'r KeyRange>) -> Spans {
-        let mut spans: Vec<_> = ranges.map(|it| (it.start().clone(), End::of(it))).collect();
+    fn from_ranges<'r>(ranges: impl Iterator<Item = &'r KeyRange>) -> Spans {
+        let mut spans: Vec<_> =
+            ranges.map(|it| (it.start().clone(), End::from_range(it))).collect();
         spans.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let mut joined: Vec<(Bytes, End)> = Vec::new();
+        let mut merged: Vec<(Bytes, End)> = Vec::new();
         for (start, end) in spans {
-            match joined.last_mut() {
+            match merged.last_mut() {
                 Some((_, last)) if last.reaches(&start) => {
                     if last.cmp(&end).is_lt() {
                         *last = end;
                     }
                 }
-                _ => joined.push((start, end)),
+                _ => merged.push((start, end)),
             }
         }
-        Spans(joined)
+        Spans(merged)
     }
 
-    fn cover(&self, range: &KeyRange) -> bool {
+    fn covers(&self, range: &KeyRange) -> bool {
         // Keys are not empty, so a range from the empty key starts with the first possible key, like
         // permissions do.
         let first = Bytes::from_static(b"\0");
         let from = range.start().max(&first);
-        let behind = self.0.partition_point(|(start, _)| start <= from);
-        let Some((_, end)) = behind.checked_sub(1).map(|at| &self.0[at]) else { return false };
+        let after = self.0.partition_point(|(start, _)| start <= from);
+        let Some((_, end)) = after.checked_sub(1).map(|at| &self.0[at]) else { return false };
         match (range, end) {
-            (_, End::Never) => true,
+            (_, End::Unbounded) => true,
             (KeyRange::From(_), End::Before(_)) => false,
             (KeyRange::Span { start, end: wanted }, End::Before(end)) if start < wanted => {
                 wanted <= end
@@ -124,7 +125,7 @@ impl Spans {
 #[derive(Debug, Clone, Copy)]
 pub struct Access<'a>(Option<&'a Rights>);
 
-type Checked = Result<(), Rejection>;
+type CheckResult = Result<(), Rejection>;
 
 impl Access<'_> {
     /// The access of every caller while authentication is off.
@@ -132,53 +133,53 @@ impl Access<'_> {
 
     /// # Errors
     ///
-    /// [`AuthRefusal::PermissionDenied`] unless the caller has this right to every key of `range`.
-    pub fn range(&self, right: Right, range: &KeyRange) -> Checked {
+    /// [`AuthRejection::PermissionDenied`] unless the caller has this right to every key of `range`.
+    pub fn range(&self, right: Right, range: &KeyRange) -> CheckResult {
         let covered = self.0.is_none_or(|rights| match right {
-            Right::Read => rights.read.cover(range),
-            Right::Write => rights.write.cover(range),
+            Right::Read => rights.read.covers(range),
+            Right::Write => rights.write.covers(range),
         });
-        if covered { Ok(()) } else { Err(AuthRefusal::PermissionDenied.into()) }
+        if covered { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
     }
 
     /// Checks the right to every key attached to a lease, if it exists.
-    pub fn lease(&self, right: Right, leases: &LeaseTable, id: LeaseId) -> Checked {
-        // Root has the right without a check of each key.
+    pub fn lease(&self, right: Right, leases: &LeaseTable, id: LeaseId) -> CheckResult {
+        // Unlimited access needs no per-key check.
         if self.0.is_none() {
             return Ok(());
         }
-        leases.keys(id).try_for_each(|key| self.range(right, &one(key)))
+        leases.keys(id).try_for_each(|key| self.range(right, &single_key(key)))
     }
 
     /// Checks the right to read or change the queue `name`.
-    pub fn queue(&self, right: Right, name: &[u8]) -> Checked {
+    pub fn queue(&self, right: Right, name: &[u8]) -> CheckResult {
         if self.0.is_none() { Ok(()) } else { self.range(right, &queue_range(name)) }
     }
 
     /// Checks all ranges in both branches of a read-only transaction.
-    pub fn read_txn(&self, txn: &Txn) -> Checked {
+    pub fn read_txn(&self, txn: &Txn) -> CheckResult {
         self.txn(txn, &LeaseTable::default())
     }
 
-    fn key(&self, right: Right, key: &Bytes) -> Checked {
-        if self.0.is_none() { Ok(()) } else { self.range(right, &one(key)) }
+    fn key(&self, right: Right, key: &Bytes) -> CheckResult {
+        if self.0.is_none() { Ok(()) } else { self.range(right, &single_key(key)) }
     }
 
     /// To attach a key to a lease, the caller must have write access to all keys of the lease, because it
     /// can then delete them.
-    fn put(&self, put: &Put, leases: &LeaseTable) -> Checked {
+    fn put(&self, put: &Put, leases: &LeaseTable) -> CheckResult {
         self.key(Right::Write, &put.key)?;
         self.lease(Right::Write, leases, put.lease.unwrap_or(LeaseId::NONE))?;
         if put.prev_kv { self.key(Right::Read, &put.key) } else { Ok(()) }
     }
 
-    fn delete(&self, delete: &DeleteRange) -> Checked {
+    fn delete(&self, delete: &DeleteRange) -> CheckResult {
         self.range(Right::Write, &delete.range)?;
         if delete.prev_kv { self.range(Right::Read, &delete.range) } else { Ok(()) }
     }
 
     /// Checks both branches, because the choice of the branch also reveals something about the data.
-    fn txn(&self, txn: &Txn, leases: &LeaseTable) -> Checked {
+    fn txn(&self, txn: &Txn, leases: &LeaseTable) -> CheckResult {
         if self.0.is_none() {
             return Ok(());
         }
@@ -191,7 +192,7 @@ impl Access<'_> {
         })
     }
 
-    fn fenced(&self, fences: &[Fence], write: &FencedWrite, leases: &LeaseTable) -> Checked {
+    fn fenced(&self, fences: &[Fence], write: &FencedWrite, leases: &LeaseTable) -> CheckResult {
         fences.iter().try_for_each(|fence| self.queue(Right::Read, &fence.name))?;
         match write {
             FencedWrite::Put(put) => self.put(put, leases),
@@ -200,7 +201,7 @@ impl Access<'_> {
         }
     }
 
-    fn enqueue(&self, enqueue: &Enqueue, leases: &LeaseTable) -> Checked {
+    fn enqueue(&self, enqueue: &Enqueue, leases: &LeaseTable) -> CheckResult {
         let Enqueue { name, lease, .. } = enqueue;
         self.key(Right::Write, &queue_key(name, *lease))?;
         self.queue(Right::Read, name)?;
@@ -213,45 +214,46 @@ impl Auth {
     ///
     /// # Errors
     ///
-    /// A caller that must be authenticated and is not, or whose user or token is not valid any more.
-    pub fn access(&self, by: Option<&Principal>) -> Result<Access<'_>, Rejection> {
-        let (name, auth_revision) = match by {
+    /// If authentication is enabled and the caller is unauthenticated, or its user or token is no longer
+    /// valid.
+    pub fn access(&self, principal: Option<&Principal>) -> Result<Access<'_>, Rejection> {
+        let (name, auth_revision) = match principal {
             _ if !self.enabled => return Ok(Access(None)),
             Some(Principal::Server) => return Ok(Access(None)),
-            None => return Err(AuthRefusal::UserEmpty.into()),
+            None => return Err(AuthRejection::UserEmpty.into()),
             Some(Principal::User { name, auth_revision }) => (name, *auth_revision),
         };
         if auth_revision < self.revision {
-            return Err(AuthRefusal::OldRevision.into());
+            return Err(AuthRejection::OldRevision.into());
         }
-        let user = self.user(name).ok_or(AuthRefusal::PermissionDenied)?;
+        let user = self.user(name).ok_or(AuthRejection::PermissionDenied)?;
         Ok(Access(Some(&user.rights).filter(|rights| !rights.is_root)))
     }
 
     /// Refuses callers that may not administer the cluster.
-    pub fn check_admin(&self, by: Option<&Principal>) -> Checked {
-        self.check_user(by)?;
-        match by {
+    pub fn check_admin(&self, principal: Option<&Principal>) -> CheckResult {
+        self.check_user(principal)?;
+        match principal {
             Some(Principal::User { name, .. }) if self.enabled => {
                 let is_root = self.user(name).is_some_and(|user| user.roles.contains(ROOT));
-                if is_root { Ok(()) } else { Err(AuthRefusal::PermissionDenied.into()) }
+                if is_root { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
             }
             _ => Ok(()),
         }
     }
 
     /// Refuses callers that must be authenticated and are not.
-    pub fn check_user(&self, by: Option<&Principal>) -> Checked {
-        match by {
+    pub fn check_user(&self, principal: Option<&Principal>) -> CheckResult {
+        match principal {
             _ if !self.enabled => Ok(()),
             Some(Principal::Server) => Ok(()),
-            None => Err(AuthRefusal::UserEmpty.into()),
+            None => Err(AuthRejection::UserEmpty.into()),
             Some(Principal::User { name, .. }) if self.users.contains_key(name) => Ok(()),
-            Some(Principal::User { .. }) => Err(AuthRefusal::PermissionDenied.into()),
+            Some(Principal::User { .. }) => Err(AuthRejection::PermissionDenied.into()),
         }
     }
 
-    /// Why `entry` must not be applied now.
+    /// Returns the rejection for `entry` if its principal is not authorized.
     pub(in crate::machine) fn refusal(
         &self,
         entry: &Entry,
@@ -260,9 +262,9 @@ impl Auth {
         if self.enabled { self.check(entry, leases).err() } else { None }
     }
 
-    fn check(&self, entry: &Entry, leases: &LeaseTable) -> Checked {
-        let by = entry.principal.as_ref();
-        let access = || self.access(by);
+    fn check(&self, entry: &Entry, leases: &LeaseTable) -> CheckResult {
+        let principal = entry.principal.as_ref();
+        let access = || self.access(principal);
         match &entry.command {
             Command::Put(put) => access()?.put(put, leases),
             Command::DeleteRange(delete) => access()?.delete(delete),
@@ -270,7 +272,7 @@ impl Auth {
             Command::Fenced(fenced) | Command::WriteFrom(WriteFrom { write: fenced, .. }) => {
                 access()?.fenced(&fenced.fences, &fenced.write, leases)
             }
-            Command::LeaseGrant { .. } => self.check_user(by),
+            Command::LeaseGrant { .. } => self.check_user(principal),
             Command::LeaseRevoke { id } => access()?.lease(Right::Write, leases, *id),
             Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
                 access()?.enqueue(enqueue, leases)
@@ -291,10 +293,12 @@ impl Auth {
                 access()?.queue(Right::Write, name)
             }
             Command::Compact { .. }
-            | Command::Alarm(AlarmAction::Raise(_) | AlarmAction::Clear(_)) => self.check_admin(by),
+            | Command::Alarm(AlarmAction::Raise(_) | AlarmAction::Clear(_)) => {
+                self.check_admin(principal)
+            }
             // A login needs no permission.
             Command::Auth(AuthChange::Authenticate { .. }) => Ok(()),
-            Command::Auth(_) => self.check_admin(by),
+            Command::Auth(_) => self.check_admin(principal),
             // Clients cannot send these commands: only members propose them.
             Command::LeaseRenew { .. }
             | Command::LeaseExpire { .. }

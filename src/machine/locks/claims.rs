@@ -29,13 +29,13 @@ use crate::machine::{Enqueue, Join, Record, Rejection, Release, Reply, codec, sc
 use crate::mutant;
 use crate::storage::Batch;
 
-/// How many claims on a key are distinguished. With more, the claims of each hold are merged into one,
-/// which only ends with the hold. A key has no more holds than this.
+/// The maximum number of claims tracked individually per key, and of holds per key. Beyond it, the claims of
+/// each hold are merged into one, which lasts until the hold is released.
 const MAX_CLAIMS: usize = 16;
 
-/// The number of the call that created the key, if it names no hold.
+/// The call id reserved for the call that created the key without naming a hold.
 const CREATOR: u64 = 0;
-/// The number for all calls of a hold once they are merged. None of them can withdraw it.
+/// The call id of a hold's merged claims. No call can withdraw a merged claim.
 const MERGED: u64 = u64::MAX;
 
 /// One call's reference to a queue key.
@@ -162,8 +162,8 @@ impl Edit<'_> {
 
     /// Withdraws a claim. Has no effect if it is repeated, or if the key was deleted meanwhile.
     pub fn withdraw(&mut self, key: &Bytes, create_revision: i64, claim: &Claim) -> Reply {
-        let present = self.writer.get(key);
-        let Some(record) = present.filter(|it| it.create_revision() == create_revision) else {
+        let existing = self.writer.get(key);
+        let Some(record) = existing.filter(|it| it.create_revision() == create_revision) else {
             return Reply::Left(false);
         };
         match self.remove_claims(&record, |it| it == claim) {
@@ -187,11 +187,16 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the claims for which `ends` returns true. `None` if no other claim is left; then nothing is
-    /// changed.
-    fn remove_claims(&mut self, record: &Record, ends: impl Fn(&Claim) -> bool) -> Option<Reply> {
+    /// Removes the claims that match `should_remove`. If none would remain, changes nothing and returns
+    /// `None`: the caller then deletes the key.
+    fn remove_claims(
+        &mut self,
+        record: &Record,
+        should_remove: impl Fn(&Claim) -> bool,
+    ) -> Option<Reply> {
         let before = self.places.claims_on(record.key());
-        let claims: BTreeSet<Claim> = before.iter().filter(|it| !ends(it)).cloned().collect();
+        let claims: BTreeSet<Claim> =
+            before.iter().filter(|it| !should_remove(it)).cloned().collect();
         if claims.is_empty() {
             return None;
         }

@@ -1,8 +1,8 @@
 //! The commands of locks and elections, and the rule for who holds a lock.
 //!
-//! The first key of a queue holds the lock if it is attached to the lease that it names. A first key that
-//! is not, because an application has put it again without the lease, holds nothing and blocks the queue.
-//! From cluster version 1 on, it does so only until that lease ends.
+//! The first key of a queue holds the lock if it is attached to the lease that it names. If an application
+//! has overwritten that key without the lease, the key is *detached*: it does not hold the lock, but still
+//! blocks the queue. From cluster version 1 on, it blocks the queue only until the lease ends.
 
 use bytes::Bytes;
 
@@ -23,9 +23,9 @@ impl Edit<'_> {
         };
         let lease_ttl_seconds = held.ttl_seconds;
         let key = queue_key(name, *lease);
-        let present = self.writer.get(&key);
-        let created = present.is_none();
-        let record = match present {
+        let existing = self.writer.get(&key);
+        let created = existing.is_none();
+        let record = match existing {
             Some(record) if !self.places.is_attached(&record) => {
                 return Err(Rejection::Detached(*lease));
             }
@@ -41,15 +41,15 @@ impl Edit<'_> {
     }
 
     pub fn leave(&mut self, key: &Bytes, create_revision: i64) -> Reply {
-        let present = self.writer.get(key);
-        let any = mutant::is("leave-unchecked");
-        self.release_key(present.filter(|it| any || it.create_revision() == create_revision))
+        let existing = self.writer.get(key);
+        let unchecked = mutant::is("leave-unchecked");
+        self.release_key(existing.filter(|it| unchecked || it.create_revision() == create_revision))
     }
 
     pub fn unlock(&mut self, key: &Bytes) -> Reply {
-        let present = self.writer.get(key);
-        let any = mutant::is("unlock-unchecked");
-        self.release_key(present.filter(|record| any || self.places.may_be_released(record)))
+        let existing = self.writer.get(key);
+        let unchecked = mutant::is("unlock-unchecked");
+        self.release_key(existing.filter(|record| unchecked || self.places.may_be_released(record)))
     }
 
     pub fn proclaim(&mut self, proclaim: &Proclaim) -> Result<Reply, Rejection> {
@@ -64,9 +64,9 @@ impl Edit<'_> {
         if !lease.is_none() && !self.leases.contains(*lease) {
             return Err(Rejection::LeaseNotFound(*lease));
         }
-        // With another lease it would no longer lead.
-        let stays = lease.is_none() || *lease == record.lease();
-        if !stays || !self.places.is_attached(&record) {
+        // Moving the key to another lease would end its leadership.
+        let keeps_lease = lease.is_none() || *lease == record.lease();
+        if !keeps_lease || !self.places.is_attached(&record) {
             return Ok(Reply::Proclaimed(false));
         }
         let lease = record.lease();
@@ -106,7 +106,7 @@ impl Edit<'_> {
         if *only_if_free && self.queues.first(name).is_some_and(|(_, first)| *first != key) {
             return Ok(Reply::Busy);
         }
-        self.joining =
+        self.joining_client =
             JoiningClient { owner: owner.clone(), client: client.clone(), session: *session };
         let queued = self.enqueue(enqueue)?;
         self.store_client(&queued, Some(owner), client, *session);
@@ -114,18 +114,19 @@ impl Edit<'_> {
         Ok(Reply::Enqueued(queued))
     }
 
-    /// Joins a queue for a caller of etcd's services. As in etcd, the lease outlives the place, also if the
+    /// Joins a queue for a caller of etcd's services. As in etcd, the lease outlives the place, even if the
     /// server created it. Unlike [`Edit::join`] this has no [`Effect::PlaceChanged`], because no call waits
     /// for a change of the address.
     pub fn enqueue_from(&mut self, enqueue: &Enqueue, client: &str) -> Result<Enqueued, Rejection> {
-        self.joining = JoiningClient { client: client.to_owned(), ..JoiningClient::default() };
+        self.joining_client =
+            JoiningClient { client: client.to_owned(), ..JoiningClient::default() };
         let queued = self.enqueue(enqueue)?;
         self.store_client(&queued, None, client, false);
         Ok(queued)
     }
 
-    /// Stores the client of a place. If the client already has the place, from an earlier call perhaps
-    /// through another member, the times are kept, and without an `owner` also the earlier one.
+    /// Stores the client of a place. If an earlier call created the place, perhaps through another member,
+    /// its timestamps are kept. Its owner is also kept if `owner` is `None`.
     fn store_client(
         &mut self,
         queued: &Enqueued,
@@ -134,7 +135,7 @@ impl Edit<'_> {
         session: bool,
     ) {
         if queued.created && self.places.has_registrations {
-            // Its data were stored when the place was created.
+            // `join_queue` stored the client when it created the place.
             return;
         }
         let is_known = self.places.update(&queued.key, self.writer.batch(), |info| {
@@ -163,8 +164,8 @@ impl Edit<'_> {
         self.release_as(release, None)
     }
 
-    /// As [`Edit::release`], but a release by another client than that of the place is recorded like a
-    /// forced one.
+    /// As [`Edit::release`], but a release by a client that does not own the place is recorded like a forced
+    /// one.
     pub fn release_from(&mut self, from: &ReleaseFrom) -> Reply {
         let ReleaseFrom { release, lease, client } = from;
         let place = self.queues.at(&release.name, release.token);
@@ -215,21 +216,21 @@ impl Edit<'_> {
     }
 
     /// Deletes the key of a place, and revokes the lease if it was created for the place. If another key is
-    /// attached to that lease, it stays: the client may have taken a second lock with it, and the caller
-    /// may have no right to release that.
+    /// attached to that lease, the lease is kept: the client may have taken a second lock with it, and the
+    /// caller may have no right to release that.
     pub fn delete_place(&mut self, record: Record) {
         let info = self.places.by_key.get(record.key());
         let is_session = info.is_some_and(|info| info.session) && self.places.is_attached(&record);
-        let is_alone = self.leases.keys(record.lease()).nth(1).is_none();
-        if is_session && (is_alone || mutant::is("release-ends-other-locks")) {
+        let is_only_key = self.leases.keys(record.lease()).nth(1).is_none();
+        if is_session && (is_only_key || mutant::is("release-ends-other-locks")) {
             self.end_leases([record.lease()]);
         } else {
             self.delete(record);
         }
     }
 
-    pub fn request_release(&mut self, ask: &RequestRelease) -> Reply {
-        let RequestRelease { name, token, by, reason } = ask;
+    pub fn request_release(&mut self, request: &RequestRelease) -> Reply {
+        let RequestRelease { name, token, by, reason } = request;
         let first = self.queues.first(name).cloned();
         let Some((create_revision, key)) = first.filter(|(it, _)| *token == 0 || token == it)
         else {

@@ -21,20 +21,19 @@ pub fn names_lease(key: &[u8], lease: LeaseId) -> bool {
     }
     let Some(name) = queue_name(key) else { return false };
     let id = std::str::from_utf8(&key[name.len() + 1..]).unwrap_or_default();
-    // Both forms take a plus sign, which no client writes.
+    // Both parsers accept a leading plus sign, which no client writes.
     !id.starts_with('+')
         && (i64::from_str_radix(id, 16) == Ok(lease.0)
             || id.parse() == Ok(lease.0) && !mutant::is("decimal-leases-ignored"))
 }
 
-/// The name of the queue that `key` is in by the rule of cluster version 0, and the lease that its last
-/// part names.
+/// Splits `key` into its queue name and lease id, by the rule of cluster version 0.
 pub(super) fn parse_v0(key: &[u8]) -> Option<(&[u8], LeaseId)> {
     let slash = key.iter().rposition(|byte| *byte == b'/')?;
     Some((&key[..slash], LeaseId::from_hex(&key[slash + 1..])?))
 }
 
-/// The key by which a client with `lease` is in the queue of `name`.
+/// Builds the queue key `NAME/LEASE`.
 pub fn queue_key(name: &[u8], lease: LeaseId) -> Bytes {
     let hex = lease.to_hex();
     let mut key = Vec::with_capacity(name.len() + 1 + hex.len());
@@ -49,8 +48,8 @@ pub fn queue_range(name: &[u8]) -> KeyRange {
     KeyRange::prefix(&[name, b"/"].concat())
 }
 
-/// Whether the pair ends with the lease that its key names, by the rule of cluster version 0. (The lease of
-/// a pair exists as long as the pair does.)
+/// Whether the pair is attached to the lease that its key names, by the rule of cluster version 0. (The lease
+/// of a pair exists as long as the pair does.)
 pub(super) fn is_attached_v0(record: &Record) -> bool {
     parse_v0(record.key()).is_some_and(|(_, lease)| lease == record.lease())
 }

@@ -2,7 +2,7 @@
 //!
 //! A lock and an election are the same thing: a queue of keys `NAME/LEASE`, ordered by create revision. The
 //! first key holds the lock, or leads, if it is attached to the lease that it names. Its create revision is
-//! the fencing token.
+//! the fencing token. Each key in a queue, whether of the holder or of a waiter, is called a *place*.
 //!
 //! - [`key`]: the form of these keys;
 //! - [`registration`]: which keys are places in a queue, and when they leave it;
@@ -10,7 +10,7 @@
 //! - [`places`]: what is stored about a place besides its key;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`commands`]: what entries do to queues;
-//! - [`queries`]: what the machine returns about them.
+//! - [`queries`]: read-only queries.
 
 mod claims;
 mod commands;

@@ -44,7 +44,7 @@ pub struct ReleaseRequest {
     pub delivered: bool,
 }
 
-/// The release of a lock by another client than its holder.
+/// The release of a lock by a client other than its holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForcedRelease {
     pub name: Bytes,
@@ -60,7 +60,7 @@ pub struct ForcedRelease {
     pub releaser: Option<Releaser>,
 }
 
-/// The client that released the lock of another one.
+/// The client that released another client's lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Releaser {
     /// Empty without authentication.
@@ -78,7 +78,7 @@ pub struct Places {
     pub by_key: BTreeMap<Bytes, PlaceInfo>,
     /// The claims on each key, unless only the creating call has one.
     pub claims: BTreeMap<Bytes, BTreeSet<Claim>>,
-    /// The newest last, each with its number.
+    /// Forced releases with their sequence numbers, oldest first.
     pub forced: VecDeque<(u64, ForcedRelease)>,
 }
 
@@ -88,7 +88,7 @@ impl Places {
         self.by_key.insert(key, info);
     }
 
-    /// Changes the data of the place `key`; returns false if there are none.
+    /// Updates the [`PlaceInfo`] of `key`. Returns false if it has none.
     pub fn update(
         &mut self,
         key: &[u8],

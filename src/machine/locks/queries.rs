@@ -1,4 +1,4 @@
-//! What the machine returns about locks.
+//! Read-only queries on locks and their queues.
 
 use std::ops::Bound;
 
@@ -23,7 +23,7 @@ pub struct QueueKey {
 }
 
 impl QueueKey {
-    /// Whether the place holds the lock when it is first, with a valid token.
+    /// Whether this place has a valid fencing token once it is first in its queue.
     pub fn has_token(&self) -> bool {
         let registration = self.info.as_ref().and_then(|info| info.registration.as_ref());
         self.attached && !registration.is_some_and(|it| it.shares_token)
@@ -93,7 +93,7 @@ impl Machine {
         keys.any(|(_, key)| self.keys.get(key).is_some_and(|it| self.places.is_attached(&it)))
     }
 
-    /// The recorded releases by other clients than the holder, newest first.
+    /// The recorded releases by clients other than the holder, newest first.
     pub fn forced_releases(&self) -> impl Iterator<Item = &ForcedRelease> {
         self.places.forced.iter().rev().map(|(_, forced)| forced)
     }

@@ -100,12 +100,12 @@ impl Queues {
 }
 
 /// A block with more places than this is split.
-const BLOCK_PLACES: usize = 512;
+const MAX_BLOCK_PLACES: usize = 512;
 
 /// The places of one queue, in order.
 ///
-/// They are stored in blocks, each with the number of places before it. So a waiter can read its position
-/// often, and a place that is added or removed changes one number per block.
+/// They are stored in blocks, each with the number of places before it. This makes a waiter's position cheap
+/// to look up, while adding or removing a place updates only one counter per block.
 #[derive(Debug, Default)]
 struct Queue {
     /// Never contains an empty block.
@@ -148,16 +148,16 @@ impl Queue {
     fn find(&self, place: &Place) -> BlockPosition {
         let is_before = |block: &Block| block.places.back().is_some_and(|last| last < place);
         let at = self.blocks.partition_point(is_before);
-        let within = self.blocks.get(at).map_or(0, |it| it.places.partition_point(|it| it < place));
-        (at, within)
+        let offset = self.blocks.get(at).map_or(0, |it| it.places.partition_point(|it| it < place));
+        (at, offset)
     }
 
-    fn get(&self, (at, within): BlockPosition) -> Option<&Place> {
-        self.blocks.get(at)?.places.get(within)
+    fn get(&self, (at, offset): BlockPosition) -> Option<&Place> {
+        self.blocks.get(at)?.places.get(offset)
     }
 
-    fn rank(&self, (at, within): BlockPosition) -> usize {
-        self.blocks.get(at).map_or(self.len(), |block| block.before + within)
+    fn rank(&self, (at, offset): BlockPosition) -> usize {
+        self.blocks.get(at).map_or(self.len(), |block| block.before + offset)
     }
 
     fn contains(&self, place: &Place) -> bool {
@@ -166,20 +166,20 @@ impl Queue {
 
     /// Adds a new place.
     fn insert(&mut self, place: Place) {
-        let (mut at, mut within) = self.find(&place);
+        let (mut at, mut offset) = self.find(&place);
         if at == self.blocks.len() {
-            // The newest place, as in most cases.
+            // The common case: append at the end of the queue.
             match self.blocks.last() {
-                Some(last) => (at, within) = (at - 1, last.places.len()),
+                Some(last) => (at, offset) = (at - 1, last.places.len()),
                 None => self.blocks.push(Block { before: 0, places: VecDeque::new() }),
             }
         }
         let places = &mut self.blocks[at].places;
-        places.insert(within, place);
+        places.insert(offset, place);
         let length = places.len();
-        let upper_half = (length > BLOCK_PLACES).then(|| {
+        let upper_half = (length > MAX_BLOCK_PLACES).then(|| {
             // A block in the middle of the queue gets no more places, so it is left full.
-            places.split_off(if within + 1 == length { within } else { length / 2 })
+            places.split_off(if offset + 1 == length { offset } else { length / 2 })
         });
         self.blocks[at + 1..].iter_mut().for_each(|block| block.before += 1);
         if let Some(places) = upper_half {
@@ -190,27 +190,27 @@ impl Queue {
 
     /// Returns whether the place was in the queue.
     fn remove(&mut self, place: &Place) -> bool {
-        let (at, within) = self.find(place);
-        if self.get((at, within)) != Some(place) {
+        let (at, offset) = self.find(place);
+        if self.get((at, offset)) != Some(place) {
             return false;
         }
-        self.blocks[at].places.remove(within);
+        self.blocks[at].places.remove(offset);
         self.blocks[at + 1..].iter_mut().for_each(|block| block.before -= 1);
         if self.blocks[at].places.is_empty() {
             self.blocks.remove(at);
         } else {
-            self.join(at);
+            self.merge_with_next(at);
         }
         if at > 0 {
-            self.join(at - 1);
+            self.merge_with_next(at - 1);
         }
         true
     }
 
     /// Merges a block with the next one if both are small.
-    fn join(&mut self, at: usize) {
+    fn merge_with_next(&mut self, at: usize) {
         let [block, next, ..] = &mut self.blocks[at..] else { return };
-        if block.places.len() + next.places.len() <= BLOCK_PLACES / 2 {
+        if block.places.len() + next.places.len() <= MAX_BLOCK_PLACES / 2 {
             block.places.append(&mut next.places);
             self.blocks.remove(at + 1);
         }
@@ -265,8 +265,8 @@ mod tests {
                     }));
                     let sizes: Vec<usize> =
                         queue.blocks.iter().map(|block| block.places.len()).collect();
-                    assert!(sizes.iter().all(|size| (1..=BLOCK_PLACES).contains(size)));
-                    let is_sparse = |pair: &[usize]| pair[0] + pair[1] <= BLOCK_PLACES / 2;
+                    assert!(sizes.iter().all(|size| (1..=MAX_BLOCK_PLACES).contains(size)));
+                    let is_sparse = |pair: &[usize]| pair[0] + pair[1] <= MAX_BLOCK_PLACES / 2;
                     assert!(!sizes.windows(2).any(is_sparse), "{sizes:?}");
                 }
             }

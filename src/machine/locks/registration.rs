@@ -11,8 +11,8 @@
 //! the end of lease 7          the key stays, as data; the next place is first
 //! ```
 //!
-//! So data below a lock's name is no place. An existing key never becomes a place, because it would be
-//! ahead of clients that already hold the lock.
+//! Ordinary keys under a lock's prefix are therefore not places. An existing key never becomes a place,
+//! because it would be ahead of clients that already hold the lock.
 //!
 //! In cluster version 0, every key `NAME/HEX` is a place, where HEX is any lease id as [`LeaseId::to_hex`]
 //! prints it.
@@ -29,10 +29,10 @@ use crate::machine::{ClusterVersion, Effect, Machine, Record};
 use crate::mutant;
 use crate::types::LeaseId;
 
-/// The cluster version from which on places are registered.
+/// The first cluster version in which places are registered.
 const SINCE: u32 = 1;
 
-/// What makes a key a place. Stored as a part of its [`PlaceInfo`].
+/// The record that marks a key as a place. Stored as a part of its [`PlaceInfo`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
     /// The lease that the key was created with and that it names.
@@ -41,15 +41,15 @@ pub struct Registration {
     pub user: String,
     /// The key was created in cluster version 0 by a recipe: its times and client are unknown.
     pub is_retroactive: bool,
-    /// The same transaction created an earlier place of the queue, with the same create revision. As a
-    /// token, that belongs to the earlier place and is not valid for this one.
+    /// The same transaction created an earlier place of the queue, with the same create revision. That
+    /// revision is the earlier place's fencing token and is not valid for this one.
     pub shares_token: bool,
 }
 
 /// The keys of places that are not attached to their leases, by the lease of the place.
 pub(super) type DetachedKeys = BTreeMap<LeaseId, BTreeSet<Bytes>>;
 
-/// The client that joins a queue, as far as the command names it.
+/// The client that joins a queue. Fields that the command does not carry are empty.
 #[derive(Debug, Default)]
 pub struct JoiningClient {
     pub owner: String,
@@ -58,7 +58,7 @@ pub struct JoiningClient {
 }
 
 impl Places {
-    pub fn registrations_in(version: ClusterVersion) -> bool {
+    pub fn uses_registrations(version: ClusterVersion) -> bool {
         version.number >= SINCE
     }
 
@@ -95,19 +95,19 @@ impl Places {
 
     /// Records that the key of a place is now attached to lease `to`.
     pub fn lease_changed(&mut self, key: &[u8], to: LeaseId) {
-        let Some(named) = self.registration(key).map(|it| it.lease) else { return };
-        if named == to {
-            self.remove_detached(named, key);
+        let Some(named_lease) = self.registration(key).map(|it| it.lease) else { return };
+        if named_lease == to {
+            self.remove_detached(named_lease, key);
         } else {
-            self.detached.entry(named).or_default().insert(Bytes::copy_from_slice(key));
+            self.detached.entry(named_lease).or_default().insert(Bytes::copy_from_slice(key));
         }
     }
 
-    pub fn remove_detached(&mut self, named: LeaseId, key: &[u8]) {
-        if let Some(keys) = self.detached.get_mut(&named) {
+    pub fn remove_detached(&mut self, named_lease: LeaseId, key: &[u8]) {
+        if let Some(keys) = self.detached.get_mut(&named_lease) {
             keys.remove(key);
             if keys.is_empty() {
-                self.detached.remove(&named);
+                self.detached.remove(&named_lease);
             }
         }
     }
@@ -140,7 +140,7 @@ impl Edit<'_> {
         let user = self.user.to_owned();
         let registration =
             Registration { lease: record.lease(), user, is_retroactive: false, shares_token };
-        let JoiningClient { owner, client, session } = std::mem::take(&mut self.joining);
+        let JoiningClient { owner, client, session } = std::mem::take(&mut self.joining_client);
         // A transaction may create several places, all for the same client.
         let client = self.writer_client.map_or(client, str::to_owned);
         let info = PlaceInfo {
@@ -161,13 +161,13 @@ impl Edit<'_> {
         if !self.places.has_registrations && parse_v0(key).is_none() {
             return;
         }
-        // This ends here for most keys, which are in no queue.
+        // Most keys are in no queue and return early here.
         let had_info = self.places.remove(key, self.writer.batch());
         if self.places.has_registrations && !had_info {
             return;
         }
         if let Some((name, first)) = self.queues.remove(key, create_revision) {
-            self.left_places.push((create_revision, Bytes::copy_from_slice(key)));
+            self.removed_places.push((create_revision, Bytes::copy_from_slice(key)));
             self.previous_heads.entry(name).or_insert(first);
         }
     }
@@ -196,22 +196,22 @@ impl Edit<'_> {
     }
 
     /// Registers the existing places when the cluster version rises to 1. Keys of cluster version 0 whose
-    /// lease does not exist become data.
+    /// lease does not exist become ordinary keys.
     pub fn register_existing_places(&mut self) {
         let all: Vec<Place> = self.queues.all().map(|(_, place)| place.clone()).collect();
         for (_, key) in &all {
             let record = self.writer.get(key).expect("a queued key exists");
-            let named = parse_v0(key).map(|(_, lease)| lease);
-            if !named.is_some_and(|lease| self.leases.contains(lease)) {
+            let named_lease = parse_v0(key).map(|(_, lease)| lease);
+            if !named_lease.is_some_and(|lease| self.leases.contains(lease)) {
                 self.remove_from_queue(&record);
             }
         }
         self.places.has_registrations = true;
-        let on_leases = self.leases.iter().flat_map(|(id, lease)| {
+        let lease_keys = self.leases.iter().flat_map(|(id, lease)| {
             lease.keys.iter().filter(move |key| names_lease(key, id)).cloned()
         });
-        // Keys that name their lease in another form than our hexadecimal are in no queue yet.
-        for key in on_leases.collect::<Vec<_>>() {
+        // Keys that name their lease in a form other than `LeaseId::to_hex` are not queued yet.
+        for key in lease_keys.collect::<Vec<_>>() {
             let record = self.writer.get(&key).expect("an attached key exists");
             let place = (record.create_revision(), key);
             let name = queue_name(&place.1).unwrap_or_default();
@@ -219,13 +219,13 @@ impl Edit<'_> {
                 self.queues.add(&place.1, place.0);
             }
         }
-        let mut before = None;
+        let mut previous = None;
         let mut places = Vec::new();
         for (name, (create_revision, key)) in self.queues.all() {
-            let this = Some((name.clone(), *create_revision));
-            let is_first = before.as_ref().is_none_or(|(other, _)| other != name);
-            places.push((key.clone(), is_first, before == this));
-            before = this;
+            let current = Some((name.clone(), *create_revision));
+            let is_first = previous.as_ref().is_none_or(|(other, _)| other != name);
+            places.push((key.clone(), is_first, previous == current));
+            previous = current;
         }
         for (key, is_first, shares_token) in places {
             let record = self.writer.get(&key).expect("a queued key exists");
@@ -274,8 +274,9 @@ impl Machine {
         if !self.places.has_registrations {
             return parse_v0(key).is_some();
         }
-        let now = self.keys.get(key).filter(|it| it.create_revision() == record.create_revision());
-        match now {
+        let current =
+            self.keys.get(key).filter(|it| it.create_revision() == record.create_revision());
+        match current {
             Some(_) => self.places.is_place(key),
             None => names_lease(key, record.lease()),
         }

@@ -1,4 +1,4 @@
-//! The records of one key, safe to read while the single writer adds and removes some.
+//! The records of one key, safe to read while the single writer adds and removes records.
 //!
 //! ```text
 //! newest -> @9 -> @7 -> @4    @2 first     each node links to the one before it,
@@ -12,8 +12,8 @@
 //! has a skip link to an older node. The distances follow Myers, "An applicative random-access stack"
 //! (1983): they are the digits of a skew binary number.
 //!
-//! Compaction cuts off the oldest records. Skip links to nodes behind the cut are weak and no longer resolve.
-//! They would have led past every record that is still readable.
+//! Compaction cuts off the oldest records. Skip links are weak, so those to removed nodes no longer resolve.
+//! No search needs them, because they point past every readable record.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -71,9 +71,9 @@ impl Node {
     }
 }
 
-/// Whether the last digit of a skew binary number, whose digits are worth 1, 3, 7, 15, ..., is a two. This
-/// gives the lengths of skip links without a look at the nodes that they lead to, which are rarely in a
-/// cache.
+/// Whether the lowest non-zero digit of `number` in skew binary (digit weights 1, 3, 7, 15, ...) is a two.
+/// This determines the length of a skip link without reading the nodes it leads to, which are rarely in the
+/// CPU cache.
 fn ends_in_two(mut number: u64) -> bool {
     while number > 0 {
         let digit = (1 << (number + 1).ilog2()) - 1;
@@ -102,7 +102,7 @@ impl Chain {
 
     /// A chain with a first record. Cheaper than [`Chain::push`], for a chain that no reader can see yet.
     pub fn with_first(record: &Record) -> Chain {
-        let head = Head { newest: ArcSwapOption::empty(), first: RecordCell::of(record.clone()) };
+        let head = Head { newest: ArcSwapOption::empty(), first: RecordCell::new(record.clone()) };
         Chain(ThinArc::from_header_and_slice(head, record.key()))
     }
 
@@ -118,8 +118,8 @@ impl Chain {
         &self.0.header.header
     }
 
-    /// Prefetches what [`Chain::prefetch_last`] reads.
-    fn prefetch_newest(&self) {
+    /// Prefetches the newest node, which [`Chain::prefetch_newest_record`] reads.
+    fn prefetch_newest_node(&self) {
         match &*self.head().newest.load() {
             Some(newest) => prefetch(Arc::as_ptr(newest)),
             None => self.head().first.prefetch(),
@@ -127,7 +127,7 @@ impl Chain {
     }
 
     /// Prefetches the newest record, which is needed to write the next one.
-    fn prefetch_last(&self) {
+    fn prefetch_newest_record(&self) {
         if let Some(newest) = &*self.head().newest.load() {
             newest.record.prefetch();
         }
@@ -263,9 +263,8 @@ impl Eq for Chain {}
 
 /// A hash table of histories by key. It has no iterator, because the order would differ between members.
 ///
-/// A hash table that grows reads the key of each chain, which is a cache miss each. With one table of a
-/// million keys, the entry that makes it grow would take half a second to apply, so there are many small
-/// tables.
+/// Growing a hash table rehashes every key, at one cache miss per chain. With one table of a million keys,
+/// the entry that makes it grow would take half a second to apply, so there are many small tables.
 pub struct ChainTable {
     tables: Box<[HashTable<Chain>]>,
     len: usize,
@@ -282,7 +281,7 @@ impl Default for ChainTable {
 }
 
 /// The table for a hash, selected by its middle bits: the tables themselves use those at both ends.
-fn table_of(hash: u64) -> usize {
+fn table_index(hash: u64) -> usize {
     (hash >> 32) as usize % TABLE_COUNT
 }
 
@@ -298,19 +297,19 @@ impl ChainTable {
 
     /// [`ChainTable::get`] for a key with this hash.
     pub fn get_hashed(&self, hash: u64, key: &[u8]) -> Option<&Chain> {
-        self.tables[table_of(hash)].find(hash, |chain| chain.key() == key)
+        self.tables[table_index(hash)].find(hash, |chain| chain.key() == key)
     }
 
-    /// Prefetches the newest records of the keys with these hashes. Each step on the way to them is done
-    /// for all keys before the next, so that the cache misses overlap.
+    /// Prefetches the newest records of the keys with these hashes. Each level of pointers is prefetched for
+    /// all keys before the next, so that the cache misses overlap.
     pub fn prefetch(&self, hashes: impl Iterator<Item = u64>) {
         let mut chains = Vec::new();
         for hash in hashes {
-            let same = self.tables[table_of(hash)].iter_hash(hash);
-            chains.extend(same.inspect(|chain| prefetch(chain.0.ptr())));
+            let candidates = self.tables[table_index(hash)].iter_hash(hash);
+            chains.extend(candidates.inspect(|chain| prefetch(chain.0.ptr())));
         }
-        chains.iter().for_each(|chain| chain.prefetch_newest());
-        chains.iter().for_each(|chain| chain.prefetch_last());
+        chains.iter().for_each(|chain| chain.prefetch_newest_node());
+        chains.iter().for_each(|chain| chain.prefetch_newest_record());
     }
 
     /// Adds the history of a key that is not in the table.
@@ -322,15 +321,15 @@ impl ChainTable {
     pub fn add_hashed(&mut self, hash: u64, chain: Chain) {
         let ChainTable { tables, len, hash_builder } = self;
         let hash_of = |chain: &Chain| hash_builder.hash_one(chain.key());
-        tables[table_of(hash)].insert_unique(hash, chain, hash_of);
+        tables[table_index(hash)].insert_unique(hash, chain, hash_of);
         *len += 1;
     }
 
     pub fn remove(&mut self, key: &[u8]) {
         let hash = self.hash(key);
-        let table = &mut self.tables[table_of(hash)];
-        if let Ok(place) = table.find_entry(hash, |chain| chain.key() == key) {
-            place.remove();
+        let table = &mut self.tables[table_index(hash)];
+        if let Ok(entry) = table.find_entry(hash, |chain| chain.key() == key) {
+            entry.remove();
             self.len -= 1;
         }
     }

@@ -20,8 +20,8 @@ use crate::storage::Batch;
 use crate::types::Revision;
 
 pub struct Scrubber {
-    /// Everything that a compaction at this revision makes garbage was removed.
-    clean_to: i64,
+    /// The compacted revision up to which all garbage has been removed.
+    scrubbed_to: i64,
     pass: Option<Pass>,
 }
 
@@ -31,9 +31,9 @@ struct Pass {
 }
 
 impl Scrubber {
-    /// For a new or loaded history, where it is unknown how much garbage was removed before.
+    /// Starts from the beginning of the history, because progress is not persisted.
     pub fn new() -> Scrubber {
-        Scrubber { clean_to: NEVER_COMPACTED, pass: None }
+        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None }
     }
 
     /// Scans up to `budget` records (at least one) and removes what they make garbage. The keys to remove
@@ -41,24 +41,24 @@ impl Scrubber {
     /// nothing while the history is pinned.
     pub fn run(&mut self, history: &History, budget: usize, batch: &mut Batch) -> bool {
         if history.is_pinned() {
-            return self.clean_to < history.compacted();
+            return self.scrubbed_to < history.compacted();
         }
-        let mut left = budget.max(1);
-        while self.clean_to < history.compacted() {
+        let mut remaining = budget.max(1);
+        while self.scrubbed_to < history.compacted() {
             let pass = self.pass.get_or_insert_with(|| Pass {
                 target: history.compacted(),
-                next: Revision::first_of(self.clean_to),
+                next: Revision::first_of(self.scrubbed_to),
             });
             let end = Revision::last_of(pass.target);
             for record in history.records(pass.next, end) {
-                if left == 0 {
+                if remaining == 0 {
                     pass.next = record.mod_revision();
                     return true;
                 }
-                left -= 1;
+                remaining -= 1;
                 scrub(history, &record, pass.target, batch);
             }
-            self.clean_to = pass.target;
+            self.scrubbed_to = pass.target;
             self.pass = None;
         }
         false

@@ -1,8 +1,8 @@
 //! The existing keys, in a B+ tree that counts them.
 //!
 //! Each inner node stores the number of keys below each child, so the number of keys in a range is the
-//! difference of two ranks. A clone is one reference; a change copies the nodes on its path, except those
-//! that no other clone shares.
+//! difference of two ranks. The tree is copy-on-write: a clone shares the root, and a change copies the
+//! shared nodes on its path.
 //!
 //! ```text
 //!              [ 3 |d| 2 ]           three keys before d, two from d on
@@ -10,10 +10,10 @@
 //!       [ a b c ]       [ d e ]
 //! ```
 //!
-//! A node stores its keys in one buffer ([`PrefixedKeys`]) rather than as [`bytes::Bytes`]. Each created
-//! key copies a leaf, and with references to copy that would be a cache miss for each key in it. The price
-//! is that the keys, without their common prefixes, are in memory a second time, which is why leaves are
-//! limited in bytes, too.
+//! A node stores its keys in one buffer ([`PrefixedKeys`]) rather than as [`bytes::Bytes`]. Every insert
+//! copies a leaf, and cloning reference-counted keys would cost a cache miss per key. The price is that the
+//! keys, without their common prefixes, are in memory a second time, which is why leaves are limited in
+//! bytes, too.
 
 use std::sync::Arc;
 
@@ -21,13 +21,13 @@ use super::prefixed_keys::{PrefixedKeys, common_prefix_bytes};
 use crate::types::KeyRange;
 
 /// A leaf above either limit is split, unless it has a single key.
-const LEAF_KEYS: usize = 64;
-const LEAF_BYTES: usize = 4096;
+const MAX_LEAF_KEYS: usize = 64;
+const MAX_LEAF_BYTES: usize = 4096;
 
 /// An inner node with more children than this is split.
-const CHILDREN: usize = 24;
+const MAX_CHILDREN: usize = 24;
 
-/// A node below this part of its limits, one quarter, underflows and is merged with a neighbour.
+/// A node below a quarter of its limits underflows and is merged with a neighbour.
 const UNDERFLOW_DIVISOR: usize = 4;
 
 /// A set of keys that counts the keys in a range without a scan.
@@ -93,7 +93,7 @@ impl CountedKeys {
         loop {
             match node {
                 Node::Leaf(keys) => return keys.find(key).is_ok(),
-                Node::Inner(inner) => node = &*inner.children[inner.child_of(key)].node,
+                Node::Inner(inner) => node = &*inner.children[inner.child_index(key)].node,
             }
         }
     }
@@ -109,7 +109,7 @@ impl CountedKeys {
             match node {
                 Node::Leaf(keys) => return rank + keys.find(key).unwrap_or_else(|at| at),
                 Node::Inner(inner) => {
-                    let at = inner.child_of(key);
+                    let at = inner.child_index(key);
                     rank += inner.children[..at].iter().map(|child| child.keys).sum::<usize>();
                     node = &*inner.children[at].node;
                 }
@@ -177,7 +177,7 @@ struct Child {
 }
 
 impl Inner {
-    fn child_of(&self, key: &[u8]) -> usize {
+    fn child_index(&self, key: &[u8]) -> usize {
         match self.separators.find(key) {
             Ok(at) => at + 1,
             Err(at) => at,
@@ -214,7 +214,7 @@ impl Inner {
                 inner.separators.insert(inner.separators.len(), &separator);
                 inner.separators.append(&more.separators);
                 inner.children.extend_from_slice(&more.children);
-                (inner.children.len() > CHILDREN)
+                (inner.children.len() > MAX_CHILDREN)
                     .then(|| split_inner(inner, inner.children.len() / 2))
             }
             _ => unreachable!("all leaves are at the same depth"),
@@ -235,7 +235,8 @@ impl Inner {
 /// The upper part of a node that was too large, and the separator before it.
 type Split = (Vec<u8>, Child);
 
-/// The shortest separator between two leaves: inner nodes are copied more often than any leaf.
+/// The shortest separator between two leaves. Its length matters because inner nodes are copied more often
+/// than any leaf.
 fn separator_between(left: &PrefixedKeys, right: &PrefixedKeys) -> Vec<u8> {
     let (last, mut first) = (left.get(left.len() - 1), right.get(0));
     first.truncate(common_prefix_bytes(&last, &first) + 1);
@@ -246,7 +247,7 @@ fn separator_between(left: &PrefixedKeys, right: &PrefixedKeys) -> Vec<u8> {
 /// the parents, too.
 fn build_parents(level: Vec<Child>, separators: Vec<Vec<u8>>) -> (Vec<Child>, Vec<Vec<u8>>) {
     // The children are spread evenly, so that no parent has less than two.
-    let (nodes, groups) = (level.len(), level.len().div_ceil(CHILDREN));
+    let (nodes, groups) = (level.len(), level.len().div_ceil(MAX_CHILDREN));
     let (mut level, mut separators) = (level.into_iter(), separators.into_iter());
     let (mut parents, mut between) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
     for group in 0..groups {
@@ -265,7 +266,7 @@ fn build_parents(level: Vec<Child>, separators: Vec<Vec<u8>>) -> (Vec<Child>, Ve
 }
 
 fn is_full(leaf: &PrefixedKeys) -> bool {
-    leaf.len() > LEAF_KEYS || leaf.len() > 1 && leaf.bytes() > LEAF_BYTES
+    leaf.len() > MAX_LEAF_KEYS || leaf.len() > 1 && leaf.bytes() > MAX_LEAF_BYTES
 }
 
 fn split_leaf(keys: &mut PrefixedKeys, at: usize) -> Split {
@@ -290,14 +291,14 @@ fn insert(node: &mut Arc<Node>, key: &[u8]) -> Option<Split> {
             is_full(keys).then(|| split_leaf(keys, middle(at, keys.len())))
         }
         Node::Inner(inner) => {
-            let at = inner.child_of(key);
+            let at = inner.child_index(key);
             let child = &mut inner.children[at];
             child.keys += 1;
             let (separator, right) = insert(&mut child.node, key)?;
             inner.insert_sibling(at, separator, right);
             let len = inner.children.len();
             // At least two children, so that each has a neighbour.
-            (len > CHILDREN).then(|| split_inner(inner, middle(at + 1, len).min(len - 2)))
+            (len > MAX_CHILDREN).then(|| split_inner(inner, middle(at + 1, len).min(len - 2)))
         }
     }
 }
@@ -308,17 +309,17 @@ fn remove(node: &mut Arc<Node>, key: &[u8]) -> bool {
         Node::Leaf(keys) => {
             let at = keys.find(key).expect("the key is in the set");
             keys.remove(at);
-            keys.len() < LEAF_KEYS / UNDERFLOW_DIVISOR
-                && keys.bytes() < LEAF_BYTES / UNDERFLOW_DIVISOR
+            keys.len() < MAX_LEAF_KEYS / UNDERFLOW_DIVISOR
+                && keys.bytes() < MAX_LEAF_BYTES / UNDERFLOW_DIVISOR
         }
         Node::Inner(inner) => {
-            let at = inner.child_of(key);
+            let at = inner.child_index(key);
             let child = &mut inner.children[at];
             child.keys -= 1;
             if remove(&mut child.node, key) {
                 inner.rebalance(at);
             }
-            inner.children.len() < CHILDREN / UNDERFLOW_DIVISOR
+            inner.children.len() < MAX_CHILDREN / UNDERFLOW_DIVISOR
         }
     }
 }
@@ -337,7 +338,7 @@ mod tests {
         match node {
             Node::Leaf(keys) => {
                 assert!(is_root || keys.len() > 0, "a leaf is not empty");
-                assert!(keys.len() <= LEAF_KEYS);
+                assert!(keys.len() <= MAX_LEAF_KEYS);
                 let all: Vec<Vec<u8>> = (0..keys.len()).map(|at| keys.get(at)).collect();
                 assert!(all.is_sorted_by(|a, b| a < b));
                 assert!(all.iter().all(|key| from.is_none_or(|from| from <= &key[..])));
@@ -345,7 +346,7 @@ mod tests {
                 0
             }
             Node::Inner(Inner { separators, children }) => {
-                assert!((2..=CHILDREN).contains(&children.len()));
+                assert!((2..=MAX_CHILDREN).contains(&children.len()));
                 assert_eq!(separators.len() + 1, children.len());
                 let separators: Vec<Vec<u8>> =
                     (0..separators.len()).map(|at| separators.get(at)).collect();
@@ -481,7 +482,7 @@ mod tests {
     fn large_keys_do_not_share_one_leaf() {
         let mut tree = CountedKeys::default();
         for number in 0..100 {
-            tree.insert(format!("{}{number:03}", "k".repeat(LEAF_BYTES)).as_bytes());
+            tree.insert(format!("{}{number:03}", "k".repeat(MAX_LEAF_BYTES)).as_bytes());
         }
         check(&tree.root, true, None, None);
         let Node::Inner(inner) = &*tree.root else { panic!("a hundred leaves have a parent") };

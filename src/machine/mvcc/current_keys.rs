@@ -41,7 +41,8 @@ impl CurrentKeys {
         self.histories.len()
     }
 
-    /// The same keys, counted. Changes only when a key is created or deleted.
+    /// The existing keys, as a tree that supports range counts. Changes only when a key is created or
+    /// deleted.
     pub fn counted(&self) -> &CountedKeys {
         &self.counted
     }

@@ -1,4 +1,4 @@
-//! The history of each key, in key order, safe to read while the single writer adds and removes some.
+//! The history of each key, in key order, safe to read while the single writer adds and removes records.
 //!
 //! ```text
 //! a: @9 @4 @2     b: @7     c: @8† @3        † tombstone
@@ -131,11 +131,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::machine::Parts;
+    use crate::machine::RecordParts;
     use crate::types::LeaseId;
 
     fn record(key: &'static str, main: i64, version: i64) -> Record {
-        Record::new(Parts {
+        Record::new(RecordParts {
             key: key.as_bytes(),
             value: b"",
             create_revision: 1,

@@ -5,9 +5,9 @@
 //! 2 -> [ 2 3 4 5 ]     6 -> [ 6 . . 9 ]     10 -> [ 10 11          the last chunk is open
 //! ```
 //!
-//! The single writer appends to the last chunk until that is full, which needs no search. A removed record
-//! is only marked. When a quarter of a full chunk is removed, the rest is copied to a chunk of its own
-//! size, which limits the memory that removed records take.
+//! The single writer appends to the last chunk until that is full, which needs no search. A removed record is
+//! only marked. When a quarter of a full chunk is removed, the rest is copied to a smaller chunk, which
+//! limits the memory that removed records take.
 
 use std::mem;
 use std::ops::Bound;
@@ -25,12 +25,12 @@ use crate::types::Revision;
 const CHUNK_RECORDS: usize = 256;
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A full chunk is copied when this part of its records, or more, is removed: one in four.
+/// A full chunk is copied once at least a quarter of its records are removed.
 const REMOVED_DIVISOR: usize = 4;
 
 #[derive(Default)]
 pub struct Journal {
-    /// By the revision of the first record that was ever in the chunk. A chunk is replaced in one step: if
+    /// The chunks, keyed by the revision of their original first record. A chunk is replaced in one step: if
     /// it were removed first, a reader could miss its remaining records.
     chunks: SkipMap<Revision, ArcSwap<Chunk>>,
     /// The last chunk, if it has room.
@@ -45,8 +45,8 @@ struct Chunk {
     removed: AtomicUsize,
 }
 
-/// A record and its number from [`super::Space::add`]. Two words, as there is a slot for each record of the
-/// history.
+/// A record and the `obsolete_bytes` that [`super::Space::add`] returned for it. Kept to two words, because
+/// every record in the history has a slot.
 #[derive(Default)]
 struct Slot {
     record: RecordCell,
@@ -109,8 +109,8 @@ impl Chunk {
         self.filled().partition_point(|slot| slot.revision() < revision)
     }
 
-    /// Marks the record of `revision` as removed, which readers see after the compaction that allows it.
-    /// Returns whether the record was in the chunk.
+    /// Marks the record of `revision` as removed. A reader that sees the mark also sees the compaction that
+    /// allowed it. Returns whether the record was in the chunk.
     fn remove(&self, revision: Revision) -> bool {
         let slot = self.filled().get(self.count_before(revision));
         let removed = slot.is_some_and(|slot| {
@@ -156,7 +156,7 @@ impl BulkLoad<'_> {
     /// Appends a record. It is in the journal when [`BulkLoad::finish`] returns.
     pub fn insert(&mut self, record: Record, obsolete_bytes: u64) {
         self.bytes += size_bytes(&record);
-        let (record, obsolete_bytes) = (RecordCell::of(record), AtomicU64::new(obsolete_bytes));
+        let (record, obsolete_bytes) = (RecordCell::new(record), AtomicU64::new(obsolete_bytes));
         self.slots.push(Slot { record, obsolete_bytes });
         if self.slots.len() == CHUNK_RECORDS || self.bytes >= CHUNK_BYTES {
             self.add_chunk(self.slots.len());
@@ -223,8 +223,8 @@ impl Journal {
 
     pub fn remove(&self, record: &Record) {
         let revision = record.mod_revision();
-        let Some(place) = self.chunks.upper_bound(Bound::Included(&revision)) else { return };
-        let chunk = place.value().load();
+        let Some(entry) = self.chunks.upper_bound(Bound::Included(&revision)) else { return };
+        let chunk = entry.value().load();
         // The open chunk is checked when it is full.
         if chunk.remove(revision) && chunk.is_full() {
             self.free_removed(&chunk);
@@ -233,12 +233,12 @@ impl Journal {
 
     /// Frees the memory of removed records in a full chunk, if there are enough of them.
     fn free_removed(&self, chunk: &Chunk) {
-        let Some(place) = self.chunks.get(&chunk.first).filter(|_| chunk.is_sparse()) else {
+        let Some(entry) = self.chunks.get(&chunk.first).filter(|_| chunk.is_sparse()) else {
             return;
         };
         match chunk.without_removed() {
-            Some(smaller) => place.value().store(Arc::new(smaller)),
-            None => _ = place.remove(),
+            Some(smaller) => entry.value().store(Arc::new(smaller)),
+            None => _ = entry.remove(),
         }
     }
 
@@ -249,14 +249,14 @@ impl Journal {
             .chunks
             .upper_bound(Bound::Included(&from))
             .or_else(|| self.chunks.lower_bound(Bound::Excluded(&from)));
-        let mut chunk = next.as_ref().map(|place| place.value().load_full());
+        let mut chunk = next.as_ref().map(|entry| entry.value().load_full());
         let mut at = chunk.as_ref().map_or(0, |chunk| chunk.count_before(from));
         std::iter::from_fn(move || {
             loop {
                 let slots = chunk.as_ref()?.filled();
                 if at == slots.len() {
-                    next = next.take().and_then(|place| place.next());
-                    chunk = next.as_ref().map(|place| place.value().load_full());
+                    next = next.take().and_then(|entry| entry.next());
+                    chunk = next.as_ref().map(|entry| entry.value().load_full());
                     at = 0;
                     continue;
                 }
@@ -280,11 +280,11 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::machine::Parts;
+    use crate::machine::RecordParts;
     use crate::types::LeaseId;
 
     fn record(revision: Revision, value: &[u8]) -> Record {
-        Record::new(Parts {
+        Record::new(RecordParts {
             key: b"k",
             value,
             create_revision: 1,
@@ -359,7 +359,7 @@ mod tests {
         /// The first revision of each chunk, how many records it has, and whether it is open.
         fn chunks(journal: &Journal) -> Vec<(Revision, usize, bool)> {
             let open = journal.open.load().as_ref().map(|chunk| chunk.first);
-            let chunks = journal.chunks.iter().map(|place| place.value().load_full());
+            let chunks = journal.chunks.iter().map(|entry| entry.value().load_full());
             chunks.map(|it| (it.first, it.len(), open == Some(it.first))).collect()
         }
         let (small, large) = (vec![0; 10], vec![0; CHUNK_BYTES / 3]);

@@ -56,7 +56,7 @@ use chain::Chain;
 use counted_keys::CountedKeys;
 use index::Index;
 use journal::Journal;
-use steps::Steps;
+use steps::StepBudget;
 
 /// The value of [`History::compacted`] before the first compaction.
 pub const NEVER_COMPACTED: i64 = -1;
@@ -100,8 +100,8 @@ impl History {
         }
     }
 
-    /// Adds a record, with the number that [`Space::add`] returned for it. `chain` is the history of its
-    /// key, if the caller has it; returns that history. Readers see the record once its revision is
+    /// Adds a record, with the `obsolete_bytes` that [`Space::add`] returned for it. `chain` is the history
+    /// of its key, if the caller has it; returns that history. Readers see the record once its revision is
     /// published.
     fn insert(&self, record: Record, obsolete_bytes: u64, chain: Option<&Chain>) -> Chain {
         self.journal.insert(record.clone(), obsolete_bytes);
@@ -128,7 +128,12 @@ impl History {
 
     /// The number of keys in `range` at `revision`, a published one. `None` if a scan of the range is
     /// cheaper, or if it takes more than `steps`; each change since `revision` takes one.
-    fn count(&self, range: &KeyRange, revision: i64, steps: Option<&Steps<'_>>) -> Option<i64> {
+    fn count(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        steps: Option<&StepBudget<'_>>,
+    ) -> Option<i64> {
         let newest = self.published_keys.load();
         let now = newest.keys.count(range);
         let mut count = now as i64;

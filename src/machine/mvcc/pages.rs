@@ -13,12 +13,12 @@ use super::{Snapshot, View};
 use crate::machine::{Range, Record, Rejection};
 use crate::types::KeyRange;
 
-/// The largest page, unless a single pair is larger. Small enough to be encoded and sent between two turns
-/// of other tasks, and below the message limit of every gRPC library.
+/// The largest page, unless a single pair is larger. Small enough to be encoded and sent without delaying
+/// other tasks, and below the message limit of every gRPC library.
 pub const PAGE_BYTES: usize = 256 << 10;
 
-/// The size of a pair without its key and value: five numbers and the lengths, if these are large.
-const PAIR_BYTES: usize = 48;
+/// The encoded size of a pair without its key and value, assuming large integers and lengths.
+const PAIR_OVERHEAD_BYTES: usize = 48;
 
 /// A range that is being read.
 pub struct Pages {
@@ -26,7 +26,7 @@ pub struct Pages {
     /// The part that is still to be read; at a fixed revision after the first page.
     rest: Range,
     /// How many more pairs the limit allows.
-    left: usize,
+    remaining_limit: usize,
     state: State,
 }
 
@@ -50,7 +50,7 @@ pub struct Page {
     pub end: Option<PagesEnd>,
 }
 
-/// The part of the answer that concerns the range as a whole.
+/// The response fields that describe the whole range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PagesEnd {
     /// The revision of the store when the first page was read.
@@ -70,8 +70,13 @@ impl Pages {
             query.is_in_key_order() && !query.has_filters(),
             "the answer needs all pairs at once"
         );
-        let left = usize::try_from(query.limit).ok().filter(|limit| *limit > 0);
-        Pages { view, left: left.unwrap_or(usize::MAX), rest: query, state: State::NotStarted }
+        let remaining_limit = usize::try_from(query.limit).ok().filter(|limit| *limit > 0);
+        Pages {
+            view,
+            remaining_limit: remaining_limit.unwrap_or(usize::MAX),
+            rest: query,
+            state: State::NotStarted,
+        }
     }
 
     /// The next page; `None` after the last one, which has [`Page::end`] set. Only the first page can be
@@ -86,7 +91,7 @@ impl Pages {
     }
 
     /// As [`Pages::next_page`], but `None` if that takes `steps` steps or more, counted as by
-    /// [`View::range_within`]. The same page is still to be read then.
+    /// [`View::range_within`]. The next call then retries the same page.
     pub fn next_page_within(&mut self, steps: usize) -> Option<Result<Option<Page>, Rejection>> {
         if matches!(self.state, State::Ended) {
             return Some(Ok(None));
@@ -109,16 +114,16 @@ impl Pages {
         self.view.cancel_on(cancelled);
     }
 
-    /// Makes a page of the pairs read at `revision`, and moves the start of the rest behind them.
+    /// Makes a page of the pairs read at `revision`, and advances the remaining range past them.
     fn finish_page(&mut self, revision: i64, data: PageData) -> Page {
         let PageData { records, counted, next } = data;
         let (current, count) = match self.state {
             State::Started { current, count } => (current, count + counted),
             _ => (self.view.revision(), counted),
         };
-        self.left -= records.len();
+        self.remaining_limit -= records.len();
         self.rest.revision = revision;
-        let more = next.is_some() && self.left == 0;
+        let more = next.is_some() && self.remaining_limit == 0;
         match next {
             Some(next) if !more => {
                 self.state = State::Started { current, count };
@@ -143,9 +148,9 @@ impl Pages {
         if !count_only {
             state.scan(range, |record| {
                 let value_bytes = if *keys_only { 0 } else { record.value().len() };
-                let bytes = record.key().len() + value_bytes + PAIR_BYTES;
+                let bytes = record.key().len() + value_bytes + PAIR_OVERHEAD_BYTES;
                 let fits = bytes <= free_bytes || data.records.is_empty();
-                if !fits || data.records.len() == self.left {
+                if !fits || data.records.len() == self.remaining_limit {
                     data.next = Some(Bytes::copy_from_slice(record.key()));
                     return false;
                 }

@@ -1,7 +1,7 @@
 //! Sorted keys in one buffer, with their common prefix stored once.
 //!
 //! ```text
-//! users/ | anna | anton | berta        common prefix, then the rest of each key
+//! users/ | anna | anton | berta        common prefix, then the suffix of each key
 //! ```
 //!
 //! Neighbouring keys mostly have a long common prefix, so they take a fraction of their length. This also
@@ -9,18 +9,19 @@
 
 #[derive(Default)]
 pub(super) struct PrefixedKeys {
-    /// The common prefix, followed by the rest of each key.
+    /// The common prefix, followed by the suffix of each key.
     bytes: Vec<u8>,
-    prefix: u32,
     /// The length of the common prefix.
+    prefix: u32,
+    /// The offset in `bytes` at which each key's suffix ends.
     ends: Vec<u32>,
 }
 
 impl Clone for PrefixedKeys {
     /// Reserves room for one more key, because a node is cloned to be changed.
     fn clone(&self) -> PrefixedKeys {
-        let room = self.bytes.len() / self.ends.len().max(1) + 16;
-        let mut bytes = Vec::with_capacity(self.bytes.len() + room);
+        let spare_bytes = self.bytes.len() / self.ends.len().max(1) + 16;
+        let mut bytes = Vec::with_capacity(self.bytes.len() + spare_bytes);
         bytes.extend_from_slice(&self.bytes);
         let mut ends = Vec::with_capacity(self.ends.len() + 1);
         ends.extend_from_slice(&self.ends);
@@ -42,29 +43,29 @@ impl PrefixedKeys {
         &self.bytes[..self.prefix as usize]
     }
 
-    /// Where the rest of the key at `at` starts in the buffer.
+    /// Where the suffix of the key at `at` starts in the buffer.
     fn start(&self, at: usize) -> usize {
         if at == 0 { self.prefix as usize } else { self.ends[at - 1] as usize }
     }
 
-    fn rest(&self, at: usize) -> &[u8] {
+    fn suffix(&self, at: usize) -> &[u8] {
         &self.bytes[self.start(at)..self.ends[at] as usize]
     }
 
     pub(super) fn get(&self, at: usize) -> Vec<u8> {
-        [self.prefix(), self.rest(at)].concat()
+        [self.prefix(), self.suffix(at)].concat()
     }
 
     /// `Ok` with the position of `key`, or `Err` with the position where it would be inserted.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let prefix = self.prefix();
-        let Some(rest) = key.strip_prefix(prefix) else {
+        let Some(suffix) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });
         };
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = (low + high) / 2;
-            match self.rest(middle).cmp(rest) {
+            match self.suffix(middle).cmp(suffix) {
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
                 std::cmp::Ordering::Equal => return Ok(middle),
@@ -82,13 +83,13 @@ impl PrefixedKeys {
             return;
         }
         self.shorten_prefix(common_prefix_bytes(self.prefix(), key));
-        let rest = &key[self.prefix as usize..];
+        let suffix = &key[self.prefix as usize..];
         let (start, len) = (self.start(at), self.bytes.len());
-        self.bytes.extend_from_slice(rest);
-        self.bytes.copy_within(start..len, start + rest.len());
-        self.bytes[start..start + rest.len()].copy_from_slice(rest);
+        self.bytes.extend_from_slice(suffix);
+        self.bytes.copy_within(start..len, start + suffix.len());
+        self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
         self.ends.insert(at, offset(start));
-        self.ends[at..].iter_mut().for_each(|end| *end += offset(rest.len()));
+        self.ends[at..].iter_mut().for_each(|end| *end += offset(suffix.len()));
     }
 
     /// Removes the key at `at` and returns it.
@@ -122,7 +123,7 @@ impl PrefixedKeys {
         let between = &more.prefix()[self.prefix as usize..];
         for at in 0..more.len() {
             self.bytes.extend_from_slice(between);
-            self.bytes.extend_from_slice(more.rest(at));
+            self.bytes.extend_from_slice(more.suffix(at));
             self.ends.push(offset(self.bytes.len()));
         }
     }
@@ -139,13 +140,13 @@ impl PrefixedKeys {
         if from == to {
             return PrefixedKeys::default();
         }
-        // A common prefix of the first and the last key is one of all keys between them.
-        let more = common_prefix_bytes(self.rest(from), self.rest(to - 1));
-        let mut bytes = [self.prefix(), &self.rest(from)[..more]].concat();
+        // A common prefix of the first and the last key is shared by all keys between them.
+        let more = common_prefix_bytes(self.suffix(from), self.suffix(to - 1));
+        let mut bytes = [self.prefix(), &self.suffix(from)[..more]].concat();
         let prefix = offset(bytes.len());
         let mut ends = Vec::with_capacity(to - from);
         for at in from..to {
-            bytes.extend_from_slice(&self.rest(at)[more..]);
+            bytes.extend_from_slice(&self.suffix(at)[more..]);
             ends.push(offset(bytes.len()));
         }
         PrefixedKeys { bytes, prefix, ends }
@@ -161,7 +162,7 @@ impl PrefixedKeys {
         let mut ends = Vec::with_capacity(self.len() + 1);
         for at in 0..self.len() {
             bytes.extend_from_slice(moved);
-            bytes.extend_from_slice(self.rest(at));
+            bytes.extend_from_slice(self.suffix(at));
             ends.push(offset(bytes.len()));
         }
         *self = PrefixedKeys { bytes, prefix: offset(prefix), ends };

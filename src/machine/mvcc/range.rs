@@ -7,11 +7,12 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::{CountedKeys, History, Steps};
+use super::{CountedKeys, History, StepBudget};
 use crate::machine::{Range, RangeReply, Record, Rejection, SortOrder, SortTarget};
 use crate::types::{KeyRange, Revision};
 
-/// How many pairs a reverse scan reads at a time, at least, and at most unless the caller needs more.
+/// Bounds on the number of pairs that a reverse scan reads at a time. The maximum is exceeded if the caller
+/// needs more pairs.
 const MIN_PART_KEYS: usize = 64;
 const MAX_PART_KEYS: usize = 4096;
 
@@ -20,10 +21,10 @@ const MAX_PART_KEYS: usize = 4096;
 pub struct Snapshot<'a> {
     history: &'a History,
     revision: i64,
-    /// The keys of exactly this state, if the writer reads it before it is published.
+    /// The existing keys of a state that is not published yet. Only the writer sets this.
     keys: Option<&'a CountedKeys>,
     /// How many more keys may be visited, if the caller sets a limit.
-    steps: Option<&'a Steps<'a>>,
+    steps: Option<&'a StepBudget<'a>>,
 }
 
 impl<'a> Snapshot<'a> {
@@ -42,7 +43,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The same state, where each visited key takes one of `steps`.
-    pub fn within(self, steps: &'a Steps<'a>) -> Snapshot<'a> {
+    pub fn with_budget(self, steps: &'a StepBudget<'a>) -> Snapshot<'a> {
         Snapshot { steps: Some(steps), ..self }
     }
 
@@ -70,7 +71,7 @@ impl<'a> Snapshot<'a> {
 
     /// Takes one step; false if that was the last.
     fn step(&self) -> bool {
-        self.steps.is_none_or(Steps::take)
+        self.steps.is_none_or(StepBudget::take)
     }
 
     /// An upper limit for the steps of a scan of `range`, at this or an earlier revision. Computing it
@@ -80,8 +81,8 @@ impl<'a> Snapshot<'a> {
         if matches!(range, KeyRange::One(_)) { 1 } else { self.history.max_keys(range) }
     }
 
-    /// Calls `visit` with each pair in `range`, in reverse key order, until it returns false. That is
-    /// expected after `expected` pairs.
+    /// Calls `visit` with each pair in `range`, in reverse key order, until it returns false. `expected`
+    /// estimates how many pairs the caller needs.
     ///
     /// The index only links forward, so the range is scanned in parts, the last part first. The counted
     /// keys show where a part of a given length starts. If they are older or newer than the snapshot, this
@@ -117,7 +118,8 @@ impl<'a> Snapshot<'a> {
                     return;
                 }
             }
-            let Some(end) = start.filter(|_| self.steps.is_none_or(Steps::has_remaining)) else {
+            let Some(end) = start.filter(|_| self.steps.is_none_or(StepBudget::has_remaining))
+            else {
                 return;
             };
             rest = KeyRange::Span { start: range.start().clone(), end };
@@ -176,7 +178,7 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    /// Answers `query` at this snapshot's revision, and ignores the one that it names.
+    /// Answers `query` at this snapshot's revision, ignoring `query.revision`.
     pub fn range(&self, query: &Range) -> RangeReply {
         if query.count_only {
             return RangeReply { count: self.count(&query.range), ..RangeReply::default() };
@@ -186,17 +188,17 @@ impl<'a> Snapshot<'a> {
         let needed = limit.map_or(usize::MAX, |limit| limit.saturating_add(1));
         let mut records = Vec::new();
         let mut seen = 0;
-        match Scan::of(query) {
+        match Scan::for_query(query) {
             Scan::Forward => self.scan(&query.range, |record| {
                 seen += 1;
-                if passes(query, record) {
+                if matches_filters(query, record) {
                     records.push(record.clone());
                 }
                 records.len() < needed
             }),
             Scan::Reverse => self.scan_reverse(&query.range, needed, |record| {
                 seen += 1;
-                if passes(query, record) {
+                if matches_filters(query, record) {
                     records.push(record.clone());
                 }
                 records.len() < needed
@@ -205,7 +207,7 @@ impl<'a> Snapshot<'a> {
                 let max_kept = needed.saturating_mul(2).max(MIN_PART_KEYS);
                 self.scan(&query.range, |record| {
                     seen += 1;
-                    if passes(query, record) {
+                    if matches_filters(query, record) {
                         records.push(record.clone());
                     }
                     if records.len() == max_kept {
@@ -216,7 +218,7 @@ impl<'a> Snapshot<'a> {
                 });
             }
         }
-        let count = if records.len() < needed || matches!(Scan::of(query), Scan::All) {
+        let count = if records.len() < needed || matches!(Scan::for_query(query), Scan::All) {
             seen
         } else {
             self.count(&query.range)
@@ -248,7 +250,7 @@ enum Scan {
 }
 
 impl Scan {
-    fn of(query: &Range) -> Scan {
+    fn for_query(query: &Range) -> Scan {
         match (query.order, query.target) {
             (SortOrder::None | SortOrder::Ascend, SortTarget::Key) => Scan::Forward,
             (SortOrder::Descend, SortTarget::Key) => Scan::Reverse,
@@ -279,7 +281,7 @@ impl Range {
     }
 }
 
-fn passes(query: &Range, record: &Record) -> bool {
+fn matches_filters(query: &Range, record: &Record) -> bool {
     let within =
         |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(record.mod_revision().main, query.min_mod_revision, query.max_mod_revision)
@@ -306,7 +308,7 @@ fn sort(records: &mut [Record], query: &Range) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::Parts;
+    use crate::machine::RecordParts;
     use crate::types::LeaseId;
 
     /// Keys a..e, created at 2..6, with values and versions in other orders.
@@ -316,7 +318,7 @@ mod tests {
         let pairs = [("a", "3", 2), ("b", "1", 1), ("c", "0", 2), ("d", "2", 1), ("e", "1", 1)];
         for (main, (key, value, version)) in (2..).zip(pairs) {
             history.insert(
-                Record::new(Parts {
+                Record::new(RecordParts {
                     key: key.as_bytes(),
                     value: value.as_bytes(),
                     create_revision: main,

@@ -18,8 +18,8 @@ use super::{CountedKeys, CurrentKeys, History};
 use crate::machine::{Record, Rejection};
 use crate::types::Revision;
 
-/// The memory that a record takes besides its key and value: its places in the index and the journal, its
-/// numbers, and its pair in the engine. Close to what was measured; etcd counts the same.
+/// The memory that a record takes besides its key and value: its slots in the index and the journal, its
+/// metadata, and its pair in the engine. Close to what was measured; etcd counts the same.
 pub const RECORD_OVERHEAD_BYTES: u64 = 256;
 
 /// The size of one history, for the thread that writes it.
@@ -34,26 +34,26 @@ pub struct Space {
     /// The size of the tombstones of that revision whose keys were not written again in it. A compaction at
     /// the next revision would remove them, too.
     tombstone_bytes: u64,
-    /// What the last compaction removes, whether or not that is done.
+    /// The bytes freed by compactions so far, including records that are not physically removed yet.
     compacted_bytes: u64,
 }
 
 impl Space {
-    /// Counts `record`, which must be newer than all records counted so far. `before` is the previous
+    /// Counts `record`, which must be newer than all records counted so far. `previous` is the previous
     /// record of the same key; it may be left out if it is a tombstone of an earlier revision. Returns the
-    /// number to store with the record in the journal.
-    pub fn add(&mut self, record: &Record, before: Option<&Record>) -> u64 {
+    /// `obsolete_bytes` to store with the record in the journal.
+    pub fn add(&mut self, record: &Record, previous: Option<&Record>) -> u64 {
         let main = record.mod_revision().main;
         if main != self.revision {
             self.obsolete_bytes += std::mem::take(&mut self.tombstone_bytes);
             self.revision = main;
         }
-        if let Some(before) = before {
-            if !before.is_tombstone() {
-                self.obsolete_bytes += record_bytes(before);
-            } else if before.mod_revision().main == main {
-                self.tombstone_bytes -= record_bytes(before);
-                self.obsolete_bytes += record_bytes(before);
+        if let Some(previous) = previous {
+            if !previous.is_tombstone() {
+                self.obsolete_bytes += record_bytes(previous);
+            } else if previous.mod_revision().main == main {
+                self.tombstone_bytes -= record_bytes(previous);
+                self.obsolete_bytes += record_bytes(previous);
             }
         }
         let record_bytes = record_bytes(record);
@@ -69,7 +69,7 @@ impl Space {
         self.revision == main && self.tombstone_bytes > 0
     }
 
-    /// What a compaction at `revision` removes, if no newer record was counted yet.
+    /// The bytes that a compaction at `revision` frees. Valid only while no newer record has been counted.
     pub fn obsolete_at(&self, revision: i64) -> u64 {
         let tombstone_bytes = if revision > self.revision { self.tombstone_bytes } else { 0 };
         self.obsolete_bytes + tombstone_bytes
@@ -99,7 +99,7 @@ pub struct HistoryLoader<'a> {
     keys: Vec<Chain>,
     /// Records to be added next, each with the hash of its key in `histories`.
     pending: Vec<(u64, Record)>,
-    /// What the last compaction of the store removes; set once all records up to its revision were added.
+    /// The bytes freed by the store's last compaction; set once all records up to its revision were added.
     compacted_bytes: Option<u64>,
 }
 
@@ -121,11 +121,11 @@ impl HistoryLoader<'_> {
 
     fn add(&mut self, hash: u64, record: Record) {
         if record.mod_revision().main > self.history.compacted() {
-            self.pass_compacted();
+            self.record_compacted_bytes();
         }
         let history = self.histories.get_hashed(hash, record.key());
-        let before = history.and_then(Chain::newest);
-        let obsolete_bytes = self.space.add(&record, before.as_ref());
+        let previous = history.and_then(Chain::newest);
+        let obsolete_bytes = self.space.add(&record, previous.as_ref());
         match history {
             Some(chain) => chain.push(record.clone()),
             None => {
@@ -140,12 +140,12 @@ impl HistoryLoader<'_> {
     /// Returns the current keys, and the current pairs that are `wanted`, in key order.
     pub fn finish(mut self, wanted: impl Fn(&Record) -> bool) -> (CurrentKeys, Vec<Record>) {
         self.add_pending();
-        self.pass_compacted();
+        self.record_compacted_bytes();
         self.journal.finish();
         self.space.compact(self.compacted_bytes.unwrap_or(0));
         let keys = sorted(self.keys);
         let index = &self.history.index;
-        // Both parts mostly wait for memory, so they run in parallel.
+        // Building the index and the current keys is bound by memory latency, so do both in parallel.
         std::thread::scope(|scope| {
             // There are no readers yet. In reverse order each key is inserted at the front, without a search.
             scope.spawn(|| keys.iter().rev().for_each(|chain| index.insert_history(chain.clone())));
@@ -153,13 +153,14 @@ impl HistoryLoader<'_> {
         })
     }
 
-    fn pass_compacted(&mut self) {
+    fn record_compacted_bytes(&mut self) {
         let obsolete_bytes = self.space.obsolete_at(self.history.compacted());
         self.compacted_bytes.get_or_insert(obsolete_bytes);
     }
 }
 
-/// The current keys, from `keys` in key order and the same histories in `histories`; and the `wanted` pairs.
+/// Builds the current keys and collects the current pairs that are `wanted`. `keys` holds the same chains as
+/// `histories`, in key order.
 fn current_keys(
     mut histories: ChainTable,
     keys: &[Chain],
@@ -189,13 +190,13 @@ fn sorted(histories: Vec<Chain>) -> Vec<Chain> {
     });
     // Most keys differ in the first bytes after the common prefix, so that the rest need not be compared.
     let mut sorted: Vec<(u64, Chain)> =
-        histories.into_iter().map(|chain| (first_bytes(&chain.key()[common..]), chain)).collect();
+        histories.into_iter().map(|chain| (sort_prefix(&chain.key()[common..]), chain)).collect();
     sorted.sort_unstable();
     sorted.into_iter().map(|(_, chain)| chain).collect()
 }
 
 /// The first bytes of `key` as a number with the same order.
-fn first_bytes(key: &[u8]) -> u64 {
+fn sort_prefix(key: &[u8]) -> u64 {
     let mut bytes = [0; 8];
     let length = key.len().min(bytes.len());
     bytes[..length].copy_from_slice(&key[..length]);
@@ -232,8 +233,8 @@ impl History {
         if main == revision {
             return obsolete_bytes;
         }
-        // A revision without records, as a restored backup has: the newest tombstones before it are
-        // removed, too.
+        // `revision` has no records, which happens after a restore. The tombstones of the last revision
+        // before it are then obsolete, too.
         let newest = self.journal.records(Revision::first_of(main), Revision::last_of(main));
         let removed = newest.filter(|record| record.is_tombstone() && self.survives(record, main));
         obsolete_bytes + removed.map(|record| record_bytes(&record)).sum::<u64>()

@@ -4,15 +4,15 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The steps that a read may still take. There are none left once the read is cancelled.
-pub struct Steps<'a> {
+pub struct StepBudget<'a> {
     left: Cell<usize>,
     cancelled: Option<&'a AtomicBool>,
 }
 
-impl<'a> Steps<'a> {
+impl<'a> StepBudget<'a> {
     /// `cancelled` may be set at any time.
-    pub fn new(steps: usize, cancelled: Option<&'a AtomicBool>) -> Steps<'a> {
-        Steps { left: Cell::new(steps), cancelled }
+    pub fn new(steps: usize, cancelled: Option<&'a AtomicBool>) -> StepBudget<'a> {
+        StepBudget { left: Cell::new(steps), cancelled }
     }
 
     /// Takes one step; false if that was the last.

@@ -5,23 +5,23 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering, fence};
 
 use arc_swap::ArcSwap;
 
-use super::{HashKv, History, Snapshot, Steps, hash};
+use super::{HashKv, History, Snapshot, StepBudget, hash};
 use crate::machine::txn;
 use crate::machine::{ClusterVersion, Event, Range, RangeReply, Record, Rejection, Txn, TxnReply};
 use crate::mutant;
 use crate::types::{KeyRange, Revision};
 
-/// How often a read that a compaction has overtaken is tried before it pauses physical removal.
+/// How many times a read may lose a race with compaction before it pins the history.
 const UNPINNED_ATTEMPTS: usize = 3;
 
-/// The search for changes key by key, in a range of several keys, may take this part of the steps that the
-/// caller allows: one in 16. They are wasted if there are more changes than that.
+/// An index search for changes in a multi-key range may use 1/16 of the caller's step limit. If it needs
+/// more, those steps are wasted and the journal is scanned instead.
 const INDEX_SEARCH_DIVISOR: usize = 16;
 
 /// The changes of a revision with more records than this may be returned in parts.
 const PART_RECORDS: usize = 4_096;
 
-/// How many keys a transaction may scan in addition to each existing key once, including all branches and
+/// How many keys a transaction may scan on top of one full scan of the key space, counting all branches and
 /// nested transactions. A member applies it between two other entries, without interruption, and keeps in
 /// memory what its ranges return.
 const MAX_TXN_STEPS: usize = 1_000_000;
@@ -143,7 +143,7 @@ impl View {
     /// `None` if `txn` could take `steps` steps or more if it was applied now, in any of its branches.
     pub fn check_txn_cost(&self, steps: usize, txn: &Txn) -> Option<Result<(), Rejection>> {
         let max = self.max_txn_steps();
-        // A compaction can only make it shorter, so the check need not be repeated.
+        // A compaction can only make the transaction cheaper, so the check need not be repeated.
         self.read_within(steps, |state| {
             txn::count_steps(state, txn, max);
             (Ok(()), i64::MAX)
@@ -209,8 +209,8 @@ impl View {
         Changes { events, next: Revision::first_of(from.main.max(to.saturating_add(1))) }
     }
 
-    /// The changes from `from` on, found by the index. `None` if a scan of the journal is faster, which is
-    /// so except for a single key or a range with very few keys.
+    /// The changes from `from` on, found by the index. `None` if a scan of the journal is faster, as it is
+    /// unless the range has very few keys.
     fn changes_by_index(
         &self,
         from: Revision,
@@ -219,16 +219,17 @@ impl View {
         range: &KeyRange,
         limit: usize,
     ) -> Option<Changes> {
-        let is_one = matches!(range, KeyRange::One(_));
+        let is_single_key = matches!(range, KeyRange::One(_));
         // Deleted keys take a step as well, and their number in the range is unknown.
-        let steps = if is_one { limit.saturating_add(1) } else { limit / INDEX_SEARCH_DIVISOR };
-        if !is_one && self.history.with_newest_keys(|keys| keys.count(range)) >= steps {
+        let steps =
+            if is_single_key { limit.saturating_add(1) } else { limit / INDEX_SEARCH_DIVISOR };
+        if !is_single_key && self.history.with_newest_keys(|keys| keys.count(range)) >= steps {
             return None;
         }
-        let near = i64::try_from(limit).unwrap_or(i64::MAX);
+        let min_distance = i64::try_from(limit).unwrap_or(i64::MAX);
         let mut until = to;
         // Each revision has at least one record, so near `from` a scan of the journal is as fast.
-        while until.saturating_sub(from.main) >= near {
+        while until.saturating_sub(from.main) >= min_distance {
             let last = Revision::last_of(until);
             if let Some(mut records) = self.history.index.records_between(range, from, last, steps)
             {
@@ -237,7 +238,7 @@ impl View {
                 let next = Revision::first_of(until.saturating_add(1));
                 return Some(Changes { events: events.collect(), next });
             }
-            if !is_one {
+            if !is_single_key {
                 return None;
             }
             until = from.main + (until - from.main) / 4;
@@ -253,8 +254,8 @@ impl View {
             let wrong = previous.as_ref().filter(|_| mutant::is("prev-pair-too-old"));
             wrong.map_or(previous.clone(), |previous| self.history.index.previous(previous))
         } else if self.history.survives(&record, oldest) {
-            // The previous pair is older than the compacted revision, so it is unreadable, removed yet or
-            // not.
+            // The previous pair is older than the compacted revision, so it is unreadable even if it is not
+            // removed yet.
             None
         } else {
             return None;
@@ -290,8 +291,8 @@ impl View {
         read: impl Fn(Snapshot<'_>) -> (T, i64),
     ) -> Option<T> {
         self.read(|state| {
-            let steps = Steps::new(steps, self.cancelled.as_deref());
-            let (result, oldest_used) = read(state.within(&steps));
+            let steps = StepBudget::new(steps, self.cancelled.as_deref());
+            let (result, oldest_used) = read(state.with_budget(&steps));
             (steps.has_remaining().then_some(result), oldest_used)
         })
     }
@@ -308,7 +309,7 @@ impl View {
                 return result;
             }
         }
-        // Compactions are more frequent than this read is fast.
+        // Compactions keep overtaking this read, so pin the history.
         let _pin = self.history.pin();
         read(self.state()).0
     }
@@ -326,7 +327,7 @@ impl View {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
     pub events: Vec<Event>,
-    /// Where to continue: the first revision that is not covered. It is within a main revision only if that
-    /// is a large one.
+    /// Where to continue: the first revision that is not covered. It points inside a main revision only if
+    /// that revision is returned in parts.
     pub next: Revision,
 }

@@ -1,7 +1,7 @@
 //! The changes of one entry to the key history.
 
 use super::{CurrentKeys, History, Snapshot, Space};
-use crate::machine::{Event, Parts, Record, Rejection, codec, schema};
+use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Revision};
 
@@ -12,7 +12,7 @@ pub struct Writer<'a> {
     keys: &'a mut CurrentKeys,
     space: &'a mut Space,
     batch: &'a mut Batch,
-    before: i64,
+    base_revision: i64,
     events: Vec<Event>,
     /// Whether a key was created or deleted.
     keys_changed: bool,
@@ -25,8 +25,16 @@ impl<'a> Writer<'a> {
         space: &'a mut Space,
         batch: &'a mut Batch,
     ) -> Writer<'a> {
-        let before = history.published();
-        Writer { before, history, keys, space, batch, events: Vec::new(), keys_changed: false }
+        let base_revision = history.published();
+        Writer {
+            base_revision,
+            history,
+            keys,
+            space,
+            batch,
+            events: Vec::new(),
+            keys_changed: false,
+        }
     }
 
     pub fn batch(&mut self) -> &mut Batch {
@@ -35,7 +43,7 @@ impl<'a> Writer<'a> {
 
     /// The store's revision as the entry sees it, which is one higher from its first change on.
     pub fn revision(&self) -> i64 {
-        self.before + i64::from(!self.events.is_empty())
+        self.base_revision + i64::from(!self.events.is_empty())
     }
 
     /// The pair of `key`, including the changes made so far.
@@ -57,16 +65,16 @@ impl<'a> Writer<'a> {
         self.history.compact_counted(revision, self.space)
     }
 
-    /// Raises the revision of the next change above `revision`, unless it is already, or older revisions
-    /// are readable. Must be called before any change.
+    /// Advances the store to `revision` and compacts there. Does nothing if the store has already reached it,
+    /// or if older revisions are still readable. Must be called before any change.
     pub fn skip_to(&mut self, revision: i64) {
         assert!(self.events.is_empty(), "revisions are skipped before the first change");
         let revision = revision.min(i64::MAX / 2);
-        if revision <= self.before || self.history.compacted() != self.before {
+        if revision <= self.base_revision || self.history.compacted() != self.base_revision {
             return;
         }
         self.history.publish(revision, None);
-        self.before = revision;
+        self.base_revision = revision;
         self.compact(revision).expect("the newest revision can be compacted");
     }
 
@@ -83,7 +91,7 @@ impl<'a> Writer<'a> {
             Some(prev) => (prev.create_revision(), prev.version() + 1),
             None => (mod_revision.main, 1),
         };
-        let parts = Parts { key, value, create_revision, mod_revision, version, lease };
+        let parts = RecordParts { key, value, create_revision, mod_revision, version, lease };
         self.add(Record::new(parts), prev)
     }
 
@@ -96,7 +104,7 @@ impl<'a> Writer<'a> {
     /// Makes the changes visible to readers, all at once. Returns the store's revision.
     pub fn publish(self) -> (i64, Vec<Event>) {
         let revision = self.revision();
-        if revision != self.before {
+        if revision != self.base_revision {
             let counted = self.keys_changed.then(|| self.keys.counted().clone());
             self.history.publish(revision, counted);
         }
@@ -105,7 +113,7 @@ impl<'a> Writer<'a> {
 
     fn next_revision(&self) -> Revision {
         let sub = u32::try_from(self.events.len()).expect("an entry changes fewer than 2^32 keys");
-        Revision::new(self.before + 1, sub)
+        Revision::new(self.base_revision + 1, sub)
     }
 
     /// The tombstone that precedes `record`, the first record of a new pair, if the same entry has deleted

@@ -80,12 +80,12 @@ fn ok_as_root(member: &mut Member, command: Command) {
 
 #[test]
 fn changes_are_refused_in_etcds_order_and_count_only_when_they_change_something() {
-    use AuthRefusal::*;
+    use AuthRejection::*;
     let mut member = Member::new();
     let by_name = |name: &str| name.to_owned();
     let revision = |member: &Member| member.machine.auth().revision();
     assert_eq!(revision(&member), 1);
-    let refused = |member: &mut Member, command, refusal: AuthRefusal| {
+    let refused = |member: &mut Member, command, refusal: AuthRejection| {
         assert_eq!(member.rejected(command), refusal.into());
     };
     refused(&mut member, change(AuthChange::Enable), RootUserNotFound);
@@ -150,12 +150,12 @@ fn a_token_is_issued_only_if_the_tables_have_not_changed_since_the_password_chec
     };
     let revision = member.machine.auth().revision();
     let old = member.rejected(proof("u", revision - 1));
-    assert_eq!(old, AuthRefusal::OldRevision.into());
-    assert_eq!(member.rejected(proof("nobody", revision)), AuthRefusal::OldRevision.into());
+    assert_eq!(old, AuthRejection::OldRevision.into());
+    assert_eq!(member.rejected(proof("nobody", revision)), AuthRejection::OldRevision.into());
     member.ok(proof("u", revision));
     ok_as_root(&mut member, change(AuthChange::Disable));
     let off = member.rejected(proof("u", revision + 1));
-    assert_eq!(off, AuthRefusal::Disabled.into());
+    assert_eq!(off, AuthRejection::Disabled.into());
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn a_deleted_role_is_removed_from_its_users() {
     ok_as_root(&mut member, change(AuthChange::RoleDelete { name: "r".to_owned() }));
     assert!(member.machine.auth().user("u").expect("it exists").roles.is_empty());
     let denied = rejection_for(&mut member, "u", Command::Put(put("wr1", "v")));
-    assert_eq!(denied, Some(AuthRefusal::PermissionDenied.into()));
+    assert_eq!(denied, Some(AuthRejection::PermissionDenied.into()));
 }
 
 /// The permissions of an ordinary user, compared with the answers of etcd 3.5.30.
@@ -258,7 +258,7 @@ fn a_user_may_do_what_its_roles_allow() {
         ("enable", false, change(AuthChange::Enable)),
         ("disable", false, change(AuthChange::Disable)),
     ];
-    let denied = Some(Rejection::from(AuthRefusal::PermissionDenied));
+    let denied = Some(Rejection::from(AuthRejection::PermissionDenied));
     for (what, may, command) in cases {
         let refused = rejection_for(&mut member, "u", command.clone());
         assert_eq!(refused, denied.clone().filter(|_| !may), "{what}");
@@ -266,7 +266,7 @@ fn a_user_may_do_what_its_roles_allow() {
         let unauthenticated = apply_as(&mut member, None, command.clone()).reply;
         assert_eq!(
             unauthenticated.unwrap_err(),
-            AuthRefusal::UserEmpty.into(),
+            AuthRejection::UserEmpty.into(),
             "unauthenticated: {what}"
         );
         let by = Some(Principal::User { name: "gone".to_owned(), auth_revision: u64::MAX });
@@ -312,7 +312,7 @@ fn a_token_with_an_old_auth_revision_is_refused() {
     let by = user(&member, "u");
     ok_as_root(&mut member, permit("r", "q", "", PermissionKind::Read));
     let outcome = apply_as(&mut member, by, Command::Put(put("wr1", "v")));
-    assert_eq!(outcome.reply.unwrap_err(), AuthRefusal::OldRevision.into());
+    assert_eq!(outcome.reply.unwrap_err(), AuthRejection::OldRevision.into());
 }
 
 #[test]
@@ -399,7 +399,7 @@ fn the_size_of_the_tables_is_limited() {
         let permit = permit("r", &format!("{long}{n}"), "", PermissionKind::Read);
         refused = refused.or(apply_as(&mut member, by, permit).reply.err());
     }
-    assert_eq!(refused, Some(AuthRefusal::RoleTooLarge.into()));
+    assert_eq!(refused, Some(AuthRejection::RoleTooLarge.into()));
     let kept = member.machine.auth().role("r").unwrap().permissions().len();
     assert_eq!(kept, 3 + 5, "refused commands left no trace");
 }

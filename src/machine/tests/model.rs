@@ -76,7 +76,7 @@ impl Work {
             Some(value) => value,
             None => prev.as_ref().map_or(&[][..], Record::value),
         };
-        let record = Record::new(Parts {
+        let record = Record::new(RecordParts {
             key: &put.key,
             value,
             create_revision: prev.as_ref().map_or(mod_revision.main, Record::create_revision),

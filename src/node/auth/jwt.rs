@@ -1,4 +1,4 @@
-//! Signed tokens (JWT), as etcd's `--auth-token=jwt` gives them out.
+//! Signed tokens (JWT), compatible with etcd's `--auth-token=jwt`.
 //!
 //! A token contains the user, the revision of users and roles at its creation, and its expiry. Any program
 //! with the key can make one. Members store none, so tokens survive restarts. A change of users or roles
@@ -100,7 +100,7 @@ impl JwtOptions {
     }
 }
 
-/// Why there are no signed tokens.
+/// Why the JWT keys could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
     #[error("--auth-token: {}: {source}", path.display())]
@@ -121,12 +121,12 @@ enum Key {
     /// Signs and verifies.
     Shared(hmac::Key),
     Pair {
-        signing: Option<Signing>,
+        signing: Option<SigningKey>,
         public: UnparsedPublicKey<Vec<u8>>,
     },
 }
 
-enum Signing {
+enum SigningKey {
     Rsa(Box<RsaKeyPair>, &'static dyn RsaEncoding),
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
@@ -141,13 +141,13 @@ pub struct Bearer {
 }
 
 #[derive(Serialize)]
-struct OwnClaims<'a> {
+struct IssuedClaims<'a> {
     username: &'a str,
     revision: u64,
     exp: u64,
 }
 
-/// Numbers may have fractions in tokens of others.
+/// The claims of a received token. Numbers are floats, because other issuers may write fractions.
 #[derive(Deserialize)]
 struct Claims {
     username: String,
@@ -166,7 +166,7 @@ impl Jwt {
     ///
     /// # Errors
     ///
-    /// When a file is missing or has no key for the method, or the two keys are no pair.
+    /// If a file is missing or has no key for the method, or the public and private keys do not match.
     pub fn load(options: &JwtOptions) -> Result<Jwt, JwtError> {
         let key = match options.method {
             Method::Hs(hash) => {
@@ -178,22 +178,22 @@ impl Jwt {
                 }
                 Key::Shared(hmac::Key::new(hmac_algorithm(hash), &bytes))
             }
-            method => pair(method, options)?,
+            method => load_key_pair(method, options)?,
         };
         let jwt = Jwt { options: options.clone(), key };
         if let (Some(public), Some(private)) = (&options.public_key, &options.private_key)
             && let Some(signature) = jwt.signature(b"a pair")
-            && !jwt.is_signed(b"a pair", &signature)
+            && !jwt.verify_signature(b"a pair", &signature)
         {
             return Err(JwtError::Mismatch { public: public.clone(), private: private.clone() });
         }
         Ok(jwt)
     }
 
-    /// A token for `user`; `None` without a key that signs. `now_ms`: since the epoch.
+    /// Issues a token for `user`, or returns `None` without a signing key. `now_ms` is Unix time.
     pub fn sign(&self, user: &str, auth_revision: u64, now_ms: u64) -> Option<String> {
         let exp = (now_ms / 1_000).saturating_add(self.options.ttl.as_secs());
-        let claims = OwnClaims { username: user, revision: auth_revision, exp };
+        let claims = IssuedClaims { username: user, revision: auth_revision, exp };
         let claims = serde_json::to_vec(&claims).expect("strings and numbers are serializable");
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method);
         let signed =
@@ -202,7 +202,8 @@ impl Jwt {
         Some(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// The user of `token`; `None` if the signature, the method or the time is wrong.
+    /// Verifies `token` and returns its user. `None` if the signature or algorithm is wrong, or the token is
+    /// expired or not yet valid.
     pub fn bearer(&self, token: &str, now_ms: u64) -> Option<Bearer> {
         if token.len() > MAX_TOKEN_BYTES {
             return None;
@@ -213,7 +214,7 @@ impl Jwt {
         let header: Header = serde_json::from_slice(&decode(header)?).ok()?;
         // The header must not choose the algorithm.
         if header.alg != self.options.method.to_string()
-            || !self.is_signed(signed.as_bytes(), &decode(signature)?)
+            || !self.verify_signature(signed.as_bytes(), &decode(signature)?)
         {
             return None;
         }
@@ -221,7 +222,7 @@ impl Jwt {
         let now_s = now_ms as f64 / 1_000.0;
         let is_valid = claims.exp.is_none_or(|end| now_s < end)
             && claims.nbf.is_none_or(|begin| now_s >= begin);
-        // Negative ones become 0, which no user has.
+        // A negative revision saturates to 0, which is never valid.
         let bearer = Bearer { user: claims.username, auth_revision: claims.revision as u64 };
         is_valid.then_some(bearer)
     }
@@ -231,18 +232,18 @@ impl Jwt {
         Some(match &self.key {
             Key::Shared(key) => hmac::sign(key, message).as_ref().to_vec(),
             Key::Pair { signing, .. } => match signing.as_ref()? {
-                Signing::Rsa(pair, encoding) => {
+                SigningKey::Rsa(pair, encoding) => {
                     let mut signature = vec![0; pair.public_modulus_len()];
                     pair.sign(*encoding, &random, message, &mut signature).ok()?;
                     signature
                 }
-                Signing::Ecdsa(pair) => pair.sign(&random, message).ok()?.as_ref().to_vec(),
-                Signing::Ed25519(pair) => pair.sign(message).as_ref().to_vec(),
+                SigningKey::Ecdsa(pair) => pair.sign(&random, message).ok()?.as_ref().to_vec(),
+                SigningKey::Ed25519(pair) => pair.sign(message).as_ref().to_vec(),
             },
         })
     }
 
-    fn is_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    fn verify_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         match &self.key {
             Key::Shared(key) => hmac::verify(key, message, signature).is_ok(),
             Key::Pair { public, .. } => public.verify(message, signature).is_ok(),
@@ -250,7 +251,7 @@ impl Jwt {
     }
 }
 
-/// Two are equal if they have the same options.
+/// Compares the options only, not the keys.
 impl PartialEq for Jwt {
     fn eq(&self, other: &Jwt) -> bool {
         self.options == other.options
@@ -273,8 +274,8 @@ fn hmac_algorithm(hash: Hash) -> hmac::Algorithm {
     }
 }
 
-/// How a method verifies.
-fn verification(method: Method) -> &'static dyn VerificationAlgorithm {
+/// The verification algorithm of an asymmetric method.
+fn verification_algorithm(method: Method) -> &'static dyn VerificationAlgorithm {
     match method {
         Method::Rs(Hash::Sha256) => &signature::RSA_PKCS1_2048_8192_SHA256,
         Method::Rs(Hash::Sha384) => &signature::RSA_PKCS1_2048_8192_SHA384,
@@ -294,8 +295,8 @@ fn read(path: &Path) -> Result<Vec<u8>, JwtError> {
     std::fs::read(path).map_err(|source| JwtError::File { path: path.to_owned(), source })
 }
 
-/// The keys of a method that has two.
-fn pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> {
+/// Loads the keys of an asymmetric method.
+fn load_key_pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> {
     let failed = |path: &Path, hint| JwtError::Key { path: path.to_owned(), method, hint };
     let signing = match &options.private_key {
         None => None,
@@ -305,7 +306,7 @@ fn pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> {
                 Method::Ps(hash) => rsa(kind, &der, rsa_encodings(hash).1),
                 Method::Es(hash) => ecdsa(&der, hash),
                 Method::EdDsa => {
-                    Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok().map(Signing::Ed25519)
+                    Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok().map(SigningKey::Ed25519)
                 }
                 Method::Hs(_) => None,
             });
@@ -326,12 +327,15 @@ fn pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> {
             });
             found.ok_or_else(|| failed(path, hint))?
         }
-        (None, Some(Signing::Rsa(pair, _))) => pair.public_key().as_ref().to_vec(),
-        (None, Some(Signing::Ecdsa(pair))) => pair.public_key().as_ref().to_vec(),
-        (None, Some(Signing::Ed25519(pair))) => pair.public_key().as_ref().to_vec(),
+        (None, Some(SigningKey::Rsa(pair, _))) => pair.public_key().as_ref().to_vec(),
+        (None, Some(SigningKey::Ecdsa(pair))) => pair.public_key().as_ref().to_vec(),
+        (None, Some(SigningKey::Ed25519(pair))) => pair.public_key().as_ref().to_vec(),
         (None, None) => unreachable!("the flag names at least one key"),
     };
-    Ok(Key::Pair { signing, public: UnparsedPublicKey::new(verification(method), public) })
+    Ok(Key::Pair {
+        signing,
+        public: UnparsedPublicKey::new(verification_algorithm(method), public),
+    })
 }
 
 fn private_hint(method: Method) -> &'static str {
@@ -365,22 +369,22 @@ fn rsa_encodings(hash: Hash) -> (&'static dyn RsaEncoding, &'static dyn RsaEncod
     }
 }
 
-fn rsa(kind: SectionKind, der: &[u8], encoding: &'static dyn RsaEncoding) -> Option<Signing> {
+fn rsa(kind: SectionKind, der: &[u8], encoding: &'static dyn RsaEncoding) -> Option<SigningKey> {
     let pair = match kind {
         SectionKind::RsaPrivateKey => RsaKeyPair::from_der(der),
         SectionKind::PrivateKey => RsaKeyPair::from_pkcs8(der),
         _ => return None,
     };
-    Some(Signing::Rsa(Box::new(pair.ok()?), encoding))
+    Some(SigningKey::Rsa(Box::new(pair.ok()?), encoding))
 }
 
-fn ecdsa(der: &[u8], hash: Hash) -> Option<Signing> {
+fn ecdsa(der: &[u8], hash: Hash) -> Option<SigningKey> {
     let algorithm: &'static EcdsaSigningAlgorithm = match hash {
         Hash::Sha256 => &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
         Hash::Sha384 => &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
         Hash::Sha512 => &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
     };
-    EcdsaKeyPair::from_private_key_der(algorithm, der).ok().map(Signing::Ecdsa)
+    EcdsaKeyPair::from_private_key_der(algorithm, der).ok().map(SigningKey::Ecdsa)
 }
 
 #[cfg(test)]

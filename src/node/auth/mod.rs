@@ -1,11 +1,12 @@
 //! Authentication: logins, tokens, and calls in the name of a user ([`Auth`] has the users and their rights).
 //!
 //! A token has the form `RANDOM.INDEX`. The member that verifies the password chooses RANDOM and proposes an
-//! entry with its SHA-256. Every member that applies the entry stores the hash with the user's name, in
-//! memory only. INDEX is that of an entry by which the token is valid: a member that is behind waits until it
-//! has applied that entry. A member drops a token that was not used there for `--auth-token-ttl`, the tokens
-//! of users whose password has changed or that were removed, and all tokens when it restarts. A client with a
-//! dropped token gets an error, and logs in again.
+//! entry with its SHA-256. Every member that applies the entry stores the hash and the user name, in memory
+//! only. INDEX is a log index at or after that entry: a lagging member waits until it has applied INDEX before
+//! it checks the token.
+//!
+//! A member drops a token when it has not been used there for `--auth-token-ttl`, when its user is removed or
+//! changes password, and on restart. The client then gets an error and logs in again.
 //!
 //! With `--auth-token=jwt`, tokens are signed instead ([`jwt`]), and members store none.
 
@@ -24,7 +25,7 @@ use self::jwt::{Bearer, Jwt};
 use super::{Applied, Failure, Node, locked};
 use crate::clock::{Clock, Entropy};
 use crate::machine::{
-    Access, Auth, AuthChange, AuthRefusal, Command, Machine, PasswordHash, Principal, Rejection,
+    Access, Auth, AuthChange, AuthRejection, Command, Machine, PasswordHash, Principal, Rejection,
     Right, Txn,
 };
 use crate::raft::snapshot::blocking;
@@ -91,7 +92,7 @@ struct Token {
     expires_at: Duration,
 }
 
-/// Tokens by their hashes. So neither the memory nor the time of a lookup reveals a token.
+/// Tokens, keyed by hash so that neither a memory dump nor lookup timing reveals them.
 #[derive(Debug, Default)]
 struct Tokens {
     by_hash: BTreeMap<TokenHash, Token>,
@@ -129,7 +130,7 @@ impl Tokens {
         Some(user)
     }
 
-    fn forget_user(&mut self, user: &str) {
+    fn remove_user(&mut self, user: &str) {
         let user_tokens = self.by_hash.iter().filter(|(_, token)| token.user == user);
         let hashes: Vec<TokenHash> = user_tokens.map(|(hash, _)| *hash).collect();
         hashes.iter().for_each(|hash| self.remove(hash));
@@ -180,7 +181,7 @@ impl AuthState {
                 tokens.insert(*token_sha256, user.clone(), now, expires_at);
             }
             AuthChange::UserDelete { name } | AuthChange::UserChangePassword { name, .. } => {
-                tokens.forget_user(name);
+                tokens.remove_user(name);
             }
             AuthChange::Disable => *tokens = Tokens::default(),
             _ => {}
@@ -247,7 +248,7 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// [`AuthRefusal::UserEmpty`] if the caller has no credentials but needs them.
+    /// [`AuthRejection::UserEmpty`] if the caller has no credentials but needs them.
     pub fn access(&self) -> Result<Access<'_>, Failure> {
         match &self.auth {
             None => Ok(Access::UNLIMITED),
@@ -257,8 +258,8 @@ impl Caller {
 
     /// Checks the rights for a transaction that only reads. As in etcd, an empty transaction needs none.
     pub fn check_reads(&self, txn: &Txn) -> Result<(), Failure> {
-        let asks = [txn.success.is_empty(), txn.failure.is_empty(), txn.compares.is_empty()];
-        if asks == [true; 3] { Ok(()) } else { Ok(self.access()?.read_txn(txn)?) }
+        let empty = [txn.success.is_empty(), txn.failure.is_empty(), txn.compares.is_empty()];
+        if empty == [true; 3] { Ok(()) } else { Ok(self.access()?.read_txn(txn)?) }
     }
 
     /// Refuses callers without credentials.
@@ -288,12 +289,12 @@ impl Node {
     /// # Errors
     ///
     /// [`Failure::InvalidToken`] while authentication is enabled.
-    pub async fn caller(&self, shown: Credentials<'_>) -> Result<Caller, Failure> {
+    pub async fn caller(&self, credentials: Credentials<'_>) -> Result<Caller, Failure> {
         if !self.auth_enabled() {
             return Ok(Caller::default());
         }
-        self.await_token(shown.token).await;
-        self.caller_now(shown)
+        self.await_token(credentials.token).await;
+        self.caller_now(credentials)
     }
 
     /// Waits until this member has applied the entry that `token` refers to, for at most an election timeout.
@@ -304,19 +305,19 @@ impl Node {
             && index > self.applied_index()
         {
             // If the entry was not applied in time, the lookup of the token fails.
-            let applied = self.applied_up_to(index);
+            let applied = self.wait_applied(index);
             let _ = tokio::time::timeout(self.limits.election_timeout, applied).await;
         }
     }
 
     /// Like [`Node::caller`], without waiting.
-    pub fn caller_now(&self, shown: Credentials<'_>) -> Result<Caller, Failure> {
+    pub fn caller_now(&self, credentials: Credentials<'_>) -> Result<Caller, Failure> {
         if !self.auth_enabled() {
             return Ok(Caller::default());
         }
-        let token = shown.token.filter(|token| !token.is_empty());
+        let token = credentials.token.filter(|token| !token.is_empty());
         self.caller_with(match (token, &self.shared.auth.settings.jwt) {
-            (None, _) => shown.certified.map(|name| Proof::Certificate(name.to_owned())),
+            (None, _) => credentials.certified.map(|name| Proof::Certificate(name.to_owned())),
             (Some(token), Some(jwt)) => {
                 let bearer = jwt.bearer(token, self.clock.wall_ms());
                 Some(Proof::Signed(bearer.ok_or(Failure::InvalidToken)?))
@@ -329,8 +330,8 @@ impl Node {
     }
 
     fn caller_with(&self, proof: Option<Proof>) -> Result<Caller, Failure> {
-        // Read before the token is looked up. If a new user gets the same name afterwards, the revision
-        // reveals it.
+        // Load the auth table before looking up the token. If the user is then deleted and recreated, the stale
+        // auth revision causes the request to be rejected.
         let auth = self.auth();
         if !auth.is_enabled() {
             return Ok(Caller::default());
@@ -345,10 +346,10 @@ impl Node {
             }
             // As in etcd: no user has ever had revision 0, and any change invalidates earlier tokens.
             Proof::Signed(Bearer { auth_revision: 0, .. }) => {
-                return Err(Rejection::from(AuthRefusal::UserEmpty).into());
+                return Err(Rejection::from(AuthRejection::UserEmpty).into());
             }
             Proof::Signed(bearer) if bearer.auth_revision < auth.revision() => {
-                return Err(outdated());
+                return Err(old_revision_error());
             }
             Proof::Signed(bearer) => bearer.user.clone(),
             Proof::Certificate(name) => name.clone(),
@@ -361,10 +362,10 @@ impl Node {
     /// returning data that was read in the caller's name.
     pub fn check_auth_unchanged(&self, caller: &Caller) -> Result<(), Failure> {
         let unchanged = match &caller.auth {
-            None => return if self.auth_enabled() { Err(outdated()) } else { Ok(()) },
+            None => return if self.auth_enabled() { Err(old_revision_error()) } else { Ok(()) },
             Some(auth) => auth.revision() == self.shared.auth.table.load().revision(),
         };
-        if unchanged { Ok(()) } else { Err(outdated()) }
+        if unchanged { Ok(()) } else { Err(old_revision_error()) }
     }
 
     /// Checks the right to every key that is attached to a lease, as of the state applied here.
@@ -382,7 +383,7 @@ impl Node {
         let Some(mut session) = caller.session else { return self.propose(None, command).await };
         for _ in 1..ATTEMPTS {
             match self.propose(Some(session.principal), command.clone()).await {
-                Err(failure) if failure == outdated() => {}
+                Err(failure) if failure == old_revision_error() => {}
                 other => return other,
             }
             match self.caller_with(Some(session.proof))?.session {
@@ -402,7 +403,7 @@ impl Node {
         let mut principal = caller.principal().cloned();
         for _ in 1..ATTEMPTS {
             match self.propose_untimed(principal.clone(), command.clone()).await {
-                Err(failure) if failure == outdated() => {}
+                Err(failure) if failure == old_revision_error() => {}
                 other => return other,
             }
             let Some(session) = &caller.session else { break };
@@ -419,7 +420,7 @@ impl Node {
             self.read_barrier().await.map_err(failed)?;
             let auth = self.auth();
             if !auth.is_enabled() {
-                return Err(failed(Rejection::from(AuthRefusal::Disabled).into()));
+                return Err(failed(Rejection::from(AuthRejection::Disabled).into()));
             }
             let hash = match auth.user(name).map(|user| user.password_hash.clone()) {
                 Some(None) => return Err(LoginFailure::Passwordless),
@@ -442,11 +443,11 @@ impl Node {
             };
             match self.propose(Some(Principal::Server), Command::Auth(proof)).await {
                 Ok(_) => return Ok(format!("{random}.{}", self.applied_index())),
-                Err(failure) if failure == outdated() => {}
+                Err(failure) if failure == old_revision_error() => {}
                 Err(failure) => return Err(failed(failure)),
             }
         }
-        Err(failed(outdated()))
+        Err(failed(old_revision_error()))
     }
 
     /// Whether `password` matches `hash`. Takes equally long if there is no such user (`None`).
@@ -488,17 +489,17 @@ impl Node {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let state = &self.shared.auth;
-        let Ok(_place) = state.hashing_or_waiting.try_acquire() else {
+        let Ok(_queue_permit) = state.hashing_or_waiting.try_acquire() else {
             return Err(Failure::TooManyRequests);
         };
-        let turn = async { state.hashing.acquire().await.map_err(|_| Failure::Stopping) };
-        let _turn = self.with_timeout(turn).await?;
+        let permit = async { state.hashing.acquire().await.map_err(|_| Failure::Stopping) };
+        let _permit = self.with_timeout(permit).await?;
         blocking(false, move || Ok(work())).await.map_err(|_| Failure::Stopping)
     }
 }
 
-fn outdated() -> Failure {
-    Rejection::from(AuthRefusal::OldRevision).into()
+fn old_revision_error() -> Failure {
+    Rejection::from(AuthRejection::OldRevision).into()
 }
 
 fn salt(entropy: &dyn Entropy) -> [u8; 16] {
@@ -542,7 +543,7 @@ mod tests {
         for (number, user) in [(1, "alice"), (2, "bob"), (3, "alice")] {
             tokens.insert(hash(number), user.into(), seconds(0), TTL);
         }
-        tokens.forget_user("alice");
+        tokens.remove_user("alice");
         let user = |tokens: &mut Tokens, number| tokens.use_token(&hash(number), seconds(1), TTL);
         assert_eq!(user(&mut tokens, 1), None);
         assert_eq!(user(&mut tokens, 2).as_deref(), Some("bob"));

@@ -17,7 +17,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(3_600);
 const CHECKS_PER_INTERVAL: u32 = 10;
 /// The minimum time between two checks.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
-/// The time between two checks if the number of revisions counts.
+/// The check interval in revision mode.
 const REVISION_CHECK: Duration = Duration::from_secs(300);
 
 /// Which history to keep.
@@ -47,8 +47,8 @@ enum Schedule {
 }
 
 impl Schedule {
-    fn new(asked: AutoCompaction, now: Duration) -> Schedule {
-        match asked {
+    fn new(mode: AutoCompaction, now: Duration) -> Schedule {
+        match mode {
             AutoCompaction::Periodic(retention) => Schedule::Periodic {
                 retention,
                 checks: VecDeque::new(),
@@ -74,8 +74,8 @@ impl Schedule {
         let pause = self.pause();
         let Schedule::Periodic { retention, checks, .. } = self else { return };
         checks.push_back(revision);
-        // One more than the number of pauses in a retention period. At the next check, the first one is older
-        // than that.
+        // Keep one sample more than a retention period spans, so that at the next check the oldest sample is
+        // older than the retention period.
         let max = retention.as_nanos() / pause.as_nanos() + 1;
         while checks.len() as u128 > max {
             checks.pop_front();
@@ -116,8 +116,8 @@ fn interval(retention: Duration) -> Duration {
 
 impl Node {
     /// Compacts according to the schedule while this member leads. Runs as long as the member.
-    pub(in crate::node) async fn run_auto_compaction(self: Arc<Self>, asked: AutoCompaction) {
-        let mut schedule = Schedule::new(asked, self.clock.monotonic());
+    pub(in crate::node) async fn run_auto_compaction(self: Arc<Self>, mode: AutoCompaction) {
+        let mut schedule = Schedule::new(mode, self.clock.monotonic());
         let mut stopping = self.stopping.subscribe();
         loop {
             schedule.record(self.store.revision());
@@ -132,7 +132,7 @@ impl Node {
             let Some(revision) = schedule.due(now, self.store.revision()) else { continue };
             match self.propose(Some(Principal::Server), Command::Compact { revision }).await {
                 Ok(_) => {
-                    tracing::info!(revision, retention = ?asked, "compacted");
+                    tracing::info!(revision, retention = ?mode, "compacted");
                     schedule.done(now, revision);
                 }
                 // A client has compacted it, or nothing was written in the meantime.
@@ -155,7 +155,7 @@ mod tests {
     /// Runs a schedule for `time`. `revision` returns the store's revision at each moment, and every
     /// compaction succeeds. Returns the time of each compaction in minutes, and its revision.
     fn run(
-        asked: AutoCompaction,
+        mode: AutoCompaction,
         time: Duration,
         revision: impl Fn(Duration) -> i64,
         leads: impl Fn(Duration) -> bool,
@@ -163,7 +163,7 @@ mod tests {
         let clock = ManualClock::default();
         clock.advance(17 * MINUTE);
         let start = clock.monotonic();
-        let mut schedule = Schedule::new(asked, start);
+        let mut schedule = Schedule::new(mode, start);
         let mut compactions = Vec::new();
         loop {
             schedule.record(revision(clock.monotonic() - start));

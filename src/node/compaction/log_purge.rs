@@ -5,11 +5,11 @@
 //!
 //! A leader keeps more for members that are behind and in contact, because reading the log is cheaper than
 //! receiving the whole state. But if a member is slower than the clients' writes, the log would grow without
-//! limit. So at [`Sizes::log_held_bytes`] the log is purged even if a member needs it, and that member
+//! limit. So at [`Sizes::max_retained_log_bytes`] the log is purged even if a member needs it, and that member
 //! receives the state ([`LogRetention`]).
 //!
-//! openraft's own purging is disabled (`raft_config` in `bootstrap.rs`). It would purge entries that a member
-//! needs that is only slightly behind, and it would not purge at all while a member reads old entries.
+//! openraft's own purging is disabled (`raft_config` in `bootstrap.rs`). It would purge entries that a slightly
+//! lagging follower still needs, and would not purge at all while a follower reads old entries.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ const CONTACT_TIMEOUTS: u32 = 2;
 
 /// The extent of the log, and what is needed of it. All values are entry indexes.
 #[derive(Debug, Clone, Copy)]
-struct Log {
+struct LogBounds {
     /// The last entry that a durable state covers.
     covered: u64,
     /// The last purged entry.
@@ -35,10 +35,10 @@ struct Log {
     /// The last entry before the newest segments.
     surplus: Option<u64>,
     /// The last entry that every member in contact has.
-    shared: Option<u64>,
+    replicated: Option<u64>,
 }
 
-impl Log {
+impl LogBounds {
     /// The first entry in the log.
     fn first(&self) -> u64 {
         self.purged.map_or(0, |purged| purged + 1)
@@ -53,8 +53,8 @@ impl Log {
     }
 
     /// The last entry that no member needs any more.
-    fn unneeded(&self, sizes: &Sizes) -> Option<u64> {
-        let last = self.locally_purgeable(sizes)?.min(self.shared.unwrap_or(u64::MAX));
+    fn purgeable(&self, sizes: &Sizes) -> Option<u64> {
+        let last = self.locally_purgeable(sizes)?.min(self.replicated.unwrap_or(u64::MAX));
         (last >= self.first().max(1)).then_some(last)
     }
 }
@@ -64,35 +64,38 @@ impl Node {
     pub(in crate::node) async fn run_log_purge(
         self: Arc<Node>,
         store: LogStore,
-        holds: Arc<LogRetention>,
+        retention: Arc<LogRetention>,
         sizes: Sizes,
     ) {
         let mut reported = 0;
         loop {
             tokio::time::sleep(until_shared_tick(self.clock.as_ref(), sizes.purge_interval)).await;
-            // The fault that stopped them is reported elsewhere.
+            // These fail only if the log has stopped, which `Faults` reports.
             let Ok(surplus) = store.surplus(sizes.log_segments_kept) else { return };
             let Ok(bytes) = store.size_bytes() else { return };
-            let log = self.log(surplus, &holds);
+            let log = self.log_bounds(surplus, &retention);
             if surplus.is_some_and(|surplus| log.covered < surplus)
                 && self.raft.trigger().snapshot().await.is_err()
             {
                 return;
             }
-            let is_too_long = bytes > sizes.log_held_bytes;
+            let is_too_long = bytes > sizes.max_retained_log_bytes;
             let last = match is_too_long {
                 true => log.locally_purgeable(&sizes),
-                false => log.unneeded(&sizes),
+                false => log.purgeable(&sizes),
             };
             let Some(last) = last else { continue };
             if self.raft.trigger().purge_log(last).await.is_err() {
                 return;
             }
-            if is_too_long && log.shared.is_some_and(|shared| shared < last) && last > reported {
+            if is_too_long
+                && log.replicated.is_some_and(|replicated| replicated < last)
+                && last > reported
+            {
                 reported = last;
                 tracing::warn!(
                     log_bytes = bytes,
-                    limit_bytes = sizes.log_held_bytes,
+                    limit_bytes = sizes.max_retained_log_bytes,
                     "the log has reached its limit because a member is too far behind; sending that \
                      member the whole state"
                 );
@@ -100,30 +103,30 @@ impl Node {
             // openraft delays the purge while a stream to any member needs these entries, even if the member
             // is not in contact.
             if !mutant::is("log-never-released") {
-                holds.release(last);
+                retention.release(last);
             }
         }
     }
 
-    fn log(&self, surplus: Option<u64>, holds: &LogRetention) -> Log {
+    fn log_bounds(&self, surplus: Option<u64>, retention: &LogRetention) -> LogBounds {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let purged = metrics.purged.map(|purged| purged.index);
         let timeout = CONTACT_TIMEOUTS * self.limits.election_timeout;
         let is_in_contact = |id: &u64| {
-            let answered = metrics.heartbeat.as_ref().and_then(|answered| *answered.get(id)?);
-            answered.is_some_and(|at| at.elapsed() <= timeout)
+            let acked = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(id)?);
+            acked.is_some_and(|at| at.elapsed() <= timeout)
         };
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
         let others = others.filter(|(id, _)| is_in_contact(id));
         let others = others.map(|(_, last)| last.map_or(0, |last| last.index));
         // A member that lacks purged entries needs a snapshot. Keeping the rest of the log does not help it.
         let others = others.filter(|last| purged.is_none_or(|purged| *last >= purged));
-        Log {
+        LogBounds {
             covered: self.covered(metrics.snapshot.map_or(0, |snapshot| snapshot.index)),
             purged,
             surplus,
-            shared: others.chain(holds.oldest_snapshot()).min(),
+            replicated: others.chain(retention.oldest_snapshot()).min(),
         }
     }
 
@@ -146,33 +149,34 @@ mod tests {
         Sizes { entries_kept: 100, purge_batch: 10, ..Sizes::default() }
     }
 
-    const LOG: Log = Log { covered: 1_000, purged: Some(500), surplus: None, shared: None };
+    const LOG: LogBounds =
+        LogBounds { covered: 1_000, purged: Some(500), surplus: None, replicated: None };
 
     #[test]
     fn the_log_is_purged_by_number_of_entries_and_by_size() {
-        let last = |log: Log| log.unneeded(&sizes());
+        let last = |log: LogBounds| log.purgeable(&sizes());
         assert_eq!(last(LOG), Some(900));
-        assert_eq!(last(Log { purged: Some(891), ..LOG }), None, "less than a batch");
-        assert_eq!(last(Log { purged: Some(890), ..LOG }), Some(900));
-        assert_eq!(last(Log { surplus: Some(950), ..LOG }), Some(950));
-        assert_eq!(last(Log { surplus: Some(600), ..LOG }), Some(900));
+        assert_eq!(last(LogBounds { purged: Some(891), ..LOG }), None, "less than a batch");
+        assert_eq!(last(LogBounds { purged: Some(890), ..LOG }), Some(900));
+        assert_eq!(last(LogBounds { surplus: Some(950), ..LOG }), Some(950));
+        assert_eq!(last(LogBounds { surplus: Some(600), ..LOG }), Some(900));
         assert_eq!(
-            last(Log { surplus: Some(1_500), ..LOG }),
+            last(LogBounds { surplus: Some(1_500), ..LOG }),
             Some(1_000),
             "not covered by a durable state"
         );
-        assert_eq!(last(Log { surplus: Some(500), covered: 550, ..LOG }), None);
-        let new = Log { covered: 50, purged: None, ..LOG };
+        assert_eq!(last(LogBounds { surplus: Some(500), covered: 550, ..LOG }), None);
+        let new = LogBounds { covered: 50, purged: None, ..LOG };
         assert_eq!(last(new), None);
-        assert_eq!(last(Log { surplus: Some(30), ..new }), Some(30));
+        assert_eq!(last(LogBounds { surplus: Some(30), ..new }), Some(30));
     }
 
     #[test]
     fn the_log_is_kept_for_a_member_that_is_behind_until_it_exceeds_its_limit() {
-        let behind = Log { shared: Some(700), ..LOG };
-        assert_eq!(behind.unneeded(&sizes()), Some(700));
-        assert_eq!(Log { shared: Some(500), ..LOG }.unneeded(&sizes()), None);
-        assert_eq!(Log { shared: Some(950), ..LOG }.unneeded(&sizes()), Some(900));
+        let behind = LogBounds { replicated: Some(700), ..LOG };
+        assert_eq!(behind.purgeable(&sizes()), Some(700));
+        assert_eq!(LogBounds { replicated: Some(500), ..LOG }.purgeable(&sizes()), None);
+        assert_eq!(LogBounds { replicated: Some(950), ..LOG }.purgeable(&sizes()), Some(900));
         assert_eq!(behind.locally_purgeable(&sizes()), Some(900));
     }
 }

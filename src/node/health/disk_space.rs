@@ -32,8 +32,7 @@ const LOW_BYTES: u64 = 256 << 20;
 /// No entries are accepted below this. The remaining space is for accepted entries: a log segment, the queue
 /// of the state writer, and the engine's unflushed data.
 const FULL_BYTES: u64 = 128 << 20;
-/// To leave either condition, this much more space is needed. Otherwise the state could change with every
-/// file.
+/// Hysteresis: the extra space needed to leave the low or full state, so that the state does not flap.
 const MARGIN_BYTES: u64 = 32 << 20;
 
 /// How often the free space is checked. In this time a member writes far less than the difference between the
@@ -42,14 +41,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while [`AMPLE_BYTES`] are free: few disks can write that much in this time.
 const AMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AMPLE_BYTES: u64 = 4 << 30;
-/// How often a leader without room looks for another member with room.
+/// How often a leader that is low on disk space tries to hand over leadership.
 const HAND_OVER_INTERVAL: Duration = Duration::from_secs(1);
-/// The limit for other members to report whether they have room.
-const ROOM_DEADLINE: Duration = Duration::from_millis(500);
+/// The timeout for a peer to report whether it has enough disk space.
+const SPACE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How much room there is.
+/// The level of free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Room {
+pub enum DiskSpace {
     Full,
     Low,
     Enough,
@@ -57,20 +56,20 @@ pub enum Room {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskState {
-    pub room: Room,
+    pub room: DiskSpace,
     pub free_bytes: u64,
 }
 
 impl DiskState {
-    fn after(before: Room, free_bytes: u64) -> DiskState {
+    fn after(before: DiskSpace, free_bytes: u64) -> DiskState {
         // The limit for leaving a condition is higher than the limit for entering it.
         let bound = |bytes, passed: bool| if passed { bytes + MARGIN_BYTES } else { bytes };
-        let room = if free_bytes < bound(FULL_BYTES, before == Room::Full) {
-            Room::Full
-        } else if free_bytes < bound(LOW_BYTES, before != Room::Enough) {
-            Room::Low
+        let room = if free_bytes < bound(FULL_BYTES, before == DiskSpace::Full) {
+            DiskSpace::Full
+        } else if free_bytes < bound(LOW_BYTES, before != DiskSpace::Enough) {
+            DiskSpace::Low
         } else {
-            Room::Enough
+            DiskSpace::Enough
         };
         DiskState { room, free_bytes }
     }
@@ -78,12 +77,12 @@ impl DiskState {
 
 /// Checks the free space periodically until dropped.
 #[derive(Debug)]
-pub struct Disk {
+pub struct DiskMonitor {
     state: watch::Receiver<DiskState>,
     _stop: mpsc::Sender<()>,
 }
 
-impl Disk {
+impl DiskMonitor {
     /// Checks the file system of `dir` once, and then periodically on a thread.
     ///
     /// # Errors
@@ -93,12 +92,12 @@ impl Disk {
         clippy::disallowed_methods,
         reason = "reading the free space may block, and no result depends on its timing"
     )]
-    pub fn watch(vfs: Arc<dyn Vfs>, dir: PathBuf) -> io::Result<Disk> {
-        let first = DiskState::after(Room::Enough, vfs.free_bytes(&dir)?);
+    pub fn watch(vfs: Arc<dyn Vfs>, dir: PathBuf) -> io::Result<DiskMonitor> {
+        let first = DiskState::after(DiskSpace::Enough, vfs.free_bytes(&dir)?);
         let (sender, state) = watch::channel(first);
         let (stop, stopped) = mpsc::channel();
         let simulated = vfs.simulated_time().is_some();
-        if first.room < Room::Enough {
+        if first.room < DiskSpace::Enough {
             report(first);
         }
         let mut pause = pause_after(first);
@@ -111,7 +110,7 @@ impl Disk {
             if now.room != before {
                 report(now);
             }
-            // Tasks wait for other room, not for other numbers.
+            // Notify only when the level changes, not on every change of `free_bytes`.
             sender.send_if_modified(|state| {
                 *state = now;
                 now.room != before
@@ -132,7 +131,7 @@ impl Disk {
                 }
             })?;
         }
-        Ok(Disk { state, _stop: stop })
+        Ok(DiskMonitor { state, _stop: stop })
     }
 
     pub fn state(&self) -> DiskState {
@@ -151,13 +150,15 @@ fn pause_after(found: DiskState) -> Duration {
 fn report(state: DiskState) {
     let free_bytes = state.free_bytes;
     match state.room {
-        Room::Enough => tracing::info!(free_bytes, "the disk has room again; accepting writes"),
-        Room::Low => tracing::warn!(
+        DiskSpace::Enough => {
+            tracing::info!(free_bytes, "the disk has room again; accepting writes")
+        }
+        DiskSpace::Low => tracing::warn!(
             free_bytes,
             low_bytes = LOW_BYTES,
             "the disk is nearly full; refusing writes until there is room again"
         ),
-        Room::Full => tracing::error!(
+        DiskSpace::Full => tracing::error!(
             free_bytes,
             full_bytes = FULL_BYTES,
             "the disk is full; refusing entries until there is room again"
@@ -170,15 +171,15 @@ impl Node {
         self.health.disk.state()
     }
 
-    /// Moves leadership to a member whose disk has room while this member leads and has little.
+    /// Hands over leadership to a voter with enough disk space whenever this member leads and is low on space.
     pub(in crate::node) async fn run_disk_space_check(self: Arc<Self>) {
         let mut disk = self.health.disk.subscribe();
         let mut stopping = self.stopping.subscribe();
         let me = self.identity.member_id;
         let attempts = async {
-            while disk.wait_for(|state| state.room < Room::Enough).await.is_ok() {
+            while disk.wait_for(|state| state.room < DiskSpace::Enough).await.is_ok() {
                 if self.role().leader == Some(me) {
-                    let eligible = self.voters_with_room().await;
+                    let eligible = self.voters_with_disk_space().await;
                     if !eligible.is_empty() {
                         tracing::warn!("moving leadership to a member whose disk has room");
                         self.hand_over_among(|id| eligible.contains(&id)).await;
@@ -193,16 +194,17 @@ impl Node {
         }
     }
 
-    /// The other voters that answer and have room.
-    async fn voters_with_room(&self) -> BTreeSet<u64> {
-        let questions = self.other_voters().into_iter().map(|(id, node)| async move {
+    /// The other voters that are reachable and have enough disk space.
+    async fn voters_with_disk_space(&self) -> BTreeSet<u64> {
+        let requests = self.other_voters().into_iter().map(|(id, node)| async move {
             let mut client = self.links.peer(id, &node).ok()?.forward();
             let encoded = crate::raft::frame::encode(&()).ok()?;
-            let answer = tokio::time::timeout(ROOM_DEADLINE, client.room(encoded)).await;
-            let room = crate::raft::frame::decode::<bool>(answer.ok()?.ok()?.get_ref()).ok()?;
-            room.then_some(id)
+            let response = tokio::time::timeout(SPACE_QUERY_TIMEOUT, client.room(encoded)).await;
+            let has_space =
+                crate::raft::frame::decode::<bool>(response.ok()?.ok()?.get_ref()).ok()?;
+            has_space.then_some(id)
         });
-        futures::future::join_all(questions).await.into_iter().flatten().collect()
+        futures::future::join_all(requests).await.into_iter().flatten().collect()
     }
 }
 
@@ -213,19 +215,19 @@ mod tests {
 
     #[test]
     fn disk_space_thresholds_have_hysteresis() {
-        let mut room = Room::Enough;
+        let mut room = DiskSpace::Enough;
         let mib = 1 << 20;
         for (free, expected) in [
-            (256, Room::Enough),
-            (255, Room::Low),
-            (287, Room::Low),
-            (288, Room::Enough),
-            (127, Room::Full),
-            (159, Room::Full),
-            (160, Room::Low),
-            (256, Room::Low),
-            (0, Room::Full),
-            (300, Room::Enough),
+            (256, DiskSpace::Enough),
+            (255, DiskSpace::Low),
+            (287, DiskSpace::Low),
+            (288, DiskSpace::Enough),
+            (127, DiskSpace::Full),
+            (159, DiskSpace::Full),
+            (160, DiskSpace::Low),
+            (256, DiskSpace::Low),
+            (0, DiskSpace::Full),
+            (300, DiskSpace::Enough),
         ] {
             let state = DiskState::after(room, free * mib);
             assert_eq!(state.room, expected, "{free} MiB free after {room:?}");
@@ -237,11 +239,11 @@ mod tests {
     async fn changes_of_the_free_space_are_detected() {
         let vfs = MemVfs::default();
         vfs.set_capacity(LOW_BYTES + MARGIN_BYTES);
-        let disk = Disk::watch(Arc::new(vfs.clone()), PathBuf::from("/")).expect("a disk");
-        assert_eq!(disk.state().room, Room::Enough);
+        let disk = DiskMonitor::watch(Arc::new(vfs.clone()), PathBuf::from("/")).expect("a disk");
+        assert_eq!(disk.state().room, DiskSpace::Enough);
         let mut seen = disk.subscribe();
         for (capacity, expected) in
-            [(LOW_BYTES - 1, Room::Low), (10, Room::Full), (1 << 30, Room::Enough)]
+            [(LOW_BYTES - 1, DiskSpace::Low), (10, DiskSpace::Full), (1 << 30, DiskSpace::Enough)]
         {
             vfs.set_capacity(capacity);
             seen.wait_for(|state| state.room == expected).await.expect("a periodic check");

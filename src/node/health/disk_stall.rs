@@ -6,9 +6,9 @@
 //! room in the state writer's queue. As long as that queue accepts batches, a stall of the engine has no
 //! effect.
 //!
-//! A slow disk is not a stalled disk. Before the election timeout starts to count, each operation gets as
-//! much time as its size requires ([`DiskWork::overdue`]). Otherwise leadership would move from one slow disk
-//! to the next.
+//! A slow disk is not a stalled disk. An operation counts as stalled only once it has overrun the time expected
+//! for its size by an election timeout ([`DiskActivity::overdue`]). Otherwise leadership would move from one slow
+//! disk to the next.
 //!
 //! | stalled | leader | follower |
 //! | --- | --- | --- |
@@ -25,37 +25,38 @@ use tokio::sync::Notify;
 
 use crate::clock::until_shared_tick;
 use crate::node::{Node, until_true};
-use crate::vfs::DiskWork;
+use crate::vfs::DiskActivity;
 
-/// The number of checks per limit. The limit is the election timeout.
+/// The number of checks per election timeout, which is the stall limit.
 const CHECKS_PER_LIMIT: u32 = 8;
-/// The number while nothing is written: a write that starts after a check cannot have taken longer than the limit at the next.
+/// While the disk is idle, one check is enough: a write that starts after a check cannot exceed the limit
+/// before the next.
 const IDLE_CHECKS_PER_LIMIT: u32 = 1;
 
 /// The stalled part of the disk's work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stalled {
+enum StallKind {
     Log,
     State,
 }
 
 /// Whether this member's disk is stalled. Written by one task.
-pub struct Stall {
-    log: Arc<DiskWork>,
+pub struct StallMonitor {
+    log: Arc<DiskActivity>,
     stalled: AtomicBool,
     changed: Notify,
 }
 
-impl Stall {
-    pub fn new(log: Arc<DiskWork>) -> Stall {
-        Stall { log, stalled: AtomicBool::new(false), changed: Notify::new() }
+impl StallMonitor {
+    pub fn new(log: Arc<DiskActivity>) -> StallMonitor {
+        StallMonitor { log, stalled: AtomicBool::new(false), changed: Notify::new() }
     }
 
-    pub fn is(&self) -> bool {
+    pub fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// Returns when the disk has stalled or makes progress again, to the one task that waits for it.
+    /// Waits until the disk stalls or recovers. Supports only one waiting task.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -65,15 +66,15 @@ impl Stall {
 ///
 /// Log and state are usually on the same disk, and a sync of one waits for the writes of the other.
 fn find_stall(
-    log: &DiskWork,
-    state: &DiskWork,
+    log: &DiskActivity,
+    state: &DiskActivity,
     waited: Duration,
     limit: Duration,
-) -> Option<Stalled> {
+) -> Option<StallKind> {
     if log.overdue(state.bytes()) >= limit {
-        Some(Stalled::Log)
+        Some(StallKind::Log)
     } else if waited >= limit && state.overdue(log.bytes()) >= limit {
-        Some(Stalled::State)
+        Some(StallKind::State)
     } else {
         None
     }
@@ -81,9 +82,9 @@ fn find_stall(
 
 /// The applier's current wait for the state writer, and when it was first seen.
 #[derive(Default)]
-struct SeenWait(Option<(u64, Duration)>);
+struct WaitTimer(Option<(u64, Duration)>);
 
-impl SeenWait {
+impl WaitTimer {
     /// How long the current wait has lasted since it was first seen.
     fn time(&mut self, wait: Option<u64>, now: Duration) -> Duration {
         match (wait, self.0) {
@@ -99,7 +100,7 @@ impl SeenWait {
 impl Node {
     /// Whether this member's disk has made no progress for longer than an election takes.
     pub fn disk_stalled(&self) -> bool {
-        self.health.stall.is()
+        self.health.stall.is_stalled()
     }
 
     /// Monitors the disk, and moves leadership to another member while it is stalled. Runs as long as the
@@ -107,8 +108,8 @@ impl Node {
     pub(in crate::node) async fn run_disk_stall_check(self: Arc<Self>) {
         let limit = self.limits.election_timeout;
         let mut stopping = self.stopping.subscribe();
-        let mut waits = SeenWait::default();
-        let mut silent = false;
+        let mut waits = WaitTimer::default();
+        let mut heartbeats_stopped = false;
         let mut checks = CHECKS_PER_LIMIT;
         loop {
             let pause = until_shared_tick(self.clock.as_ref(), limit / checks);
@@ -120,19 +121,23 @@ impl Node {
             let is_idle = wait.is_none()
                 && [&*self.health.stall.log, self.writer.work()]
                     .iter()
-                    .all(|it| it.time().is_none());
-            checks = if is_idle && !silent { IDLE_CHECKS_PER_LIMIT } else { CHECKS_PER_LIMIT };
+                    .all(|it| it.elapsed().is_none());
+            checks = if is_idle && !heartbeats_stopped {
+                IDLE_CHECKS_PER_LIMIT
+            } else {
+                CHECKS_PER_LIMIT
+            };
             let waited = waits.time(wait, self.clock.monotonic());
             let stalled = find_stall(&self.health.stall.log, self.writer.work(), waited, limit);
             self.report_stall(stalled);
-            if stalled.is_none() && !silent {
+            if stalled.is_none() && !heartbeats_stopped {
                 continue;
             }
             let leads = self.role().leader == Some(self.identity.member_id);
             if !leads || self.raft.voter_ids().count() == 1 {
                 if stalled.is_none() {
                     self.raft.runtime_config().heartbeat(true);
-                    silent = false;
+                    heartbeats_stopped = false;
                 }
                 continue;
             }
@@ -140,7 +145,7 @@ impl Node {
                 () = self.hand_over() => {}
                 () = until_true(&mut stopping) => return,
             }
-            if self.role().leader == Some(self.identity.member_id) && !silent {
+            if self.role().leader == Some(self.identity.member_id) && !heartbeats_stopped {
                 // openraft cannot cancel a leadership transfer, so this member may accept no more proposals.
                 // The other members have to elect a leader.
                 tracing::warn!(
@@ -148,12 +153,12 @@ impl Node {
                      force an election"
                 );
                 self.raft.runtime_config().heartbeat(false);
-                silent = true;
+                heartbeats_stopped = true;
             }
         }
     }
 
-    fn report_stall(&self, stalled: Option<Stalled>) {
+    fn report_stall(&self, stalled: Option<StallKind>) {
         if self.health.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed) == stalled.is_some()
         {
             return;
@@ -183,7 +188,7 @@ mod tests {
     #[test]
     fn only_a_continuous_wait_for_room_counts() {
         let at = Duration::from_millis;
-        let mut seen = SeenWait::default();
+        let mut seen = WaitTimer::default();
         assert_eq!(seen.time(Some(0), at(100)), Duration::ZERO);
         assert_eq!(seen.time(Some(0), at(400)), at(300));
         assert_eq!(seen.time(Some(1), at(500)), Duration::ZERO, "another wait");

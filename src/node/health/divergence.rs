@@ -28,21 +28,20 @@ use crate::node::{Node, locked, until_true};
 use crate::raft::frame;
 use crate::types::MemberId;
 
-/// Every so many entries a checkpoint is stored: often for members that are close to each other, and rarely
-/// for those that are far behind. [`CHECKPOINTS_KEPT`] of each kind are kept.
-const STEPS: [u64; 2] = [16, 4_096];
+/// The checkpoint intervals, in entries: a short one to compare with up-to-date members, and a long one for
+/// members that are far behind. [`CHECKPOINTS_KEPT`] checkpoints are kept for each.
+const CHECKPOINT_STEPS: [u64; 2] = [16, 4_096];
 const CHECKPOINTS_KEPT: usize = 64;
 
-/// The time between two comparisons. There is none while all voters have agreed on the newest entry, none has been
-/// applied since, and no member has been away.
+/// The time between comparisons. A comparison is skipped if all voters agreed last time, and neither the
+/// applied index nor peer connectivity has changed since.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Before a member serves clients, it compares more often: at this interval, at most this many times, for at
-/// most this long.
+/// The interval, maximum rounds and timeout of the faster comparisons made before a member serves clients.
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 const FIRST_ROUNDS: u32 = 60;
 const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for another member to return its checkpoints.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of consecutive comparisons without a majority before CORRUPT is raised. A third member may
 /// still answer.
 const UNDECIDED_ROUNDS: u32 = 3;
@@ -59,18 +58,18 @@ pub struct Checkpoint {
 /// The newest checkpoints of this member, in order for each step.
 #[derive(Debug, Default)]
 struct RecentCheckpoints {
-    by_step: [VecDeque<Checkpoint>; STEPS.len()],
+    by_step: [VecDeque<Checkpoint>; CHECKPOINT_STEPS.len()],
     newest: Option<Checkpoint>,
 }
 
 impl RecentCheckpoints {
-    fn note(&mut self, checkpoint: Checkpoint) {
-        for (kept, step) in self.by_step.iter_mut().zip(STEPS) {
+    fn record(&mut self, checkpoint: Checkpoint) {
+        for (recent, step) in self.by_step.iter_mut().zip(CHECKPOINT_STEPS) {
             if checkpoint.index.is_multiple_of(step) {
-                if kept.len() == CHECKPOINTS_KEPT {
-                    kept.pop_front();
+                if recent.len() == CHECKPOINTS_KEPT {
+                    recent.pop_front();
                 }
-                kept.push_back(checkpoint);
+                recent.push_back(checkpoint);
             }
         }
         self.newest = Some(checkpoint);
@@ -87,9 +86,9 @@ impl RecentCheckpoints {
 /// The state of this member's comparisons.
 #[derive(Debug, Default)]
 pub struct DivergenceState {
-    kept: Mutex<RecentCheckpoints>,
-    /// Set when a comparison has shown that this member may serve clients. Cleared before each start of
-    /// waiting for it.
+    recent: Mutex<RecentCheckpoints>,
+    /// Set when a comparison shows that this member may serve clients. [`Node::wait_until_compared`] clears it
+    /// before waiting.
     compared: watch::Sender<bool>,
     /// Notified when the member waits for `compared`.
     awaited: Notify,
@@ -101,15 +100,15 @@ pub struct DivergenceState {
 
 impl DivergenceState {
     /// Records the machine's digest after entry `index`. Called after each entry.
-    pub fn note(&self, index: u64, digest: Option<Digest>) {
+    pub fn record(&self, index: u64, digest: Option<Digest>) {
         if let Some(digest) = digest {
-            locked(&self.kept).note(Checkpoint { index, digest });
+            locked(&self.recent).record(Checkpoint { index, digest });
         }
     }
 
     /// Drops all checkpoints, because the state was replaced.
     pub fn reset(&self) {
-        *locked(&self.kept) = RecentCheckpoints::default();
+        *locked(&self.recent) = RecentCheckpoints::default();
     }
 }
 
@@ -123,9 +122,9 @@ pub(in crate::node) struct Checkpoints {
 /// How this member's state compares with the others'.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// A majority has the same state. The members in `but` have a different one.
+    /// A majority has the same state. The members in `except` have a different one.
     Agrees {
-        but: BTreeSet<MemberId>,
+        except: BTreeSet<MemberId>,
     },
     /// A majority has a different state, as of this entry.
     Differs {
@@ -166,7 +165,7 @@ fn compare_checkpoints(
         }
         let differing: BTreeSet<MemberId> = differing.into_values().flatten().collect();
         if same >= majority {
-            return undecided.unwrap_or(Verdict::Agrees { but: differing });
+            return undecided.unwrap_or(Verdict::Agrees { except: differing });
         }
         if !differing.is_empty() && voters.contains(&me) {
             undecided.get_or_insert(Verdict::Undecided { index, with: differing });
@@ -183,7 +182,7 @@ impl Node {
 
     /// This member's checkpoints, for another member.
     pub(in crate::node) fn checkpoints(&self) -> Checkpoints {
-        let checkpoints = locked(&self.shared.divergence.kept).all();
+        let checkpoints = locked(&self.shared.divergence.recent).all();
         Checkpoints { version: DIGEST_VERSION, checkpoints }
     }
 
@@ -210,9 +209,10 @@ impl Node {
             if self.machine().digest().is_none() {
                 self.begin_digest().await;
             }
-            let now = (locked(&self.shared.divergence.kept).newest, self.shared.contacts.changes());
+            let now =
+                (locked(&self.shared.divergence.recent).newest, self.shared.contacts.changes());
             let verdict = if first_rounds == 0 && agreed_on == Some(now) {
-                Verdict::Agrees { but: BTreeSet::new() }
+                Verdict::Agrees { except: BTreeSet::new() }
             } else {
                 let (verdict, all_agree) = self.compare().await;
                 agreed_on = all_agree.then_some(now);
@@ -223,13 +223,13 @@ impl Node {
                 _ => 0,
             };
             match verdict {
-                Verdict::Agrees { but } => {
+                Verdict::Agrees { except } => {
                     self.shared.divergence.compared.send_replace(true);
-                    for member in but.difference(&known_to_differ) {
+                    for member in except.difference(&known_to_differ) {
                         tracing::error!(%member, "a member's state differs from the majority's");
                     }
-                    self.raise_diverged(&but).await;
-                    known_to_differ = but;
+                    self.raise_diverged(&except).await;
+                    known_to_differ = except;
                 }
                 Verdict::Differs { index } => return self.stop_diverged(index).await,
                 Verdict::Undecided { index, with } if undecided_rounds >= UNDECIDED_ROUNDS => {
@@ -251,7 +251,8 @@ impl Node {
         }
     }
 
-    /// Returns as well whether all voters have the same at the newest entry applied here.
+    /// Compares checkpoints with the other voters. The flag is true if all of them match this member's newest
+    /// checkpoint.
     async fn compare(&self) -> (Verdict, bool) {
         let me = self.identity.member_id;
         let (voters, others) = {
@@ -261,17 +262,18 @@ impl Node {
             let others: Vec<MemberId> = voters.iter().copied().filter(|id| *id != me).collect();
             (voters, others)
         };
-        let asked = others.into_iter().map(async |id| {
+        let requests = others.into_iter().map(async |id| {
             let mut client = self.links_to(id)?.forward();
             let encoded = frame::encode(&()).ok()?;
-            let answer = tokio::time::timeout(ANSWER_DEADLINE, client.checkpoints(encoded)).await;
-            let received: Checkpoints = frame::decode(answer.ok()?.ok()?.get_ref()).ok()?;
+            let response =
+                tokio::time::timeout(RESPONSE_TIMEOUT, client.checkpoints(encoded)).await;
+            let received: Checkpoints = frame::decode(response.ok()?.ok()?.get_ref()).ok()?;
             (received.version == DIGEST_VERSION).then_some((id, received.checkpoints))
         });
         let others: BTreeMap<MemberId, Vec<Checkpoint>> =
-            futures::future::join_all(asked).await.into_iter().flatten().collect();
+            futures::future::join_all(requests).await.into_iter().flatten().collect();
         // Read last, so that it contains all entries that the others have applied.
-        let mine = locked(&self.shared.divergence.kept).all();
+        let mine = locked(&self.shared.divergence.recent).all();
         let has_newest = |id| match (mine.last(), others.get(id)) {
             (Some(newest), Some(theirs)) => theirs.contains(newest),
             _ => false,
@@ -389,7 +391,7 @@ mod tests {
     #[test]
     fn the_state_of_the_majority_is_correct() {
         let (three, right, wrong) = (&ids([1, 2, 3]), &[at(16, 7)][..], &[at(16, 8)][..]);
-        let agrees = |but| Verdict::Agrees { but };
+        let agrees = |except| Verdict::Agrees { except };
         assert_eq!(verdict(1, three, right, [(2, right), (3, right)]), agrees(ids([])));
         assert_eq!(verdict(1, three, right, [(2, right), (3, wrong)]), agrees(ids([3])));
         assert_eq!(
@@ -431,16 +433,16 @@ mod tests {
         let differs = Verdict::Differs { index: 16 };
         assert_eq!(verdict(9, three, wrong, [(1, right), (2, right)]), differs);
         assert_eq!(verdict(9, three, wrong, [(1, right)]), Verdict::Unknown);
-        let agrees = Verdict::Agrees { but: ids([]) };
+        let agrees = Verdict::Agrees { except: ids([]) };
         assert_eq!(verdict(1, three, right, [(2, right), (9, wrong)]), agrees);
     }
 
     #[test]
     fn a_limited_number_of_near_and_far_checkpoints_is_kept() {
-        let mut kept = RecentCheckpoints::default();
-        (1..=1_000_003).for_each(|index| kept.note(at(index, index)));
-        let all: Vec<u64> = kept.all().iter().map(|checkpoint| checkpoint.index).collect();
-        assert!(all.is_sorted() && all.len() <= STEPS.len() * CHECKPOINTS_KEPT + 1);
+        let mut recent = RecentCheckpoints::default();
+        (1..=1_000_003).for_each(|index| recent.record(at(index, index)));
+        let all: Vec<u64> = recent.all().iter().map(|checkpoint| checkpoint.index).collect();
+        assert!(all.is_sorted() && all.len() <= CHECKPOINT_STEPS.len() * CHECKPOINTS_KEPT + 1);
         assert_eq!(*all.last().unwrap(), 1_000_003);
         assert!(all.contains(&1_000_000) && all.contains(&(200 * 4_096)));
     }
@@ -449,6 +451,6 @@ mod tests {
     fn malformed_checkpoints_do_not_panic() {
         let received =
             Checkpoints { version: DIGEST_VERSION, checkpoints: vec![at(16, 7), at(32, 8)] };
-        frame::refuses_or_understands(&[received]);
+        frame::fuzz_decode(&[received]);
     }
 }

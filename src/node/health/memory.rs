@@ -7,7 +7,8 @@
 //! (`proposals/space.rs`). But depending on the sizes of the values, data takes up to twice as much memory.
 //! So the real memory usage of the process is monitored as well.
 //!
-//! A member uses huge pages only while it writes and has more than a little. Otherwise they would be most of its memory.
+//! Huge pages are enabled only while the member is busy and uses more than [`HUGE_PAGES_MIN_BYTES`]. In a small
+//! or idle member, their overhead would dominate memory usage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process that uses less than this does not use huge pages.
 const HUGE_PAGES_MIN_BYTES: u64 = 64 << 20;
-/// Nor does an idle member: one that applies at most this many entries per check, [`CHECKS_UNTIL_IDLE`] times in a row.
+/// A member is idle, and disables huge pages, after [`CHECKS_UNTIL_IDLE`] consecutive checks with at most this
+/// many new entries each.
 const FEW_ENTRIES: u64 = 10;
 const CHECKS_UNTIL_IDLE: u32 = 5;
 
@@ -49,27 +51,26 @@ pub fn process_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
 }
 
-/// Whether a state with `data_bytes` can be loaded while the process still has the present one. `room_bytes`:
+/// Whether a state with `data_bytes` can be loaded while the process still has the present one. `max_process_bytes`:
 /// the maximum memory usage of the process. `None`: unlimited.
-pub fn has_room_for_second_state(data_bytes: u64, room_bytes: Option<u64>) -> bool {
-    let Some(room_bytes) = room_bytes else { return true };
+pub fn second_state_fits(data_bytes: u64, max_process_bytes: Option<u64>) -> bool {
+    let Some(max_process_bytes) = max_process_bytes else { return true };
     let needed_bytes = data_bytes.saturating_mul(MEMORY_PER_TWO_DATA_BYTES) / 2;
-    let fits = |used_bytes: u64| used_bytes.saturating_add(needed_bytes) <= room_bytes;
+    let fits = |used_bytes: u64| used_bytes.saturating_add(needed_bytes) <= max_process_bytes;
     anonymous_memory_bytes().is_none_or(fits)
 }
 
 /// Prepares for loading a state that takes `bytes` on the disk.
-pub fn make_room_for(bytes: u64) {
+pub fn prepare_for_load(bytes: u64) {
     if bytes >= HUGE_PAGES_MIN_BYTES / 2 {
         use_huge_pages(true);
     }
 }
 
-/// Whether this process, which uses `used_bytes`, still uses more than `room_bytes` after it has returned what it does
-/// not need.
-fn is_full(used_bytes: Option<u64>, room_bytes: u64) -> bool {
+/// Whether memory usage exceeds `max_process_bytes` even after unused memory is returned to the operating system.
+fn is_full(used_bytes: Option<u64>, max_process_bytes: u64) -> bool {
     let exceeds_limit =
-        |used_bytes: Option<u64>| used_bytes.is_some_and(|bytes| bytes > room_bytes);
+        |used_bytes: Option<u64>| used_bytes.is_some_and(|bytes| bytes > max_process_bytes);
     if !exceeds_limit(used_bytes) {
         return false;
     }
@@ -78,8 +79,8 @@ fn is_full(used_bytes: Option<u64>, room_bytes: u64) -> bool {
 }
 
 impl Node {
-    /// Raises the alarm when data that other members have accepted does not fit into this member's memory.
-    /// For data that this member accepts, the calls raise it themselves.
+    /// Raises NOSPACE when writes proposed by other members fill this member's memory. Local writes are checked
+    /// before they are proposed (`proposals/space.rs`).
     pub(in crate::node) async fn run_memory_check(self: Arc<Self>) {
         let Some(memory_bytes) = self.limits.memory_bytes else { return };
         let process_bytes = self.limits.process_bytes.unwrap_or(u64::MAX);
@@ -109,7 +110,7 @@ impl Node {
 
     /// Returns the index of the newest entry applied here, as soon as it is not `known` or after [`IDLE_INTERVAL`].
     async fn next_applied(&self, known: u64) -> u64 {
-        // While there is a receiver, each entry wakes it.
+        // Subscribe only for this wait, because a subscriber costs a notification per applied entry.
         let mut applied = self.shared.applied.subscribe();
         let timeout = until_shared_tick(self.clock.as_ref(), IDLE_INTERVAL);
         _ = tokio::time::timeout(timeout, applied.wait_for(|index| *index != known)).await;
@@ -137,8 +138,8 @@ mod tests {
         let used_bytes = anonymous_memory_bytes().expect("the system reports it");
         assert!(is_full(Some(used_bytes), used_bytes / 8));
         assert!(!is_full(Some(used_bytes), used_bytes * 8));
-        assert!(has_room_for_second_state(used_bytes, None));
-        assert!(has_room_for_second_state(used_bytes, Some(used_bytes * 16)));
-        assert!(!has_room_for_second_state(used_bytes, Some(used_bytes)));
+        assert!(second_state_fits(used_bytes, None));
+        assert!(second_state_fits(used_bytes, Some(used_bytes * 16)));
+        assert!(!second_state_fits(used_bytes, Some(used_bytes)));
     }
 }

@@ -1,7 +1,7 @@
 //! Metrics that a member counts while it runs.
 //!
 //! Values that can be read on request (the revision, the leader, the size of the store) are in
-//! [`Facts`](crate::node::Facts).
+//! [`NodeStats`](crate::node::NodeStats).
 
 use std::sync::{Arc, Mutex};
 
@@ -26,7 +26,7 @@ pub struct Meters {
     refused_promotions: Mutex<Vec<(ChangeRefusal, u64)>>,
     pub slow_applies: Arc<Counter>,
     pub apply_times: Arc<ApplyTimes>,
-    /// Snapshots from the leader that are replacing the state now.
+    /// The number of snapshots being installed.
     pub installing: Arc<Gauge>,
     /// Rounds of linearizable reads that took long to be confirmed.
     pub slow_reads: Counter,

@@ -18,7 +18,7 @@ impl Node {
     pub(in crate::node) async fn run_fast_failover(self: Arc<Self>) {
         loop {
             self.leadership.failover.suspicion().await;
-            // This member could not store its own vote.
+            // With a stalled disk, this member could not persist its own vote.
             if self.disk_stalled() {
                 continue;
             }

@@ -1,9 +1,9 @@
 //! Sends the leader's heartbeats.
 //!
-//! openraft would use one interval both for the pause between heartbeats and as the limit for their answers.
-//! On a link that takes longer, no answer would ever count, and a leader without writes would lose its lease
-//! permanently. The answer to an earlier heartbeat must not count for a later one either: linearizable reads
-//! would then rely on a confirmation from before they began.
+//! openraft uses a single setting as both the heartbeat interval and the response timeout. On a link with a
+//! longer round trip every heartbeat would time out, and an idle leader would lose its lease permanently.
+//! Crediting a late response to the next heartbeat is no solution: linearizable reads would then rely on a
+//! confirmation from before they began.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,14 @@ use crate::node::{Node, until_true};
 /// The heartbeats of an idle leader per election timeout: the fewest that the flags allow, as in etcd. A follower that
 /// misses three in a row still receives the next one before it may start an election.
 const IDLE_HEARTBEATS: u32 = 5;
-/// A restarted member discovers the leader from a heartbeat, so it must not wait longer, however long the election timeout.
+/// Caps the idle interval regardless of the election timeout, because a restarted member needs a heartbeat to
+/// discover the leader.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Sends a heartbeat every `interval` while this member leads, and fewer while nothing is written: they cause most of
-    /// the work of an idle cluster. After a heartbeat without an answer from a quorum, the full number is sent again.
+    /// Sends a heartbeat every `interval` while this member leads. The rate drops while there are no writes,
+    /// because heartbeats are most of an idle cluster's work, and returns to normal if a quorum fails to
+    /// acknowledge one.
     ///
     /// As in etcd, a heartbeat counts as late two intervals after the previous one. The cause is an
     /// overloaded process or machine.

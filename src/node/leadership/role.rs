@@ -12,7 +12,7 @@ use crate::clock::Clock;
 use crate::mutant;
 use crate::types::{MemberId, Timestamp};
 
-/// The leadership of the cluster, as far as this member has received it.
+/// This member's view of the cluster's leadership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Role {
     pub term: u64,
@@ -24,8 +24,8 @@ pub struct Role {
     pub applied_term: u64,
 }
 
-/// The cluster time of one term. It starts at the newest entry that the leader had at its promotion, and
-/// advances with the leader's monotonic clock.
+/// The cluster time during one term. It starts at the timestamp of the last entry applied when the leader took
+/// over, and advances with the leader's monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderClock {
     base: Timestamp,

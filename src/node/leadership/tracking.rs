@@ -13,10 +13,10 @@ use crate::node::Node;
 use crate::raft::peer_service::LeaderContact;
 use crate::types::MemberId;
 
-/// openraft's timer is off for this part of the election timeout. Elections begin after nine tenths of it at the
-/// earliest (`Config::raft_election_range_ms`).
+/// openraft's timer stays off for this fraction of the election timeout after the last contact. Elections start
+/// at 0.9 at the earliest (`Config::raft_election_range_ms`).
 const TIMER_OFF_FRACTION: f64 = 0.75;
-/// The resolution of the times by which silence is measured.
+/// The resolution of the last-contact timestamps.
 const RESOLUTION: Duration = Duration::from_millis(1);
 
 impl Node {
@@ -28,9 +28,9 @@ impl Node {
     /// Tracks the leader, and reports in `has_leader` whether a quorum follows it. Runs as long as the
     /// member.
     ///
-    /// openraft checks 18 times in an election timeout whether to start an election. Its timer is on only while the
-    /// leader, or on the leader a quorum, has been silent for most of the time that must pass before an election.
-    /// Otherwise it would cause most wake-ups of an idle member.
+    /// openraft's election timer ticks 18 times per election timeout, which would cause most wake-ups of an
+    /// idle member. So it is enabled only after [`TIMER_OFF_FRACTION`] of the timeout has passed without
+    /// contact: with the leader on a follower, with a quorum on the leader.
     pub(in crate::node) async fn track_leader(
         self: Arc<Self>,
         has_leader: watch::Sender<bool>,
@@ -39,9 +39,9 @@ impl Node {
         let mut followed = None;
         let mut server = self.raft.server_metrics();
         let mut metrics = self.raft.metrics();
-        let mut known = None;
+        let mut membership_log_id = None;
         let timeout = self.limits.election_timeout;
-        let calm = timeout.mul_f64(TIMER_OFF_FRACTION);
+        let timer_off_period = timeout.mul_f64(TIMER_OFF_FRACTION);
         // A quorum can be lost without a change of the metrics.
         let mut next_check = tokio::time::Instant::now();
         let (mut absence, mut is_due) = (LeaderAbsence::default(), true);
@@ -49,8 +49,8 @@ impl Node {
         loop {
             let (term, leader, silence) = {
                 let now = server.borrow_and_update();
-                if known != Some(*now.membership_config.log_id()) {
-                    known = Some(*now.membership_config.log_id());
+                if membership_log_id != Some(*now.membership_config.log_id()) {
+                    membership_log_id = Some(*now.membership_config.log_id());
                     let members = now.membership_config.nodes();
                     self.links.update(members.map(|(id, node)| (*id, node.clone())).collect());
                 }
@@ -76,8 +76,8 @@ impl Node {
                 (term, leader, silence)
             };
             let connected = silence.is_some_and(|silence| silence <= timeout);
-            let is_stable =
-                silence.is_some_and(|silence| silence < calm) && !contact.is_transferring();
+            let is_stable = silence.is_some_and(|silence| silence < timer_off_period)
+                && !contact.is_transferring();
             self.raft.runtime_config().tick(!is_stable);
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
@@ -96,8 +96,8 @@ impl Node {
                 let interval = timeout / CHECKS_PER_ELECTION_TIMEOUT;
                 let shared_tick = until_shared_tick(self.clock.as_ref(), timeout / 2);
                 let pause = match silence {
-                    Some(silence) if silence + shared_tick <= calm => shared_tick,
-                    Some(silence) if is_stable => calm - silence,
+                    Some(silence) if silence + shared_tick <= timer_off_period => shared_tick,
+                    Some(silence) if is_stable => timer_off_period - silence,
                     Some(silence) if connected => (timeout - silence + RESOLUTION).min(interval),
                     _ => interval,
                 };

@@ -8,10 +8,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::node::{Failure, Node};
 use crate::types::MemberId;
 
-/// The limit for the target to take over before it is asked again.
+/// How long to wait for the target to take over before retrying the transfer.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many entries the target may lack when it is asked. The leader accepts no writes until the target has
-/// them.
+/// The maximum lag of the target at the start of a transfer. The leader accepts no writes until the target has
+/// caught up.
 const MAX_LAG_ENTRIES: u64 = 1_000;
 
 /// The time for another member to take over when this member hands over leadership.
@@ -75,12 +75,12 @@ impl Node {
                     }
                     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
                     let progress = metrics.replication.iter().flatten();
-                    // A member that answers is preferred to one with a longer log that does not.
-                    let answers = |id| self.shared.contacts.since(MemberId(id)).is_some();
+                    // Prefer reachable members, then the longest log.
+                    let is_reachable = |id| self.shared.contacts.since(MemberId(id)).is_some();
                     progress
                         .filter(|(id, _)| **id != me.0 && voters.contains(id) && is_eligible(**id))
                         .max_by_key(|(id, matched)| {
-                            (answers(**id), matched.as_ref().map(|log_id| log_id.index))
+                            (is_reachable(**id), matched.as_ref().map(|log_id| log_id.index))
                         })
                         .map(|(id, _)| *id)
                 };
@@ -88,9 +88,10 @@ impl Node {
                 if self.raft.trigger().transfer_leader(target).await.is_err() {
                     return;
                 }
-                let taken = role.wait_for(|role| role.leader.is_some_and(|leader| leader != me));
+                let new_leader =
+                    role.wait_for(|role| role.leader.is_some_and(|leader| leader != me));
                 // If it has not taken over in time, ask again.
-                if let Ok(Ok(_)) = tokio::time::timeout(HAND_OVER_RETRY, taken).await {
+                if let Ok(Ok(_)) = tokio::time::timeout(HAND_OVER_RETRY, new_leader).await {
                     return;
                 }
             }
@@ -106,15 +107,15 @@ impl Node {
         let stopped = |_| Failure::Stopping;
         loop {
             self.wait_until_nearly_caught_up(target).await?;
-            let leads = role.borrow().leader;
-            if leads == Some(me) {
-                let asked = self.raft.trigger().transfer_leader(target.0).await;
-                asked.map_err(|_| Failure::Stopping)?;
+            let current_leader = role.borrow().leader;
+            if current_leader == Some(me) {
+                let triggered = self.raft.trigger().transfer_leader(target.0).await;
+                triggered.map_err(|_| Failure::Stopping)?;
             }
-            let taken = role.wait_for(|role| role.leader.is_some_and(|leader| leader != me));
+            let new_leader = role.wait_for(|role| role.leader.is_some_and(|leader| leader != me));
             // If it has not taken over in time, ask again.
-            if let Ok(taken) = tokio::time::timeout(TAKE_OVER_TIMEOUT, taken).await {
-                let leader = taken.map_err(stopped)?.leader;
+            if let Ok(new_leader) = tokio::time::timeout(TAKE_OVER_TIMEOUT, new_leader).await {
+                let leader = new_leader.map_err(stopped)?.leader;
                 return if leader == Some(target) { Ok(()) } else { Err(MoveFailure::TooSlow) };
             }
         }
@@ -130,8 +131,11 @@ impl Node {
                 let matched = progress.get(&target.0).cloned().flatten();
                 let wanted = now.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
                 let is_voter = now.membership_config.voter_ids().any(|id| id == target.0);
-                let answers = self.shared.contacts.since(target).is_some();
-                if answers && is_voter && matched.is_some_and(|matched| matched.index >= wanted) {
+                let is_reachable = self.shared.contacts.since(target).is_some();
+                if is_reachable
+                    && is_voter
+                    && matched.is_some_and(|matched| matched.index >= wanted)
+                {
                     return Ok(());
                 }
             }

@@ -107,7 +107,7 @@ fn has_passed(deadline: Timestamp, now: Timestamp) -> bool {
 enum Due {
     Expired(Vec<ExpiredLease>),
     Tick,
-    /// Nothing before this time has passed. `None`: nothing while no lease exists or this member does not lead.
+    /// Nothing is due for this long. `None` if there are no leases or this member is not the leader.
     Later(Option<Duration>),
 }
 

@@ -18,14 +18,14 @@ use crate::types::LeaseId;
 /// The maximum of renewals in one entry.
 const RENEWALS_PER_ENTRY: usize = 10_000;
 
-type Renewed = Result<Option<i64>, Failure>;
+type RenewalResult = Result<Option<i64>, Failure>;
 
-type Waiting = Vec<(LeaseId, oneshot::Sender<Renewed>)>;
+type PendingRenewals = Vec<(LeaseId, oneshot::Sender<RenewalResult>)>;
 
 /// Keep-alives that wait for the next entry. Their number is limited by the calls that make them.
 pub struct Renewals {
     /// `None` once the task that proposes them has ended.
-    waiting: Mutex<Option<Waiting>>,
+    waiting: Mutex<Option<PendingRenewals>>,
     arrived: Notify,
 }
 
@@ -36,7 +36,7 @@ impl Default for Renewals {
 }
 
 impl Renewals {
-    fn take(&self) -> Waiting {
+    fn take(&self) -> PendingRenewals {
         locked(&self.waiting).as_mut().map(std::mem::take).unwrap_or_default()
     }
 }
@@ -51,12 +51,12 @@ impl Drop for CloseOnDrop<'_> {
 }
 
 /// A renewal in flight. If it is dropped, the lease may still be renewed.
-pub struct Renewal(oneshot::Receiver<Renewed>);
+pub struct Renewal(oneshot::Receiver<RenewalResult>);
 
 impl Future for Renewal {
-    type Output = Renewed;
+    type Output = RenewalResult;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Renewed> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<RenewalResult> {
         self.0.poll_unpin(context).map(|renewed| renewed.unwrap_or(Err(Failure::Stopping)))
     }
 }
@@ -66,10 +66,10 @@ impl Node {
     ///
     /// Waits for at most one entry of other renewals and then its own, each with the server's call timeout.
     pub fn lease_renew(&self, id: LeaseId) -> Renewal {
-        let (answer, renewal) = oneshot::channel();
-        // Otherwise `answer` is dropped, and the renewal returns `Failure::Stopping`.
+        let (sender, renewal) = oneshot::channel();
+        // If the renewal task has ended, `sender` is dropped and the renewal fails with `Failure::Stopping`.
         if let Some(waiting) = &mut *locked(&self.renewals.waiting) {
-            waiting.push((id, answer));
+            waiting.push((id, sender));
             self.renewals.arrived.notify_one();
         }
         Renewal(renewal)
@@ -83,20 +83,20 @@ impl Node {
             let mut waiting = self.renewals.take();
             while !waiting.is_empty() {
                 let rest = waiting.split_off(waiting.len().min(RENEWALS_PER_ENTRY));
-                self.renew_together(waiting).await;
+                self.renew_batch(waiting).await;
                 waiting = rest;
             }
         }
     }
 
-    async fn renew_together(&self, mut waiting: Waiting) {
-        waiting.retain(|(_, answer)| !answer.is_closed());
+    async fn renew_batch(&self, mut waiting: PendingRenewals) {
+        waiting.retain(|(_, sender)| !sender.is_closed());
         if waiting.is_empty() {
             return;
         }
         waiting.sort_unstable_by_key(|(id, _)| *id);
         if mutant::is("renewal-unproposed") {
-            waiting.into_iter().for_each(|(_, answer)| _ = answer.send(Ok(Some(1))));
+            waiting.into_iter().for_each(|(_, sender)| _ = sender.send(Ok(Some(1))));
             return;
         }
         let mut ids: Vec<LeaseId> = waiting.iter().map(|(id, _)| *id).collect();
@@ -109,10 +109,10 @@ impl Node {
                 other => unreachable!("a renewal was answered with {other:?}"),
             });
         let mut at = 0;
-        for (id, answer) in waiting {
+        for (id, sender) in waiting {
             at += usize::from(ids[at] != id);
             // Fails if the caller has stopped waiting.
-            let _ = answer.send(result.as_ref().map(|granted| granted[at]).map_err(Clone::clone));
+            let _ = sender.send(result.as_ref().map(|granted| granted[at]).map_err(Clone::clone));
         }
     }
 }

@@ -16,12 +16,12 @@ use super::observer::observer;
 use super::stores::Stores;
 use super::tasks::Tasks;
 use crate::node::health::HealthState;
-use crate::node::health::disk_space::{Disk, Room};
-use crate::node::health::disk_stall::Stall;
-use crate::node::health::memory::has_room_for_second_state;
+use crate::node::health::disk_space::{DiskMonitor, DiskSpace};
+use crate::node::health::disk_stall::StallMonitor;
+use crate::node::health::memory::second_state_fits;
 use crate::node::leadership::LeadershipState;
-use crate::node::membership::data_loss_check::{ANSWER_DEADLINE, DataLossCheck, Participation};
-use crate::node::membership::earlier_copy::{EarlierCopyCheck, Found};
+use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
+use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
 use crate::node::membership::{MembershipState, joining};
 use crate::node::proposals::ProposalState;
 use crate::node::reads::read_index::Reader;
@@ -43,7 +43,7 @@ use crate::storage::StateWriter;
 use crate::types::MemberId;
 
 pub use super::faults::Faults;
-pub use super::settings::{Settings, Sizes, World};
+pub use super::settings::{Platform, Settings, Sizes};
 pub use super::start_error::StartError;
 
 /// The cache of the state's engine. It only serves writes, because the machine reads from memory.
@@ -66,8 +66,8 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns once a new process must load the state from disk, because memory has no room for it beside the
-    /// present one. This process applies no more entries then.
+    /// Resolves when the process must restart to load a snapshot that does not fit in memory alongside the
+    /// current state. No more entries are applied after that.
     pub fn wants_restart(&self) -> impl Future<Output = ()> + use<> {
         let mut restart = self.restart.clone();
         async move {
@@ -81,26 +81,30 @@ impl Member {
 
 /// Opens the data directory, recovers log and state, and starts the member. It communicates with its peers
 /// from now on. Do not serve clients before [`Node::recovered`].
-pub async fn start(settings: &Settings, world: World) -> Result<(Member, Faults), StartError> {
-    let stored = DataDir::identity(world.vfs.as_ref(), &settings.data_dir)?;
+pub async fn start(
+    settings: &Settings,
+    platform: Platform,
+) -> Result<(Member, Faults), StartError> {
+    let stored = DataDir::identity(platform.vfs.as_ref(), &settings.data_dir)?;
     let was_started_before = stored.is_some();
-    let identity = joining::identity(settings, stored, &world).await?;
-    let mut data_dir = DataDir::open(world.vfs.clone(), &settings.data_dir, &identity)?;
+    let identity = joining::identity(settings, stored, &platform).await?;
+    let mut data_dir = DataDir::open(platform.vfs.clone(), &settings.data_dir, &identity)?;
     let meters = Arc::new(Meters::default());
-    let stores = Stores::open(settings, &data_dir, &world, &meters).await?;
-    let has_begun = stores.log.has_begun().map_err(StartError::Log)?;
-    if let Some(contradiction) = settings.contradiction.as_ref().filter(|_| !has_begun) {
-        return Err(StartError::Contradiction(contradiction.clone()));
+    let stores = Stores::open(settings, &data_dir, &platform, &meters).await?;
+    let has_raft_state = stores.log.has_raft_state().map_err(StartError::Log)?;
+    if let Some(bootstrap_error) = settings.bootstrap_error.as_ref().filter(|_| !has_raft_state) {
+        return Err(StartError::InvalidInitialCluster(bootstrap_error.clone()));
     }
-    let identity = if was_started_before && !has_begun {
-        // It has neither voted nor confirmed anything, and may have been replaced since.
-        joining::identity(settings, None, &world).await?
+    let identity = if was_started_before && !has_raft_state {
+        // The member has never voted or acknowledged an entry, and may have been replaced since its last start,
+        // so resolve its identity again.
+        joining::identity(settings, None, &platform).await?
     } else {
         identity
     };
-    data_dir.follow_flags(&identity, has_begun)?;
-    data_dir.log_begun()?;
-    let disk = Disk::watch(world.vfs.clone(), data_dir.path().to_owned());
+    data_dir.reconcile_identity(&identity, has_raft_state)?;
+    data_dir.mark_log_created()?;
+    let disk = DiskMonitor::watch(platform.vfs.clone(), data_dir.path().to_owned());
     let disk = disk.map_err(StartError::Disk)?;
     let (log, writer) = (stores.log.clone(), stores.writer.clone());
     let identity = Identity { cluster_id: data_dir.cluster_id(), ..identity };
@@ -109,7 +113,7 @@ pub async fn start(settings: &Settings, world: World) -> Result<(Member, Faults)
     }
     let (wants_restart, restart) = watch::channel(false);
     let (node, peer_service, tasks, participation) =
-        assemble(settings, identity, world, stores, disk, meters, wants_restart).await?;
+        assemble(settings, identity, platform, stores, disk, meters, wants_restart).await?;
     let raft = peer_service.raft.clone();
     let faults = Faults {
         log: log.watch_fault(),
@@ -130,9 +134,9 @@ pub async fn start(settings: &Settings, world: World) -> Result<(Member, Faults)
 async fn assemble(
     settings: &Settings,
     identity: Identity,
-    world: World,
+    platform: Platform,
     stores: Stores,
-    disk: Disk,
+    disk: DiskMonitor,
     meters: Arc<Meters>,
     restart: watch::Sender<bool>,
 ) -> Result<(Arc<Node>, Arc<PeerService>, Tasks, watch::Receiver<Participation>), StartError> {
@@ -141,14 +145,14 @@ async fn assemble(
     let next_index = state.applied.map_or(0, |applied| applied.index + 1);
     let store = machine.store();
     let auth = settings.auth.clone();
-    let shared = Arc::new(Shared::new(me, &machine, &state, &world.clock, auth, meters.clone()));
+    let shared = Arc::new(Shared::new(me, &machine, &state, &platform.clock, auth, meters.clone()));
     let compacted = Arc::new(Notify::new());
     // A crash may have left compacted history that is not removed yet.
     compacted.notify_one();
     let machine = Arc::new(Mutex::new(machine));
     let observer = observer(me, shared.clone(), compacted.clone());
     let timing = ApplyTiming {
-        clock: world.clock.clone(),
+        clock: platform.clock.clone(),
         slow_after: settings.slow_apply,
         slow: meters.slow_applies.clone(),
         times: meters.apply_times.clone(),
@@ -156,15 +160,16 @@ async fn assemble(
     };
     let applier =
         Applier::new(machine.clone(), state, writer.clone(), home.clone(), observer, timing);
-    let room_bytes = settings.limits.process_bytes;
-    let has_room = Arc::new(move |data_bytes| has_room_for_second_state(data_bytes, room_bytes));
-    let applier = applier.within_memory(MemoryLimit { has_room, restart });
+    let max_process_bytes = settings.limits.process_bytes;
+    let fits_in_memory =
+        Arc::new(move |data_bytes| second_state_fits(data_bytes, max_process_bytes));
+    let applier = applier.with_memory_limit(MemoryLimit { fits_in_memory, restart });
     let incarnation = shared.incarnation.clone();
     if incarnation.applied().is_none() {
         incarnation.read_log(&log, next_index).await.map_err(StartError::Log)?;
     }
-    let links = Links::new(identity.cluster_id, me, world.clock.clone());
-    let links = links.with_dial(world.dial.clone()).with_incarnation(incarnation.clone());
+    let links = Links::new(identity.cluster_id, me, platform.clock.clone());
+    let links = links.with_dial(platform.dial.clone()).with_incarnation(incarnation.clone());
     let links = Arc::new(links);
     let config = Arc::new(raft_config(settings, &identity)?);
     let confirmations = Arc::new(Confirmations::default());
@@ -176,30 +181,30 @@ async fn assemble(
         consistency: consistency.clone(),
         log_retention: log_retention.clone(),
     };
-    let stall = Stall::new(log.work());
+    let stall = StallMonitor::new(log.work());
     let task_log = log.clone();
     let raft = RaftHandle::new(me.0, config, network, log, applier)
         .await
         .map_err(|error| StartError::Raft(error.to_string()))?;
-    let data_loss_check = data_loss_check(settings, me, &links, &world, &raft).await?;
+    let data_loss_check = data_loss_check(settings, me, &links, &platform, &raft).await?;
 
-    let contact = Arc::new(LeaderContact::new(world.clock.clone()));
+    let contact = Arc::new(LeaderContact::new(platform.clock.clone()));
     let max_wait = settings.limits.election_timeout / LEADER_CHECKS_PER_ELECTION_TIMEOUT;
     let failover =
         Arc::new(FastFailover::new(me, raft.clone(), links.clone(), contact.clone(), max_wait));
     let (has_leader_sender, has_leader) = watch::channel(false);
     let refusals = shared.clone();
     let on_refused: OnRefused = Arc::new(move |call, term| {
-        refusals.calls.unsend(call, calls::Sent { term, stream: 0 });
+        refusals.calls.mark_unsent(call, calls::Sent { term, stream: 0 });
         refusals.refused.notify_one();
     });
-    let room = disk.subscribe();
+    let disk_state = disk.subscribe();
     let node = Arc::new(Node {
         limits: settings.limits.clone(),
-        proposals: ProposalState::new(world.entropy.random_u64(), on_refused),
+        proposals: ProposalState::new(platform.entropy.random_u64(), on_refused),
         identity,
-        clock: world.clock,
-        entropy: world.entropy,
+        clock: platform.clock,
+        entropy: platform.entropy,
         raft: raft.clone(),
         links,
         machine,
@@ -238,7 +243,7 @@ async fn assemble(
         failover,
         incarnation,
         admission: AppendAdmission {
-            has_room: Arc::new(move || room.borrow().room > Room::Full),
+            has_disk_space: Arc::new(move || disk_state.borrow().room > DiskSpace::Full),
             is_stalled: Arc::new(move || stalled.disk_stalled()),
             accepted_bytes: Arc::default(),
         },
@@ -282,8 +287,8 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().propose_marks());
     tasks.spawn(node.clone().run_disk_space_check());
     tasks.spawn(node.hub().clone().run_deferred_wake_ups());
-    if let Some(asked) = settings.auto_compaction {
-        tasks.spawn(node.clone().run_auto_compaction(asked));
+    if let Some(mode) = settings.auto_compaction {
+        tasks.spawn(node.clone().run_auto_compaction(mode));
     }
     tasks.spawn(node.clone().publish_client_urls(settings.client_urls.clone()));
 }
@@ -297,7 +302,7 @@ fn earlier_copy_check(
 ) -> EarlierCopyCheck {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
-    let found = Found {
+    let found = StoredProgress {
         term: metrics.vote.leader_id.term,
         entries: metrics.last_log_index.map_or(0, |last| last + 1),
     };
@@ -317,17 +322,16 @@ async fn data_loss_check(
     settings: &Settings,
     me: MemberId,
     links: &Arc<Links>,
-    world: &World,
+    platform: &Platform,
     raft: &RaftHandle,
 ) -> Result<Option<DataLossCheck>, StartError> {
     let is_initialized = raft.is_initialized().await;
     let is_initialized = is_initialized.map_err(|error| StartError::Raft(error.to_string()))?;
     if !is_initialized && settings.joins {
-        // The other members have just reported that it never received anything, so the leader will send it
-        // everything.
+        // The peers have just confirmed that this joining member never participated, so it has no data to lose.
         return Ok(None);
     }
-    // The flags may list other members than the data.
+    // Use the stored membership, which may differ from the flags.
     let found = raft.server_metrics().borrow_watched().membership_config.clone();
     if let Some(node) = found.membership().get_node(&me.0) {
         let is_founding = found.log_id().is_none_or(|log_id| log_id.leader_id.term == 0);
@@ -343,10 +347,10 @@ async fn data_loss_check(
         data_dir: settings.data_dir.clone(),
         is_founded: is_initialized,
         max_wait: settings.founders_wait,
-        answer_deadline: settings.limits.election_timeout.max(ANSWER_DEADLINE),
+        response_timeout: settings.limits.election_timeout.max(RESPONSE_TIMEOUT),
         links: links.clone(),
         raft: raft.clone(),
-        clock: world.clock.clone(),
+        clock: platform.clock.clone(),
     }))
 }
 
@@ -354,10 +358,10 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
     let (election_timeout_min, election_timeout_max) = settings.election_range_ms;
     let raft = openraft::Config {
         cluster_name: identity.cluster_id.to_string(),
-        // The limit for the answer to a heartbeat. `send_heartbeats` decides how often one is sent.
+        // Serves only as the heartbeat response timeout. `send_heartbeats` sets the actual interval.
         heartbeat_interval: election_timeout_min * 9 / 10,
-        // A leader without answers pauses its heartbeats now and then, so that the members that receive them
-        // can elect another leader. This is the shortest interval that openraft accepts.
+        // A leader that has lost its quorum pauses heartbeats periodically, so that followers that still
+        // receive them can elect a new leader. This is the shortest interval that openraft accepts.
         quorum_loss_probe_interval: Some(2 * election_timeout_max),
         election_timeout_min,
         election_timeout_max,

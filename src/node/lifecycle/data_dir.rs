@@ -1,8 +1,8 @@
 //! A member's data directory.
 //!
-//! The file `member.json` is written first. It names the cluster and the member that the log and the state
-//! belong to. It is written again when the log has begun, so that a log that was removed does not look like
-//! one that never existed. The file `LOCK` is locked while a process uses the directory.
+//! The file `member.json` is written first, and identifies the cluster and the member. It is rewritten once the
+//! log has been created, so that a deleted log can be told from one that never existed. The file `LOCK` is
+//! locked while a process uses the directory.
 //!
 //! When a directory is made from a saved state ([`super::new_data_dir`]), `member.json` is written last. So a
 //! directory with a log or a state but no `member.json` is unfinished, and no member starts with it.
@@ -40,11 +40,10 @@ pub(super) struct MemberFile {
     cluster_id: String,
     member_id: String,
     name: String,
-    /// The cluster id that follows from the flags. Only set if the cluster began with a saved state, because
-    /// its own id is then a different one.
+    /// The cluster id derived from the flags. Set only in a restored cluster, whose actual id differs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     described_cluster_id: Option<String>,
-    /// Whether the log has begun. If so and there is no log, the member has lost its data.
+    /// Whether the log has been created. If so, a missing log means that the member has lost its data.
     log_begun: bool,
     /// CRC-32 of the fields above, in hexadecimal. See [`MemberFile::sum`].
     checksum: String,
@@ -171,29 +170,30 @@ impl DataDir {
         }
     }
 
-    /// Records that the log has begun. Call this before anything in the log is acknowledged.
-    pub fn log_begun(&mut self) -> Result<(), DataDirError> {
+    /// Records that the log has been created. Call this before anything in the log is acknowledged.
+    pub fn mark_log_created(&mut self) -> Result<(), DataDirError> {
         if self.file.log_begun {
             return Ok(());
         }
         self.file.log_begun = true;
-        self.file.checksum = self.file.sum();
+        self.file.checksum = self.file.compute_checksum();
         let written = self.file.write(self.vfs.as_ref(), &self.path);
         written.map_err(|source| DataDirError::Io { path: self.path.clone(), source })
     }
 
-    /// Adopts `identity` if the flags have changed since the first start and `has_begun` is false: the member
-    /// has then neither voted nor confirmed anything. Afterwards its identity is that in its data.
-    pub fn follow_flags(
+    /// Handles flags that have changed since the first start. A member without Raft state has never voted or
+    /// acknowledged an entry, so it adopts `identity`. Otherwise the stored identity takes precedence.
+    pub fn reconcile_identity(
         &mut self,
         identity: &Identity,
-        has_begun: bool,
+        has_raft_state: bool,
     ) -> Result<(), DataDirError> {
-        // A member that has the cluster's own id received it from this file or from another member.
+        // `identity` has either the actual cluster id (from this file or a peer) or the one derived from the
+        // flags.
         let configured = identity.cluster_id.to_string();
         let known = [Some(&self.file.cluster_id), self.file.described_cluster_id.as_ref()];
         let is_known = known.contains(&Some(&configured));
-        if has_begun {
+        if has_raft_state {
             if !is_known {
                 tracing::warn!(
                     cluster_id = self.file.cluster_id,
@@ -212,8 +212,7 @@ impl DataDir {
         written.map_err(|source| DataDirError::Io { path: self.path.clone(), source })
     }
 
-    /// The cluster's own id. If the cluster began with a saved state, this is not the id that follows from
-    /// the flags.
+    /// The actual cluster id. In a restored cluster it differs from the id derived from the flags.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
@@ -286,13 +285,13 @@ impl MemberFile {
             log_begun,
             checksum: String::new(),
         };
-        file.checksum = file.sum();
+        file.checksum = file.compute_checksum();
         file
     }
 
     /// The checksum of the values, one per line in the order of the fields. White space and the order in the
     /// file do not affect it.
-    fn sum(&self) -> String {
+    fn compute_checksum(&self) -> String {
         let MemberFile { format, cluster_id, member_id, name, .. } = self;
         let log_begun = self.log_begun;
         let mut text = format!("{format}\n{cluster_id}\n{member_id}\n{name}\n{log_begun}\n");
@@ -320,7 +319,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<MemberFile, DataDirError> {
     }
     let file: MemberFile =
         serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
-    let sum = file.sum();
+    let sum = file.compute_checksum();
     if file.checksum != sum {
         return Err(damaged(format!("its checksum is {}, not {sum}", file.checksum)));
     }
@@ -384,9 +383,9 @@ mod tests {
         let path = Path::new(PATH);
         let replaced = Identity { member_id: MemberId(8), ..identity("a", 1) };
         let mut dir = DataDir::open(vfs.clone(), path, &identity("a", 1)).expect("first start");
-        dir.follow_flags(&replaced, true).expect("the stored id is kept");
+        dir.reconcile_identity(&replaced, true).expect("the stored id is kept");
         assert_eq!(DataDir::identity(vfs.as_ref(), path).expect("read"), Some(identity("a", 1)));
-        dir.follow_flags(&replaced, false).expect("written");
+        dir.reconcile_identity(&replaced, false).expect("written");
         assert_eq!(DataDir::identity(vfs.as_ref(), path).expect("read"), Some(replaced));
     }
 
@@ -438,7 +437,7 @@ mod tests {
             let mut dir = open(vfs)?;
             vfs.create_dir_all(&dir.log()).and_then(|()| vfs.create(&dir.log().join("1.log"))).ok();
             vfs.sync_dir(&dir.log()).and_then(|()| vfs.sync_dir(dir.path())).ok();
-            dir.log_begun()
+            dir.mark_log_created()
         };
         let whole = MemVfs::default();
         begin(&whole).expect("no fault");
@@ -463,7 +462,7 @@ mod tests {
         let mut dir = open(&vfs).expect("first start");
         vfs.create_dir_all(&dir.log()).expect("a directory");
         vfs.create(&dir.log().join("1.log")).expect("a file");
-        dir.log_begun().expect("noted");
+        dir.mark_log_created().expect("noted");
         drop(dir);
         open(&vfs).expect("the log exists");
         vfs.remove_file(&Path::new(PATH).join("log/1.log")).expect("removed");

@@ -26,7 +26,8 @@ impl Faults {
     pub async fn wait(&mut self) -> String {
         let metrics = self.raft.metrics();
         let mut server = self.raft.server_metrics();
-        // The metrics with the reason change with every entry. These change rarely, and end with openraft's task.
+        // Wait on the server metrics, which change rarely and close when openraft's task ends. The full metrics
+        // have the error, but change with every entry.
         let raft = async {
             while server.changed().await.is_ok() {}
             match &metrics.borrow_watched().running_state {

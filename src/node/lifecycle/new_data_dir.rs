@@ -29,7 +29,7 @@ impl NewDataDir {
         let failed = |source| DataDirError::Io { path: path.to_owned(), source };
         let existed = match fs::read_dir(path) {
             Ok(mut entries) => {
-                // The root directory of a file system contains this folder.
+                // Ignore `lost+found`, which exists if the directory is a mount point.
                 let counts = |entry: &io::Result<fs::DirEntry>| {
                     entry.as_ref().is_ok_and(|entry| entry.file_name() != "lost+found")
                 };

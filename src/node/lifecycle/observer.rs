@@ -11,10 +11,10 @@ use crate::types::MemberId;
 
 /// Passes each applied entry to the parts of the member that need it.
 pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>) -> Observer {
-    // Answers to this member's calls in a log entry that is not applied completely yet.
-    let mut answers = Vec::new();
+    // Outcomes of local calls, held back until all commands of their log entry are applied.
+    let mut outcomes = Vec::new();
     Box::new(move |machine, applied| {
-        shared.space.note(machine);
+        shared.space.record(machine);
         let position = match applied {
             Applied::Entry { position, entry, outcome, is_last } => {
                 if let Ok(reply) = &outcome.reply {
@@ -43,7 +43,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                     _ => {}
                 }
                 if entry.origin.member == me {
-                    answers.push((entry.origin.call, outcome));
+                    outcomes.push((entry.origin.call, outcome));
                 }
                 if !is_last {
                     return;
@@ -71,7 +71,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                 position
             }
         };
-        shared.divergence.note(position.index, machine.digest());
+        shared.divergence.record(position.index, machine.digest());
         // Usually there are no receivers. Skip the notification then, because it is not free.
         shared.applied.send_if_modified(|applied| {
             *applied = position.index;
@@ -79,7 +79,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
         });
         // Answer only after the index is published. The caller may pass the index to other members as
         // applied.
-        for (call, outcome) in answers.drain(..) {
+        for (call, outcome) in outcomes.drain(..) {
             shared.calls.answer(call, outcome);
         }
         shared.role.on_applied(position.term, machine.now());

@@ -52,8 +52,8 @@ impl Node {
         self.published().await
     }
 
-    /// Returns once this member has applied the entry with which it published itself. A member that joins has
-    /// then applied all earlier entries.
+    /// Waits until this member has applied its own `PublishMember` entry. A joining member has then applied all
+    /// earlier entries.
     async fn published(&self) -> Result<(), Failure> {
         let me = self.identity.member_id;
         let mut applied = self.shared.applied.subscribe();

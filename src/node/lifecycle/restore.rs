@@ -12,7 +12,7 @@ use crate::node::Identity;
 use crate::raft::log_store::{LogOptions, LogStore};
 use crate::raft::restored_log::LogStart;
 use crate::raft::types::PeerNode;
-use crate::storage::{Batch, Engine, Home};
+use crate::storage::{Batch, Engine, StateDir};
 use crate::types::ClusterId;
 use crate::vfs::Vfs;
 
@@ -47,7 +47,7 @@ impl DataDirBuilder {
     /// Starts in `path`, which must be absent or empty.
     pub fn begin(path: &Path) -> Result<DataDirBuilder, BuildError> {
         let directory = NewDataDir::begin(path)?;
-        let home = Home::on_disk(directory.state(), CACHE_BYTES);
+        let home = StateDir::on_disk(directory.state(), CACHE_BYTES);
         let engine = home.open().map_err(BuildError::State)?;
         Ok(DataDirBuilder { directory, engine, unflushed_bytes: 0 })
     }

@@ -26,16 +26,16 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The founders, for a new cluster.
     pub initial_members: BTreeMap<u64, PeerNode>,
-    /// The id of a founder that started first with these peer URLs.
+    /// Derives a founder's id from the peer URLs of its first start.
     pub founder_id: FounderId,
     /// This member was added to an existing cluster. `identity` is provisional until the other members, or
     /// the data directory, provide the real one.
     pub joins: bool,
     /// How long a majority of founders without data waits for the missing ones before it begins the cluster.
     pub founders_wait: Duration,
-    /// A contradiction in the flags that prevents a first start. A member with data does not need those
-    /// flags.
-    pub contradiction: Option<String>,
+    /// An inconsistency in the bootstrap flags. It is an error only on a first start, because a member with
+    /// data ignores those flags.
+    pub bootstrap_error: Option<String>,
     pub change_rules: ChangeRules,
     /// The URLs under which clients reach this member.
     pub client_urls: Vec<String>,
@@ -67,10 +67,9 @@ pub struct Sizes {
     pub log_segment_bytes: u64,
     /// Log segments kept before the newest one, even if they have few entries.
     pub log_segments_kept: u64,
-    /// The maximum size of the log's files while members that are behind need them. The log exceeds it until
-    /// a connection to a member that does not answer is given up and the log is purged. That takes 1 to 2 s,
-    /// and the log stays below 1 GiB.
-    pub log_held_bytes: u64,
+    /// The maximum log size to retain for lagging members. The log can overshoot it for the 1 to 2 s that it
+    /// takes to drop an unresponsive member's connection and purge, but stays below 1 GiB.
+    pub max_retained_log_bytes: u64,
     /// The time between two purges of the log.
     pub purge_interval: Duration,
     /// The largest batch that the log writes.
@@ -88,7 +87,7 @@ impl Default for Sizes {
             purge_batch: 1_024,
             log_segment_bytes: 16 << 20,
             log_segments_kept: 2,
-            log_held_bytes: 768 << 20,
+            max_retained_log_bytes: 768 << 20,
             purge_interval: Duration::from_secs(1),
             log_batch_bytes: 4 << 20,
             entries_per_message: 300,
@@ -98,7 +97,7 @@ impl Default for Sizes {
 }
 
 /// A member's connections to the outside world. Simulations replace them.
-pub struct World {
+pub struct Platform {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     pub vfs: Arc<dyn Vfs>,

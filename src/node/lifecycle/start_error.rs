@@ -36,7 +36,7 @@ pub enum StartError {
     )]
     NoMemberAnswers,
     #[error("{0}")]
-    Contradiction(String),
+    InvalidInitialCluster(String),
     #[error("--initial-cluster lists members of several clusters: correct their URLs")]
     SeveralClusters,
     #[error(

@@ -4,8 +4,8 @@
 //! never have a leader again, and without one it cannot determine which entries of its log are committed. So
 //! the whole log is replayed:
 //!
-//! - The state on disk is behind the log. So is the stored committed index, because it is only written
-//!   together with the next record. The entries after both may contain acknowledged writes.
+//! - The stored state lags behind the log. So does the stored commit index, which is only written with the next
+//!   record. Later entries may therefore contain acknowledged writes.
 //! - The end of the log may also contain entries that were never committed. They cannot be distinguished from
 //!   the others, and no member is left that would contradict them. Their clients received no outcome, so
 //!   applying them is allowed.
@@ -26,8 +26,8 @@ use super::data_dir::{DataDir, DataDirError};
 use crate::machine::{Fault, Machine};
 use crate::node::{Member, membership};
 use crate::raft::applier::{Applier, replay};
-use crate::raft::log_store::{Drive, LogOptions, LogStore};
-use crate::storage::{Home, Sled};
+use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
+use crate::storage::{Sled, StateDir};
 use crate::types::ClusterId;
 use crate::vfs::{MemVfs, OsVfs, Vfs};
 
@@ -71,7 +71,7 @@ impl StoppedMember {
     pub async fn read(path: &Path, scratch: &Path) -> Result<StoppedMember, StoppedMemberError> {
         let data_dir = DataDir::open_stopped(Arc::new(OsVfs), path)?;
         let log = open_log(&data_dir.log()).map_err(StoppedMemberError::Log)?;
-        let home = Home::on_disk(data_dir.state(), Sled::DEFAULT_CACHE_BYTES);
+        let home = StateDir::on_disk(data_dir.state(), Sled::DEFAULT_CACHE_BYTES);
         home.check_present().map_err(StoppedMemberError::State)?;
         let copied = |source| StoppedMemberError::Copy { path: data_dir.state(), source };
         let engine = home.open_copy(scratch).map_err(copied)?;
@@ -110,6 +110,6 @@ fn open_log(dir: &Path) -> io::Result<LogStore> {
         let path = dir.join(name);
         copy.create(&path)?.write_at(0, &fs::read(&path)?)?;
     }
-    let options = LogOptions { drive: Drive::Inline, ..LogOptions::default() };
+    let options = LogOptions { writer_mode: WriterMode::Inline, ..LogOptions::default() };
     LogStore::open(Arc::new(copy), dir.to_owned(), options)
 }

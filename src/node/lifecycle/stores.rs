@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use super::data_dir::DataDir;
-use super::settings::{Settings, World};
+use super::settings::{Platform, Settings};
 use super::start_error::StartError;
 use crate::machine::Machine;
 use crate::node::Meters;
-use crate::node::health::memory::make_room_for;
+use crate::node::health::memory::prepare_for_load;
 use crate::raft::applier::Applier;
-use crate::raft::log_store::{Drive, LogOptions, LogStore};
+use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
 use crate::raft::snapshot::{RaftState, blocking};
-use crate::storage::{Home, StateWriter, WriterOptions};
+use crate::storage::{StateDir, StateWriter, WriterOptions};
 
 /// The longest disk operation of the log, as a fraction of the election timeout.
 const BATCHES_PER_ELECTION_TIMEOUT: u32 = 5;
 
 /// The member's data on disk, opened and loaded.
 pub(super) struct Stores {
-    pub home: Arc<Home>,
+    pub home: Arc<StateDir>,
     pub machine: Machine,
     pub state: RaftState,
     pub writer: Arc<StateWriter>,
@@ -29,11 +29,11 @@ impl Stores {
     pub async fn open(
         settings: &Settings,
         data_dir: &DataDir,
-        world: &World,
+        platform: &Platform,
         meters: &Meters,
     ) -> Result<Stores, StartError> {
-        let vfs = world.vfs.clone();
-        let home = Home::new(data_dir.state(), vfs.clone(), world.engines.clone());
+        let vfs = platform.vfs.clone();
+        let home = StateDir::new(data_dir.state(), vfs.clone(), platform.engines.clone());
         let home = Arc::new(home);
         let simulated = home.is_simulated();
         let syncs = meters.log_sync.clone();
@@ -43,18 +43,18 @@ impl Stores {
             segment_bytes: settings.sizes.log_segment_bytes,
             batch_time: settings.limits.election_timeout / BATCHES_PER_ELECTION_TIMEOUT,
             batch_bytes: settings.sizes.log_batch_bytes,
-            drive: if simulated { Drive::Task } else { Drive::Thread },
+            writer_mode: if simulated { WriterMode::Task } else { WriterMode::Thread },
             ..LogOptions::default()
         };
         let open_log = async {
             let log = LogStore::open(vfs, data_dir.log(), options).map_err(StartError::Log)?;
-            let has_begun = log.has_begun().map_err(StartError::Log)?;
-            Ok::<_, StartError>((log, has_begun))
+            let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
+            Ok::<_, StartError>((log, has_raft_state))
         };
         let opening = home.clone();
         let load = move || {
             let engine = opening.open()?;
-            make_room_for(engine.size_bytes());
+            prepare_for_load(engine.size_bytes());
             let loaded = Applier::load(engine.as_ref());
             Ok((engine, loaded))
         };
@@ -66,10 +66,10 @@ impl Stores {
             let (opened, log) = futures::join!(blocking(simulated, load), open_log);
             (log?.0, opened)
         } else {
-            let (log, has_begun) = open_log.await?;
+            let (log, has_raft_state) = open_log.await?;
             let checked = home.clone();
             let opened = blocking(simulated, move || {
-                if has_begun {
+                if has_raft_state {
                     checked.check_present()?;
                 }
                 load()

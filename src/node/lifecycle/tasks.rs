@@ -42,7 +42,7 @@ async fn supervise(
     fault: watch::Sender<Option<String>>,
 ) {
     if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {
-        let reason = format!("background task {name} panicked: {}", text(&*panic));
+        let reason = format!("background task {name} panicked: {}", panic_message(&*panic));
         fault.send_replace(Some(reason));
     }
 }
@@ -53,7 +53,7 @@ fn name<T>() -> &'static str {
     path.rsplit("::").next().unwrap_or(path)
 }
 
-fn text(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let literal = panic.downcast_ref::<&str>().copied();
     literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }

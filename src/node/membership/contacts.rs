@@ -1,8 +1,8 @@
-//! Which of the other members answer, and since when.
+//! Tracks which peers are reachable, and since when.
 //!
-//! Every member, leader or not, pings every other one each second or two, and immediately when a connection to one
-//! ends. The answer to a ping also informs a member that it was removed: it never receives the entry that removes it.
-//! The leader and a follower need no pings while other messages show that they answer.
+//! Every member pings all others every one or two seconds, and immediately when a connection closes. Pings
+//! between the leader and a follower are skipped while other traffic shows that they are connected. A removed
+//! member never receives the entry that removes it, so it finds out from the response to a ping.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,12 +26,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of the other members' pings. They cause much of the work of an idle member, and detect only members
 /// that hang or are cut off: a process that dies closes its connections.
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval of all pings while a member does not answer.
-const SILENT_INTERVAL: Duration = Duration::from_millis(500);
+/// The ping interval while any peer is unreachable.
+const UNREACHABLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time from one round of pings to the next, if the next one is caused by the end of a connection.
 const MIN_PAUSE: Duration = Duration::from_millis(250);
-/// The limit for the answer to a ping. A member that takes longer counts as one that does not answer.
-const DEADLINE: Duration = Duration::from_secs(2);
+/// A peer that does not respond to a ping within this time counts as unreachable.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The results of the pings.
 #[derive(Default)]
@@ -59,26 +59,26 @@ impl Contacts {
     fn record(
         &self,
         members: &[MemberId],
-        answers: &[(MemberId, Result<(), Status>)],
+        results: &[(MemberId, Result<(), Status>)],
         now: Duration,
     ) {
         let mut since = locked(&self.since);
         since.retain(|known, _| members.contains(known));
-        for (member, answer) in answers {
-            match (since.get(member).copied(), answer) {
+        for (member, result) in results {
+            match (since.get(member).copied(), result) {
                 (Some(Some(_)), Ok(())) | (Some(None), Err(_)) => continue,
                 (_, Ok(())) => tracing::info!(%member, "a member answers"),
                 (_, Err(status)) => {
                     tracing::warn!(%member, reason = status.message(), "a member does not answer");
                 }
             }
-            since.insert(*member, answer.is_ok().then_some(now));
+            since.insert(*member, result.is_ok().then_some(now));
             self.changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Whether any member did not answer the last time.
-    fn any_silent(&self) -> bool {
+    fn any_unreachable(&self) -> bool {
         locked(&self.since).values().any(Option::is_none)
     }
 
@@ -96,17 +96,17 @@ impl Node {
         loop {
             let changes = Some(self.shared.contacts.changes());
             let is_stable = changes == known_changes;
-            self.ping_others(|member| !is_stable || !self.answers_without_ping(member)).await;
+            self.ping_others(|member| !is_stable || !self.is_known_reachable(member)).await;
             known_changes = changes;
-            let called_at = tokio::time::Instant::now();
+            let pinged_at = tokio::time::Instant::now();
             let lost = async {
-                self.links.lost().await;
+                self.links.connection_lost().await;
                 self.shared.contacts.changes.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep_until(called_at + MIN_PAUSE).await;
+                tokio::time::sleep_until(pinged_at + MIN_PAUSE).await;
             };
             let leads = self.role().leading.is_some();
             let interval = match () {
-                () if self.shared.contacts.any_silent() => SILENT_INTERVAL,
+                () if self.shared.contacts.any_unreachable() => UNREACHABLE_INTERVAL,
                 () if leads => INTERVAL,
                 () => FOLLOWER_INTERVAL,
             };
@@ -118,8 +118,8 @@ impl Node {
         }
     }
 
-    /// Pings the members that answered the last time, and `also`. When this returns, [`Contacts`] shows which of them
-    /// answer now. Other members are not pinged, so that the caller does not wait for their timeouts.
+    /// Refreshes [`Contacts`] by pinging the peers that were last reachable, plus `also`. Unreachable peers are
+    /// skipped, so that the caller does not wait for their timeouts.
     pub(in crate::node) async fn ping_reachable(&self, also: Option<MemberId>) {
         let answered = |member| self.shared.contacts.since(member).is_some();
         self.ping_others(|member| also == Some(member) || answered(member)).await;
@@ -127,7 +127,7 @@ impl Node {
 
     /// Whether other messages show that `member` answers: a follower has answered a heartbeat in the last interval, or
     /// the leader keeps the stream for proposals open.
-    fn answers_without_ping(&self, member: MemberId) -> bool {
+    fn is_known_reachable(&self, member: MemberId) -> bool {
         let role = self.role();
         if self.shared.contacts.since(member).is_none() {
             return false;
@@ -150,16 +150,16 @@ impl Node {
         let others = membership.nodes().filter(|(id, _)| **id != self.identity.member_id.0);
         let others: Vec<(MemberId, &PeerNode)> =
             others.map(|(id, node)| (MemberId(*id), node)).collect();
-        let called: Vec<_> = others.iter().filter(|(member, _)| is_pinged(*member)).collect();
-        let calls = called
+        let pinged: Vec<_> = others.iter().filter(|(member, _)| is_pinged(*member)).collect();
+        let calls = pinged
             .iter()
             .map(|(member, node)| async { (*member, self.ping(member.0, node).await) });
-        let answers: Vec<_> = futures::future::join_all(calls).await;
-        if answers.iter().any(|(_, answer)| answer.as_ref().is_err_and(is_removed_error)) {
+        let results: Vec<_> = futures::future::join_all(calls).await;
+        if results.iter().any(|(_, result)| result.as_ref().is_err_and(is_removed_error)) {
             self.shared.removed.send_replace(true);
         }
-        for ((member, answer), (_, node)) in answers.iter().zip(&called) {
-            if let Err(status) = answer
+        for ((member, result), (_, node)) in results.iter().zip(&pinged) {
+            if let Err(status) = result
                 && let Some(theirs) = other_incarnation(status)
                 && self.shared.contacts.record_other_incarnation(*member, theirs)
             {
@@ -167,7 +167,7 @@ impl Node {
             }
         }
         let members: Vec<MemberId> = others.iter().map(|(member, _)| *member).collect();
-        self.shared.contacts.record(&members, &answers, self.clock.monotonic());
+        self.shared.contacts.record(&members, &results, self.clock.monotonic());
     }
 
     fn report_other_incarnation(&self, member: MemberId, node: &PeerNode, theirs: Incarnation) {
@@ -188,8 +188,8 @@ impl Node {
     async fn ping(&self, id: u64, node: &PeerNode) -> Result<(), Status> {
         let mut client = self.links.peer(id, node)?.membership();
         let call = client.ping(frame::encode(&())?);
-        match tokio::time::timeout(DEADLINE, call).await {
-            Ok(answer) => answer.map(drop),
+        match tokio::time::timeout(PING_TIMEOUT, call).await {
+            Ok(result) => result.map(drop),
             Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
         }
     }

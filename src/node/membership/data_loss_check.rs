@@ -1,4 +1,4 @@
-//! Decides when a founder without data may participate in the cluster.
+//! Decides when a founder (a member of the initial cluster) without data may participate.
 //!
 //! A founder whose data directory was removed looks like one that has never run. Under its old id it could
 //! vote again in a term in which it has already voted, and entries that only it and one other member had
@@ -8,16 +8,16 @@
 //! - *The cluster is new.* No founder that answers has any data, and either all founders answer, or a
 //!   majority has waited for the missing ones. A missing founder may hold the data that the others have lost,
 //!   and its machine may take minutes to boot.
-//! - *The cluster does not need this member.* An entry was committed after this member began to ask. So a
-//!   majority without it has all committed entries and has seen the newest term, and each later majority has
-//!   a member in common with that one.
+//! - *The cluster does not need this member.* An entry was committed after this check started. So a majority
+//!   that excludes this member has all committed entries and the newest term, and every later majority overlaps
+//!   it.
 //!
 //! If another member has a record of this one, this one has lost its data, and stops. It must not return
 //! under its old id, because a leader that did not restart still counts the entries that this member had
 //! confirmed.
 //!
-//! A founder that refuses this member's certificate counts as missing. While a member of another cluster is
-//! at a founder's address, no cluster begins. That other cluster may be this member's own, restored from a
+//! A founder that refuses this member's certificate counts as missing. Bootstrapping is blocked while a member
+//! of another cluster is at a founder's address: that may be this member's own cluster, restored from a
 //! snapshot, and this member may have lost its data.
 //!
 //! Nothing else needs to be stored. A vote is durable before any other member receives it, and an entry is
@@ -46,10 +46,10 @@ use crate::raft::peer_service::RaftHandle;
 use crate::raft::types::PeerNode;
 use crate::types::MemberId;
 
-/// The least time that a founder gets to answer. Connecting takes less, so a founder that does not answer in
-/// time has accepted the connection, and is loading its state or waits for a majority.
-pub(in crate::node) const ANSWER_DEADLINE: Duration = Duration::from_millis(700);
-/// The pause between two rounds of questions, at first and after founders were found to be missing.
+/// The minimum timeout of a probe. It exceeds the connect timeout, so a founder that times out has accepted the
+/// connection, and is loading its state or waiting for a majority.
+pub(in crate::node) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
+/// The pause between probe rounds: short at first, long once the wait has been logged.
 const PAUSE: Duration = Duration::from_millis(50);
 const LONG_PAUSE: Duration = Duration::from_millis(500);
 /// Founders that start together find each other within this time, and nothing is logged.
@@ -60,25 +60,25 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// A member's answer to a founder without data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) enum PeerVerdict {
-    /// "I have no data either, except the list of members."
+    /// The peer has no data either, apart from the initial membership.
     New,
-    /// "You have participated in the cluster before."
+    /// The founder has participated in the cluster before.
     Known,
-    /// "The cluster has just committed an entry, and has no record of you."
+    /// The cluster has just committed an entry, and has no record of the founder.
     Settled,
-    /// "The cluster has begun. It is unclear whether it needs you."
+    /// The cluster is bootstrapped, but has not shown that it can commit without the founder.
     Begun,
 }
 
-/// The result of one question.
+/// The result of probing one founder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Answer {
+enum ProbeResult {
     Received(PeerVerdict),
     Missing(Absence),
     Removed,
 }
 
-/// Why a founder cannot be asked.
+/// Why a founder is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Absence {
     /// No process accepts connections at its address.
@@ -90,12 +90,12 @@ enum Absence {
 }
 
 impl Absence {
-    /// The absence that `status` reports; `None` where it is the answer of a founder.
-    fn of(status: &Status) -> Option<Absence> {
+    /// Classifies a failed probe. Returns `None` if the founder itself returned the error.
+    fn from_status(status: &Status) -> Option<Absence> {
         if is_other_cluster_error(status) {
             return Some(Absence::OtherCluster);
         }
-        // Only errors that arose on this side have a cause.
+        // Only local transport errors have a source.
         let cause = status.source()?;
         Some(match io_error(status).map(io::Error::kind) {
             Some(
@@ -105,7 +105,7 @@ impl Absence {
                 | ErrorKind::NetworkUnreachable
                 | ErrorKind::AddrNotAvailable),
             ) => Absence::Down(kind),
-            _ => Absence::Tls(innermost(cause).to_string()),
+            _ => Absence::Tls(root_cause(cause).to_string()),
         })
     }
 }
@@ -120,8 +120,8 @@ impl fmt::Display for Absence {
     }
 }
 
-/// The error from which `error` came.
-fn innermost<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+/// The last error in the source chain of `error`.
+fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(cause) = error.source() {
         error = cause;
     }
@@ -130,7 +130,7 @@ fn innermost<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'stat
 
 /// What prevents a founder without data from participating.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Obstacle {
+enum Blocker {
     /// A member of another cluster is at a founder's address.
     OtherCluster,
     /// A founder has data and no majority, or is still starting.
@@ -141,23 +141,24 @@ enum Obstacle {
     Missing,
 }
 
-/// `others`: the answers of all other founders. `waited`: for how long a majority has been without data.
-/// `max_wait`: how long it waits for the missing founders.
-fn obstacle(others: &[Answer], waited: Duration, max_wait: Duration) -> Option<Obstacle> {
-    let received =
-        |verdict| others.iter().filter(|answer| **answer == Answer::Received(verdict)).count();
+/// Returns what blocks this member, given the probe results of all other founders. A majority without data
+/// waits up to `max_wait` for missing founders, of which `waited` has elapsed.
+fn find_blocker(others: &[ProbeResult], waited: Duration, max_wait: Duration) -> Option<Blocker> {
+    let received = |verdict| {
+        others.iter().filter(|response| **response == ProbeResult::Received(verdict)).count()
+    };
     if received(PeerVerdict::Settled) > 0 {
         return None;
     }
     let (without_data, all) = (1 + received(PeerVerdict::New), 1 + others.len());
-    if others.contains(&Answer::Missing(Absence::OtherCluster)) {
-        Some(Obstacle::OtherCluster)
+    if others.contains(&ProbeResult::Missing(Absence::OtherCluster)) {
+        Some(Blocker::OtherCluster)
     } else if received(PeerVerdict::Begun) > 0 {
-        Some(Obstacle::Begun)
+        Some(Blocker::Begun)
     } else if without_data <= all / 2 {
-        Some(Obstacle::NoMajority)
+        Some(Blocker::NoMajority)
     } else if without_data < all && waited < max_wait && !mutant::is("founders-unawaited") {
-        Some(Obstacle::Missing)
+        Some(Blocker::Missing)
     } else {
         None
     }
@@ -200,13 +201,14 @@ pub(in crate::node) struct DataLossCheck {
     pub me: MemberId,
     pub founders: BTreeMap<u64, PeerNode>,
     pub data_dir: PathBuf,
-    /// Whether its log or its state contains the members: it was restored, or stopped before it voted.
+    /// Whether the initial membership is already stored: the member was restored, or stopped before its first
+    /// vote.
     pub is_founded: bool,
     /// How long a majority without data waits for the missing founders.
     pub max_wait: Duration,
     /// The limit for one answer. The other member may have to commit an entry first, which can take an
     /// election.
-    pub answer_deadline: Duration,
+    pub response_timeout: Duration,
     pub links: Arc<Links>,
     pub raft: RaftHandle,
     pub clock: Arc<dyn Clock>,
@@ -216,7 +218,7 @@ impl DataLossCheck {
     /// Reports in `participation` when this member may participate, or why it must not.
     pub async fn run(self, participation: watch::Sender<Participation>) {
         let check = async {
-            self.passed().await?;
+            self.wait_until_safe().await?;
             participation.send_replace(Participation::Allowed);
             allow_elections(self.me, &self.raft).await
         };
@@ -230,30 +232,30 @@ impl DataLossCheck {
     /// # Errors
     ///
     /// If it must not participate at all.
-    async fn passed(&self) -> Result<(), StartError> {
-        let began = self.clock.monotonic();
+    async fn wait_until_safe(&self) -> Result<(), StartError> {
+        let started_at = self.clock.monotonic();
         // The time when a majority without data was first found.
         let mut majority_since = None;
-        let mut reported: Option<(Obstacle, Duration)> = None;
+        let mut reported: Option<(Blocker, Duration)> = None;
         let mut absent = BTreeMap::new();
         while !mutant::is("newcomer-at-once") {
-            let others = self.ask_all().await;
+            let others = self.probe_all().await;
             self.check(&others)?;
             self.report_refusals(&others, &mut absent);
             let now = self.clock.monotonic();
             let waited = majority_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-            let answers: Vec<Answer> = others.values().cloned().collect();
-            let Some(obstacle) = obstacle(&answers, waited, self.max_wait) else { break };
-            if obstacle == Obstacle::Missing {
+            let responses: Vec<ProbeResult> = others.values().cloned().collect();
+            let Some(blocker) = find_blocker(&responses, waited, self.max_wait) else { break };
+            if blocker == Blocker::Missing {
                 majority_since.get_or_insert(now);
             }
             let is_due = match reported {
-                None => now.saturating_sub(began) >= REPORT_AFTER,
-                Some((last, at)) => last != obstacle || now.saturating_sub(at) >= REPORT_INTERVAL,
+                None => now.saturating_sub(started_at) >= REPORT_AFTER,
+                Some((last, at)) => last != blocker || now.saturating_sub(at) >= REPORT_INTERVAL,
             };
             if is_due {
-                self.report(obstacle, &others, self.max_wait.saturating_sub(waited));
-                reported = Some((obstacle, now));
+                self.report(blocker, &others, self.max_wait.saturating_sub(waited));
+                reported = Some((blocker, now));
             }
             tokio::time::sleep(if reported.is_some() { LONG_PAUSE } else { PAUSE }).await;
         }
@@ -267,49 +269,49 @@ impl DataLossCheck {
     /// # Errors
     ///
     /// If a member of the cluster has a record of this one, which has no data.
-    fn check(&self, others: &BTreeMap<u64, Answer>) -> Result<(), StartError> {
-        let any = |answer: Answer| others.values().any(|other| *other == answer);
-        if any(Answer::Received(PeerVerdict::Known)) {
+    fn check(&self, others: &BTreeMap<u64, ProbeResult>) -> Result<(), StartError> {
+        let any = |response: ProbeResult| others.values().any(|other| *other == response);
+        if any(ProbeResult::Received(PeerVerdict::Known)) {
             return Err(StartError::LostMember { data_dir: self.data_dir.clone() });
         }
-        if any(Answer::Removed) {
+        if any(ProbeResult::Removed) {
             return Err(StartError::Removed);
         }
         Ok(())
     }
 
     /// Logs what this member waits for, and each founder that it misses with the reason.
-    fn report(&self, obstacle: Obstacle, others: &BTreeMap<u64, Answer>, left: Duration) {
-        let missing = others.iter().filter_map(|(id, answer)| {
-            let reason = match answer {
-                Answer::Missing(absence) => absence.to_string(),
-                Answer::Received(PeerVerdict::Begun) => {
+    fn report(&self, blocker: Blocker, others: &BTreeMap<u64, ProbeResult>, left: Duration) {
+        let missing = others.iter().filter_map(|(id, response)| {
+            let reason = match response {
+                ProbeResult::Missing(absence) => absence.to_string(),
+                ProbeResult::Received(PeerVerdict::Begun) => {
                     "starting, or without a majority".to_owned()
                 }
-                Answer::Received(_) | Answer::Removed => return None,
+                ProbeResult::Received(_) | ProbeResult::Removed => return None,
             };
             let PeerNode { name, peer_urls } = &self.founders[id];
             Some(format!("{name} at {}: {reason}", peer_urls.join(",")))
         });
         let missing = missing.collect::<Vec<_>>().join("; ");
-        match obstacle {
-            Obstacle::Missing => tracing::warn!(
+        match blocker {
+            Blocker::Missing => tracing::warn!(
                 missing,
                 wait_left_s = left.as_secs(),
                 "a majority of the founders has no data and waits for the missing ones, which may have \
                  it: start them. When the wait ends, a new cluster is bootstrapped without them. To \
                  bootstrap it now, restart the running founders with --holdfast-wait-for-founders=0s"
             ),
-            Obstacle::NoMajority => tracing::warn!(
+            Blocker::NoMajority => tracing::warn!(
                 missing,
                 "this member has no data and waits for a majority of the founders: start them"
             ),
-            Obstacle::Begun => tracing::warn!(
+            Blocker::Begun => tracing::warn!(
                 missing,
                 "this member has no data and waits for founders that are starting, or that have data and no \
                  majority: start the others"
             ),
-            Obstacle::OtherCluster => tracing::warn!(
+            Blocker::OtherCluster => tracing::warn!(
                 missing,
                 "this member has no data and will not bootstrap a cluster while a founder's address is \
                  used by a member of another cluster"
@@ -317,11 +319,15 @@ impl DataLossCheck {
         }
     }
 
-    /// Logs at once why founders that run cannot be asked, each kind of reason once. `known`: the absences
-    /// found before.
-    fn report_refusals(&self, others: &BTreeMap<u64, Answer>, known: &mut BTreeMap<u64, Absence>) {
-        for (id, answer) in others {
-            let Answer::Missing(absence) = answer else {
+    /// Logs TLS failures and cluster mismatches immediately, once per founder and kind. `known` holds the
+    /// results of the previous round.
+    fn report_refusals(
+        &self,
+        others: &BTreeMap<u64, ProbeResult>,
+        known: &mut BTreeMap<u64, Absence>,
+    ) {
+        for (id, response) in others {
+            let ProbeResult::Missing(absence) = response else {
                 known.remove(id);
                 continue;
             };
@@ -351,44 +357,44 @@ impl DataLossCheck {
         }
     }
 
-    async fn ask_all(&self) -> BTreeMap<u64, Answer> {
+    async fn probe_all(&self) -> BTreeMap<u64, ProbeResult> {
         let others = self.founders.iter().filter(|(id, _)| **id != self.me.0);
-        let questions = others.map(|(id, node)| async { (*id, self.ask(*id, node).await) });
-        futures::future::join_all(questions).await.into_iter().collect()
+        let probes = others.map(|(id, node)| async { (*id, self.probe(*id, node).await) });
+        futures::future::join_all(probes).await.into_iter().collect()
     }
 
-    async fn ask(&self, id: u64, node: &PeerNode) -> Answer {
-        let answer = async {
+    async fn probe(&self, id: u64, node: &PeerNode) -> ProbeResult {
+        let response = async {
             let mut client = self.links.peer(id, node)?.membership();
-            let answer = client.meet(frame::encode(&self.me)?).await?;
-            frame::decode(answer.get_ref())
+            let response = client.meet(frame::encode(&self.me)?).await?;
+            frame::decode(response.get_ref())
         };
-        match tokio::time::timeout(self.answer_deadline, answer).await {
-            Ok(Ok(verdict)) => Answer::Received(verdict),
-            Ok(Err(status)) if is_removed_error(&status) => Answer::Removed,
+        match tokio::time::timeout(self.response_timeout, response).await {
+            Ok(Ok(verdict)) => ProbeResult::Received(verdict),
+            Ok(Err(status)) if is_removed_error(&status) => ProbeResult::Removed,
             Ok(Err(status)) => {
                 // Without TLS a connection that breaks means only that the other process was stopped.
-                let by_tls = node.peer_urls.iter().any(|url| url.starts_with("https:"));
-                let absence = Absence::of(&status);
-                match absence.filter(|it| by_tls || !matches!(it, Absence::Tls(_))) {
-                    Some(absence) => Answer::Missing(absence),
+                let uses_tls = node.peer_urls.iter().any(|url| url.starts_with("https:"));
+                let absence = Absence::from_status(&status);
+                match absence.filter(|it| uses_tls || !matches!(it, Absence::Tls(_))) {
+                    Some(absence) => ProbeResult::Missing(absence),
                     None if status.code() == Code::Unavailable => {
-                        Answer::Missing(Absence::Down(ErrorKind::ConnectionAborted))
+                        ProbeResult::Missing(Absence::Down(ErrorKind::ConnectionAborted))
                     }
                     None => {
                         tracing::debug!(member = %MemberId(id), %status, "no clear answer");
-                        Answer::Received(PeerVerdict::Begun)
+                        ProbeResult::Received(PeerVerdict::Begun)
                     }
                 }
             }
-            Err(_) => Answer::Received(PeerVerdict::Begun),
+            Err(_) => ProbeResult::Received(PeerVerdict::Begun),
         }
     }
 }
 
 impl Node {
-    /// Answers `founder`, which has no data and does not participate while it asks.
-    pub(in crate::node) async fn judge_founder(
+    /// Handles a probe from `founder`, which has no data and is not participating yet.
+    pub(in crate::node) async fn classify_founder(
         &self,
         founder: MemberId,
     ) -> Result<PeerVerdict, Status> {
@@ -418,19 +424,19 @@ mod tests {
 
     #[test]
     fn a_founder_participates_with_a_majority_without_data_or_if_the_cluster_does_not_need_it() {
-        let answer = |letter| match letter {
-            'n' => Answer::Received(PeerVerdict::New),
-            's' => Answer::Received(PeerVerdict::Settled),
-            'b' => Answer::Received(PeerVerdict::Begun),
-            '-' => Answer::Missing(Absence::Down(ErrorKind::ConnectionRefused)),
-            'x' => Answer::Missing(Absence::OtherCluster),
-            't' => Answer::Missing(Absence::Tls("certificate unknown".to_owned())),
+        let response = |letter| match letter {
+            'n' => ProbeResult::Received(PeerVerdict::New),
+            's' => ProbeResult::Received(PeerVerdict::Settled),
+            'b' => ProbeResult::Received(PeerVerdict::Begun),
+            '-' => ProbeResult::Missing(Absence::Down(ErrorKind::ConnectionRefused)),
+            'x' => ProbeResult::Missing(Absence::OtherCluster),
+            't' => ProbeResult::Missing(Absence::Tls("certificate unknown".to_owned())),
             _ => unreachable!(),
         };
         let max_wait = Duration::from_secs(300);
         let may = |others: &str, waited| {
-            let others: Vec<Answer> = others.chars().map(answer).collect();
-            obstacle(&others, waited, max_wait).is_none()
+            let others: Vec<ProbeResult> = others.chars().map(response).collect();
+            find_blocker(&others, waited, max_wait).is_none()
         };
         for (others, at_once, later) in [
             ("", true, true),

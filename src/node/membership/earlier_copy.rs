@@ -6,7 +6,7 @@
 //! that starts asks all of them before it participates. If it has confirmed entries that it lacks, its data
 //! is an earlier copy.
 //!
-//! Members that cannot be asked now report it later, with the first entries that they send as a leader
+//! Unreachable peers are skipped. If one of them is the leader, its first append reveals the loss
 //! (`raft/peer_service.rs`).
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::data_loss_check::{ANSWER_DEADLINE, Participation, allow_elections};
+use super::data_loss_check::{Participation, RESPONSE_TIMEOUT, allow_elections};
 use crate::mutant;
 use crate::node::Node;
 use crate::raft::failover::FastFailover;
@@ -26,7 +26,7 @@ use crate::raft::types::PeerNode;
 use crate::types::MemberId;
 use crate::vfs::REPLACE_MEMBER;
 
-/// The entries that a member had confirmed to another one when the other one last led.
+/// How much of a leader's log a follower had acknowledged, in that leader's latest term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmed {
     /// The term in which the other member led.
@@ -37,15 +37,15 @@ pub struct Confirmed {
 
 /// The newest vote and entry in this member's data at its start.
 #[derive(Debug, Clone, Copy)]
-pub struct Found {
+pub struct StoredProgress {
     /// The term of its newest vote.
     pub term: u64,
     /// As [`Confirmed::entries`].
     pub entries: u64,
 }
 
-impl Found {
-    /// Whether entries are missing for a member that has confirmed `confirmed`.
+impl StoredProgress {
+    /// Whether the stored log lacks entries that this member acknowledged according to `confirmed`.
     ///
     /// Leaders of later terms may have replaced entries that were confirmed to an earlier one.
     fn lacks(self, confirmed: Confirmed) -> bool {
@@ -57,7 +57,7 @@ impl Found {
 
 pub struct EarlierCopyCheck {
     pub me: MemberId,
-    pub found: Found,
+    pub found: StoredProgress,
     /// The other members of the cluster.
     pub others: Vec<(u64, PeerNode)>,
     pub links: Arc<Links>,
@@ -68,12 +68,13 @@ pub struct EarlierCopyCheck {
 impl EarlierCopyCheck {
     /// Asks the other members, and then reports in `participation` whether this member may participate.
     pub async fn run(self, participation: watch::Sender<Participation>) {
-        let questions = self.others.iter().map(|(id, node)| async {
-            let answer = tokio::time::timeout(ANSWER_DEADLINE, self.ask(*id, node)).await;
+        let requests = self.others.iter().map(|(id, node)| async {
+            let response =
+                tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_confirmed(*id, node)).await;
             // Members that are down, or whose release does not support the question, are ignored.
-            answer.ok().and_then(Result::ok).unwrap_or_default()
+            response.ok().and_then(Result::ok).unwrap_or_default()
         });
-        let confirmed = futures::future::join_all(questions).await;
+        let confirmed = futures::future::join_all(requests).await;
         if confirmed.into_iter().any(|confirmed| self.found.lacks(confirmed))
             && !mutant::is("earlier-copy-unasked")
         {
@@ -90,10 +91,10 @@ impl EarlierCopyCheck {
         }
     }
 
-    async fn ask(&self, id: u64, node: &PeerNode) -> Result<Confirmed, Status> {
+    async fn fetch_confirmed(&self, id: u64, node: &PeerNode) -> Result<Confirmed, Status> {
         let mut client = self.links.peer(id, node)?.membership();
-        let answer = client.confirmed(frame::encode(&self.me)?).await?;
-        frame::decode(answer.get_ref())
+        let response = client.confirmed(frame::encode(&self.me)?).await?;
+        frame::decode(response.get_ref())
     }
 }
 
@@ -108,7 +109,7 @@ pub fn lost_entries_reason() -> String {
 impl Node {
     /// The entries that `member` had confirmed to this one when this one last led.
     pub(in crate::node) fn confirmed_by(&self, member: MemberId) -> Confirmed {
-        let (term, entries) = self.reader.confirmations.newest_of(member.0);
+        let (term, entries) = self.reader.confirmations.latest_confirmed(member.0);
         Confirmed { term, entries }
     }
 }
@@ -119,7 +120,7 @@ mod tests {
 
     #[test]
     fn confirmed_entries_can_only_be_replaced_by_a_later_leader() {
-        let found = Found { term: 7, entries: 100 };
+        let found = StoredProgress { term: 7, entries: 100 };
         let lacks = |term, entries| found.lacks(Confirmed { term, entries });
         assert!(!lacks(7, 100) && !lacks(6, 101) && !lacks(8, 0));
         assert!(lacks(7, 101) && lacks(8, 1));
@@ -127,6 +128,6 @@ mod tests {
 
     #[test]
     fn malformed_responses_do_not_panic() {
-        frame::refuses_or_understands(&[Confirmed { term: 3, entries: 70_000 }]);
+        frame::fuzz_decode(&[Confirmed { term: 3, entries: 70_000 }]);
     }
 }

@@ -1,8 +1,8 @@
 //! The first leader of a cluster chooses its incarnation.
 //!
-//! As long as the state has no incarnation, a leader appends the entry that names it before all others. So it
-//! precedes every acknowledged write in the log, and a member that has any acknowledged write also has the
-//! incarnation. A cluster of an earlier release gets its incarnation from the first leader with this release.
+//! If the state has no incarnation yet, the leader appends an entry that sets one before any other proposal.
+//! That entry precedes every acknowledged write, so a member with any such write also has the incarnation. A
+//! cluster created by an older release gets one from its first upgraded leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,9 +14,9 @@ use crate::types::Incarnation;
 
 /// Ensures that a leader names the incarnation at most once in its term.
 #[derive(Debug, Default)]
-pub struct Naming {
+pub struct IncarnationProposal {
     /// Locked while the entry is passed to openraft, so that other entries follow it.
-    turn: tokio::sync::Mutex<()>,
+    append_lock: tokio::sync::Mutex<()>,
     /// The term in which this member appended the entry. Zero: none.
     term: Arc<AtomicU64>,
 }
@@ -28,9 +28,9 @@ impl Node {
         if self.shared.incarnation.applied().is_some() {
             return Ok(());
         }
-        let _turn = self.membership.naming.turn.lock().await;
+        let _guard = self.membership.incarnation_proposal.append_lock.lock().await;
         let is_named = self.shared.incarnation.applied().is_some()
-            || self.membership.naming.term.load(Ordering::Relaxed) == term;
+            || self.membership.incarnation_proposal.term.load(Ordering::Relaxed) == term;
         let Some(leading) = self.role().leading.filter(|_| !is_named) else { return Ok(()) };
 
         let call = self.proposals.next_call();
@@ -39,8 +39,8 @@ impl Node {
         let command = Command::name_incarnation(incarnation);
         let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
         let entry = Entry { at, origin: Origin { member, call }, command, principal: None };
-        self.membership.naming.term.store(term, Ordering::Relaxed);
-        let named_in = self.membership.naming.term.clone();
+        self.membership.incarnation_proposal.term.store(term, Ordering::Relaxed);
+        let named_in = self.membership.incarnation_proposal.term.clone();
         let on_refused: OnRefused = Arc::new(move |_, _| named_in.store(0, Ordering::Relaxed));
         let responder = ProposalResponder::new(call, term, on_refused);
         let write = self.raft.write(Payload(entry.encode())).with_leader(term).responder(responder);

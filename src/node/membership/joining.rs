@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use crate::dial::Dial;
-use crate::node::lifecycle::bootstrap::{Settings, StartError, World};
+use crate::node::lifecycle::bootstrap::{Platform, Settings, StartError};
 use crate::node::{Identity, Member};
 use crate::raft::frame;
 use crate::raft::links;
@@ -42,14 +42,14 @@ pub(in crate::node) struct Introduction {
 pub(in crate::node) async fn identity(
     settings: &Settings,
     stored: Option<Identity>,
-    world: &World,
+    platform: &Platform,
 ) -> Result<Identity, StartError> {
     let configured = &settings.identity;
     match stored {
         // `DataDir::open` refuses another name.
         Some(stored) if settings.joins => Ok(Identity { name: configured.name.clone(), ..stored }),
         Some(stored) => Ok(Identity { member_id: stored.member_id, ..configured.clone() }),
-        None if settings.joins => introduced(settings, &world.dial).await,
+        None if settings.joins => fetch_identity(settings, &platform.dial).await,
         None => Ok(configured.clone()),
     }
 }
@@ -93,7 +93,7 @@ pub(in crate::node) fn check_flags(
 /// # Errors
 ///
 /// If no member answers, this member was not added, or it has participated before and so has lost its data.
-pub(in crate::node) async fn introduced(
+pub(in crate::node) async fn fetch_identity(
     settings: &Settings,
     dial: &Arc<dyn Dial>,
 ) -> Result<Identity, StartError> {
@@ -101,21 +101,21 @@ pub(in crate::node) async fn introduced(
     let own_urls = settings.initial_members.get(&me.member_id.0);
     let own_urls = own_urls.map(|node| node.peer_urls.clone()).unwrap_or_default();
     let others = settings.initial_members.iter().filter(|(id, _)| **id != me.member_id.0);
-    let questions = others.map(|(_, node)| async {
-        let asked = tokio::time::timeout(DEADLINE, ask(&node.peer_urls, dial)).await;
-        let answer = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
-        if let Err(status) = &answer {
+    let requests = others.map(|(_, node)| async {
+        let result = tokio::time::timeout(DEADLINE, fetch_introduction(&node.peer_urls, dial)).await;
+        let response = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+        if let Err(status) = &response {
             let urls = node.peer_urls.join(",");
             tracing::warn!(%urls, reason = status.message(), "cannot get the list of members from this address");
         }
-        answer.ok()
+        response.ok()
     });
-    let answers: Vec<_> =
-        futures::future::join_all(questions).await.into_iter().flatten().collect();
-    let Some(newest) = answers.iter().max_by_key(|answer| answer.at) else {
+    let responses: Vec<_> =
+        futures::future::join_all(requests).await.into_iter().flatten().collect();
+    let Some(newest) = responses.iter().max_by_key(|response| response.at) else {
         return Err(StartError::NoMemberAnswers);
     };
-    if answers.iter().any(|answer| answer.cluster != newest.cluster) {
+    if responses.iter().any(|response| response.cluster != newest.cluster) {
         return Err(StartError::SeveralClusters);
     }
     let listed = settings.initial_members.values().flat_map(|node| &node.peer_urls);
@@ -134,22 +134,28 @@ pub(in crate::node) async fn introduced(
             members: text(known),
         });
     }
-    // The members may have received its name at different times. A voter has received the log, even if it has
-    // not published its name yet.
-    let started = |answer: &Introduction| {
-        answer.voters.contains(&found.id)
-            || answer.members.iter().any(|member| member.id == found.id && !member.name.is_empty())
+    // Check every response, because some peers may not have applied this member's published name yet. Being a
+    // voter also proves that it has received the log.
+    let started = |response: &Introduction| {
+        response.voters.contains(&found.id)
+            || response
+                .members
+                .iter()
+                .any(|member| member.id == found.id && !member.name.is_empty())
     };
-    if answers.iter().any(started) {
+    if responses.iter().any(started) {
         return Err(StartError::LostMember { data_dir: settings.data_dir.clone() });
     }
     Ok(Identity { cluster_id: newest.cluster, member_id: found.id, name: me.name.clone() })
 }
 
-async fn ask(peer_urls: &[String], dial: &Arc<dyn Dial>) -> Result<Introduction, Status> {
-    let mut client = links::introduction(peer_urls, dial)?;
-    let answer = client.introduce(frame::encode(&())?).await?;
-    frame::decode(answer.get_ref())
+async fn fetch_introduction(
+    peer_urls: &[String],
+    dial: &Arc<dyn Dial>,
+) -> Result<Introduction, Status> {
+    let mut client = links::join_client(peer_urls, dial)?;
+    let response = client.introduce(frame::encode(&())?).await?;
+    frame::decode(response.get_ref())
 }
 
 #[cfg(test)]
@@ -163,12 +169,12 @@ mod tests {
         let (name, client_urls) = (String::new(), Vec::new());
         let member = Member { id, name, peer_urls, client_urls, is_learner: false };
         let cluster = ClusterId(1);
-        frame::refuses_or_understands(&[Introduction {
+        frame::fuzz_decode(&[Introduction {
             cluster,
             at: 3,
             members: vec![member],
             voters: vec![id],
         }]);
-        frame::refuses_or_understands(&[PeerVerdict::New, PeerVerdict::Begun]);
+        frame::fuzz_decode(&[PeerVerdict::New, PeerVerdict::Begun]);
     }
 }

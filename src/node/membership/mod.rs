@@ -4,9 +4,9 @@
 //! member. There is never a joint configuration, so if the leader dies, a change is either made or not. Every
 //! quorum of the voters before a change has a member in common with every quorum of the voters after it.
 //!
-//! An added voter does not count in quorums immediately. Otherwise the entry could need its vote before it
-//! has even started. In openraft it is a learner until its log is nearly complete. Then the leader makes it a
-//! voter ([`Node::promote_added_voters`]). Clients see it as a voter from the beginning.
+//! An added voter does not count towards the quorum immediately, or committing its addition could require its
+//! own acknowledgement before it has started. It is an openraft learner until it has nearly caught up, and the
+//! leader then promotes it ([`Node::promote_added_voters`]). Clients see it as a voter throughout.
 //!
 //! A member that receives a request for a change forwards it to the leader. It repeats the request only if
 //! the leader reports that it has done nothing. A member that has restarted at another address receives
@@ -53,21 +53,25 @@ use crate::types::{ClusterId, MemberId};
 
 /// A member counts as connected once it has answered for this long.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
-/// How many entries an added voter may lack when it becomes one.
+/// The maximum lag, in entries, at which an added voter is promoted.
 const MAX_LAG_ENTRIES: u64 = 5_000;
-/// The pause before a request that openraft refused without doing anything is repeated.
+/// The pause before retrying a change that openraft refused without appending it.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct MembershipState {
     rules: ChangeRules,
     /// Locked while the membership is changed, so that there is one change at a time.
-    changing: tokio::sync::Mutex<()>,
-    naming: incarnation::Naming,
+    change_lock: tokio::sync::Mutex<()>,
+    incarnation_proposal: incarnation::IncarnationProposal,
 }
 
 impl MembershipState {
     pub fn new(rules: ChangeRules) -> MembershipState {
-        MembershipState { rules, changing: Default::default(), naming: Default::default() }
+        MembershipState {
+            rules,
+            change_lock: Default::default(),
+            incarnation_proposal: Default::default(),
+        }
     }
 }
 
@@ -86,7 +90,7 @@ pub enum Change {
         id: MemberId,
         peer_urls: Vec<String>,
     },
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voter.
     Promote {
         id: MemberId,
     },
@@ -125,8 +129,8 @@ pub(super) enum Verdict {
 
 /// The result of one attempt to make a change.
 enum Attempt {
-    Again,
-    Ends(Verdict),
+    Retry,
+    Finished(Verdict),
 }
 
 impl Node {
@@ -154,7 +158,7 @@ impl Node {
     async fn change_via_leader(&self, change: &Change) -> Result<Changed, ChangeFailure> {
         loop {
             let verdict = if self.leader().is_none() && matches!(change, Change::Update { .. }) {
-                self.ask_all(change).await
+                self.broadcast_change(change).await
             } else {
                 // The barrier ensures that a leader exists, and that its latest changes are applied here.
                 self.read_barrier().await?;
@@ -163,15 +167,16 @@ impl Node {
                     Some(leader) if leader == self.identity.member_id => {
                         self.change_as_leader(change).await
                     }
-                    Some(leader) => self.ask_leader(leader, change).await,
+                    Some(leader) => self.forward_change(leader, change).await,
                 }
             };
             match verdict {
                 Verdict::Done(changed) => {
-                    let stays = changed.members.iter().any(|it| it.id == self.identity.member_id);
+                    let is_still_member =
+                        changed.members.iter().any(|it| it.id == self.identity.member_id);
                     // A removed member does not receive the entry that removes it.
-                    if stays {
-                        self.applied_up_to(changed.index).await?;
+                    if is_still_member {
+                        self.wait_applied(changed.index).await?;
                     }
                     return Ok(changed);
                 }
@@ -186,10 +191,10 @@ impl Node {
 
     /// Sends `change` to all other voters. The leader among them makes it. Only for changes that can safely
     /// be repeated.
-    async fn ask_all(&self, change: &Change) -> Verdict {
+    async fn broadcast_change(&self, change: &Change) -> Verdict {
         let others = self.other_voters().into_iter();
         let mut verdicts: FuturesUnordered<_> =
-            others.map(|(id, _)| self.ask_leader(MemberId(id), change)).collect();
+            others.map(|(id, _)| self.forward_change(MemberId(id), change)).collect();
         while let Some(verdict) = verdicts.next().await {
             match verdict {
                 Verdict::Done(_) | Verdict::Refused(_) => return verdict,
@@ -200,30 +205,30 @@ impl Node {
         Verdict::NotLeading
     }
 
-    async fn ask_leader(&self, leader: MemberId, change: &Change) -> Verdict {
+    async fn forward_change(&self, leader: MemberId, change: &Change) -> Verdict {
         let Some(peer) = self.links_to(leader) else { return Verdict::NotLeading };
         let Ok(encoded) = frame::encode(change) else { return Verdict::Stopping };
         let mut client = peer.membership();
         // No separate timeout: the caller has a deadline.
-        let answer = client.change(encoded).await;
+        let response = client.change(encoded).await;
         // After any error, the leader may have received the request.
-        let answer = answer.and_then(|answer| frame::decode(answer.get_ref()));
-        answer.unwrap_or(Verdict::Unknown)
+        let response = response.and_then(|response| frame::decode(response.get_ref()));
+        response.unwrap_or(Verdict::Unknown)
     }
 
     /// Makes `change` if this member leads.
     pub(super) async fn change_as_leader(&self, change: &Change) -> Verdict {
         let made = async {
-            let _turn = self.membership.changing.lock().await;
+            let _guard = self.membership.change_lock.lock().await;
             // The rules depend on which members answer now. A member to be removed may have returned since
             // the last ping, and would then count in a quorum.
-            let leaves = match change {
+            let to_remove = match change {
                 Change::Remove { id } if !mutant::is("leaver-uncalled") => Some(*id),
                 _ => None,
             };
-            self.ping_reachable(leaves).await;
+            self.ping_reachable(to_remove).await;
             loop {
-                if let Attempt::Ends(verdict) = self.attempt(change).await {
+                if let Attempt::Finished(verdict) = self.attempt(change).await {
                     return verdict;
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -244,26 +249,34 @@ impl Node {
 
     async fn attempt(&self, change: &Change) -> Attempt {
         if self.role().leading.is_none() {
-            return Attempt::Ends(Verdict::NotLeading);
+            return Attempt::Finished(Verdict::NotLeading);
         }
-        let Some(membership) = self.committed_membership() else { return Attempt::Again };
+        let Some(membership) = self.committed_membership() else { return Attempt::Retry };
         let new_id = self.new_id(change);
         if let Err(refusal) = self.check(change, new_id) {
-            return Attempt::Ends(Verdict::Refused(refusal));
+            return Attempt::Finished(Verdict::Refused(refusal));
         }
         let (id, proposal) = match change {
             Change::Add { peer_urls, learner } => {
                 let node = PeerNode::added(peer_urls.clone(), *learner);
-                (new_id, Proposal::Whole(Members::of(&membership).with(new_id, node)))
+                (new_id, Proposal::Whole(Members::from_membership(&membership).with(new_id, node)))
             }
             Change::Remove { id } if *id == self.identity.member_id => {
                 // A member must not lead after its removal, so the next leader removes it.
                 self.hand_over().await;
                 let leads = self.role().leader == Some(*id);
-                return Attempt::Ends(if leads { Verdict::TimedOut } else { Verdict::NotLeading });
+                return Attempt::Finished(if leads {
+                    Verdict::TimedOut
+                } else {
+                    Verdict::NotLeading
+                });
             }
-            Change::Remove { id } => (*id, Proposal::Whole(Members::of(&membership).without(*id))),
-            Change::Promote { id } => (*id, Proposal::Whole(Members::of(&membership).voting(*id))),
+            Change::Remove { id } => {
+                (*id, Proposal::Whole(Members::from_membership(&membership).without(*id)))
+            }
+            Change::Promote { id } => {
+                (*id, Proposal::Whole(Members::from_membership(&membership).with_voter(*id)))
+            }
             Change::Update { id, peer_urls } => {
                 let node = membership.membership().get_node(&id.0).cloned().unwrap_or_default();
                 let node = PeerNode { peer_urls: peer_urls.clone(), ..node };
@@ -273,7 +286,7 @@ impl Node {
         match self.propose_members(&membership, proposal).await {
             Ok(index) => {
                 let members = self.members();
-                Attempt::Ends(Verdict::Done(Changed { index, id, members }))
+                Attempt::Finished(Verdict::Done(Changed { index, id, members }))
             }
             Err(attempt) => attempt,
         }
@@ -299,7 +312,9 @@ impl Node {
             Proposal::Whole(members) => {
                 let nodes = members.nodes;
                 let Ok(membership) = openraft::Membership::new(vec![members.voters], nodes) else {
-                    return Err(Attempt::Ends(Verdict::Refused(ChangeRefusal::NotEnoughStarted)));
+                    return Err(Attempt::Finished(Verdict::Refused(
+                        ChangeRefusal::NotEnoughStarted,
+                    )));
                 };
                 let blank = openraft::EntryPayload::Blank;
                 self.raft.append_membership(membership, blank, unchanged).await
@@ -314,7 +329,7 @@ impl Node {
                 // openraft answers after the entry is applied.
                 Ok(done.log_id.index)
             }
-            Err(RaftError::Fatal(_)) => Err(Attempt::Ends(Verdict::Stopping)),
+            Err(RaftError::Fatal(_)) => Err(Attempt::Finished(Verdict::Stopping)),
             Err(RaftError::APIError(error)) => Err(match error {
                 // Not appended, because the leadership is not confirmed, or another change is in progress.
                 ClientWriteError::ForwardToLeader(_)
@@ -322,11 +337,11 @@ impl Node {
                 | ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_)
                     | ChangeMembershipError::UncommittedLeaderLog(_),
-                ) => Attempt::Again,
-                ClientWriteError::LogEntryDiscarded(_) => Attempt::Ends(Verdict::Unknown),
+                ) => Attempt::Retry,
+                ClientWriteError::LogEntryDiscarded(_) => Attempt::Finished(Verdict::Unknown),
                 ClientWriteError::ChangeMembershipError(refused) => {
                     tracing::error!(%refused, "openraft refuses a change of membership");
-                    Attempt::Ends(Verdict::Unknown)
+                    Attempt::Finished(Verdict::Unknown)
                 }
             }),
         }
@@ -341,25 +356,25 @@ impl Node {
         let long_enough = |since: Duration| now.saturating_sub(since) >= HEALTHY_AFTER;
         let membership = self.shared.membership.borrow().clone();
         let metrics = self.raft.metrics();
-        let (reached, last) = {
+        let (matched, last) = {
             let metrics = metrics.borrow_watched();
             (metrics.replication.clone(), metrics.last_log_index.unwrap_or(0))
         };
-        let reached = |id: MemberId| {
-            let reached = reached.as_ref()?.get(&id.0).cloned().flatten();
-            Some(reached.map_or(0, |log_id| log_id.index))
+        let matched = |id: MemberId| {
+            let matched = matched.as_ref()?.get(&id.0).cloned().flatten();
+            Some(matched.map_or(0, |log_id| log_id.index))
         };
         rules::ClusterView {
             rules: self.membership.rules,
             members: &self.members(),
             counted: &membership.voter_ids().collect(),
             me: self.identity.member_id,
-            present: &|id| contacts.since(id).is_some(),
+            reachable: &|id| contacts.since(id).is_some(),
             connected: &|id| contacts.since(id).is_some_and(long_enough),
             // Like etcd: nine tenths of the leader's log.
             in_sync: &|id| {
                 id == self.identity.member_id
-                    || reached(id).is_some_and(|reached| reached * 10 >= last * 9)
+                    || matched(id).is_some_and(|matched| matched * 10 >= last * 9)
             },
         }
         .check(change, new_id)
@@ -406,7 +421,7 @@ impl Node {
             let waiting = {
                 let membership = membership.borrow_and_update();
                 let leads = role.borrow_and_update().leading.is_some();
-                if leads { without_vote(&membership) } else { Vec::new() }
+                if leads { pending_voters(&membership) } else { Vec::new() }
             };
             if waiting.is_empty() {
                 tokio::select! {
@@ -418,16 +433,16 @@ impl Node {
             let caught_up = {
                 let metrics = metrics.borrow_and_update();
                 let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
-                let reached = |id: &u64| metrics.replication.as_ref()?.get(id).cloned().flatten();
+                let matched = |id: &u64| metrics.replication.as_ref()?.get(id).cloned().flatten();
                 waiting.into_iter().find(|id| {
                     self.shared.contacts.since(MemberId(*id)).is_some()
-                        && reached(id).is_some_and(|log_id| log_id.index >= wanted)
+                        && matched(id).is_some_and(|log_id| log_id.index >= wanted)
                 })
             };
             if let Some(id) = caught_up {
-                let _turn = self.membership.changing.lock().await;
+                let _guard = self.membership.change_lock.lock().await;
                 if let Some(before) = self.committed_membership() {
-                    let members = Members::of(&before).voting(MemberId(id));
+                    let members = Members::from_membership(&before).with_voter(MemberId(id));
                     // If this fails, the next round tries again.
                     if self.propose_members(&before, Proposal::Whole(members)).await.is_ok() {
                         tracing::info!(member_id = %MemberId(id), "an added member is a voter now");
@@ -458,7 +473,7 @@ struct Members {
 }
 
 impl Members {
-    fn of(membership: &Membership) -> Members {
+    fn from_membership(membership: &Membership) -> Members {
         let nodes = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
         Members { voters: membership.voter_ids().collect(), nodes }
     }
@@ -474,7 +489,7 @@ impl Members {
         self
     }
 
-    fn voting(mut self, id: MemberId) -> Members {
+    fn with_voter(mut self, id: MemberId) -> Members {
         self.voters.insert(id.0);
         self
     }
@@ -498,7 +513,7 @@ pub(super) fn list(membership: &Membership, machine: &Machine) -> Vec<Member> {
 }
 
 /// The members that were added as voters and are not voters in openraft yet.
-fn without_vote(membership: &Membership) -> Vec<u64> {
+fn pending_voters(membership: &Membership) -> Vec<u64> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let waits =
         |(id, node): &(&u64, &PeerNode)| !voters.contains(id) && !node.was_added_as_learner();
@@ -552,13 +567,13 @@ mod tests {
             client_urls: Vec::new(),
             is_learner: true,
         };
-        frame::refuses_or_understands(&[
+        frame::fuzz_decode(&[
             Change::Add { peer_urls: peer_urls.clone(), learner: true },
             Change::Remove { id },
             Change::Update { id, peer_urls },
             Change::Promote { id },
         ]);
-        frame::refuses_or_understands(&[
+        frame::fuzz_decode(&[
             Verdict::Done(Changed { index: 3, id, members: vec![member] }),
             Verdict::Refused(ChangeRefusal::NotFound),
             Verdict::TimedOut,

@@ -48,7 +48,7 @@ pub struct ClusterView<'s> {
     /// The leader, which decides.
     pub me: MemberId,
     /// The other members that answer now.
-    pub present: &'s dyn Fn(MemberId) -> bool,
+    pub reachable: &'s dyn Fn(MemberId) -> bool,
     /// The other members that have been answering for long enough.
     pub connected: &'s dyn Fn(MemberId) -> bool,
     /// Whether a member's log is long enough for a promotion.
@@ -81,7 +81,7 @@ impl ClusterView<'_> {
         new_id: MemberId,
     ) -> Result<(), ChangeRefusal> {
         if self.rules.strict {
-            let (started, voting) = self.started_of(None);
+            let (started, voting) = self.count_started(None);
             // A single member can always get a second one. Otherwise a cluster could not grow from one
             // member.
             let grows_from_one = started == 1 && voting == 1;
@@ -109,19 +109,19 @@ impl ClusterView<'_> {
             return Ok(());
         }
         if self.rules.strict {
-            let (started, voting) = self.started_of(Some(id));
+            let (started, voting) = self.count_started(Some(id));
             if started < quorum(voting) {
                 return Err(ChangeRefusal::NotEnoughStarted);
             }
             // A member that is down is not part of the quorum, so it may be removed.
-            let is_down = id != self.me && !(self.present)(id);
+            let is_down = id != self.me && !(self.reachable)(id);
             let voting = self.voting().count();
             if !is_down && self.connected().saturating_sub(1) < 1 + (voting - 1) / 2 {
                 return Err(ChangeRefusal::Unhealthy);
             }
         }
         member.ok_or(ChangeRefusal::NotFound)?;
-        // Regardless of the options: without this member, no other could ever lead.
+        // Never remove the last voter, even without strict checks: no leader could be elected again.
         if self.counted.iter().all(|counted| *counted == id.0) {
             return Err(ChangeRefusal::NotEnoughStarted);
         }
@@ -133,7 +133,7 @@ impl ClusterView<'_> {
         if member.is_some() && !(self.in_sync)(id) {
             return Err(ChangeRefusal::LearnerNotReady);
         }
-        let (started, voting) = self.started_of(None);
+        let (started, voting) = self.count_started(None);
         // Counts the learner as started.
         if self.rules.strict && started + 1 < quorum(voting + 1) {
             return Err(ChangeRefusal::NotEnoughStarted);
@@ -167,7 +167,7 @@ impl ClusterView<'_> {
     }
 
     /// How many voting members have started, and how many there are in total, without member `without`.
-    fn started_of(&self, without: Option<MemberId>) -> (usize, usize) {
+    fn count_started(&self, without: Option<MemberId>) -> (usize, usize) {
         let counted = self.voting().filter(|member| Some(member.id) != without);
         counted.fold((0, 0), |(started, all), member| {
             (started + usize::from(!member.name.is_empty()), all + 1)
@@ -176,8 +176,8 @@ impl ClusterView<'_> {
 
     /// How many voting members have been connected for long enough, including this one.
     fn connected(&self) -> usize {
-        let is_present = |member: &&Member| member.id == self.me || (self.connected)(member.id);
-        self.voting().filter(is_present).count()
+        let is_connected = |member: &&Member| member.id == self.me || (self.connected)(member.id);
+        self.voting().filter(is_connected).count()
     }
 }
 
@@ -206,7 +206,7 @@ mod tests {
             members: &members,
             counted: &counted,
             me: MemberId(1),
-            present: &there,
+            reachable: &there,
             connected: &there,
             in_sync: &|id| is(id, 'l') || is(id, 's'),
         }

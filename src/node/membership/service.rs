@@ -22,7 +22,7 @@ impl membership_server::Membership for MembersService {
     }
 
     async fn meet(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let verdict = self.node.judge_founder(frame::decode(request.get_ref())?).await?;
+        let verdict = self.node.classify_founder(frame::decode(request.get_ref())?).await?;
         frame::encode(&verdict).map(Response::new)
     }
 

@@ -1,9 +1,9 @@
 //! Appends proposals to the log of the leader. Proposals that arrive together become one entry.
 //!
-//! An entry costs one round of consensus, whether it has one command or many. Calls of this member's clients go through
-//! the [`Outbox`], which a task empties whenever it runs: it appends a single call immediately, and under load all
-//! calls that have arrived since its last run. Other members forward many proposals in one message. These are appended
-//! directly, in the order of their stream.
+//! An entry costs one round of consensus, however many commands it has. Local proposals go through the
+//! [`Outbox`], which a task drains whenever it runs: a lone proposal is appended immediately, and under load
+//! everything queued since the last run is batched. Forwarded proposals arrive already batched, and are
+//! appended directly in stream order.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,20 +14,20 @@ use crate::machine::{Entry, GROUPS_SINCE};
 use crate::node::{Failure, Node, locked};
 use crate::raft::types::{OnRefused, Payload, ProposalResponder};
 
-/// The maximum of commands in an entry, and of their bytes. Only a single command may be larger. Larger entries would
-/// take longer to reach the other members than they save.
+/// The maximum number of commands, and of bytes, per entry. Only a single command may be larger. Beyond this,
+/// the added replication latency outweighs the gain from batching.
 const COMMANDS_PER_ENTRY: usize = 256;
 const ENTRY_BYTES: usize = 128 << 10;
 
-/// Calls of this member that are to be appended, encoded and with their time.
+/// Local proposals waiting to be appended, already encoded and timestamped.
 #[derive(Default)]
 pub(in crate::node) struct Outbox {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<OutboxState>,
     filled: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct OutboxState {
     calls: Vec<WaitingCall>,
     /// Set when the task that appends the calls has ended.
     is_closed: bool,
@@ -94,8 +94,8 @@ impl Node {
         let max = if self.supports(GROUPS_SINCE) { COMMANDS_PER_ENTRY } else { 1 };
         let mut rest = entries.as_slice();
         while !rest.is_empty() {
-            let (group, behind) = rest.split_at(group_length(rest, max));
-            rest = behind;
+            let (group, remaining) = rest.split_at(group_length(rest, max));
+            rest = remaining;
             let calls: Vec<u64> = group.iter().map(|(call, _)| *call).collect();
             let payloads: Vec<Bytes> = group.iter().map(|(_, payload)| payload.clone()).collect();
             let on_refused = match calls[..] {

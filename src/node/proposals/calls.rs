@@ -36,7 +36,7 @@ pub type AnswerReceiver = oneshot::Receiver<Result<Answer, Failure>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sent {
     pub term: u64,
-    /// The number of the stream. Zero: this member led.
+    /// The number of the forwarding stream, or zero if this member was the leader.
     pub stream: u64,
 }
 
@@ -46,7 +46,8 @@ struct Call {
     payload: Bytes,
     /// `None` if the call has to be sent.
     sent: Option<Sent>,
-    /// Returned when the proposal is applied or lost: until then it delays those behind it in the log.
+    /// The write-limit permit. Held until the proposal is applied or lost, because it delays later entries
+    /// until then.
     permit: Option<OwnedSemaphorePermit>,
     /// The caller has stopped waiting.
     is_abandoned: bool,
@@ -108,8 +109,8 @@ impl Calls {
         self.lock().remove(id);
     }
 
-    /// Removes call `id`, whose caller has stopped waiting. If the proposal has a permit and is already sent, that is
-    /// returned only when the proposal is applied or lost.
+    /// Abandons call `id`, whose caller has stopped waiting. A call that was sent and holds a permit stays
+    /// registered until its proposal is applied or lost. Any other is removed at once.
     pub fn abandon(&self, id: u64) {
         let mut inner = self.lock();
         let kept = inner.calls.get_mut(&id).filter(|it| it.sent.is_some() && it.permit.is_some());
@@ -146,7 +147,7 @@ impl Calls {
 
     /// Marks call `id` to be sent again, because the proposal that was sent as `sent` was certainly not appended. Has
     /// no effect if the call was sent again since.
-    pub fn unsend(&self, id: u64, sent: Sent) {
+    pub fn mark_unsent(&self, id: u64, sent: Sent) {
         let mut inner = self.lock();
         match inner.calls.get_mut(&id) {
             Some(call) if call.sent == Some(sent) && !call.is_abandoned => call.sent = None,
@@ -156,7 +157,7 @@ impl Calls {
     }
 
     /// Marks calls to be sent again. `lost` returns whether a proposal that was sent this way can never be applied.
-    pub fn unsend_if(&self, lost: impl Fn(Sent) -> bool) {
+    pub fn mark_unsent_if(&self, lost: impl Fn(Sent) -> bool) {
         self.lock().calls.retain(|_, call| {
             let is_lost = call.sent.is_some_and(&lost);
             if is_lost {
@@ -182,8 +183,8 @@ impl Calls {
         self.lock().calls.values().any(|call| call.sent.is_some_and(before))
     }
 
-    /// Ends all calls that were sent with [`Failure::Unknown`]. Called when a snapshot is installed, because it skips
-    /// entries, and theirs may be among them.
+    /// Fails all sent calls with [`Failure::Unknown`]. Called when a snapshot is installed, because it may
+    /// cover their entries, whose outcomes are then never seen here.
     pub fn fail_sent(&self) {
         let mut inner = self.lock();
         let ids: Vec<u64> =
@@ -213,7 +214,7 @@ mod tests {
         let calls = Calls::default();
         let _old = calls.open(1, Bytes::new(), sent(3, 0), None).expect("open");
         let _new = calls.open(2, Bytes::new(), sent(4, 0), None).expect("open");
-        calls.unsend_if(|sent| sent.term < 4);
+        calls.mark_unsent_if(|sent| sent.term < 4);
         assert_eq!(calls.unsent(), vec![1]);
         assert!(calls.send(1, Sent { term: 4, stream: 0 }).is_some());
         assert!(calls.send(1, Sent { term: 4, stream: 0 }).is_none(), "never twice at once");
@@ -234,7 +235,7 @@ mod tests {
         let reply = Ok(Reply::Compacted);
         calls.answer(1, Outcome { revision: 1, reply, events: Vec::new(), effects: Vec::new() });
         assert_eq!(limit.available_permits(), 2);
-        calls.unsend_if(|sent| sent.term == 3);
+        calls.mark_unsent_if(|sent| sent.term == 3);
         assert_eq!((calls.len(), limit.available_permits()), (0, 3));
         assert_eq!(calls.unsent(), Vec::<u64>::new());
     }

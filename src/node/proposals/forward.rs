@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::calls::Sent;
 use crate::machine::{Command, Entry};
-use crate::node::{Failure, Node, Role, Room, locked};
+use crate::node::{DiskSpace, Failure, Node, Role, locked};
 use crate::pb::peer::{Frame, forward_server};
 use crate::raft::types::OnRefused;
 use crate::raft::{frame, links};
@@ -35,10 +35,11 @@ const PROPOSALS_QUEUED: usize = 1024;
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// The time limit for the leader to accept a stream or to return its read index.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two attempts to reach a leader that does not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long a member holds proposals of a term that it does not lead yet, before it ends their stream.
+/// How long forwarded proposals wait for this member to become leader of their term before the stream is
+/// closed.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
@@ -141,7 +142,7 @@ impl Node {
         let (messages, outgoing) = mpsc::channel(MESSAGES_IN_FLIGHT);
         let mut client = peer.forward();
         let open = client.propose(ReceiverStream::new(outgoing));
-        let mut response = match tokio::time::timeout(ANSWER_DEADLINE, open).await {
+        let mut response = match tokio::time::timeout(RESPONSE_TIMEOUT, open).await {
             Ok(Ok(accepted)) => accepted.into_inner(),
             Ok(Err(status)) => return status,
             Err(_) => return Status::unavailable("no answer within the deadline"),
@@ -153,7 +154,7 @@ impl Node {
         }
         self.proposals.forwarder.stream.send_replace(Some(stream));
         tokio::select! {
-            broken = pack(term, queue, messages) => broken,
+            broken = send_batches(term, queue, messages) => broken,
             ended = response.message() => match ended {
                 Err(status) => status,
                 Ok(_) => Status::unavailable("the leader closed the stream"),
@@ -170,7 +171,7 @@ impl Node {
         let is_open = |now: ProposalStream| now.number == stream.number;
         while self.proposals.forwarder.stream(stream.term).is_some_and(is_open) {
             if self.propose_over(&stream, Command::Tick).await.is_ok() {
-                self.shared.calls.unsend_if(lost);
+                self.shared.calls.mark_unsent_if(lost);
                 // Wakes the router.
                 self.proposals.forwarder.stream.send_modify(|_| {});
                 return;
@@ -190,7 +191,7 @@ impl Node {
     }
 
     /// Requests a read point from `leader`. For `follows_term` see [`Node::confirm_for_follower`].
-    pub(in crate::node) async fn ask_read_point(
+    pub(in crate::node) async fn request_read_point(
         &self,
         leader: MemberId,
         follows_term: u64,
@@ -199,7 +200,7 @@ impl Node {
         let mut client = peer.forward();
         let query = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
         let query = Frame { follows_term, ..query };
-        match tokio::time::timeout(ANSWER_DEADLINE, client.read_index(query)).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, client.read_index(query)).await {
             Ok(Ok(answer)) => frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader),
             Ok(Err(_)) | Err(_) => Err(Failure::NoLeader),
         }
@@ -207,7 +208,7 @@ impl Node {
 }
 
 /// Sends the queued proposals in messages, until the stream ends. Returns the reason.
-async fn pack(
+async fn send_batches(
     term: u64,
     mut queue: mpsc::Receiver<Bytes>,
     messages: mpsc::Sender<Frame>,
@@ -245,7 +246,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    fn of(&self, origin: MemberId) -> Arc<tokio::sync::Mutex<u64>> {
+    fn for_member(&self, origin: MemberId) -> Arc<tokio::sync::Mutex<u64>> {
         locked(&self.newest).entry(origin).or_default().clone()
     }
 }
@@ -263,7 +264,7 @@ impl forward_server::Forward for ForwardService {
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::ProposeStream>, Status> {
-        let newest = self.node.proposals.streams.of(links::origin_of(&request));
+        let newest = self.node.proposals.streams.for_member(links::origin_of(&request));
         let number = {
             // Waits until the previous stream has finished its append, so that the barrier follows it.
             let mut newest = newest.lock().await;
@@ -293,7 +294,7 @@ impl forward_server::Forward for ForwardService {
 
     async fn room(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        frame::encode(&(self.node.disk().room == Room::Enough)).map(Response::new)
+        frame::encode(&(self.node.disk().room == DiskSpace::Enough)).map(Response::new)
     }
 }
 
@@ -378,7 +379,7 @@ mod tests {
     #[test]
     fn malformed_forwarded_proposals_do_not_panic() {
         let payloads = vec![ByteBuf::from("an entry"), ByteBuf::from("another")];
-        frame::refuses_or_understands(&[Proposals { term: 3, payloads }]);
-        frame::refuses_or_understands(&[ReadPoint { index: 9, now: Timestamp(7) }]);
+        frame::fuzz_decode(&[Proposals { term: 3, payloads }]);
+        frame::fuzz_decode(&[ReadPoint { index: 9, now: Timestamp(7) }]);
     }
 }

@@ -9,13 +9,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::calls::{Answer, AnswerReceiver, Sent};
 use crate::machine::{Command, Entry, Origin, Principal};
 use crate::mutant;
-use crate::node::{Applied, Failure, Node, Room};
+use crate::node::{Applied, DiskSpace, Failure, Node};
 use crate::types::Timestamp;
 
 /// The pause before a refused proposal is sent again. openraft refuses proposals while the leader's lease has expired,
 /// and the next heartbeat renews it.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(20);
-/// The pause before calls that could not be sent are tried again. A new leader or stream ends it.
+/// The retry interval for unsent calls. A new leader or stream triggers a retry immediately.
 const RESEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A call that waits for its outcome. Dropping it closes the call, but its command may still be applied.
@@ -41,7 +41,7 @@ impl Drop for OpenCall<'_> {
 }
 
 impl Node {
-    /// Proposes `command` in the name of `by`, and returns the result of applying it here. For clients see
+    /// Proposes `command` in the name of `principal`, and returns the result of applying it here. For clients see
     /// [`Node::propose_for`].
     ///
     /// # Errors
@@ -51,14 +51,14 @@ impl Node {
     /// error it is not.
     pub async fn propose(
         &self,
-        by: Option<Principal>,
+        principal: Option<Principal>,
         command: Command,
     ) -> Result<Applied, Failure> {
         if *self.stopping.borrow() {
             return Err(Failure::Stopping);
         }
-        self.check_room(&command)?;
-        let answer = self.with_timeout(self.call(by, command)).await;
+        self.check_disk_space(&command)?;
+        let answer = self.with_timeout(self.call(principal, command)).await;
         let answer = answer.inspect_err(|_| self.meters().proposals_failed.increment())?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
@@ -67,23 +67,23 @@ impl Node {
     /// outcome must be known, or that undo something.
     pub async fn propose_untimed(
         &self,
-        by: Option<Principal>,
+        principal: Option<Principal>,
         command: Command,
     ) -> Result<Applied, Failure> {
-        self.check_room(&command)?;
-        let answer = self.call(by, command).await?;
+        self.check_disk_space(&command)?;
+        let answer = self.call(principal, command).await?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
-    fn check_room(&self, command: &Command) -> Result<(), Failure> {
-        let refused = self.disk().room < Room::Enough && command.growth_bytes() > 0;
+    fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
+        let refused = self.disk().room < DiskSpace::Enough && command.growth_bytes() > 0;
         if refused { Err(Failure::DiskFull) } else { Ok(()) }
     }
 
     /// Proposes `command` as an entry, and waits until it is applied here.
     pub(in crate::node) async fn call(
         &self,
-        by: Option<Principal>,
+        principal: Option<Principal>,
         command: Command,
     ) -> Result<Answer, Failure> {
         self.check_version(&command)?;
@@ -91,7 +91,7 @@ impl Node {
         let permit = self.admit(&command).await?;
         let role = self.shared.role.get();
         let Some(leading) = role.leading else {
-            let (mut call, _) = self.open(by, command, Timestamp(0), None, permit)?;
+            let (mut call, _) = self.open(principal, command, Timestamp(0), None, permit)?;
             if !self.send(call.id).await {
                 self.shared.unsent.notify_one();
             }
@@ -99,7 +99,7 @@ impl Node {
         };
         let at = leading.now(self.clock.as_ref());
         let sent = Sent { term: role.term, stream: 0 };
-        let (mut call, payload) = self.open(by, command, at, Some(sent), permit)?;
+        let (mut call, payload) = self.open(principal, command, at, Some(sent), permit)?;
         self.append(call.id, role.term, payload)?;
         call.answer().await
     }
@@ -140,7 +140,7 @@ impl Node {
                 Some(Ok(())) => {}
                 // This member no longer leads.
                 None => {
-                    self.shared.calls.unsend(id, sent);
+                    self.shared.calls.mark_unsent(id, sent);
                     return false;
                 }
                 Some(Err(_)) => self.shared.calls.close(id),
@@ -152,7 +152,7 @@ impl Node {
         let Some(payload) = self.shared.calls.send(id, sent) else { return true };
         let is_sent = stream.send(payload).await;
         if !is_sent {
-            self.shared.calls.unsend(id, sent);
+            self.shared.calls.mark_unsent(id, sent);
         }
         is_sent
     }
@@ -165,7 +165,9 @@ impl Node {
             let now = *role.borrow_and_update();
             streams.borrow_and_update();
             let guess = mutant::is("forwarded-twice");
-            self.shared.calls.unsend_if(|it| it.term < now.applied_term || guess && it.stream != 0);
+            self.shared
+                .calls
+                .mark_unsent_if(|it| it.term < now.applied_term || guess && it.stream != 0);
             let mut needs_resend = false;
             for id in self.shared.calls.unsent() {
                 needs_resend |= !self.send(id).await;

@@ -27,7 +27,7 @@ pub struct Space {
 
 impl Space {
     /// Copies the values of `machine`. Called after each applied entry.
-    pub fn note(&self, machine: &Machine) {
+    pub fn record(&self, machine: &Machine) {
         let AlarmKinds { no_space, corrupt } = machine.alarm_kinds();
         self.used_bytes.store(machine.used_bytes(), Ordering::Relaxed);
         self.no_space.store(no_space, Ordering::Relaxed);
@@ -83,8 +83,8 @@ impl Node {
         if space.obstacle(command, limit_bytes).is_none() {
             return Ok(());
         }
-        // Another member may already have acknowledged that the alarm is cleared or the history compacted. A client
-        // that has received this must not be refused here.
+        // The local state may be stale: the client may already have cleared the alarm or compacted through
+        // another member. Catch up before refusing it.
         self.read_barrier().await?;
         match space.obstacle(command, limit_bytes) {
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! The limit of writes that are replicated at a time.
+//! Admission control: limits the number of writes in flight.
 //!
 //! Entries are applied in order, so a renewal or an unlock takes as long as everything that was proposed before it. That
 //! is why only [`CAPACITY`] writes are in flight at once, and all others wait here in the order of their arrival.
@@ -9,8 +9,8 @@
 //! renew, revoke, unlock ------------------------------------------> log ---> applied
 //! ```
 //!
-//! So a lease is renewed in time however many clients write, and a write that would wait until its client has given up
-//! is rejected at its arrival, when it is still certain that it has no effect.
+//! Leases are therefore renewed in time under any write load. A write that would time out in the queue is
+//! rejected up front, while it is still certain to have had no effect.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::types::{KeyRange, LeaseId};
 /// The limit of writes in flight: 1,024 small writes, or 8 MiB. It is enough to keep disk and network busy, and takes
 /// a tenth of a second on a slow machine.
 const CAPACITY: u32 = 1024;
-/// Each write counts one, and one more for this many bytes.
+/// A write takes one unit of [`CAPACITY`], plus one per this many bytes.
 const BYTES_PER_UNIT: u64 = 8 << 10;
 
 /// Writes that may wait, and their bytes. At either limit, further ones are rejected.
@@ -36,10 +36,11 @@ const MAX_WAITING_BYTES: u64 = 256 << 20;
 
 /// The pace of the queue is measured over at least this time.
 const WINDOW: Duration = Duration::from_millis(250);
-/// A longer time without an admission is a change of leader, not a slow queue.
-const GAP: Duration = Duration::from_secs(2);
+/// A longer gap between admissions indicates a leader change rather than a slow queue, and restarts the
+/// measurement.
+const MAX_ADMISSION_GAP: Duration = Duration::from_secs(2);
 
-/// A write is rejected after this time, because many clients repeat a call at once, and rejecting calls costs time too.
+/// Rejections are delayed by this long, because many clients retry immediately and each rejection has a cost.
 const REJECTION_PAUSE: Duration = Duration::from_millis(100);
 
 pub(in crate::node) struct WriteLimit {
@@ -63,7 +64,7 @@ struct Queue {
     bytes: u64,
     /// Time from one admission to the next in the last window; zero if not known.
     pace: Duration,
-    window_began: Duration,
+    window_start: Duration,
     admitted_in_window: u32,
     last_admitted: Duration,
     /// Whether the operator was warned since the queue was last empty.
@@ -73,22 +74,22 @@ struct Queue {
 impl Queue {
     fn join(&mut self, bytes: u64, now: Duration) {
         if self.calls == 0 {
-            *self = Queue { window_began: now, last_admitted: now, ..Queue::default() };
+            *self = Queue { window_start: now, last_admitted: now, ..Queue::default() };
         }
         self.calls += 1;
         self.bytes += bytes;
     }
 
     fn on_admitted(&mut self, now: Duration) {
-        if now.saturating_sub(self.last_admitted) > GAP {
-            (self.window_began, self.admitted_in_window) = (now, 0);
+        if now.saturating_sub(self.last_admitted) > MAX_ADMISSION_GAP {
+            (self.window_start, self.admitted_in_window) = (now, 0);
         }
         self.last_admitted = now;
         self.admitted_in_window += 1;
-        let took = now.saturating_sub(self.window_began);
+        let took = now.saturating_sub(self.window_start);
         if took >= WINDOW {
             self.pace = took / self.admitted_in_window;
-            (self.window_began, self.admitted_in_window) = (now, 0);
+            (self.window_start, self.admitted_in_window) = (now, 0);
         }
     }
 
@@ -99,12 +100,12 @@ impl Queue {
 }
 
 /// A write in the queue, until it is admitted or its caller gives up.
-struct Place<'a> {
+struct QueueSlot<'a> {
     queue: &'a Mutex<Queue>,
     bytes: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         let mut queue = locked(self.queue);
         queue.calls -= 1;
@@ -142,7 +143,7 @@ impl Node {
         Ok(Some(permit))
     }
 
-    fn join_queue(&self, bytes: u64) -> Option<Place<'_>> {
+    fn join_queue(&self, bytes: u64) -> Option<QueueSlot<'_>> {
         let mut queue = locked(&self.proposals.write_limit.queue);
         let wait = queue.expected_wait();
         if wait > self.limits.call_timeout / 2
@@ -160,10 +161,10 @@ impl Node {
             return None;
         }
         queue.join(bytes, self.clock.monotonic());
-        Some(Place { queue: &self.proposals.write_limit.queue, bytes })
+        Some(QueueSlot { queue: &self.proposals.write_limit.queue, bytes })
     }
 
-    /// Counts as many writes as are allowed, until it is dropped.
+    /// Takes the entire write capacity until the permit is dropped.
     #[cfg(test)]
     pub fn occupy_write_limit(&self) -> OwnedSemaphorePermit {
         self.proposals
@@ -180,10 +181,11 @@ impl Node {
     }
 }
 
-/// Whether `command` waits while too much is in flight. Commands that keep or release something do not, because other
-/// clients depend on them. Deletes do, unless the key has a lease: then it is probably a lock or a registration.
+/// Whether `command` must queue when the limit is reached. Renewals and releases bypass the queue, because
+/// other clients depend on them. So does deleting a single leased key, which is probably a lock or a
+/// registration.
 fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
-    // A holder that has lost its connection joins again.
+    // If the queue key already exists, its owner is rejoining after a lost connection and bypasses the limit.
     let exists = |place: &Enqueue| view().get(&place.key()).is_some();
     let has_lease = |key: &[u8]| view().get(key).is_some_and(|pair| pair.lease() != LeaseId::NONE);
     let write = match command {
@@ -206,7 +208,7 @@ fn deletes_one(delete: &DeleteRange, is_wanted: &impl Fn(&[u8]) -> bool) -> bool
     matches!(&delete.range, KeyRange::One(key) if is_wanted(key))
 }
 
-/// Whether `txn` does nothing but delete one key with a lease, as the unlocking of some recipes does.
+/// Whether the only write in `txn` deletes one leased key, which is how some client lock recipes unlock.
 fn releases(txn: &Txn, has_lease: &impl Fn(&[u8]) -> bool) -> bool {
     let mut writes =
         txn.success.iter().chain(&txn.failure).filter(|op| !matches!(op, TxnOp::Range(_)));

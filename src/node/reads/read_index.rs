@@ -4,8 +4,8 @@
 //! wait for the next one, because a confirmation that was requested before a read began proves nothing for
 //! that read.
 //!
-//! A confirmation shows that a majority had not voted in a later term when the reads began. A follower's request is
-//! such a proof for the follower itself. So among three voters, its reads need no heartbeats.
+//! A confirmation proves that a majority had not voted in a later term when the reads began. A follower's read
+//! index request counts as its own acknowledgement, so with three voters, follower reads need no heartbeats.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -28,12 +28,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Rounds that take this long count as slow. etcd repeats its request after this time.
 const SLOW_ROUND: Duration = Duration::from_millis(500);
 
-type Waiting = oneshot::Sender<Result<ReadPoint, Failure>>;
+type PendingRead = oneshot::Sender<Result<ReadPoint, Failure>>;
 
 /// The reads that wait for the next round. Their number is limited by the calls that make them, and each call
 /// has a deadline.
 pub struct Reader {
-    waiting: Mutex<Vec<Waiting>>,
+    waiting: Mutex<Vec<PendingRead>>,
     arrived: Notify,
     pub confirmations: Arc<Confirmations>,
     consistency: Arc<ConsistencyCheck>,
@@ -65,8 +65,8 @@ impl Node {
         if *self.stopping.borrow() {
             return Err(Failure::Stopping);
         }
-        let (answer, receiver) = oneshot::channel();
-        locked(&self.reader.waiting).push(answer);
+        let (sender, receiver) = oneshot::channel();
+        locked(&self.reader.waiting).push(sender);
         self.reader.arrived.notify_one();
         match self.with_timeout(async { receiver.await.map_err(|_| Failure::Stopping)? }).await {
             Err(Failure::TimedOut) => {
@@ -123,17 +123,17 @@ impl Node {
             let mut changes = self.shared.role.subscribe();
             let other = |now: &Role| now.term != role.term || now.leader != role.leader;
             tokio::select! {
-                point = self.ask_read_point(leader, self.follows_term(leader, role.term)) => point?,
+                point = self.request_read_point(leader, self.follows_term(leader, role.term)) => point?,
                 _ = changes.wait_for(other) => return Err(Failure::NoLeader),
             }
         };
         if !mutant::is("read-before-apply") {
-            self.applied_up_to(point.index).await?;
+            self.wait_applied(point.index).await?;
         }
         Ok(point)
     }
 
-    /// `term` if this member would answer a heartbeat that `leader` sends in it now, otherwise zero.
+    /// Returns `term` if this member currently accepts `leader` as the leader of that term, otherwise zero.
     fn follows_term(&self, leader: MemberId, term: u64) -> u64 {
         // A member that may have lost votes accepts no heartbeats, and so has no leader.
         let follows = self.leader() == Some(leader)
@@ -141,8 +141,8 @@ impl Node {
         if follows { term } else { 0 }
     }
 
-    /// The read point for `follower`, which followed this member in `term` after its reads began. Asks other members
-    /// only if the two are not a majority of that term.
+    /// Returns the read point for `follower`, whose request acknowledges this member as the leader of `term`.
+    /// Other members are contacted only if that term is not current, or the two do not form a majority.
     pub(crate) async fn confirm_for_follower(
         &self,
         follower: MemberId,
@@ -159,7 +159,8 @@ impl Node {
             let is_confirmed = *state.vote_ref() == Vote::new_committed(term, me)
                 && (has_majority(voters, &[me, follower.0].into())
                     || mutant::is("read-on-a-minority"));
-            // It covers all earlier terms, because a member that is `leading` has applied an entry of its own.
+            // The commit index covers all earlier terms, because `leading` implies that an entry of this term
+            // was applied.
             let committed = state.cluster_committed().max(state.local_committed());
             committed.filter(|_| is_confirmed).map(|committed| committed.index)
         });
@@ -178,19 +179,20 @@ impl Node {
             return Ok(ReadPoint { index: self.applied_index(), now });
         }
         let before = self.reader.confirmations.newest();
-        // If this member leads, openraft returns the newest commit, or the first entry of the term while that
-        // is not committed, and sends heartbeats. It also waits for their answers, but may count older ones.
+        // openraft returns the read index (the commit index, or the term's first entry if that is later) and
+        // sends heartbeats. Its own quorum check may count stale responses, so the quorum is checked again
+        // below.
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let linearizer = linearizer.map_err(|_| Failure::NoLeader)?;
         let point = linearizer.read_log_id();
         if !mutant::is("read-on-late-answers") {
-            self.followed_since(before, point.committed_leader_id().term).await?;
+            self.wait_for_quorum_since(before, point.committed_leader_id().term).await?;
         }
         Ok(ReadPoint { index: point.index(), now })
     }
 
-    /// Returns once a majority has followed this member as the leader of `term` since request `since`.
-    async fn followed_since(&self, since: RequestNumber, term: u64) -> Result<(), Failure> {
+    /// Waits until a majority has acknowledged a request of `term` numbered after `since`.
+    async fn wait_for_quorum_since(&self, since: RequestNumber, term: u64) -> Result<(), Failure> {
         let me = self.identity.member_id;
         // openraft's membership can be at most one change newer. The majorities before and after one change
         // have a member in common.
@@ -199,7 +201,7 @@ impl Node {
         let mut role = self.shared.role.subscribe();
         tokio::select! {
             biased;
-            () = self.reader.confirmations.majority(me.0, term, since, voters) => Ok(()),
+            () = self.reader.confirmations.wait_for_majority(me.0, term, since, voters) => Ok(()),
             _ = role.wait_for(|now| now.term != term || now.leader != Some(me)) => {
                 Err(Failure::NoLeader)
             }
@@ -208,7 +210,7 @@ impl Node {
     }
 
     /// Waits until entry `index` is applied here.
-    pub(in crate::node) async fn applied_up_to(&self, index: u64) -> Result<(), Failure> {
+    pub(in crate::node) async fn wait_applied(&self, index: u64) -> Result<(), Failure> {
         if *self.shared.applied.borrow() >= index {
             return Ok(());
         }
@@ -222,8 +224,8 @@ impl Node {
         *self.shared.applied.borrow()
     }
 
-    /// Waits until entry `index` is applied here.
-    pub(crate) async fn applied_up_to_entry(&self, index: u64) -> Result<(), Failure> {
-        self.with_timeout(self.applied_up_to(index)).await
+    /// Like [`Node::wait_applied`], with the call timeout.
+    pub(crate) async fn wait_applied_with_timeout(&self, index: u64) -> Result<(), Failure> {
+        self.with_timeout(self.wait_applied(index)).await
     }
 }

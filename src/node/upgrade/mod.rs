@@ -24,7 +24,7 @@ use crate::types::{MemberId, Release};
 /// The time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A member that takes longer to answer counts as absent.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same obstacle is logged once, after this many rounds. Members that start at the same time do not all
 /// answer in the first rounds.
 const ROUNDS_BEFORE_REPORT: u32 = 10;
@@ -40,7 +40,7 @@ pub struct Support {
 }
 
 impl Support {
-    /// For a member that does not support the call.
+    /// Assumed for a member whose release predates the `Support` RPC.
     const BEFORE_VERSIONS: Support = Support {
         release: ClusterVersion::FIRST.release,
         version: ClusterVersion::FIRST,
@@ -51,26 +51,26 @@ impl Support {
 /// Why the version cannot rise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Obstacle {
-    Silent(MemberId),
-    Earlier(MemberId, Release),
+    Unreachable(MemberId),
+    OlderRelease(MemberId, Release),
     Held(MemberId),
 }
 
 /// The version that all members support, if it is later than `current`.
 fn common_version(
     current: ClusterVersion,
-    answers: &[(MemberId, Option<Support>)],
+    responses: &[(MemberId, Option<Support>)],
 ) -> Result<ClusterVersion, Obstacle> {
     let mut common = ClusterVersion::SUPPORTED;
-    for (member, answer) in answers {
-        let Some(support) = answer else { return Err(Obstacle::Silent(*member)) };
+    for (member, response) in responses {
+        let Some(support) = response else { return Err(Obstacle::Unreachable(*member)) };
         if support.version.number <= current.number && !mutant::is("version-raised-early") {
-            return Err(Obstacle::Earlier(*member, support.release));
+            return Err(Obstacle::OlderRelease(*member, support.release));
         }
         common = common.min(support.version);
     }
     let holds = |(_, support): &&(MemberId, Option<Support>)| support.is_some_and(|it| it.holds);
-    match answers.iter().find(holds) {
+    match responses.iter().find(holds) {
         Some((member, _)) => Err(Obstacle::Held(*member)),
         None => Ok(common),
     }
@@ -135,8 +135,8 @@ impl Node {
 
     /// Returns the obstacle that prevents the version from rising, if there is one.
     async fn raise_version(&self) -> Option<Obstacle> {
-        let answers = self.ask_for_support().await;
-        let version = match common_version(self.cluster_version(), &answers) {
+        let responses = self.collect_support().await;
+        let version = match common_version(self.cluster_version(), &responses) {
             Ok(version) => version,
             Err(obstacle) => return Some(obstacle),
         };
@@ -146,27 +146,28 @@ impl Node {
         None
     }
 
-    async fn ask_for_support(&self) -> Vec<(MemberId, Option<Support>)> {
+    async fn collect_support(&self) -> Vec<(MemberId, Option<Support>)> {
         let membership = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.clone()
         };
-        let questions = membership.nodes().map(async |(id, node)| {
+        let requests = membership.nodes().map(async |(id, node)| {
             let member = MemberId(*id);
             if member == self.identity.member_id {
                 return (member, Some(self.support()));
             }
-            let asked = tokio::time::timeout(ANSWER_DEADLINE, self.ask_one(*id, node)).await;
-            (member, asked.ok().and_then(Result::ok))
+            let result =
+                tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_support(*id, node)).await;
+            (member, result.ok().and_then(Result::ok))
         });
-        futures::future::join_all(questions).await
+        futures::future::join_all(requests).await
     }
 
-    async fn ask_one(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {
+    async fn fetch_support(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {
         let mut client = self.links.peer(id, node)?.membership();
         match client.support(frame::encode(&())?).await {
-            Ok(answer) => frame::decode(answer.get_ref()),
+            Ok(response) => frame::decode(response.get_ref()),
             Err(status) if status.code() == Code::Unimplemented => Ok(Support::BEFORE_VERSIONS),
             Err(status) => Err(status),
         }
@@ -175,10 +176,10 @@ impl Node {
     fn report_obstacle(&self, obstacle: &Obstacle) {
         let version = self.cluster_version();
         match obstacle {
-            Obstacle::Silent(member) => tracing::info!(
+            Obstacle::Unreachable(member) => tracing::info!(
                 %version, %member, "the cluster version does not rise: a member does not answer"
             ),
-            Obstacle::Earlier(member, release) => tracing::info!(
+            Obstacle::OlderRelease(member, release) => tracing::info!(
                 %version, %member, %release, "the cluster version does not rise: a member runs an \
                  earlier release"
             ),
@@ -204,22 +205,29 @@ mod tests {
         let old = Some(Support::BEFORE_VERSIONS);
         let [a, b, c] = [1, 2, 3].map(MemberId);
         let current = support(latest.number, false);
-        let common = |answers: &[_]| common_version(first, answers).map(|version| version.number);
+        let common =
+            |responses: &[_]| common_version(first, responses).map(|version| version.number);
         assert_eq!(common(&[(a, current), (b, current), (c, current)]), Ok(latest.number));
         assert_eq!(
             common(&[(a, current), (b, support(latest.number + 1, false))]),
             Ok(latest.number)
         );
-        assert_eq!(common(&[(a, current), (b, None)]), Err(Obstacle::Silent(b)));
-        assert_eq!(common(&[(a, current), (b, old)]), Err(Obstacle::Earlier(b, first.release)));
+        assert_eq!(common(&[(a, current), (b, None)]), Err(Obstacle::Unreachable(b)));
+        assert_eq!(
+            common(&[(a, current), (b, old)]),
+            Err(Obstacle::OlderRelease(b, first.release))
+        );
         let holding = support(latest.number, true);
         assert_eq!(common(&[(a, holding), (b, current)]), Err(Obstacle::Held(a)));
         // The obstacle that will last longer is reported.
-        assert_eq!(common(&[(a, holding), (b, old)]), Err(Obstacle::Earlier(b, first.release)));
+        assert_eq!(
+            common(&[(a, holding), (b, old)]),
+            Err(Obstacle::OlderRelease(b, first.release))
+        );
     }
 
     #[test]
     fn malformed_reports_do_not_panic() {
-        frame::refuses_or_understands(&[Support::BEFORE_VERSIONS]);
+        frame::fuzz_decode(&[Support::BEFORE_VERSIONS]);
     }
 }

@@ -55,8 +55,8 @@ impl Node {
             true => last + 1,
             false => {
                 let link = self.links_to(leader).ok_or_else(|| Status::unavailable("no link"))?;
-                let answer = link.next_release().number(frame::encode(&last)?).await?;
-                frame::decode(answer.get_ref())?
+                let response = link.next_release().number(frame::encode(&last)?).await?;
+                frame::decode(response.get_ref())?
             }
         };
         let marked = self.propose(None, Command::Mark(Mark { member, number })).await;

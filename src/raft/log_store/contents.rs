@@ -108,7 +108,7 @@ impl Terms {
     }
 
     /// The term of entry `index`, which must be in the log.
-    fn of(&self, index: u64) -> Option<u64> {
+    fn term_at(&self, index: u64) -> Option<u64> {
         let after = self.0.partition_point(|(first, _)| *first <= index);
         self.0.get(after.checked_sub(1)?).map(|(_, term)| *term)
     }
@@ -148,7 +148,7 @@ pub struct Contents {
 
 /// The result of a read: records to fetch from files, and the cached entries that follow them.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct Lookup {
     pub located: Vec<(u64, Location)>,
     pub cached: Vec<LogEntry>,
 }
@@ -198,7 +198,7 @@ impl Contents {
     }
 
     /// Appends an entry that was read from a file.
-    pub fn append_found(&mut self, entry: LogEntry, location: Location) -> io::Result<()> {
+    pub fn append_recovered(&mut self, entry: LogEntry, location: Location) -> io::Result<()> {
         self.meta.append(entry.log_id)?;
         self.push(entry, Slot::At(location));
         self.evict();
@@ -243,7 +243,7 @@ impl Contents {
     }
 
     /// Records the position of entry `index`, if it is still the one that was appended with `ticket`.
-    pub fn place(&mut self, index: u64, ticket: Ticket, location: Location) {
+    pub fn set_location(&mut self, index: u64, ticket: Ticket, location: Location) {
         let at = index.checked_sub(self.first).and_then(|at| usize::try_from(at).ok());
         // The entry may have been truncated or purged in the meantime.
         if let Some(slot) = at.and_then(|at| self.slots.get_mut(at))
@@ -266,11 +266,11 @@ impl Contents {
     }
 
     /// The entries of `begin..end` that are in the log: as many as fit into `limit_bytes`, but at least one.
-    pub fn find(&self, begin: u64, end: u64, limit_bytes: usize) -> Found {
+    pub fn find(&self, begin: u64, end: u64, limit_bytes: usize) -> Lookup {
         let end = end.min(self.first + self.slots.len() as u64);
         let begin = begin.max(self.first);
         let cached_from = self.first + (self.slots.len() - self.cache.len()) as u64;
-        let mut found = Found::default();
+        let mut found = Lookup::default();
         let mut bytes = 0;
         for index in begin..end {
             if index >= cached_from {
@@ -300,7 +300,7 @@ impl Contents {
             return (purged.index == index).then_some(purged.leader_id.term);
         }
         let is_present = (self.first..self.first + self.slots.len() as u64).contains(&index);
-        self.terms.of(index).filter(|_| is_present)
+        self.terms.term_at(index).filter(|_| is_present)
     }
 
     /// The last entry that is older than the newest segment and the `kept` segments before it.
@@ -379,7 +379,7 @@ mod tests {
         Location { segment: 1, offset, length: 133 }
     }
 
-    fn ids(found: &Found) -> Vec<LogId> {
+    fn ids(found: &Lookup) -> Vec<LogId> {
         found.cached.iter().map(|entry| entry.log_id).collect()
     }
 
@@ -388,8 +388,8 @@ mod tests {
         let mut contents = Contents::new(LogMeta::default(), 0);
         let ticket = contents.append(&entries(1, 1..=3)).unwrap();
         assert_eq!(contents.find(1, 9, usize::MAX).cached.len(), 3);
-        contents.place(1, ticket, location(10));
-        contents.place(3, ticket + 2, location(30));
+        contents.set_location(1, ticket, location(10));
+        contents.set_location(3, ticket + 2, location(30));
         contents.evict();
         let found = contents.find(1, 9, usize::MAX);
         assert_eq!(found.located, [(1, location(10))]);
@@ -402,12 +402,12 @@ mod tests {
         let old = contents.append(&entries(1, 1..=3)).unwrap();
         assert!(contents.truncate_after(Some(log_id(1, 1))));
         let new = contents.append(&entries(1, 2..=2)).unwrap();
-        contents.place(1, old, location(10));
-        contents.place(2, old + 1, location(20));
-        contents.place(3, old + 2, location(30));
+        contents.set_location(1, old, location(10));
+        contents.set_location(2, old + 1, location(20));
+        contents.set_location(3, old + 2, location(30));
         contents.evict();
         assert_eq!(ids(&contents.find(2, 3, usize::MAX)), [log_id(1, 2)]);
-        contents.place(2, new, location(40));
+        contents.set_location(2, new, location(40));
         contents.evict();
         assert_eq!(contents.find(2, 3, usize::MAX).located, [(2, location(40))]);
     }
@@ -478,7 +478,7 @@ mod tests {
         let mut contents = Contents::new(LogMeta::default(), 0);
         for index in 1..=9 {
             let location = Location { segment: 5 + index / 3, ..location(10) };
-            contents.append_found(entry(1, index), location).unwrap();
+            contents.append_recovered(entry(1, index), location).unwrap();
         }
         contents.append(&entries(1, 10..=12)).unwrap();
         assert_eq!(contents.surplus(0), Some(8));

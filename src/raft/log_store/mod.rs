@@ -46,10 +46,10 @@ use tokio::sync::{Notify, oneshot, watch};
 use self::contents::cost_bytes;
 use self::queue::{Operation, SegmentFile, Shared};
 use self::recover::Recovered;
-use self::writer::{BatchLimit, Meters, Writer};
+use self::writer::{BatchLimit, Writer, WriterMetrics};
 use super::types::{LogEntry, LogId, Raft, Vote};
 use crate::metrics::Counter;
-use crate::vfs::{DiskWork, Vfs};
+use crate::vfs::{DiskActivity, Vfs};
 
 pub use self::queue::LogFault;
 pub use self::writer::SyncObserver;
@@ -69,7 +69,7 @@ pub struct LogOptions {
     pub batch_time: Duration,
     /// The largest batch. The limit for a slow disk is never below an eighth of it.
     pub batch_bytes: usize,
-    pub drive: Drive,
+    pub writer_mode: WriterMode,
     /// Called on the writer's thread after each sync. Must return at once.
     pub sync_observer: Option<SyncObserver>,
     /// Counts the bytes of written records.
@@ -78,7 +78,7 @@ pub struct LogOptions {
 
 /// Where the writer runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Drive {
+pub enum WriterMode {
     /// On its own thread. Reads run on tokio's blocking threads.
     Thread,
     /// In the caller, before the call returns. For simulations, which must be deterministic and whose files
@@ -96,7 +96,7 @@ impl Default for LogOptions {
             queue_bytes: 16 << 20,
             batch_time: Duration::from_millis(200),
             batch_bytes: 4 << 20,
-            drive: Drive::Thread,
+            writer_mode: WriterMode::Thread,
             sync_observer: None,
             written_bytes: Arc::default(),
         }
@@ -111,11 +111,11 @@ pub struct LogStore {
 
 struct Inner {
     shared: Arc<Shared>,
-    running: Running,
-    work: Arc<DiskWork>,
+    handle: WriterHandle,
+    work: Arc<DiskActivity>,
 }
 
-enum Running {
+enum WriterHandle {
     Thread(Mutex<Option<JoinHandle<io::Result<()>>>>),
     Inline(InlineWriter),
     Task { writer: InlineWriter, wake: Arc<Notify> },
@@ -134,8 +134,9 @@ impl LogStore {
     /// `InvalidData` with file and offset if an acknowledged record is damaged or missing, or if another
     /// release wrote the log. A torn write at the end is not an error. It is cut off.
     pub fn open(vfs: Arc<dyn Vfs>, dir: PathBuf, options: LogOptions) -> io::Result<LogStore> {
-        let LogOptions { segment_bytes, cache_bytes, queue_bytes, drive, .. } = options;
-        let meters = Meters { syncs: options.sync_observer, written_bytes: options.written_bytes };
+        let LogOptions { segment_bytes, cache_bytes, queue_bytes, writer_mode, .. } = options;
+        let meters =
+            WriterMetrics { syncs: options.sync_observer, written_bytes: options.written_bytes };
         let batches = BatchLimit { time: options.batch_time, bytes: options.batch_bytes };
         if segment_bytes > 1 << 30 {
             return Err(io::Error::new(
@@ -156,9 +157,9 @@ impl LogStore {
         let shared = Arc::new(Shared::new(contents, files, queue_bytes));
         writer.remove_purged(&shared)?;
         let work = writer.work().clone();
-        let running = match drive {
-            Drive::Inline => Running::Inline(inline(writer)),
-            Drive::Task => {
+        let handle = match writer_mode {
+            WriterMode::Inline => WriterHandle::Inline(inline(writer)),
+            WriterMode::Task => {
                 let (writer, wake) = (inline(writer), Arc::new(Notify::new()));
                 tokio::spawn(run_simulated_writer(
                     vfs,
@@ -166,14 +167,14 @@ impl LogStore {
                     shared.clone(),
                     wake.clone(),
                 ));
-                Running::Task { writer, wake }
+                WriterHandle::Task { writer, wake }
             }
-            Drive::Thread => {
+            WriterMode::Thread => {
                 work.start_clock();
-                Running::Thread(Mutex::new(Some(spawn_writer(writer, shared.clone())?)))
+                WriterHandle::Thread(Mutex::new(Some(spawn_writer(writer, shared.clone())?)))
             }
         };
-        Ok(LogStore { inner: Arc::new(Inner { shared, running, work }) })
+        Ok(LogStore { inner: Arc::new(Inner { shared, handle, work }) })
     }
 
     /// Becomes `Some` when the log has stopped. The member must stop then.
@@ -182,7 +183,7 @@ impl LogStore {
     }
 
     /// The writer's disk operation in progress. Always idle if the writer has no thread.
-    pub fn work(&self) -> Arc<DiskWork> {
+    pub fn work(&self) -> Arc<DiskActivity> {
         self.inner.work.clone()
     }
 
@@ -225,10 +226,10 @@ impl LogStore {
         term.is_ok_and(|term| term == Some(id.leader_id.term))
     }
 
-    /// Finds the first of `ids` (ascending) in whose place this log has a different entry that is committed.
-    /// Returns this log's entry and the one of `ids`. `None` if this member has voted in a later term than
-    /// `term`, that of the leader.
-    pub(super) fn find_contradiction(
+    /// Finds the first of `ids` (ascending) that conflicts with a committed entry at the same index, and
+    /// returns `(local id, leader's id)`. Returns `None` for a stale leader: one whose `term` is older than
+    /// this member's vote.
+    pub(super) fn find_committed_conflict(
         &self,
         term: u64,
         ids: impl IntoIterator<Item = LogId>,
@@ -260,10 +261,10 @@ impl LogStore {
         change: impl FnOnce(&mut contents::Contents) -> io::Result<Option<Operation>>,
     ) -> io::Result<()> {
         if self.inner.shared.submit(change)? {
-            match &self.inner.running {
-                Running::Thread(_) => {}
-                Running::Inline(writer) => run_inline(writer, &self.inner.shared),
-                Running::Task { wake, .. } => wake.notify_one(),
+            match &self.inner.handle {
+                WriterHandle::Thread(_) => {}
+                WriterHandle::Inline(writer) => run_inline(writer, &self.inner.shared),
+                WriterHandle::Task { wake, .. } => wake.notify_one(),
             }
         }
         Ok(())
@@ -289,9 +290,9 @@ impl LogStore {
             return Ok(found.cached);
         }
         let located = found.located;
-        let fetched = match self.inner.running {
-            Running::Inline(_) | Running::Task { .. } => read::fetch(&located, &files),
-            Running::Thread(_) => run_blocking(move || read::fetch(&located, &files)).await?,
+        let fetched = match self.inner.handle {
+            WriterHandle::Inline(_) | WriterHandle::Task { .. } => read::fetch(&located, &files),
+            WriterHandle::Thread(_) => run_blocking(move || read::fetch(&located, &files)).await?,
         };
         match fetched {
             Ok(mut entries) => {
@@ -310,8 +311,8 @@ impl LogStore {
 impl Inner {
     fn close(&self) -> io::Result<()> {
         self.shared.close();
-        match &self.running {
-            Running::Thread(thread) => {
+        match &self.handle {
+            WriterHandle::Thread(thread) => {
                 let thread = thread.lock().unwrap_or_else(PoisonError::into_inner).take();
                 match thread.map(JoinHandle::join) {
                     None => Ok(()),
@@ -319,9 +320,9 @@ impl Inner {
                     Some(Err(_)) => Err(io::Error::other("the raft log's writer panicked")),
                 }
             }
-            Running::Inline(writer) | Running::Task { writer, .. } => {
+            WriterHandle::Inline(writer) | WriterHandle::Task { writer, .. } => {
                 run_inline(writer, &self.shared);
-                if let Running::Task { wake, .. } = &self.running {
+                if let WriterHandle::Task { wake, .. } = &self.handle {
                     wake.notify_one();
                 }
                 let writer = writer.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -368,22 +369,22 @@ async fn run_simulated_writer(
             wake.notified().await;
             continue;
         }
-        let Some(limit_bytes) = with(&writer, |writer| writer.batch_limit()) else { return };
+        let Some(limit_bytes) = with_writer(&writer, |writer| writer.batch_limit()) else { return };
         let bytes = shared.next_batch_bytes(limit_bytes) as u64;
         let mut time = vfs.simulated_time().unwrap_or_default();
         if let Some(bytes_per_second) = vfs.simulated_rate() {
             time += Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         }
         tokio::time::sleep(time).await;
-        with(&writer, |writer| {
-            writer.note(bytes, time);
+        with_writer(&writer, |writer| {
+            writer.record_sync_time(bytes, time);
             writer.run(shared.take(limit_bytes), &shared);
         });
     }
 }
 
 /// `None` once the writer is closed.
-fn with<T>(writer: &InlineWriter, work: impl FnOnce(&mut Writer) -> T) -> Option<T> {
+fn with_writer<T>(writer: &InlineWriter, work: impl FnOnce(&mut Writer) -> T) -> Option<T> {
     writer.lock().unwrap_or_else(PoisonError::into_inner).as_deref_mut().map(work)
 }
 
@@ -411,7 +412,7 @@ fn write_until_closed(mut writer: Writer, shared: &Shared) -> io::Result<()> {
     finish(writer, shared)
 }
 
-/// Marks a log that was closed properly. Any damage before the mark is then certain not to be a torn write.
+/// Seals the log on a clean shutdown, so that recovery cannot mistake earlier damage for a torn write.
 fn finish(mut writer: Writer, shared: &Shared) -> io::Result<()> {
     match shared.fault() {
         Some(fault) => Err(io::Error::new(fault.kind(), fault)),
@@ -531,12 +532,12 @@ impl RaftLogStorage<Raft> for LogStore {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         let bytes = entries.iter().map(cost_bytes).sum();
-        let room = self.inner.shared.room_for(bytes).await?;
-        let permits = room.num_permits() as u32;
+        let reservation = self.inner.shared.reserve(bytes).await?;
+        let permits = reservation.num_permits() as u32;
         self.submit(|contents| {
             let first_ticket = contents.append(&entries)?;
             // The writer returns the permits when the entries are written.
-            room.forget();
+            reservation.forget();
             Ok(Some(Operation::Append { entries, first_ticket, permits, flushed }))
         })
     }

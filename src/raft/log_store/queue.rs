@@ -126,27 +126,32 @@ impl State {
 pub struct Shared {
     state: Mutex<State>,
     wake: Condvar,
-    room: Semaphore,
-    room_bytes: u32,
+    capacity: Semaphore,
+    capacity_bytes: u32,
     fault: watch::Sender<Option<LogFault>>,
 }
 
 impl Shared {
-    pub fn new(contents: Contents, files: BTreeMap<u64, SegmentFile>, room_bytes: u32) -> Shared {
+    pub fn new(
+        contents: Contents,
+        files: BTreeMap<u64, SegmentFile>,
+        capacity_bytes: u32,
+    ) -> Shared {
         let state = State { contents, files, operations: Vec::new(), closed: false, fault: None };
         Shared {
             state: Mutex::new(state),
             wake: Condvar::new(),
-            room: Semaphore::new(room_bytes as usize),
-            room_bytes,
+            capacity: Semaphore::new(capacity_bytes as usize),
+            capacity_bytes,
             fault: watch::Sender::new(None),
         }
     }
 
-    /// Waits until the queue has room for `bytes`. More bytes than it can ever have wait until it is empty.
-    pub async fn room_for(&self, bytes: usize) -> io::Result<SemaphorePermit<'_>> {
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.room_bytes);
-        match self.room.acquire_many(permits).await {
+    /// Waits for `bytes` of queue capacity. A request larger than the whole queue waits until the queue is
+    /// empty.
+    pub async fn reserve(&self, bytes: usize) -> io::Result<SemaphorePermit<'_>> {
+        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.capacity_bytes);
+        match self.capacity.acquire_many(permits).await {
             Ok(permit) => Ok(permit),
             Err(_) => Err(self.read(|_| Ok(())).err().unwrap_or_else(closed)),
         }
@@ -163,7 +168,7 @@ impl Shared {
         let Some(operation) = change(&mut state.contents)? else { return Ok(false) };
         let can_wait = operation.can_wait();
         match state.operations.last_mut() {
-            // Only the newest committed index counts. This also limits how many can wait.
+            // Only the newest commit index matters. Replacing the previous one also keeps the queue bounded.
             Some(last) if can_wait && last.can_wait() => *last = operation,
             _ => state.operations.push(operation),
         }
@@ -217,7 +222,7 @@ impl Shared {
         state.operations[..count].iter().map(Operation::permits).sum()
     }
 
-    /// For the writer: records the positions of written entries, and returns their room in the queue.
+    /// For the writer: records the locations of written entries, and releases their queue capacity.
     pub fn written(
         &self,
         placed: impl IntoIterator<Item = (u64, Ticket, Location)>,
@@ -225,11 +230,11 @@ impl Shared {
     ) {
         let mut state = self.lock();
         for (index, ticket, location) in placed {
-            state.contents.place(index, ticket, location);
+            state.contents.set_location(index, ticket, location);
         }
         state.contents.evict();
         drop(state);
-        self.room.add_permits(permits);
+        self.capacity.add_permits(permits);
     }
 
     pub fn add_file(&self, sequence: u64, file: SegmentFile) {
@@ -253,7 +258,7 @@ impl Shared {
             first
         });
         drop(state);
-        self.room.close();
+        self.capacity.close();
         self.wake.notify_one();
         for operation in abandoned {
             operation.complete(Err(fault.to_error()));
@@ -271,7 +276,7 @@ impl Shared {
     /// Refuses new operations. The writer ends when it has run the queued ones.
     pub fn close(&self) {
         self.lock().closed = true;
-        self.room.close();
+        self.capacity.close();
         self.wake.notify_one();
     }
 

@@ -6,7 +6,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use super::contents::Location;
-use super::record::{Frame, Place, Record};
+use super::record::{Frame, Record, RecordPosition};
 use crate::raft::types::LogEntry;
 use crate::vfs::VfsFile;
 
@@ -50,8 +50,8 @@ pub fn fetch(located: &[(u64, Location)], files: &Files) -> io::Result<Vec<LogEn
 }
 
 fn decode(bytes: &[u8], location: Location, index: u64) -> io::Result<LogEntry> {
-    let place = Place { segment: location.segment, offset: location.offset };
-    match Frame::parse(bytes, place).map(|frame| frame.decode()).transpose()? {
+    let position = RecordPosition { segment: location.segment, offset: location.offset };
+    match Frame::parse(bytes, position).map(|frame| frame.decode()).transpose()? {
         Some(Record::Entry(entry)) if entry.log_id.index == index => Ok(entry),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidData,

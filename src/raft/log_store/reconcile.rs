@@ -17,7 +17,7 @@ use crate::vfs::REPLACE_MEMBER;
 
 impl LogStore {
     /// Whether the log contains anything: a vote, an entry, or a starting point.
-    pub fn has_begun(&self) -> io::Result<bool> {
+    pub fn has_raft_state(&self) -> io::Result<bool> {
         self.inner.shared.read(|state| {
             let meta = state.contents.meta();
             Ok(meta.vote.is_some() || meta.last.is_some())
@@ -29,8 +29,8 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// `InvalidData` if the log starts after entries that the state lacks. Then the state is from an earlier
-    /// time.
+    /// `InvalidData` if entries after `applied` have been purged, which means that the state is an outdated
+    /// copy.
     pub async fn reconcile(&self, applied: Option<LogId>) -> io::Result<()> {
         let meta = self.inner.shared.read(|state| Ok(state.contents.meta().clone()))?;
         let purged = meta.purged.map(|purged| purged.index);

@@ -1,20 +1,21 @@
 //! The format of one record.
 //!
 //! ```text
-//! 0   crc32 of the place (segment, offset) and of everything below
+//! 0   crc32 of the position (segment, offset) and of everything below
 //! 4   length of the payload
 //! 8   synced: the offset up to which this segment was durable when the record was written
 //! 12  kind, and three zero bytes
 //! 16  payload
 //! ```
 //!
-//! Numbers are little-endian. The payload of an entry is its term, index and form, followed by the proposed
-//! bytes. Other payloads are bincode. The checksum includes the place, so that a copy of a record elsewhere
-//! (for example, in a client's backup of the log) is not a valid record.
+//! Numbers are little-endian. The payload of an entry is its term, index and form (blank, normal or
+//! membership), followed by the proposed bytes. Other payloads are bincode. The checksum covers the record's
+//! position, so that a copy of it elsewhere (for example, in a client's backup of the log) is not a valid
+//! record.
 //!
 //! `synced` distinguishes a torn write from damage. Between two syncs a disk may write pages in any order, so
-//! an intact record after a bad one proves nothing by itself. But if the intact record was written after the
-//! place of the bad one was durable, the bad one was intact once.
+//! an intact record after a bad one proves nothing by itself. But if its `synced` offset lies beyond the bad
+//! record, then that record had been synced and was damaged afterwards.
 //!
 //! If the last batch is damaged and nothing after it has reached the disk, the damage looks like a torn
 //! write. For an entry this loses one copy of a quorum. For a vote, one lost copy is enough for two leaders
@@ -107,12 +108,12 @@ impl From<StoredCheckpoint> for Checkpoint {
 
 /// The position of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct RecordPosition {
     pub segment: u64,
     pub offset: u32,
 }
 
-impl Place {
+impl RecordPosition {
     /// The checksum of the position, which is the initial value for the record's checksum.
     pub fn checksum(self) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
@@ -122,9 +123,9 @@ impl Place {
     }
 }
 
-/// A record's header. Other bytes can also look like one.
+/// A parsed record header. Its checksum is not verified yet, so it may be arbitrary data.
 #[derive(Debug, Clone, Copy)]
-pub struct Head {
+pub struct RecordHeader {
     pub checksum: u32,
     /// The length of the payload.
     pub length: usize,
@@ -133,9 +134,9 @@ pub struct Head {
     kind: u8,
 }
 
-impl Head {
+impl RecordHeader {
     /// `None` if no record starts here.
-    pub fn parse(bytes: &[u8]) -> Option<Head> {
+    pub fn parse(bytes: &[u8]) -> Option<RecordHeader> {
         let header = bytes.get(..HEADER_BYTES)?;
         // Kind zero means the end of the records.
         let kind = Some(header[12]).filter(|kind| *kind != 0)?;
@@ -143,19 +144,19 @@ impl Head {
             u32::from_le_bytes(header[at..at + 4].try_into().expect("a slice of four bytes"))
         };
         let (checksum, length, synced) = (number(0), number(4) as usize, number(8));
-        let is_one = header[13..] == [0; 3] && length <= MAX_RECORD_BYTES;
-        is_one.then_some(Head { checksum, length, synced, kind })
+        let is_header = header[13..] == [0; 3] && length <= MAX_RECORD_BYTES;
+        is_header.then_some(RecordHeader { checksum, length, synced, kind })
     }
 
-    /// The offset in the record from which the checksum covers it.
-    pub fn checksum_begins(self) -> usize {
+    /// The offset within the record of the first byte that the checksum covers.
+    pub fn checksum_start(self) -> usize {
         size_of_val(&self.checksum)
     }
 }
 
 /// A record ready to be written, in two parts, so that the bytes of a proposal are copied only once.
 #[derive(Debug)]
-pub struct Encoded<'a> {
+pub struct EncodedRecord<'a> {
     kind: Kind,
     head: Vec<u8>,
     tail: &'a [u8],
@@ -201,8 +202,8 @@ const FORM_BLANK: u8 = 0;
 const FORM_NORMAL: u8 = 1;
 const FORM_MEMBERSHIP: u8 = 2;
 
-impl<'a> Encoded<'a> {
-    pub fn entry(entry: &'a LogEntry) -> io::Result<Encoded<'a>> {
+impl<'a> EncodedRecord<'a> {
+    pub fn entry(entry: &'a LogEntry) -> io::Result<EncodedRecord<'a>> {
         let (form, membership, tail): (u8, Vec<u8>, &[u8]) = match &entry.payload {
             EntryPayload::Blank => (FORM_BLANK, Vec::new(), &[]),
             EntryPayload::Normal(Payload(bytes)) => (FORM_NORMAL, Vec::new(), bytes),
@@ -215,35 +216,35 @@ impl<'a> Encoded<'a> {
         head.extend_from_slice(&entry.log_id.index.to_le_bytes());
         head.push(form);
         head.extend_from_slice(&membership);
-        Ok(Encoded { kind: Kind::Entry, head, tail })
+        Ok(EncodedRecord { kind: Kind::Entry, head, tail })
     }
 
-    pub fn vote(vote: &Vote) -> io::Result<Encoded<'static>> {
-        Encoded::small(Kind::Vote, &wire::Vote::from(*vote))
+    pub fn vote(vote: &Vote) -> io::Result<EncodedRecord<'static>> {
+        EncodedRecord::small(Kind::Vote, &wire::Vote::from(*vote))
     }
 
-    pub fn committed(committed: &Option<LogId>) -> io::Result<Encoded<'static>> {
-        Encoded::small(Kind::Committed, &committed.map(wire::LogId::from))
+    pub fn committed(committed: &Option<LogId>) -> io::Result<EncodedRecord<'static>> {
+        EncodedRecord::small(Kind::Committed, &committed.map(wire::LogId::from))
     }
 
-    pub fn truncate(after: &Option<LogId>) -> io::Result<Encoded<'static>> {
-        Encoded::small(Kind::Truncate, &after.map(wire::LogId::from))
+    pub fn truncate(after: &Option<LogId>) -> io::Result<EncodedRecord<'static>> {
+        EncodedRecord::small(Kind::Truncate, &after.map(wire::LogId::from))
     }
 
-    pub fn purge(upto: &LogId) -> io::Result<Encoded<'static>> {
-        Encoded::small(Kind::Purge, &wire::LogId::from(*upto))
+    pub fn purge(upto: &LogId) -> io::Result<EncodedRecord<'static>> {
+        EncodedRecord::small(Kind::Purge, &wire::LogId::from(*upto))
     }
 
-    pub fn checkpoint(checkpoint: &Checkpoint) -> io::Result<Encoded<'static>> {
-        Encoded::small(Kind::Checkpoint, &StoredCheckpoint::from(checkpoint))
+    pub fn checkpoint(checkpoint: &Checkpoint) -> io::Result<EncodedRecord<'static>> {
+        EncodedRecord::small(Kind::Checkpoint, &StoredCheckpoint::from(checkpoint))
     }
 
-    pub fn seal() -> Encoded<'static> {
-        Encoded { kind: Kind::Seal, head: Vec::new(), tail: &[] }
+    pub fn seal() -> EncodedRecord<'static> {
+        EncodedRecord { kind: Kind::Seal, head: Vec::new(), tail: &[] }
     }
 
-    fn small(kind: Kind, value: &impl Serialize) -> io::Result<Encoded<'static>> {
-        Ok(Encoded { kind, head: to_bytes(value)?, tail: &[] })
+    fn small(kind: Kind, value: &impl Serialize) -> io::Result<EncodedRecord<'static>> {
+        Ok(EncodedRecord { kind, head: to_bytes(value)?, tail: &[] })
     }
 
     pub fn is_seal(&self) -> bool {
@@ -255,8 +256,8 @@ impl<'a> Encoded<'a> {
         HEADER_BYTES + self.head.len() + self.tail.len()
     }
 
-    /// Appends the record to `buffer`. It must then be written at `place`.
-    pub fn write(&self, place: Place, synced: u32, buffer: &mut Vec<u8>) {
+    /// Appends the record to `buffer`. It must then be written at `position`.
+    pub fn write(&self, position: RecordPosition, synced: u32, buffer: &mut Vec<u8>) {
         let length = u32::try_from(self.head.len() + self.tail.len())
             .expect("the writer refuses records longer than MAX_RECORD_BYTES");
         let start = buffer.len();
@@ -266,22 +267,22 @@ impl<'a> Encoded<'a> {
         buffer.extend_from_slice(&[self.kind as u8, 0, 0, 0]);
         buffer.extend_from_slice(&self.head);
         buffer.extend_from_slice(self.tail);
-        let crc = checksum(place, &buffer[start + 4..]);
+        let crc = checksum(position, &buffer[start + 4..]);
         buffer[start..start + 4].copy_from_slice(&crc.to_le_bytes());
     }
 }
 
 impl<'a> Frame<'a> {
-    /// Parses the record at the start of `bytes`, which were read from `place` and may contain more.
+    /// Parses the record at the start of `bytes`, which were read from `position` and may contain more.
     ///
-    /// `None` if there is no valid record. Nothing is allocated or decoded before the checksum for exactly
-    /// this place was verified.
-    pub fn parse(bytes: &'a [u8], place: Place) -> Option<Frame<'a>> {
-        let Head { checksum: expected, length, synced, kind } = Head::parse(bytes)?;
+    /// `None` if there is no valid record. Nothing is allocated or decoded until the checksum has been
+    /// verified.
+    pub fn parse(bytes: &'a [u8], position: RecordPosition) -> Option<Frame<'a>> {
+        let RecordHeader { checksum: expected, length, synced, kind } = RecordHeader::parse(bytes)?;
         let record = bytes.get(..HEADER_BYTES + length)?;
-        let sound =
-            checksum(place, &record[4..]) == expected || mutant::is("log-checksum-unchecked");
-        sound.then(|| Frame { kind, synced, payload: &record[HEADER_BYTES..] })
+        let is_valid =
+            checksum(position, &record[4..]) == expected || mutant::is("log-checksum-unchecked");
+        is_valid.then(|| Frame { kind, synced, payload: &record[HEADER_BYTES..] })
     }
 
     /// The record's length in the file.
@@ -335,8 +336,8 @@ fn decode_entry(payload: &[u8]) -> io::Result<LogEntry> {
     Ok(LogEntry { log_id: LogId { leader_id, index: number(8) }, payload })
 }
 
-fn checksum(place: Place, bytes: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new_with_initial(place.checksum());
+fn checksum(position: RecordPosition, bytes: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial(position.checksum());
     hasher.update(bytes);
     hasher.finalize()
 }
@@ -368,7 +369,7 @@ mod tests {
     use crate::fuzz::mutants;
     use crate::raft::types::PeerNode;
 
-    const PLACE: Place = Place { segment: 3, offset: 4096 };
+    const PLACE: RecordPosition = RecordPosition { segment: 3, offset: 4096 };
 
     fn log_id(term: u64, index: u64) -> LogId {
         LogId { leader_id: CommittedLeaderIdOf::<Raft>::new(term), index }
@@ -376,13 +377,13 @@ mod tests {
 
     fn encode(record: &Record) -> Vec<u8> {
         let encoded = match record {
-            Record::Entry(entry) => Encoded::entry(entry),
-            Record::Vote(vote) => Encoded::vote(vote),
-            Record::Committed(committed) => Encoded::committed(committed),
-            Record::Truncate(after) => Encoded::truncate(after),
-            Record::Purge(upto) => Encoded::purge(upto),
-            Record::Checkpoint(checkpoint) => Encoded::checkpoint(checkpoint),
-            Record::Seal => Ok(Encoded::seal()),
+            Record::Entry(entry) => EncodedRecord::entry(entry),
+            Record::Vote(vote) => EncodedRecord::vote(vote),
+            Record::Committed(committed) => EncodedRecord::committed(committed),
+            Record::Truncate(after) => EncodedRecord::truncate(after),
+            Record::Purge(upto) => EncodedRecord::purge(upto),
+            Record::Checkpoint(checkpoint) => EncodedRecord::checkpoint(checkpoint),
+            Record::Seal => Ok(EncodedRecord::seal()),
         }
         .unwrap();
         let mut buffer = Vec::new();
@@ -447,7 +448,7 @@ mod tests {
         let mut understood = 0;
         mutants(&valid, |payload, _| {
             for kind in Kind::ALL {
-                let record = Encoded { kind, head: payload.to_vec(), tail: &[] };
+                let record = EncodedRecord { kind, head: payload.to_vec(), tail: &[] };
                 let mut bytes = Vec::new();
                 record.write(PLACE, 4000, &mut bytes);
                 let frame = Frame::parse(&bytes, PLACE).expect("its checksum is right");
@@ -461,8 +462,8 @@ mod tests {
     #[test]
     fn a_record_is_invalid_at_another_position() {
         let bytes = encode(&Record::Seal);
-        assert!(Frame::parse(&bytes, Place { offset: 4097, ..PLACE }).is_none());
-        assert!(Frame::parse(&bytes, Place { segment: 4, ..PLACE }).is_none());
+        assert!(Frame::parse(&bytes, RecordPosition { offset: 4097, ..PLACE }).is_none());
+        assert!(Frame::parse(&bytes, RecordPosition { segment: 4, ..PLACE }).is_none());
     }
 
     #[test]

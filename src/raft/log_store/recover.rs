@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 
 use super::contents::{Contents, Location, LogMeta};
-use super::record::{Checkpoint, Frame, Place, Record};
+use super::record::{Checkpoint, Frame, Record, RecordPosition};
 use super::search::{record_written_after_sync_of, trailing_zeros};
 use super::segment::{self, Header, Segment, SegmentId};
 use super::writer::Tail;
@@ -60,10 +60,10 @@ pub fn recover(vfs: &dyn Vfs, dir: &Path, cache_limit_bytes: usize) -> io::Resul
             cache_limit_bytes,
         };
         let is_last = at + 1 == ids.len();
-        let ends = replay.run(is_last)?;
-        end = ends.end as u64;
+        let offsets = replay.run(is_last)?;
+        end = offsets.end as u64;
         if is_last {
-            capacity = repair_end(&segment, &bytes, &ends)?;
+            capacity = repair_end(&segment, &bytes, &offsets)?;
         }
         segments.push_back(segment);
     }
@@ -85,28 +85,28 @@ pub fn recover(vfs: &dyn Vfs, dir: &Path, cache_limit_bytes: usize) -> io::Resul
 }
 
 /// The offset up to which a segment is known to be durable, and the end of its records.
-struct Ends {
+struct ReplayOffsets {
     synced: usize,
     end: usize,
 }
 
 /// Prepares the end of the last segment for new records. The writer makes this durable with the sync before
 /// its first write. Returns the length of the file.
-fn repair_end(segment: &Segment, bytes: &[u8], ends: &Ends) -> io::Result<u64> {
-    let torn = bytes.len() - trailing_zeros(&bytes[ends.end..]);
-    if torn > ends.end {
+fn repair_end(segment: &Segment, bytes: &[u8], offsets: &ReplayOffsets) -> io::Result<u64> {
+    let torn = bytes.len() - trailing_zeros(&bytes[offsets.end..]);
+    if torn > offsets.end {
         tracing::warn!(
             file = %segment.path.display(),
-            offset = ends.end,
+            offset = offsets.end,
             "cutting off a torn write at the end of the raft log; it was never acknowledged"
         );
         // Overwrite with zeros, because after a later crash, parts of the torn write could follow new
         // records. Do not shorten the file at any moment: a short file counts as damaged.
-        segment.file.write_at(ends.end as u64, &vec![0; torn - ends.end])?;
+        segment.file.write_at(offsets.end as u64, &vec![0; torn - offsets.end])?;
     }
     // If the last sync failed, the system may have these bytes in memory, consider them written, and never
     // write them. Another sync would not help, but writing them again does.
-    segment.file.write_at(ends.synced as u64, &bytes[ends.synced..ends.end])?;
+    segment.file.write_at(offsets.synced as u64, &bytes[offsets.synced..offsets.end])?;
     Ok(bytes.len() as u64)
 }
 
@@ -121,19 +121,19 @@ struct Replay<'a> {
 
 impl Replay<'_> {
     /// Replays the segment's records.
-    fn run(&mut self, is_last: bool) -> io::Result<Ends> {
+    fn run(&mut self, is_last: bool) -> io::Result<ReplayOffsets> {
         match Header::parse(self.bytes) {
-            Header::Good { id, length } if id == self.segment.id => {
+            Header::Valid { id, length } if id == self.segment.id => {
                 let found = self.bytes.len();
                 if (found as u64) < length {
                     let what = format!("the file ends there, it was {length} bytes long");
                     return Err(self.damage(found, &what));
                 }
             }
-            Header::Good { .. } => {
+            Header::Valid { .. } => {
                 return Err(self.damage(0, "the header belongs to another file"));
             }
-            Header::Other { version } => return Err(self.other(version)),
+            Header::Other { version } => return Err(self.version_error(version)),
             Header::Damaged => return Err(self.damage(0, "the header is damaged")),
         }
         let mut at = segment::HEADER_BYTES;
@@ -141,7 +141,7 @@ impl Replay<'_> {
         while let Some(frame) = self.frame(at) {
             synced = frame.synced as usize;
             let record = frame.decode().map_err(|error| match error.kind() {
-                io::ErrorKind::Unsupported => self.later(at, &error),
+                io::ErrorKind::Unsupported => self.unknown_kind_error(at, &error),
                 _ => self.damage(at, &format!("{error}, although the checksum is valid")),
             })?;
             let length = frame.len();
@@ -156,7 +156,7 @@ impl Replay<'_> {
         } else if !is_zero(&self.bytes[at..]) {
             return Err(self.damage(at, "a record is damaged, and a later segment exists"));
         }
-        Ok(Ends { synced, end: at })
+        Ok(ReplayOffsets { synced, end: at })
     }
 
     fn replay(&mut self, at: usize, length: usize, record: Record) -> io::Result<()> {
@@ -172,7 +172,7 @@ impl Replay<'_> {
                     offset: at as u32,
                     length: length as u32,
                 };
-                let result = self.contents.append_found(entry, location);
+                let result = self.contents.append_recovered(entry, location);
                 result.map_err(|e| self.damage(at, &e.to_string()))?;
                 self.segment.max_index = self.segment.max_index.max(Some(index));
             }
@@ -224,7 +224,7 @@ impl Replay<'_> {
     }
 
     /// The record at `offset` is intact, but its kind is unknown to this release.
-    fn later(&self, offset: usize, what: &io::Error) -> io::Error {
+    fn unknown_kind_error(&self, offset: usize, what: &io::Error) -> io::Error {
         let path = self.segment.path.display();
         let text = format!(
             "{path}: offset {offset}: {what}; a later release of Holdfast has written it: start that one"
@@ -232,7 +232,7 @@ impl Replay<'_> {
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 
-    fn other(&self, version: u32) -> io::Error {
+    fn version_error(&self, version: u32) -> io::Error {
         let newer = if version > segment::VERSION { ", or a later one" } else { "" };
         io::Error::new(
             io::ErrorKind::InvalidData,
@@ -275,7 +275,7 @@ fn segment_ids(vfs: &dyn Vfs, dir: &Path) -> io::Result<Vec<SegmentId>> {
 
 fn frame_at(bytes: &[u8], sequence: u64, at: usize) -> Option<Frame<'_>> {
     let offset = u32::try_from(at).ok()?;
-    Frame::parse(bytes.get(at..)?, Place { segment: sequence, offset })
+    Frame::parse(bytes.get(at..)?, RecordPosition { segment: sequence, offset })
 }
 
 fn is_zero(bytes: &[u8]) -> bool {

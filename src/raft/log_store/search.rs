@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use crc32fast::Hasher;
 
-use super::record::{HEADER_BYTES, Head, Place};
+use super::record::{HEADER_BYTES, RecordHeader, RecordPosition};
 
 /// The distance between stored checksums. For each candidate, fewer bytes than this are read.
 const STRIDE: usize = 512;
@@ -28,18 +28,20 @@ pub fn record_written_after_sync_of(bytes: &[u8], sequence: u64, at: usize) -> O
     let checksums = LazyCell::new(|| Checksums::new(&bytes[at..]));
     // The last record may end in zeros, but cannot start with a header of zeros.
     (at + 1..end).find(|offset| {
-        let Some(head) = Head::parse(&bytes[*offset..]) else { return false };
+        let Some(header) = RecordHeader::parse(&bytes[*offset..]) else { return false };
         // `synced` cannot be after the record's own offset.
-        if !(at + 1..=*offset).contains(&(head.synced as usize)) {
+        if !(at + 1..=*offset).contains(&(header.synced as usize)) {
             return false;
         }
-        let covered = offset + head.checksum_begins()..offset + HEADER_BYTES + head.length;
-        let Ok(place) = u32::try_from(*offset).map(|offset| Place { segment: sequence, offset })
+        let covered = offset + header.checksum_start()..offset + HEADER_BYTES + header.length;
+        let Ok(position) =
+            u32::try_from(*offset).map(|offset| RecordPosition { segment: sequence, offset })
         else {
             return false;
         };
         covered.end <= bytes.len()
-            && checksums.of(place.checksum(), covered.start - at..covered.end - at) == head.checksum
+            && checksums.concat(position.checksum(), covered.start - at..covered.end - at)
+                == header.checksum
     })
 }
 
@@ -60,29 +62,29 @@ pub fn trailing_zeros(bytes: &[u8]) -> usize {
 struct Checksums<'a> {
     bytes: &'a [u8],
     /// The checksums of the first 0, [`STRIDE`], 2 * [`STRIDE`], ... bytes.
-    kept: Vec<u32>,
+    prefixes: Vec<u32>,
 }
 
 impl<'a> Checksums<'a> {
     fn new(bytes: &'a [u8]) -> Checksums<'a> {
         let mut hasher = Hasher::new();
-        let mut kept = vec![0];
-        kept.extend(bytes.chunks(STRIDE).map(|chunk| {
+        let mut prefixes = vec![0];
+        prefixes.extend(bytes.chunks(STRIDE).map(|chunk| {
             hasher.update(chunk);
             hasher.clone().finalize()
         }));
-        Checksums { bytes, kept }
+        Checksums { bytes, prefixes }
     }
 
     /// The checksum of the first `end` bytes.
     fn up_to(&self, end: usize) -> u32 {
-        let mut hasher = Hasher::new_with_initial(self.kept[end / STRIDE]);
+        let mut hasher = Hasher::new_with_initial(self.prefixes[end / STRIDE]);
         hasher.update(&self.bytes[end / STRIDE * STRIDE..end]);
         hasher.finalize()
     }
 
     /// The checksum of data with checksum `first`, followed by the range `part` of the bytes.
-    fn of(&self, first: u32, part: Range<usize>) -> u32 {
+    fn concat(&self, first: u32, part: Range<usize>) -> u32 {
         let mut hasher = Hasher::new_with_initial(first ^ self.up_to(part.start));
         hasher.combine(&Hasher::new_with_initial_len(0, part.len() as u64));
         hasher.finalize() ^ self.up_to(part.end)
@@ -99,7 +101,7 @@ mod tests {
         let checksums = Checksums::new(&bytes);
         for part in [0..0, 0..4_000, 3..3, 7..512, 511..513, 512..1_024, 1_000..3_999] {
             let whole = [b"first", &bytes[part.clone()]].concat();
-            let found = checksums.of(crc32fast::hash(b"first"), part.clone());
+            let found = checksums.concat(crc32fast::hash(b"first"), part.clone());
             assert_eq!(found, crc32fast::hash(&whole), "{part:?}");
         }
     }

@@ -53,7 +53,7 @@ pub struct Segment {
 /// The result of parsing the first bytes of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Header {
-    Good {
+    Valid {
         id: SegmentId,
         length: u64,
     },
@@ -114,7 +114,7 @@ impl Header {
         match number(8) {
             VERSION if number(12) == crc32fast::hash(&header[16..]) => {
                 let id = SegmentId { sequence: long(16), first_index: long(24) };
-                Header::Good { id, length: long(32) }
+                Header::Valid { id, length: long(32) }
             }
             VERSION => Header::Damaged,
             version => Header::Other { version },
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn valid_foreign_and_damaged_headers_are_distinguished() {
         let header = ID.header(4096);
-        assert_eq!(Header::parse(&header), Header::Good { id: ID, length: 4096 });
+        assert_eq!(Header::parse(&header), Header::Valid { id: ID, length: 4096 });
         for version in [1, 3] {
             let mut other = header;
             other[8] = version;

@@ -1,5 +1,5 @@
-//! The writer: takes a batch from the queue, writes it, syncs once, and then reports the results. The next
-//! batch gathers during the sync. No timer determines its size.
+//! The writer takes a batch from the queue, writes it, syncs once, and reports the results (group commit). The
+//! next batch accumulates during the sync; there is no batching timer.
 //!
 //! A batch is no larger than what the disk can write in a fraction of the election timeout, according to the
 //! last syncs. So a slow disk acknowledges a few entries at a time, and the member does not appear to have
@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 
 use super::contents::{Location, LogMeta, Ticket};
 use super::queue::{Operation, SegmentFile, Shared};
-use super::record::{Checkpoint, Encoded, MAX_RECORD_BYTES, Place};
+use super::record::{Checkpoint, EncodedRecord, MAX_RECORD_BYTES, RecordPosition};
 use super::segment::{self, Segment, SegmentId};
 use crate::metrics::Counter;
 use crate::mutant;
-use crate::vfs::{DiskWork, Vfs, remedy};
+use crate::vfs::{DiskActivity, Vfs, remedy};
 
 /// Batches are passed to the file system in pieces of about this size.
 const WRITE_BYTES: usize = 1 << 20;
@@ -40,7 +40,7 @@ const LARGE_BATCH_BYTES: usize = 64 << 10;
 pub type SyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// Metrics of the writer.
-pub struct Meters {
+pub struct WriterMetrics {
     pub syncs: Option<SyncObserver>,
     pub written_bytes: Arc<Counter>,
 }
@@ -49,7 +49,7 @@ pub struct Writer {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     segment_bytes: u64,
-    meters: Meters,
+    meters: WriterMetrics,
     tail: Tail,
     meta: LogMeta,
     /// Bytes to be written at `tail.end - buffer.len()`.
@@ -58,7 +58,7 @@ pub struct Writer {
     /// Whether the last record is a seal.
     sealed: bool,
     batches: BatchLimit,
-    work: Arc<DiskWork>,
+    work: Arc<DiskActivity>,
 }
 
 /// The limits for one batch.
@@ -92,7 +92,7 @@ impl Writer {
         vfs: Arc<dyn Vfs>,
         dir: PathBuf,
         segment_bytes: u64,
-        meters: Meters,
+        meters: WriterMetrics,
         batches: BatchLimit,
         tail: Option<Tail>,
         meta: LogMeta,
@@ -119,22 +119,22 @@ impl Writer {
         Ok(writer)
     }
 
-    pub fn work(&self) -> &Arc<DiskWork> {
+    pub fn work(&self) -> &Arc<DiskActivity> {
         &self.work
     }
 
     /// Records how long the disk took for `bytes`.
-    pub fn note(&self, bytes: u64, took: Duration) {
+    pub fn record_sync_time(&self, bytes: u64, took: Duration) {
         if bytes >= self.batches.bytes as u64 / 16 {
-            self.work.note(bytes, took);
+            self.work.record_throughput(bytes, took);
         }
     }
 
     /// How many bytes of entries the next batch may have. A single larger operation is a batch by itself.
     pub fn batch_limit(&self) -> usize {
-        let shown = self.work.bytes_in(self.batches.time).unwrap_or(u64::MAX);
-        let shown = usize::try_from(shown).unwrap_or(usize::MAX);
-        shown.clamp(self.batches.bytes / 8, self.batches.bytes)
+        let estimate = self.work.bytes_in(self.batches.time).unwrap_or(u64::MAX);
+        let estimate = usize::try_from(estimate).unwrap_or(usize::MAX);
+        estimate.clamp(self.batches.bytes / 8, self.batches.bytes)
     }
 
     pub fn segments(&self) -> impl Iterator<Item = &Segment> {
@@ -172,33 +172,33 @@ impl Writer {
         shared.written(self.placed.drain(..), permits);
         let mut finished = if purged { self.remove_purged(shared) } else { Ok(()) };
         if finished.is_ok() && shared.is_idle() {
-            finished = self.record_synced();
+            finished = self.write_idle_seal();
         }
         if let Err(error) = finished {
             shared.fail(&error);
         }
     }
 
-    /// Writes a seal after the last acknowledged batch if no other batch is waiting. Does not wait for the
-    /// disk. As soon as the seal reaches the disk, damage to the batch can be distinguished from a torn
-    /// write. If only the process dies, this works at once.
-    fn record_synced(&mut self) -> io::Result<()> {
-        let seal = Encoded::seal();
+    /// Writes a seal after the last acknowledged batch when the queue is idle, without syncing. Once the seal
+    /// reaches the disk, recovery can tell damage to the batch from a torn write. For a process crash, it is
+    /// enough that the seal is in the page cache.
+    fn write_idle_seal(&mut self) -> io::Result<()> {
+        let seal = EncodedRecord::seal();
         let fits = self.tail.end + seal.len() as u64 <= self.tail.capacity;
         if self.sealed || !fits {
             return Ok(());
         }
-        self.put(self.next_place(), &seal);
+        self.put(self.next_position(), &seal);
         self.flush()
     }
 
-    /// Marks all written records as durable. Needed at the start and the end of a run only: otherwise each
-    /// batch marks the previous one.
+    /// Syncs the log and appends a durable seal. Needed only on open and close: in between, the `synced` offset
+    /// of each batch serves as the seal of the previous one.
     pub fn seal(&mut self) -> io::Result<()> {
-        // Sync first, because the `synced` offset of the seal is the mark.
+        // Sync first, so that the seal's `synced` offset covers all earlier records.
         self.sync()?;
-        let place = self.make_room(&Encoded::seal(), None)?;
-        self.put(place, &Encoded::seal());
+        let position = self.ensure_capacity(&EncodedRecord::seal(), None)?;
+        self.put(position, &EncodedRecord::seal());
         self.sync()
     }
 
@@ -213,12 +213,12 @@ impl Writer {
                         if self.tail.end - self.tail.synced >= limit_bytes {
                             self.sync()?;
                         }
-                        let record = Encoded::entry(entry)?;
-                        let place = self.append(&record, shared)?;
+                        let record = EncodedRecord::entry(entry)?;
+                        let position = self.append(&record, shared)?;
                         let index = entry.log_id.index;
                         let location = Location {
-                            segment: place.segment,
-                            offset: place.offset,
+                            segment: position.segment,
+                            offset: position.offset,
                             length: record.len() as u32,
                         };
                         self.placed.push((index, ticket, location));
@@ -228,21 +228,21 @@ impl Writer {
                     }
                 }
                 Operation::Vote(vote, _) => {
-                    self.append(&Encoded::vote(vote)?, shared)?;
+                    self.append(&EncodedRecord::vote(vote)?, shared)?;
                     self.meta.vote = Some(*vote);
                 }
                 Operation::Committed(committed) => {
-                    self.append(&Encoded::committed(committed)?, shared)?;
+                    self.append(&EncodedRecord::committed(committed)?, shared)?;
                     self.meta.committed = *committed;
                 }
                 Operation::Truncate(after) => {
                     if !mutant::is("truncation-unwritten") {
-                        self.append(&Encoded::truncate(after)?, shared)?;
+                        self.append(&EncodedRecord::truncate(after)?, shared)?;
                     }
                     self.meta.truncate_after(*after);
                 }
                 Operation::Purge(upto) => {
-                    self.append(&Encoded::purge(upto)?, shared)?;
+                    self.append(&EncodedRecord::purge(upto)?, shared)?;
                     self.meta.purge(*upto);
                 }
             }
@@ -256,22 +256,30 @@ impl Writer {
         // like a torn write.
         if operations.iter().any(|operation| matches!(operation, Operation::Vote(..))) {
             self.sync()?;
-            self.append(&Encoded::seal(), shared)?;
+            self.append(&EncodedRecord::seal(), shared)?;
         }
         self.sync()
     }
 
-    fn append(&mut self, record: &Encoded<'_>, shared: &Shared) -> io::Result<Place> {
-        let place = self.make_room(record, Some(shared))?;
-        self.put(place, record);
+    fn append(
+        &mut self,
+        record: &EncodedRecord<'_>,
+        shared: &Shared,
+    ) -> io::Result<RecordPosition> {
+        let position = self.ensure_capacity(record, Some(shared))?;
+        self.put(position, record);
         if self.buffer.len() >= WRITE_BYTES {
             self.flush()?;
         }
-        Ok(place)
+        Ok(position)
     }
 
-    /// Returns the place for `record`: the end of the last segment, or a new segment if it does not fit.
-    fn make_room(&mut self, record: &Encoded<'_>, shared: Option<&Shared>) -> io::Result<Place> {
+    /// Returns the position for `record`, starting a new segment if it does not fit in the last one.
+    fn ensure_capacity(
+        &mut self,
+        record: &EncodedRecord<'_>,
+        shared: Option<&Shared>,
+    ) -> io::Result<RecordPosition> {
         let length = record.len();
         if length > MAX_RECORD_BYTES {
             return Err(io::Error::new(
@@ -290,22 +298,22 @@ impl Writer {
                 shared.add_file(segment.id.sequence, file);
             }
         }
-        Ok(self.next_place())
+        Ok(self.next_position())
     }
 
-    fn put(&mut self, place: Place, record: &Encoded<'_>) {
-        record.write(place, self.tail.synced as u32, &mut self.buffer);
+    fn put(&mut self, position: RecordPosition, record: &EncodedRecord<'_>) {
+        record.write(position, self.tail.synced as u32, &mut self.buffer);
         self.tail.end += record.len() as u64;
         self.meters.written_bytes.add(record.len() as u64);
         self.sealed = record.is_seal();
     }
 
-    fn next_place(&self) -> Place {
+    fn next_position(&self) -> RecordPosition {
         let offset = u32::try_from(self.tail.end).expect(
             "a segment is as long as the options or one record require, both far below 4 GiB",
         );
         let last = self.tail.segments.back().expect(HAS_SEGMENT);
-        Place { segment: last.id.sequence, offset }
+        RecordPosition { segment: last.id.sequence, offset }
     }
 
     /// Creates a segment with room for a record of `length` bytes. It is durable on return, because a power
@@ -314,7 +322,7 @@ impl Writer {
         let sequence = self.tail.segments.back().map_or(1, |last| last.id.sequence + 1);
         let id = SegmentId { sequence, first_index: self.meta.next_index().unwrap_or(0) };
         let checkpoint = Checkpoint { meta: self.meta.clone(), previous_end: self.tail.end };
-        let checkpoint = Encoded::checkpoint(&checkpoint)?;
+        let checkpoint = EncodedRecord::checkpoint(&checkpoint)?;
         let needed = (segment::HEADER_BYTES + checkpoint.len() + length) as u64;
         let capacity = self.segment_bytes.max(needed);
         let segment = Segment::draft(self.vfs.as_ref(), &self.dir, id, capacity)
@@ -324,8 +332,8 @@ impl Writer {
         self.tail.synced = 0;
         self.tail.capacity = capacity;
         self.tail.zeroed = 0;
-        let place = self.next_place();
-        self.put(place, &checkpoint);
+        let position = self.next_position();
+        self.put(position, &checkpoint);
         self.sync()?;
         let segment = self.tail.segments.back().expect(HAS_SEGMENT);
         segment
@@ -371,8 +379,8 @@ impl Writer {
         if !mutant::is("log-unsynced") {
             segment.file.sync().map_err(|e| with_context(&segment.path, "sync", e))?;
         }
-        if let Some(took) = self.work.time() {
-            self.note(bytes, took);
+        if let Some(took) = self.work.elapsed() {
+            self.record_sync_time(bytes, took);
         }
         self.work.begin(0);
         if let (Some(observer), Some(started)) = (&self.meters.syncs, started) {

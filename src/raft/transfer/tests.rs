@@ -20,7 +20,7 @@ use crate::pb::peer::raft_server::{self, RaftServer};
 use crate::raft::consistency::ConsistencyCheck;
 use crate::raft::links::Links;
 use crate::raft::log_retention::LogRetention;
-use crate::raft::log_store::{Drive, LogOptions, LogStore};
+use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
 use crate::raft::network::NetworkFactory;
 use crate::raft::types::{PeerNode, Raft};
 use crate::storage::MemoryEngines;
@@ -45,14 +45,14 @@ fn snapshot_of(member: &Member, index: u64, retention: &Arc<LogRetention>) -> Sn
 }
 
 /// The disk's calls return at once, so that nothing runs on other threads.
-fn simulated(vfs: &MemVfs) -> Arc<Home> {
+fn simulated(vfs: &MemVfs) -> Arc<StateDir> {
     vfs.simulate_time(1, Duration::ZERO);
     let vfs: Arc<dyn Vfs> = Arc::new(vfs.clone());
-    Arc::new(Home::new(PathBuf::from("/state"), vfs.clone(), Arc::new(MemoryEngines(vfs))))
+    Arc::new(StateDir::new(PathBuf::from("/state"), vfs.clone(), Arc::new(MemoryEngines(vfs))))
 }
 
 fn hash_of(snapshot: SnapshotOf) -> u64 {
-    let SnapshotData::Staged(staged) = snapshot.snapshot else { panic!("it was received") };
+    let SnapshotData::StagedState(staged) = snapshot.snapshot else { panic!("it was received") };
     Machine::load(staged.into_inner().engine()).expect("a whole state").hash()
 }
 
@@ -78,7 +78,11 @@ impl Receiver {
         }
     }
 
-    async fn install(&self, parts: Streaming<Frame>, answers: &Answers) -> Result<Frame, Status> {
+    async fn install(
+        &self,
+        parts: Streaming<Frame>,
+        responses: &ResponseSender,
+    ) -> Result<Frame, Status> {
         let seen = self.chunks.clone();
         let mut parts = parts.inspect(move |frame| {
             let Ok(frame) = frame else { return };
@@ -87,7 +91,7 @@ impl Receiver {
             }
         });
         let mut transfer = self.snapshot_receiver.admit(&mut parts).await?;
-        let snapshot = transfer.receive(&mut parts, answers, || true).await?;
+        let snapshot = transfer.receive(&mut parts, responses, || true).await?;
         self.installed.lock().unwrap().push(hash_of(snapshot));
         installed(transfer.vote)
     }
@@ -126,11 +130,11 @@ impl raft_server::Raft for Receiver {
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         *self.connections.lock().unwrap() += 1;
-        let (answers, outgoing) = mpsc::channel(1);
+        let (responses, outgoing) = mpsc::channel(1);
         let receiver = self.clone();
         tokio::spawn(async move {
-            let answer = receiver.install(request.into_inner(), &answers).await;
-            let _ = answers.send(answer).await;
+            let response = receiver.install(request.into_inner(), &responses).await;
+            let _ = responses.send(response).await;
         });
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
     }
@@ -175,7 +179,7 @@ async fn unreliable_proxy(target: SocketAddr, breaks: Vec<u64>) -> SocketAddr {
 async fn send(to: SocketAddr, snapshot: SnapshotOf) -> Vote {
     let links = Links::new(ClusterId(1), MemberId(1), Arc::new(ManualClock::default()));
     let node = PeerNode { name: "peer".to_owned(), peer_urls: vec![format!("http://{to}")] };
-    let options = LogOptions { drive: Drive::Inline, ..LogOptions::default() };
+    let options = LogOptions { writer_mode: WriterMode::Inline, ..LogOptions::default() };
     let mut log = LogStore::open(Arc::new(MemVfs::default()), "/log".into(), options).unwrap();
     let vote = Vote::new_committed(1, 1);
     log.save_vote(&vote).await.unwrap();
@@ -215,21 +219,21 @@ async fn a_snapshot_resumes_after_its_connection_breaks() {
 /// One connection of a sender, controlled by the test.
 struct Connection {
     parts: mpsc::Sender<Result<Frame, Status>>,
-    answers: mpsc::Receiver<Result<Frame, Status>>,
+    responses: mpsc::Receiver<Result<Frame, Status>>,
     received: tokio::task::JoinHandle<Result<SnapshotOf, Status>>,
 }
 
 impl Connection {
     fn open(snapshot_receiver: &Arc<SnapshotReceiver>, vote: Vote, image: u64) -> Connection {
         let (parts, incoming) = mpsc::channel(100);
-        let (answers, outgoing) = mpsc::channel(100);
+        let (responses, outgoing) = mpsc::channel(100);
         let snapshot_receiver = snapshot_receiver.clone();
         let received = tokio::spawn(async move {
             let mut incoming = ReceiverStream::new(incoming);
             let mut transfer = snapshot_receiver.admit(&mut incoming).await?;
-            transfer.receive(&mut incoming, &answers, || true).await
+            transfer.receive(&mut incoming, &responses, || true).await
         });
-        let connection = Connection { parts, answers: outgoing, received };
+        let connection = Connection { parts, responses: outgoing, received };
         let meta = SnapshotMeta::default();
         connection.put(&Part::Begin { vote: vote.into(), meta: (&meta).into(), image });
         connection
@@ -245,10 +249,10 @@ impl Connection {
 
     /// How many chunks the receiver reports.
     async fn has(&mut self) -> u64 {
-        let answer = self.answers.recv().await.expect("an answer").expect("no refusal");
-        match frame::decode(&answer).expect("undamaged") {
-            Answer::Has { chunks } => chunks,
-            Answer::Installed(_) => panic!("not installed in this test"),
+        let response = self.responses.recv().await.expect("an answer").expect("no refusal");
+        match frame::decode(&response).expect("undamaged") {
+            SnapshotAck::Has { chunks } => chunks,
+            SnapshotAck::Installed(_) => panic!("not installed in this test"),
         }
     }
 
@@ -299,9 +303,9 @@ async fn a_partial_snapshot_is_kept_for_a_while_and_only_for_the_same_image_and_
     next_leader.chunk(0);
     assert_eq!(next_leader.has().await, 1);
     // No more data arrives.
-    let began = Instant::now();
+    let started_at = Instant::now();
     assert_eq!(next_leader.refusal().await.code(), Code::DeadlineExceeded);
-    assert_eq!(began.elapsed().as_secs(), STALL_TIMEOUT.as_secs());
+    assert_eq!(started_at.elapsed().as_secs(), STALL_TIMEOUT.as_secs());
     assert_eq!(staged(), 1);
     tokio::time::sleep(PARTIAL_RETENTION + Duration::from_secs(1)).await;
     assert_eq!(staged(), 0, "the partial snapshot has expired");
@@ -319,8 +323,8 @@ fn parts_and_answers_are_the_golden_ones() {
         frame::golden_line("begin", &begin),
         frame::golden_line("chunk", &Part::Chunk { number: 300, pairs }),
         frame::golden_line("end", &Part::End { chunks: 301 }),
-        frame::golden_line("has", &Answer::Has { chunks: 300 }),
-        frame::golden_line("installed", &Answer::Installed(vote.into())),
+        frame::golden_line("has", &SnapshotAck::Has { chunks: 300 }),
+        frame::golden_line("installed", &SnapshotAck::Installed(vote.into())),
     ];
     frame::golden::compare("peer_snapshot.txt", &written);
 }
@@ -332,10 +336,10 @@ fn malformed_parts_and_responses_do_not_panic() {
     let last_log_id = Some(LogId { leader_id, index: 9 });
     let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
     let pair = || (ByteBuf::from("key"), ByteBuf::from("value"));
-    frame::refuses_or_understands(&[
+    frame::fuzz_decode(&[
         Part::Begin { vote: vote.into(), meta: (&meta).into(), image: 7 },
         Part::Chunk { number: 1, pairs: vec![pair(), pair()] },
         Part::End { chunks: 2 },
     ]);
-    frame::refuses_or_understands(&[Answer::Has { chunks: 2 }, Answer::Installed(vote.into())]);
+    frame::fuzz_decode(&[SnapshotAck::Has { chunks: 2 }, SnapshotAck::Installed(vote.into())]);
 }

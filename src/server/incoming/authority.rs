@@ -20,8 +20,8 @@
 //!
 //! The filter also measures the round-trip time: from the first read until the client acknowledges
 //! the server's SETTINGS, the first frame that the library sends. And it reports which calls the
-//! client cancels and which answers were sent, so that a grant can be undone if its client did not
-//! wait for it ([`Answers`]).
+//! client cancels and which responses were sent, so that a grant can be undone if its client did not
+//! wait for it ([`GrantTracker`]).
 
 use std::borrow::Cow;
 use std::io;
@@ -34,11 +34,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::huffman;
-use super::written::Written;
-use crate::api::answers::Answers;
+use super::written::OutboundParser;
 use crate::api::connection::RoundTrip;
+use crate::api::grant_tracker::GrantTracker;
 
-/// What a client of HTTP/2 sends first.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(super) const HEAD_BYTES: usize = 9;
@@ -52,24 +52,25 @@ const PRIORITY: u8 = 0x20;
 /// The RST_STREAM error code of a call that the client cancels, also at its deadline.
 const CANCEL: u32 = 8;
 
-/// The longest payload that is held back: HTTP/2's default, and the server announces no other. The library
-/// ends a connection with a longer frame.
+/// The largest payload that is buffered: HTTP/2's default maximum frame size, which the server does not raise. The
+/// library closes a connection that sends a larger frame.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
-/// A stream whose reader gets HTTP/2 calls with a valid `:authority` or none. Writes pass unchanged.
+/// Wraps a stream so that every HTTP/2 request read from it has a valid `:authority` or none. Writes pass
+/// unchanged.
 pub struct AnyAuthority<S> {
     stream: S,
-    frames: Frames,
-    written: Written,
-    answers: Answers,
+    frames: InboundParser,
+    outbound: OutboundParser,
+    grant_tracker: GrantTracker,
     /// The payload of a HEADERS frame that arrived in parts.
-    held: Option<Held>,
+    pending: Option<PendingPayload>,
     /// The time of the first read.
     first_read_at: Option<Instant>,
     round_trip: RoundTrip,
 }
 
-struct Held {
+struct PendingPayload {
     /// Has the length of the complete payload.
     payload: Vec<u8>,
     arrived: usize,
@@ -81,17 +82,17 @@ impl<S> AnyAuthority<S> {
     pub fn new(stream: S) -> AnyAuthority<S> {
         AnyAuthority {
             stream,
-            frames: Frames::default(),
-            written: Written::default(),
-            answers: Answers::default(),
-            held: None,
+            frames: InboundParser::default(),
+            outbound: OutboundParser::default(),
+            grant_tracker: GrantTracker::default(),
+            pending: None,
             first_read_at: None,
             round_trip: RoundTrip::default(),
         }
     }
 
-    pub fn answers(&self) -> Answers {
-        self.answers.clone()
+    pub fn grant_tracker(&self) -> GrantTracker {
+        self.grant_tracker.clone()
     }
 
     pub fn round_trip(&self) -> RoundTrip {
@@ -103,7 +104,7 @@ impl<S> AnyAuthority<S> {
             && self.frames.is_acknowledged
             && self.round_trip.measured().is_none()
         {
-            self.round_trip.note(first_read_at.elapsed());
+            self.round_trip.record(first_read_at.elapsed());
         }
     }
 }
@@ -116,42 +117,42 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.first_read_at.get_or_insert_with(Instant::now);
-        if this.held.is_none() {
+        if this.pending.is_none() {
             let before = buffer.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
             let arrived = &mut buffer.filled_mut()[before..];
-            let incomplete = this.frames.pass(arrived);
+            let incomplete = this.frames.process(arrived);
             this.measure();
             for stream in this.frames.cancelled.drain(..) {
-                this.answers.cancelled(stream, context.waker());
+                this.grant_tracker.on_cancelled(stream, context.waker());
             }
             let arrived = &mut buffer.filled_mut()[before..];
             let Some((passed, payload_bytes)) = incomplete else { return Poll::Ready(Ok(())) };
             let part = &arrived[passed..];
             let mut payload = vec![0; payload_bytes];
             payload[..part.len()].copy_from_slice(part);
-            this.held = Some(Held { payload, arrived: part.len(), delivered: 0 });
+            this.pending = Some(PendingPayload { payload, arrived: part.len(), delivered: 0 });
             buffer.set_filled(before + passed);
             if passed > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
-        if let Some(held) = &mut this.held {
-            ready!(held.poll_complete(&mut this.stream, &mut this.frames, context))?;
-            if held.deliver(buffer) {
-                this.held = None;
+        if let Some(pending) = &mut this.pending {
+            ready!(pending.poll_complete(&mut this.stream, &mut this.frames, context))?;
+            if pending.deliver(buffer) {
+                this.pending = None;
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl Held {
+impl PendingPayload {
     /// Reads exactly the rest of the payload. If the stream ends early, the payload is truncated.
     fn poll_complete<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
-        frames: &mut Frames,
+        frames: &mut InboundParser,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while self.arrived < self.payload.len() {
@@ -162,7 +163,7 @@ impl Held {
                 bytes => self.arrived += bytes,
             }
             if self.arrived == self.payload.len() {
-                frames.pass(&mut self.payload);
+                frames.process(&mut self.payload);
             }
         }
         Poll::Ready(Ok(()))
@@ -186,7 +187,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let count = ready!(Pin::new(&mut this.stream).poll_write(context, bytes))?;
-        this.written.pass(&bytes[..count], &this.answers);
+        this.outbound.process(&bytes[..count], &this.grant_tracker);
         Poll::Ready(Ok(count))
     }
 
@@ -200,7 +201,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
         let mut left = count;
         for buffer in buffers {
             let part = left.min(buffer.len());
-            this.written.pass(&buffer[..part], &this.answers);
+            this.outbound.process(&buffer[..part], &this.grant_tracker);
             left -= part;
         }
         Poll::Ready(Ok(count))
@@ -214,8 +215,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(Pin::new(&mut this.stream).poll_flush(context))?;
-        if this.answers.has_queued_marks() {
-            this.answers.flushed();
+        if this.grant_tracker.has_queued_marks() {
+            this.grant_tracker.on_flush();
         }
         Poll::Ready(Ok(()))
     }
@@ -227,7 +228,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
 
 /// The parser's state: what the client's next byte belongs to.
 #[derive(Clone, Copy)]
-enum Next {
+enum ParseState {
     /// The preface, with the number of bytes received.
     Preface(usize),
     /// A frame header, with the number of bytes received.
@@ -237,16 +238,16 @@ enum Next {
     /// The payload of a HEADERS frame of this length and with these flags.
     Fields(usize, u8),
     /// An RST_STREAM payload: the stream, the error code, and the number of bytes received.
-    Reason(u32, [u8; 4], usize),
+    Reset(u32, [u8; 4], usize),
     /// Not HTTP/2.
-    Anything,
+    Passthrough,
 }
 
-const NEXT_HEAD: Next = Next::Head([0; HEAD_BYTES], 0);
+const NEXT_HEAD: ParseState = ParseState::Head([0; HEAD_BYTES], 0);
 
-/// Follows the frames that a client sends.
-struct Frames {
-    next: Next,
+/// Parses the frames that a client sends.
+struct InboundParser {
+    next: ParseState,
     table: Table,
     /// Whether the client has acknowledged the server's settings.
     is_acknowledged: bool,
@@ -254,29 +255,29 @@ struct Frames {
     cancelled: Vec<u32>,
 }
 
-impl Default for Frames {
-    fn default() -> Frames {
+impl Default for InboundParser {
+    fn default() -> InboundParser {
         let (table, is_acknowledged, cancelled) = Default::default();
-        Frames { next: Next::Preface(0), table, is_acknowledged, cancelled }
+        InboundParser { next: ParseState::Preface(0), table, is_acknowledged, cancelled }
     }
 }
 
-impl Frames {
+impl InboundParser {
     /// Parses the next `bytes`, and replaces invalid authorities in place.
     ///
-    /// Returns `None` if all of them may be delivered. Otherwise returns how many may, and the
-    /// length of the incomplete HEADERS payload that starts there: the next call must pass all of
-    /// it.
-    fn pass(&mut self, bytes: &mut [u8]) -> Option<(usize, usize)> {
+    /// Returns `None` if all bytes can be delivered. If they end inside a HEADERS payload, returns the offset and
+    /// full length of that payload. Only the bytes before it can be delivered, and the next call must pass the
+    /// complete payload.
+    fn process(&mut self, bytes: &mut [u8]) -> Option<(usize, usize)> {
         let mut at = 0;
         while at < bytes.len() {
             let rest = &mut bytes[at..];
             match &mut self.next {
-                Next::Preface(arrived) => {
+                ParseState::Preface(arrived) => {
                     let expected = &PREFACE[*arrived..];
                     let common = expected.len().min(rest.len());
                     if rest[..common] != expected[..common] {
-                        self.next = Next::Anything;
+                        self.next = ParseState::Passthrough;
                         return None;
                     }
                     *arrived += common;
@@ -285,17 +286,17 @@ impl Frames {
                         self.next = NEXT_HEAD;
                     }
                 }
-                Next::Head(head, arrived) => {
+                ParseState::Head(head, arrived) => {
                     let part = (HEAD_BYTES - *arrived).min(rest.len());
                     head[*arrived..][..part].copy_from_slice(&rest[..part]);
                     *arrived += part;
                     at += part;
                     if *arrived == HEAD_BYTES {
                         self.is_acknowledged |= head[3] == SETTINGS && head[4] & ACK != 0;
-                        self.next = Next::payload_of(head);
+                        self.next = ParseState::payload_of(head);
                     }
                 }
-                Next::Payload(left) => {
+                ParseState::Payload(left) => {
                     let part = rest.len().min(*left);
                     *left -= part;
                     at += part;
@@ -303,7 +304,7 @@ impl Frames {
                         self.next = NEXT_HEAD;
                     }
                 }
-                Next::Reason(stream, code, arrived) => {
+                ParseState::Reset(stream, code, arrived) => {
                     let part = (code.len() - *arrived).min(rest.len());
                     code[*arrived..][..part].copy_from_slice(&rest[..part]);
                     *arrived += part;
@@ -315,34 +316,36 @@ impl Frames {
                         self.next = NEXT_HEAD;
                     }
                 }
-                Next::Fields(length, flags) => {
+                ParseState::Fields(length, flags) => {
                     let (length, flags) = (*length, *flags);
                     if rest.len() < length {
                         return Some((at, length));
                     }
                     let is_whole = flags & END_HEADERS != 0;
                     match fields(&mut rest[..length], flags) {
-                        Some(block) => self.table.pass(block, is_whole),
+                        Some(block) => self.table.process(block, is_whole),
                         None => self.table = Table::default(),
                     }
                     at += length;
                     self.next = NEXT_HEAD;
                 }
-                Next::Anything => return None,
+                ParseState::Passthrough => return None,
             }
         }
         None
     }
 }
 
-impl Next {
-    fn payload_of(head: &[u8; HEAD_BYTES]) -> Next {
+impl ParseState {
+    fn payload_of(head: &[u8; HEAD_BYTES]) -> ParseState {
         let [high, middle, low, kind, flags, stream @ ..] = *head;
         match u32::from_be_bytes([0, high, middle, low]) as usize {
             0 => NEXT_HEAD,
-            4 if kind == RST_STREAM => Next::Reason(stream_id(stream), [0; 4], 0),
-            length if kind == HEADERS && length <= MAX_PAYLOAD_BYTES => Next::Fields(length, flags),
-            length => Next::Payload(length),
+            4 if kind == RST_STREAM => ParseState::Reset(stream_id(stream), [0; 4], 0),
+            length if kind == HEADERS && length <= MAX_PAYLOAD_BYTES => {
+                ParseState::Fields(length, flags)
+            }
+            length => ParseState::Payload(length),
         }
     }
 }
@@ -365,9 +368,9 @@ fn fields(payload: &mut [u8], flags: u8) -> Option<&mut [u8]> {
     payload.get_mut(start..end)
 }
 
-/// The newest field in HPACK's dynamic table. Smaller indexes belong to the static table.
+/// The index of the newest field in HPACK's dynamic table. Smaller indexes belong to the static table.
 const NEWEST: usize = 62;
-/// The field `from` in the static table, where its value is empty. It means nothing to a call.
+/// The static table index of an empty `from` header. Services ignore it, so it serves as filler.
 const FROM: u8 = 37;
 
 // The prefixes of field representations, in descending order. Lower first bytes start literals that
@@ -382,15 +385,15 @@ const ONE_BYTE: Range<u8> = 0x82..0xff;
 /// What the filter tracks of the dynamic table.
 #[derive(Default)]
 struct Table {
-    /// Where the client's table has an empty `:authority`; the library's has a `from` there.
+    /// The index of an empty `:authority` in the client's table. The library's table has a `from` at that index.
     empty_authority: Option<usize>,
 }
 
 impl Table {
-    /// Replaces the `:authority` in `block`, which holds all fields of a call if it `is_whole`.
-    fn pass(&mut self, block: &mut [u8], is_whole: bool) {
+    /// Replaces the `:authority` in `block`. `is_whole` is false if CONTINUATION frames follow.
+    fn process(&mut self, block: &mut [u8], is_whole: bool) {
         if self.scan(block, is_whole).is_none() || !is_whole {
-            // Fields may have entered the table that were not counted.
+            // Unparsed fields may have entered the table and shifted the index.
             self.empty_authority = None;
         }
     }
@@ -400,7 +403,7 @@ impl Table {
         let mut is_found = false;
         let mut at = 0;
         while at < block.len() {
-            // Once a client has made a few calls nearly all fields are of one byte, and none of these matters.
+            // Fast path: after a few calls, nearly all fields are one-byte indexes, which need no rewriting.
             if ONE_BYTE.contains(&block[at]) && self.empty_authority.is_none() {
                 at += 1;
                 continue;
@@ -408,14 +411,15 @@ impl Table {
             let field = Field::read(block, at)?;
             let is_authority = field.name == Name::Authority
                 || field.index.is_some_and(|index| Some(index) == self.empty_authority);
-            // A second one is malformed, whatever its value.
+            // A second `:authority` is malformed, whatever its value.
             if is_authority && !std::mem::replace(&mut is_found, true) {
                 let length = field.end - at;
                 if let Some(value) = field.value.as_ref().filter(|value| !value.bytes.is_empty()) {
                     replace(block, value);
                 } else if field.is_inserted {
-                    if postpone(block, at..field.end) {
-                        // It is the next one to be inserted, and then counted below.
+                    if replace_empty_authority(block, at..field.end) {
+                        // The filler is the next field to be inserted, which increments this index to `NEWEST`
+                        // below.
                         self.empty_authority = Some(NEWEST - 1);
                         continue;
                     }
@@ -437,12 +441,12 @@ impl Table {
     }
 }
 
-/// Replaces an empty `:authority` that enters the table with an empty `from`. That moves after the
-/// static-table fields that follow, because pseudo-header fields must come first, but not past a
-/// field that enters or refers to the dynamic table, because their order matters.
+/// Replaces an empty `:authority` that enters the dynamic table with an empty `from`. Pseudo-headers must come
+/// first, so the `from` moves behind the static-table fields that follow. It never moves past a field that enters
+/// or refers to the dynamic table, because that would change the indexes.
 ///
 /// Returns false, and changes nothing, if another pseudo-header field enters the table next.
-fn postpone(block: &mut [u8], authority: Range<usize>) -> bool {
+fn replace_empty_authority(block: &mut [u8], authority: Range<usize>) -> bool {
     let mut behind = authority.end;
     while let Some(field) = Field::read(block, behind) {
         match field.name {
@@ -460,12 +464,12 @@ fn postpone(block: &mut [u8], authority: Range<usize>) -> bool {
 }
 
 /// Replaces the value of an `:authority` if the library would refuse it.
-fn replace(block: &mut [u8], value: &Text) {
+fn replace(block: &mut [u8], value: &StringLiteral) {
     let is_valid = |text: &[u8]| uri::Authority::try_from(text).is_ok();
     let bytes = &mut block[value.bytes.clone()];
     if value.is_huffman {
-        // The text becomes plain and is cut to the length of its code, so it takes no more room in the table.
-        // Clients use the code only for texts that it makes shorter.
+        // Store the decoded text, truncated to the encoded length, so that the table entry does not grow. Clients
+        // use Huffman coding only where it shortens the text.
         let text = huffman::decode(bytes);
         let Some(text) = text.filter(|text| !is_valid(text) && text.len() >= bytes.len()) else {
             return;
@@ -482,13 +486,13 @@ fn replace(block: &mut [u8], value: &Text) {
     }
 }
 
-/// One field of a header block, or a new size of the table.
+/// One field of a header block, or a dynamic table size update.
 pub(super) struct Field {
     pub(super) end: usize,
     name: Name,
     /// The table index of an indexed field.
     index: Option<usize>,
-    pub(super) value: Option<Text>,
+    pub(super) value: Option<StringLiteral>,
     /// Whether it enters the dynamic table.
     is_inserted: bool,
 }
@@ -505,7 +509,7 @@ enum Name {
 }
 
 impl Field {
-    /// `None` for one that is malformed or incomplete.
+    /// Parses the field at offset `at`. `None` if it is malformed or incomplete.
     pub(super) fn read(block: &[u8], mut at: usize) -> Option<Field> {
         let first = *block.get(at)?;
         if first >= INDEXED {
@@ -526,10 +530,10 @@ impl Field {
         }
         let is_inserted = first >= INSERTED;
         let name = match number(block, &mut at, if is_inserted { 6 } else { 4 })? {
-            0 => Name::spelled(block, &Text::read(block, &mut at)?),
+            0 => Name::from_literal(block, &StringLiteral::read(block, &mut at)?),
             index => Name::at(index),
         };
-        let value = Some(Text::read(block, &mut at)?);
+        let value = Some(StringLiteral::read(block, &mut at)?);
         Some(Field { end: at, name, index: None, value, is_inserted })
     }
 }
@@ -544,7 +548,7 @@ impl Name {
         }
     }
 
-    fn spelled(block: &[u8], text: &Text) -> Name {
+    fn from_literal(block: &[u8], text: &StringLiteral) -> Name {
         match &text.plain(block)[..] {
             b":authority" => Name::Authority,
             [b':', ..] => Name::Pseudo,
@@ -553,31 +557,31 @@ impl Name {
     }
 }
 
-/// Set in the first byte of a text in Huffman code.
+/// Set in the first byte of a Huffman-coded string.
 const HUFFMAN: u8 = 0x80;
 
 /// The position of a string literal in a block.
-pub(super) struct Text {
+pub(super) struct StringLiteral {
     /// The offset of its length prefix.
     start: usize,
     bytes: Range<usize>,
     is_huffman: bool,
 }
 
-impl Text {
-    /// The text itself, or its code if that cannot be read.
+impl StringLiteral {
+    /// The decoded string, or the raw bytes if decoding fails.
     pub(super) fn plain<'a>(&self, block: &'a [u8]) -> Cow<'a, [u8]> {
         let bytes = &block[self.bytes.clone()];
         let plain = if self.is_huffman { huffman::decode(bytes) } else { None };
         plain.map_or(Cow::Borrowed(bytes), Cow::Owned)
     }
 
-    pub(super) fn read(block: &[u8], at: &mut usize) -> Option<Text> {
+    pub(super) fn read(block: &[u8], at: &mut usize) -> Option<StringLiteral> {
         let start = *at;
         let length = number(block, at, 7)?;
         let bytes = *at..*at + length;
         *at = bytes.end;
-        (bytes.end <= block.len()).then(|| Text {
+        (bytes.end <= block.len()).then(|| StringLiteral {
             start,
             bytes,
             is_huffman: block[start] & HUFFMAN != 0,

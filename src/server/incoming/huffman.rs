@@ -30,13 +30,13 @@ pub fn decode(code: &[u8]) -> Option<Vec<u8>> {
     // Every symbol has 5 bits or more.
     let mut text = Vec::with_capacity(code.len() * 8 / 5);
     loop {
-        // The bits read of the next symbol, the first code of that length, and the symbols with shorter ones.
+        // The bits read so far, the first code of that length, and the number of symbols with shorter codes.
         let (mut read, mut first, mut shorter) = (0, 0, 0);
         let mut lengths = SYMBOLS_BY_BITS.iter().enumerate().skip(1);
         let symbol = loop {
             let (length, count) = lengths.next()?;
             let Some(bit) = bits.next() else {
-                // The last byte is filled up with ones.
+                // The last byte is padded with ones.
                 let is_padding = length <= 8 && read == (1 << (length - 1)) - 1;
                 return is_padding.then_some(text);
             };
@@ -54,7 +54,7 @@ pub fn decode(code: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The code of a text of the symbols in [`SHORT`], for clients in tests.
+/// Encodes `text`, which may only contain symbols in [`SHORT`]. For test clients.
 #[cfg(test)]
 pub fn encode(text: &str) -> Vec<u8> {
     let mut bits = Vec::new();

@@ -1,22 +1,22 @@
-//! Follows the frames that the server sends, to find the streams on which marked answers leave.
+//! Parses the frames that the server sends, to find the stream id of each marked response.
 //!
-//! Only the heads of frames are read, and while marks are expected the header blocks. See [`Answers`].
+//! Header blocks are parsed only while marks are queued; otherwise only frame headers are. See [`GrantTracker`].
 
 use std::str;
 
-use super::authority::{Field, HEAD_BYTES, HEADERS, SETTINGS, Text, stream_id};
-use crate::api::answers::{Answers, MARK_HEADER};
+use super::authority::{Field, HEAD_BYTES, HEADERS, SETTINGS, StringLiteral, stream_id};
+use crate::api::grant_tracker::{GrantTracker, MARK_HEADER};
 
 /// The first byte of an HPACK "never indexed" field with a literal name.
 const NEVER_INDEXED: u8 = 0x10;
 
 /// The parser's state: what the server's next byte belongs to.
 #[derive(Default)]
-pub struct Written {
-    next: Next,
+pub struct OutboundParser {
+    next: ParseState,
 }
 
-enum Next {
+enum ParseState {
     /// A frame header, with the number of bytes seen. The first frame is the server's SETTINGS.
     Head { head: [u8; HEAD_BYTES], passed: usize, is_first: bool },
     /// A payload that is skipped, with the number of bytes remaining.
@@ -24,40 +24,41 @@ enum Next {
     /// The payload of a HEADERS frame: the part seen so far, and its length.
     Fields { stream: u32, payload: Vec<u8>, length: usize },
     /// Not HTTP/2.
-    Anything,
+    Passthrough,
 }
 
-impl Default for Next {
-    fn default() -> Next {
-        Next::Head { head: [0; HEAD_BYTES], passed: 0, is_first: true }
+impl Default for ParseState {
+    fn default() -> ParseState {
+        ParseState::Head { head: [0; HEAD_BYTES], passed: 0, is_first: true }
     }
 }
 
-const NEXT_HEAD: Next = Next::Head { head: [0; HEAD_BYTES], passed: 0, is_first: false };
+const NEXT_HEAD: ParseState =
+    ParseState::Head { head: [0; HEAD_BYTES], passed: 0, is_first: false };
 
-impl Written {
-    /// Parses the next `bytes`, and reports to `answers` which marked answers were sent.
-    pub fn pass(&mut self, mut bytes: &[u8], answers: &Answers) {
+impl OutboundParser {
+    /// Parses the next `bytes`, and reports to `grant_tracker` which marked responses were sent.
+    pub fn process(&mut self, mut bytes: &[u8], grant_tracker: &GrantTracker) {
         while !bytes.is_empty() {
             match &mut self.next {
-                Next::Head { head, passed, is_first } => {
+                ParseState::Head { head, passed, is_first } => {
                     let part = (HEAD_BYTES - *passed).min(bytes.len());
                     head[*passed..][..part].copy_from_slice(&bytes[..part]);
                     *passed += part;
                     bytes = &bytes[part..];
                     if *passed == HEAD_BYTES {
-                        // An answer of HTTP/1.1 begins with its version.
+                        // HTTP/2 always starts with SETTINGS, so this is an HTTP/1.1 response.
                         if *is_first && head[3] != SETTINGS {
-                            self.next = Next::Anything;
+                            self.next = ParseState::Passthrough;
                             return;
                         }
                         if *is_first {
-                            answers.follow();
+                            grant_tracker.enable();
                         }
-                        self.next = Next::payload_of(head, answers);
+                        self.next = ParseState::payload_of(head, grant_tracker);
                     }
                 }
-                Next::Payload(left) => {
+                ParseState::Payload(left) => {
                     let part = bytes.len().min(*left);
                     *left -= part;
                     bytes = &bytes[part..];
@@ -65,45 +66,45 @@ impl Written {
                         self.next = NEXT_HEAD;
                     }
                 }
-                Next::Fields { stream, payload, length } => {
+                ParseState::Fields { stream, payload, length } => {
                     let part = bytes.len().min(*length - payload.len());
                     payload.extend_from_slice(&bytes[..part]);
                     bytes = &bytes[part..];
                     if payload.len() == *length {
                         if let Some(mark) = mark_in(payload) {
-                            answers.sent(mark, *stream);
+                            grant_tracker.on_sent(mark, *stream);
                         }
                         self.next = NEXT_HEAD;
                     }
                 }
-                Next::Anything => return,
+                ParseState::Passthrough => return,
             }
         }
     }
 }
 
-impl Next {
-    fn payload_of(head: &[u8; HEAD_BYTES], answers: &Answers) -> Next {
+impl ParseState {
+    fn payload_of(head: &[u8; HEAD_BYTES], grant_tracker: &GrantTracker) -> ParseState {
         let [high, middle, low, kind, _, stream @ ..] = *head;
         match u32::from_be_bytes([0, high, middle, low]) as usize {
             0 => NEXT_HEAD,
-            length if kind == HEADERS && answers.has_queued_marks() => {
+            length if kind == HEADERS && grant_tracker.has_queued_marks() => {
                 let payload = Vec::with_capacity(length);
-                Next::Fields { stream: stream_id(stream), payload, length }
+                ParseState::Fields { stream: stream_id(stream), payload, length }
             }
-            length => Next::Payload(length),
+            length => ParseState::Payload(length),
         }
     }
 }
 
-/// The mark among the fields of an answer.
+/// The mark among the fields of a response.
 fn mark_in(block: &[u8]) -> Option<u64> {
     let mut at = 0;
     while at < block.len() {
         let field = Field::read(block, at)?;
         if block[at] == NEVER_INDEXED
             && let Some(value) = &field.value
-            && *Text::read(block, &mut (at + 1))?.plain(block) == *MARK_HEADER.as_bytes()
+            && *StringLiteral::read(block, &mut (at + 1))?.plain(block) == *MARK_HEADER.as_bytes()
         {
             return str::from_utf8(&value.plain(block)).ok()?.parse().ok();
         }
@@ -143,22 +144,22 @@ mod tests {
         let sent = [
             frame(SETTINGS, 0, &[0; 6]),
             frame(HEADERS, 3, &[&ok[..], &never_indexed("authorization", "7")].concat()),
-            // The contents of an answer may look like anything.
+            // The contents of a response may look like anything.
             frame(0, 3, &frame(HEADERS, 5, &never_indexed(MARK_HEADER, "1"))),
             frame(HEADERS, 7, &[&ok[..], &never_indexed(MARK_HEADER, "1")].concat()),
             frame(HEADERS, 7, &ok),
         ]
         .concat();
         for piece in 1..=sent.len() {
-            let (answers, undone) = (Answers::default(), Arc::new(AtomicUsize::new(0)));
-            answers.follow();
+            let (grant_tracker, undone) = (GrantTracker::default(), Arc::new(AtomicUsize::new(0)));
+            grant_tracker.enable();
             let (mut headers, count) = (HeaderMap::new(), undone.clone());
-            answers.mark(&mut headers, move || _ = count.fetch_add(1, Ordering::Relaxed));
+            grant_tracker.mark(&mut headers, move || _ = count.fetch_add(1, Ordering::Relaxed));
             assert_eq!(headers[MARK_HEADER], "1");
-            let mut written = Written::default();
-            sent.chunks(piece).for_each(|bytes| written.pass(bytes, &answers));
+            let mut written = OutboundParser::default();
+            sent.chunks(piece).for_each(|bytes| written.process(bytes, &grant_tracker));
             for (stream, expected) in [(3, 0), (5, 0), (7, 1), (7, 1)] {
-                answers.cancelled(stream, Waker::noop());
+                grant_tracker.on_cancelled(stream, Waker::noop());
                 assert_eq!(undone.load(Ordering::Relaxed), expected, "{stream}, pieces of {piece}");
             }
         }
@@ -166,10 +167,10 @@ mod tests {
 
     #[test]
     fn other_protocols_are_left_alone() {
-        let answers = Answers::default();
-        Written::default().pass(b"HTTP/1.1 200 OK\r\n\r\n", &answers);
+        let grant_tracker = GrantTracker::default();
+        OutboundParser::default().process(b"HTTP/1.1 200 OK\r\n\r\n", &grant_tracker);
         let mut headers = HeaderMap::new();
-        answers.mark(&mut headers, || ());
+        grant_tracker.mark(&mut headers, || ());
         assert!(headers.is_empty());
     }
 }

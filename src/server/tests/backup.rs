@@ -6,7 +6,7 @@ use tonic::Code;
 use super::*;
 use crate::backup::new_cluster::NewMember;
 use crate::backup::restore;
-use crate::backup::save::{MAX_CONCURRENT_SAVES, Piece, Saves};
+use crate::backup::save::{MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
 use crate::machine::{Command, Put, RestoreRebase};
 use crate::node::Failure;
 use crate::pb::etcdserverpb::SnapshotRequest;
@@ -72,7 +72,7 @@ async fn a_snapshot_does_not_change_while_its_member_accepts_writes() {
 #[tokio::test]
 async fn the_number_of_simultaneous_snapshots_is_limited() {
     let member = filled().await;
-    let saves = Saves::default();
+    let saves = SnapshotStreamer::default();
     let mut running: Vec<_> =
         (0..MAX_CONCURRENT_SAVES).map(|_| Box::pin(saves.begin(member.node()).unwrap())).collect();
     assert!(matches!(saves.begin(member.node()), Err(Failure::TooManyRequests)));
@@ -104,7 +104,7 @@ async fn the_number_of_simultaneous_snapshots_is_limited() {
 async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     let member = filled().await;
     let node = member.node();
-    let impatient = Saves::with_timeout(Duration::from_millis(50));
+    let impatient = SnapshotStreamer::with_timeout(Duration::from_millis(50));
     let ignored = impatient.begin(node).unwrap();
     within("the end of the unread snapshot", async {
         while !node.background().is_empty() {
@@ -115,11 +115,11 @@ async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     let pieces: Vec<_> = within("what was sent", ignored.collect()).await;
     assert!(matches!(pieces.last(), Some(Err(Failure::TimedOut))), "{:?}", pieces.last());
 
-    let cut_off = Saves::default().begin(node).unwrap();
+    let cut_off = SnapshotStreamer::default().begin(node).unwrap();
     node.stop();
     let pieces: Vec<_> = within("what was sent", cut_off.collect()).await;
     assert!(matches!(pieces.last(), Some(Err(Failure::Stopping))), "{:?}", pieces.last());
-    assert!(matches!(Saves::default().begin(node), Err(Failure::Stopping)));
+    assert!(matches!(SnapshotStreamer::default().begin(node), Err(Failure::Stopping)));
     member.kill().await;
 }
 
@@ -128,7 +128,7 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
     let member = filled().await;
     let saved = TempDir::new().unwrap();
     let path = saved.path().join("file");
-    let mut pieces = Box::pin(Saves::default().begin(member.node()).unwrap());
+    let mut pieces = Box::pin(SnapshotStreamer::default().begin(member.node()).unwrap());
     let mut file = Vec::new();
     while let Some(piece) = within("a piece", pieces.next()).await {
         file.extend(piece.unwrap().bytes);
@@ -149,7 +149,7 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
         restore::restore(&path, true, rebase, &new, &mut |_| {}).unwrap().restored_member;
     let mut first = None;
     for start in 1..3 {
-        let (member, _faults) = bootstrap::start(&settings(&config), world()).await.unwrap();
+        let (member, _faults) = bootstrap::start(&settings(&config), platform()).await.unwrap();
         within("a leader", member.node.recovered()).await.unwrap();
         assert_eq!(member.node.identity().cluster_id, restored_member.cluster_id);
         assert_ne!(restored_member.cluster_id, config.cluster_id());

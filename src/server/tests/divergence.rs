@@ -219,7 +219,7 @@ async fn all_members_return_the_same_hash_for_every_readable_revision() {
     let applied = cluster.iter().map(|member| member.node().applied_index()).max().unwrap();
     let mut digests = Vec::new();
     for member in &cluster {
-        member.node().applied_up_to_entry(applied).await.unwrap();
+        member.node().wait_applied_with_timeout(applied).await.unwrap();
         digests.push((member.node().applied_index(), member.node().inspect().digest()));
     }
     digests.dedup();

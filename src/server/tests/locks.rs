@@ -10,8 +10,8 @@ use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use crate::pb::holdfastpb::check_response::Standing;
-use crate::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request as Ask};
-use crate::pb::holdfastpb::hold_response::Response as Told;
+use crate::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request as HoldMessage};
+use crate::pb::holdfastpb::hold_response::Response as HoldEvent;
 use crate::pb::holdfastpb::hold_response::lost::Cause;
 use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::*;
@@ -54,16 +54,16 @@ pub(super) struct Hold {
 impl Hold {
     pub async fn open(client: &mut Client, open: Open) -> Hold {
         let (request_sender, requests) = mpsc::unbounded_channel();
-        request_sender.send(HoldRequest { request: Some(Ask::Open(open)) }).unwrap();
+        request_sender.send(HoldRequest { request: Some(HoldMessage::Open(open)) }).unwrap();
         let responses = client.hold(UnboundedReceiverStream::new(requests)).await.unwrap();
         Hold { request_sender, responses: responses.into_inner() }
     }
 
-    pub fn send(&self, ask: Ask) {
+    pub fn send(&self, ask: HoldMessage) {
         self.request_sender.send(HoldRequest { request: Some(ask) }).unwrap();
     }
 
-    pub async fn next(&mut self) -> Told {
+    pub async fn next(&mut self) -> HoldEvent {
         let told = within("a message", self.responses.message()).await.unwrap();
         told.expect("the stream is open").response.unwrap()
     }
@@ -71,8 +71,8 @@ impl Hold {
     pub async fn granted(&mut self) -> hold_response::Granted {
         loop {
             match self.next().await {
-                Told::Granted(granted) => return granted,
-                Told::Queued(_) => {}
+                HoldEvent::Granted(granted) => return granted,
+                HoldEvent::Queued(_) => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -332,21 +332,21 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
     let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
     let held = alice.granted().await;
     assert!(held.left_ms > 50_000 && held.ttl_seconds == 60, "{held:?}");
-    alice.send(Ask::Ping(Ping { id: 7 }));
+    alice.send(HoldMessage::Ping(Ping { id: 7 }));
     let renewed = hold_response::Renewed { ping_id: 7, ttl_seconds: 60 };
-    assert_eq!(alice.next().await, Told::Renewed(renewed));
+    assert_eq!(alice.next().await, HoldEvent::Renewed(renewed));
 
     let mut bob = Hold::open(&mut locks, open("jobs", "bob")).await;
-    let Told::Queued(queued) = bob.next().await else { panic!("bob waits") };
+    let HoldEvent::Queued(queued) = bob.next().await else { panic!("bob waits") };
     assert_eq!((queued.position, queued.holder.unwrap().owner.as_str()), (1, "alice"));
-    bob.send(Ask::Ping(Ping { id: 1 }));
+    bob.send(HoldMessage::Ping(Ping { id: 1 }));
     assert!(
-        matches!(bob.next().await, Told::Queued(_)),
+        matches!(bob.next().await, HoldEvent::Queued(_)),
         "a waiting client gets an answer to its ping"
     );
     let mut try_only =
         Hold::open(&mut locks, Open { wait_ms: Some(0), ..open("jobs", "carol") }).await;
-    let Told::NotGranted(not) = try_only.next().await else { panic!("carol does not wait") };
+    let HoldEvent::NotGranted(not) = try_only.next().await else { panic!("carol does not wait") };
     assert_eq!((not.position, not.holder.unwrap().token), (2, held.token));
     try_only.ended().await;
 
@@ -355,8 +355,8 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
         (lock.waiting, lock.waiters[0].owner.as_str(), lock.waiters[0].position),
         (1, "bob", 1)
     );
-    alice.send(Ask::Release(GiveUp {}));
-    assert_eq!(alice.next().await, Told::Released(hold_response::Released { released: true }));
+    alice.send(HoldMessage::Release(GiveUp {}));
+    assert_eq!(alice.next().await, HoldEvent::Released(hold_response::Released { released: true }));
     alice.ended().await;
     let next = bob.granted().await;
     assert!(next.token > held.token);
@@ -375,8 +375,8 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
     let mut bob = Hold::open(&mut locks, back).await;
     assert_eq!(bob.granted().await.token, next.token);
     assert_eq!(get(&mut locks, "jobs").await.holder.unwrap().owner, "bob again");
-    bob.send(Ask::Release(GiveUp {}));
-    assert_eq!(bob.next().await, Told::Released(hold_response::Released { released: true }));
+    bob.send(HoldMessage::Release(GiveUp {}));
+    assert_eq!(bob.next().await, HoldEvent::Released(hold_response::Released { released: true }));
     assert!(node.inspect().leases().is_empty());
 }
 
@@ -395,7 +395,7 @@ async fn the_lease_of_a_waiting_hold_is_renewed_at_once() {
     let renewed_at = || node.inspect().leases().get(LeaseId(7)).expect("a lease").renewed_at_index;
     let granted_at = renewed_at();
     let mut bob = Hold::open(&mut locks, Open { lease: 7, ..open("jobs", "bob") }).await;
-    assert!(matches!(bob.next().await, Told::Queued(_)));
+    assert!(matches!(bob.next().await, HoldEvent::Queued(_)));
     eventually(node, "a renewal", || (renewed_at() > granted_at).then_some(())).await;
 }
 
@@ -406,7 +406,7 @@ async fn a_holder_is_notified_when_it_loses_the_lock() {
     let mut locks = client(&cluster[0]).await;
     let lost = |cause: Cause, reason: &str| {
         let (cause, user) = (cause.into(), String::new());
-        Told::Lost(hold_response::Lost { reason: reason.into(), cause, user })
+        HoldEvent::Lost(hold_response::Lost { reason: reason.into(), cause, user })
     };
 
     let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
@@ -435,7 +435,7 @@ async fn a_holder_is_notified_when_it_loses_the_lock() {
     let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
     let held = alice.granted().await;
     assert!(elsewhere.release(release(&held, 0)).await.unwrap().into_inner().released);
-    let Told::Lost(told) = alice.next().await else { panic!("the lock is not lost") };
+    let HoldEvent::Lost(told) = alice.next().await else { panic!("the lock is not lost") };
     assert_eq!(told.cause(), Cause::Released);
     assert!(told.reason.starts_with("released by another client, at 127.0.0.1:"), "{told:?}");
     let forced = get(&mut locks, "jobs").await.forced.remove(0);
@@ -472,13 +472,13 @@ async fn a_holder_that_does_not_ping_is_warned_before_its_lease_ends() {
     let mut alice = Hold::open(&mut locks, Open { ttl_seconds: 5, ..open("jobs", "alice") }).await;
     let ttl = alice.granted().await.ttl_seconds;
     assert_eq!(ttl, 5);
-    let Told::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
+    let HoldEvent::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
     assert!(uncertain.left_ms > 0 && uncertain.left_ms <= 1_700, "{uncertain:?}");
     // This ping is still in time.
-    alice.send(Ask::Ping(Ping { id: 1 }));
-    assert!(matches!(alice.next().await, Told::Renewed(_)));
-    assert!(matches!(alice.next().await, Told::Uncertain(_)));
-    assert!(matches!(alice.next().await, Told::Lost(_)));
+    alice.send(HoldMessage::Ping(Ping { id: 1 }));
+    assert!(matches!(alice.next().await, HoldEvent::Renewed(_)));
+    assert!(matches!(alice.next().await, HoldEvent::Uncertain(_)));
+    assert!(matches!(alice.next().await, HoldEvent::Lost(_)));
     alice.ended().await;
 }
 
@@ -492,7 +492,7 @@ async fn a_paused_holder_is_warned_before_the_next_client_gets_the_lock() {
     let token = alice.granted().await.token;
     let mut bob = Hold::open(&mut there, open("jobs", "bob")).await;
     let told = async {
-        let Told::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
+        let HoldEvent::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
         let warned = tokio::time::Instant::now();
         (warned, warned + Duration::from_millis(uncertain.left_ms.cast_unsigned()))
     };
@@ -503,7 +503,7 @@ async fn a_paused_holder_is_warned_before_the_next_client_gets_the_lock() {
     let ((warned, lease_end), (granted, next)) = tokio::join!(told, granted);
     assert!(next > token);
     assert!(warned < lease_end && lease_end <= granted, "{:?}", granted.duration_since(warned));
-    assert!(matches!(alice.next().await, Told::Lost(_)));
+    assert!(matches!(alice.next().await, HoldEvent::Lost(_)));
     alice.ended().await;
     for member in cluster {
         member.kill().await;
@@ -536,7 +536,7 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
     let asking = second.request_release(ask.clone());
     let (asked, notification) = tokio::join!(asking, alice.next());
     let wanted = hold_response::RevokeRequested { by: "bob".into(), reason: "maintenance".into() };
-    assert_eq!(notification, Told::RevokeRequested(wanted));
+    assert_eq!(notification, HoldEvent::RevokeRequested(wanted));
     let asked = asked.unwrap().into_inner();
     assert_eq!(
         (asked.told, asked.token, asked.holder.unwrap().owner.as_str()),
@@ -548,10 +548,10 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
 
     // The next client waits on another member, and gets the lock there.
     let mut bob = Hold::open(second, open("jobs", "bob")).await;
-    assert!(matches!(bob.next().await, Told::Queued(_)));
+    assert!(matches!(bob.next().await, HoldEvent::Queued(_)));
     assert_eq!(next().await.lock.unwrap().waiting, 1);
-    alice.send(Ask::Release(GiveUp {}));
-    assert_eq!(alice.next().await, Told::Released(hold_response::Released { released: true }));
+    alice.send(HoldMessage::Release(GiveUp {}));
+    assert_eq!(alice.next().await, HoldEvent::Released(hold_response::Released { released: true }));
     let token = bob.granted().await.token;
     let told = next().await.lock.unwrap();
     assert_eq!((told.holder.unwrap().token, told.waiting), (token, 0));
@@ -586,12 +586,12 @@ async fn a_holder_is_warned_in_time_when_no_leader_can_confirm_its_lease() {
         member.kill().await;
     }
     // The client is alive, but its ping cannot be confirmed.
-    alice.send(Ask::Ping(Ping { id: 1 }));
-    let Told::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
+    alice.send(HoldMessage::Ping(Ping { id: 1 }));
+    let HoldEvent::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
     assert!(uncertain.left_ms > 0 && uncertain.left_ms <= 1_700, "{uncertain:?}");
     let reason = "the lease was not confirmed before its time ran out".to_owned();
     let (cause, user) = (Cause::Unconfirmed.into(), String::new());
-    assert_eq!(alice.next().await, Told::Lost(hold_response::Lost { reason, cause, user }));
+    assert_eq!(alice.next().await, HoldEvent::Lost(hold_response::Lost { reason, cause, user }));
     alice.ended().await;
     let view = cluster[0].node().view();
     assert!(view.get(&held.key).is_some(), "no other client can have the lock yet");

@@ -188,11 +188,11 @@ async fn launch(
     let own = own.iter().map(String::as_str);
     let arguments = ["holdfast"].into_iter().chain(own).chain(flags.iter().copied());
     let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
-    let world = World { vfs: setup.vfs, dial: setup.dial, ..world() };
+    let platform = Platform { vfs: setup.vfs, dial: setup.dial, ..platform() };
     let endpoint = url(&clients);
     let (clients, peers) = (vec![plain(clients)], vec![plain(peers)]);
     let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);
-    let mut server = Server::start(&config, &settings(&config), world, ports).await.unwrap();
+    let mut server = Server::start(&config, &settings(&config), platform, ports).await.unwrap();
     server.clients.wait_until_ready().await.unwrap();
     Running { server, endpoint, _data: data }
 }
@@ -212,7 +212,7 @@ async fn eventually<T>(node: &Node, what: &str, mut found: impl FnMut() -> Optio
             if let Some(value) = found() {
                 return value;
             }
-            node.applied_up_to_entry(seen + 1).await.ok();
+            node.wait_applied_with_timeout(seen + 1).await.ok();
         }
     })
     .await

@@ -126,7 +126,7 @@ impl Founders {
 
     async fn start(&self, n: usize) -> Started {
         let config = self.config(n);
-        Started::begin(settings(&config), world(), config).await
+        Started::begin(settings(&config), platform(), config).await
     }
 
     fn data_dir(&self, n: usize) -> PathBuf {
@@ -156,14 +156,14 @@ impl Founders {
 }
 
 impl Started {
-    async fn begin(settings: Settings, world: World, config: Config) -> Started {
+    async fn begin(settings: Settings, platform: Platform, config: Config) -> Started {
         let mut threads = tokio::runtime::Builder::new_multi_thread();
         let runtime = threads.worker_threads(1).enable_all().build().unwrap();
         let data_dir = settings.data_dir.clone();
         let started = runtime.spawn(async move {
             let peers = listen(&config.listen_peer, &None, "--listen-peer-urls").await.unwrap();
             let ports = ports(Listeners { peers, ..Listeners::default() }, 0);
-            Server::start(&config, &settings, world, ports).await.unwrap()
+            Server::start(&config, &settings, platform, ports).await.unwrap()
         });
         let process = Process(Some(runtime));
         Started { server: started.await.unwrap(), process, data_dir }
@@ -394,7 +394,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Appends an entry whose leader died before any other member received it.
 async fn append_uncommitted(log: PathBuf, command: Command) {
-    let mut log = LogStore::open(world().vfs, log, LogOptions::default()).unwrap();
+    let mut log = LogStore::open(platform().vfs, log, LogOptions::default()).unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let entry = Entry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
     let log_id = LogId { index: last.index + 1, ..last };
@@ -423,7 +423,7 @@ async fn a_member_with_a_damaged_log_unlocks_its_directory() {
     damaged[at] ^= 1;
     std::fs::write(segment, damaged).unwrap();
     for _ in 0..3 {
-        let started = bootstrap::start(&settings(&founders.config(2)), world()).await;
+        let started = bootstrap::start(&settings(&founders.config(2)), platform()).await;
         let refused = started.err().expect("a refusal").to_string();
         assert!(refused.starts_with("log: "), "{refused}");
         assert!(refused.contains("damaged at offset"), "{refused}");
@@ -531,8 +531,9 @@ async fn alone_on(disk: &MemVfs) -> Started {
         ..Sizes::default()
     };
     let disk = Arc::new(disk.clone());
-    let world = World { vfs: disk.clone(), engines: Arc::new(MemoryEngines(disk)), ..world() };
-    Started::begin(settings, world, Config { listen_peer: Vec::new(), ..config }).await
+    let platform =
+        Platform { vfs: disk.clone(), engines: Arc::new(MemoryEngines(disk)), ..platform() };
+    Started::begin(settings, platform, Config { listen_peer: Vec::new(), ..config }).await
 }
 
 /// The second power cut happens just after the log was purged.

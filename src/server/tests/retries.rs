@@ -196,7 +196,7 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
         rewrite: false,
         client: String::new(),
         until: None,
-        keep_while: None,
+        renew_while: None,
         options: None,
     };
     let mut entering = Box::pin(client::enter(&queues, request));

@@ -196,7 +196,7 @@ impl ScriptedCluster {
             "--election-timeout=30000".to_owned(),
         ];
         let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
-        let (member, _faults) = bootstrap::start(&settings(&config), world()).await.unwrap();
+        let (member, _faults) = bootstrap::start(&settings(&config), platform()).await.unwrap();
         let raft = &member.peer_service.raft;
         within("the founders", async {
             while raft.voter_ids().count() < 3 {

@@ -8,14 +8,14 @@ use crate::vfs::{MemVfs, Operation, Survival};
 fn current_is_the_golden_one() {
     let state = |format, release: &str| {
         let (name, release) = ("state-12".to_owned(), release.to_owned());
-        State { name, format, release }
+        Manifest { name, format, release }
     };
     for (state, text) in [
         (state(1, ""), "state-12 a2c7a362\n"),
         (state(2, "0.3.0"), "state-12 engine-2 release-0.3.0 9a318e45\n"),
     ] {
         assert_eq!(state.to_text(), text);
-        assert_eq!(State::from_text(text), Some(state));
+        assert_eq!(Manifest::from_text(text), Some(state));
     }
 }
 
@@ -31,12 +31,12 @@ fn value(engine: &dyn Engine) -> String {
     value.map_or(String::new(), |value| String::from_utf8(value).expect("text"))
 }
 
-fn simulated(vfs: &MemVfs) -> Home {
+fn simulated(vfs: &MemVfs) -> StateDir {
     let vfs = Arc::new(vfs.clone());
-    Home::new(PathBuf::from("/data/state"), vfs.clone(), Arc::new(MemoryEngines(vfs)))
+    StateDir::new(PathBuf::from("/data/state"), vfs.clone(), Arc::new(MemoryEngines(vfs)))
 }
 
-fn staged_replaces_old_only_when_activated(home: &Home) {
+fn staged_replaces_old_only_when_activated(home: &StateDir) {
     let mut engine = home.open().expect("open");
     put(engine.as_mut(), "old").expect("put");
     drop(engine);
@@ -63,13 +63,13 @@ fn staged_replaces_old_only_when_activated(home: &Home) {
 #[test]
 fn a_staged_state_replaces_the_old_one_only_when_activated() {
     let directory = tempfile::tempdir().expect("tempdir");
-    let home = Home::on_disk(directory.path().join("state"), 1 << 20);
+    let home = StateDir::on_disk(directory.path().join("state"), 1 << 20);
     staged_replaces_old_only_when_activated(&home);
     staged_replaces_old_only_when_activated(&simulated(&MemVfs::default()));
 }
 
 /// Runs the operations of a member. Records in `acknowledged` what must not be lost from then on.
-fn live(home: &Home, acknowledged: &mut &str) -> io::Result<()> {
+fn live(home: &StateDir, acknowledged: &mut &str) -> io::Result<()> {
     put(home.open()?.as_mut(), "old")?;
     *acknowledged = "old";
     let mut staged = home.stage()?;
@@ -106,7 +106,7 @@ fn a_power_cut_at_any_operation_leaves_the_old_state_or_the_new() {
 }
 
 /// Checks that the state contains at least what was acknowledged and at most what was written.
-fn assert_still_usable(home: &Home, acknowledged: &str, context: &str) {
+fn assert_still_usable(home: &StateDir, acknowledged: &str, context: &str) {
     let engine = home.open().unwrap_or_else(|error| panic!("{context}: {error}"));
     let allowed: &[&str] = match acknowledged {
         "" => &["", "old"],
@@ -157,7 +157,7 @@ fn pairs(engine: &dyn Engine) -> Pairs {
 
 /// A state in the files of the released engine. Its history is in blocks, and some records were removed.
 fn released_state(root: &Path) -> Pairs {
-    let mut engine = Home::on_disk(root.to_owned(), 1 << 20).open().expect("a new state");
+    let mut engine = StateDir::on_disk(root.to_owned(), 1 << 20).open().expect("a new state");
     let record = |main| [&b"r"[..], &crate::types::Revision::new(main, 0).to_bytes()].concat();
     let mut batch = Batch::default();
     for main in 2..600 {
@@ -177,9 +177,9 @@ fn a_state_in_another_engines_files_is_migrated_whole_and_once() {
     let root = directory.path().join("state");
     let written = released_state(&root);
     assert!(written.len() > 1_000);
-    let released = Home::on_disk(root.clone(), 1 << 20);
+    let released = StateDir::on_disk(root.clone(), 1 << 20);
     let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
-    let next = Home::new(root.clone(), Arc::new(OsVfs), next);
+    let next = StateDir::new(root.clone(), Arc::new(OsVfs), next);
 
     let copy = next.open_copy(&directory.path().join("copy")).expect("a copy");
     assert!(pairs(copy.as_ref()) == written);
@@ -210,9 +210,9 @@ fn a_state_that_the_first_release_wrote_is_migrated_whole() {
         copy_dir(&recorded, &root).expect("copied");
         root
     };
-    let released = Home::on_disk(copy("released"), 1 << 20).open().expect("opened as it is");
+    let released = StateDir::on_disk(copy("released"), 1 << 20).open().expect("opened as it is");
     let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
-    let next = Home::new(copy("next"), Arc::new(OsVfs), next).open().expect("migrated");
+    let next = StateDir::new(copy("next"), Arc::new(OsVfs), next).open().expect("migrated");
     let expected = pairs(released.as_ref());
     assert!(expected.len() > 100, "{}", expected.len());
     assert!(pairs(next.as_ref()) == expected);
@@ -231,7 +231,7 @@ fn a_damaged_state_is_not_migrated_and_stays() {
     bytes[20] ^= 1;
     fs::write(&largest, bytes).expect("damaged");
     let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
-    let next = Home::new(root.clone(), Arc::new(OsVfs), next);
+    let next = StateDir::new(root.clone(), Arc::new(OsVfs), next);
     let error = next.open().err().expect("refused");
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert!(error.to_string().contains(largest.to_str().expect("UTF-8")), "{error}");
@@ -280,7 +280,7 @@ fn a_power_cut_at_any_operation_of_a_migration_loses_nothing() {
     let home = |vfs: &MemVfs| {
         let vfs = Arc::new(vfs.clone());
         let engines = Arc::new(NextMemoryEngines(MemoryEngines(vfs.clone())));
-        Home::new(PathBuf::from("/data/state"), vfs, engines)
+        StateDir::new(PathBuf::from("/data/state"), vfs, engines)
     };
     let whole = disk();
     let before = whole.operations();

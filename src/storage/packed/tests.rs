@@ -138,7 +138,7 @@ struct Stops {
 }
 
 impl Engine for Stops {
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         if self.batches == 0 {
             return Err(io::Error::other("the power is gone"));
         }
@@ -146,7 +146,7 @@ impl Engine for Stops {
         if self.batches == 0 {
             batch.garbage.clear();
         }
-        self.memory.take(batch)?;
+        self.memory.write_batch(batch)?;
         self.memory.flush()
     }
 

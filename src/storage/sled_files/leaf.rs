@@ -23,8 +23,8 @@ pub struct Location {
 }
 
 impl Location {
-    /// Decodes a location in the metadata. The highest byte is the number of the slot size, starting at one,
-    /// and the other bytes are the number of the slot.
+    /// Decodes a location in the metadata. The highest byte is the size class, starting at one, and the other
+    /// bytes are the slot index.
     pub fn from_number(number: u64) -> Option<Location> {
         let size = u8::try_from(number >> 56).expect("eight bits are left").checked_sub(1)?;
         let slot = number & (u64::MAX >> 8);

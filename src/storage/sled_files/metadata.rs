@@ -6,7 +6,7 @@
 //! ```text
 //! frame     length of the content (6 bytes), the low half of their CRC-32 (2), the content,
 //!           CRC-32 of all that, XORed with 0xaf (4)
-//! content   for each leaf that has changed: its id, its tree, its place (0: it is gone), its lowest key
+//! content   for each leaf that has changed: its id, its tree, its location (0: removed), its lowest key
 //! ```
 //!
 //! Numbers are little-endian. The content is compressed.
@@ -109,10 +109,10 @@ pub fn locations(vfs: &dyn Vfs, database: &Path) -> io::Result<BTreeMap<Vec<u8>,
         let bytes = vfs.read(&path)?;
         let rest = leaves.replay(&path, &bytes)?;
         if rest > 0 && id < newest {
-            let whole = (bytes.len() - rest) as u64;
+            let valid_bytes = (bytes.len() - rest) as u64;
             return Err(damaged(
                 &path,
-                whole,
+                valid_bytes,
                 "a frame cannot be read, although a later log exists",
             ));
         }
@@ -145,16 +145,16 @@ impl Leaves {
         let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut fields = Fields::new(content)?;
         while !fields.is_at_end()? {
-            let (id, tree, place) = (fields.number()?, fields.number()?, fields.number()?);
+            let (id, tree, raw_location) = (fields.number()?, fields.number()?, fields.number()?);
             let low_key = fields.bytes()?;
             if tree != TREE {
                 return Err(invalid("it has a tree that Holdfast never creates"));
             }
-            if place == 0 {
+            if raw_location == 0 {
                 self.0.remove(&id);
                 continue;
             }
-            let location = Location::from_number(place);
+            let location = Location::from_number(raw_location);
             let location =
                 location.ok_or_else(|| invalid("it contains an invalid leaf location"))?;
             self.0.insert(id, (low_key, location));

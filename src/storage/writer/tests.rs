@@ -41,7 +41,7 @@ struct Probe {
 }
 
 impl Engine for Probe {
-    fn take(&mut self, batch: &mut Batch) -> io::Result<()> {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         self.applies += 1;
         // The send fails if the test has dropped the receiver.
         let _ = self.arrived.send(batch.changes.len());
@@ -49,7 +49,7 @@ impl Engine for Probe {
             leave.recv().unwrap();
         }
         (self.after)(self.applies)?;
-        self.memory.take(batch)
+        self.memory.write_batch(batch)
     }
     fn flush(&mut self) -> io::Result<()> {
         self.memory.flush()

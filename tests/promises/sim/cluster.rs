@@ -83,8 +83,8 @@ impl Cluster {
 
     /// Checks that no log exceeds the size that may be retained for lagging members.
     fn check_logs(&self) -> Result<(), String> {
-        let Sizes { log_held_bytes, log_segment_bytes, .. } = self.setup.sizes;
-        let limit = log_held_bytes + 2 * log_segment_bytes + LOG_SLACK_BYTES;
+        let Sizes { max_retained_log_bytes, log_segment_bytes, .. } = self.setup.sizes;
+        let limit = max_retained_log_bytes + 2 * log_segment_bytes + LOG_SLACK_BYTES;
         for start in self.starts.borrow().iter() {
             let length = start.disk.size_of(Path::new("/data/log"));
             if length > limit {
@@ -194,7 +194,7 @@ pub fn run(seed: u64) -> Outcome {
             purge_batch: rng.random_range(1..8),
             log_segment_bytes: rng.random_range(4..64) << 10,
             log_segments_kept: if short_log { 2 } else { 1_000 },
-            log_held_bytes: 0,
+            max_retained_log_bytes: 0,
             purge_interval: Duration::from_millis(rng.random_range(20..200)),
             log_batch_bytes: rng.random_range(4..64) << 10,
             entries_per_message: rng.random_range(1..10),
@@ -202,7 +202,7 @@ pub fn run(seed: u64) -> Outcome {
         },
     };
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
-    setup.sizes.log_held_bytes = segments * setup.sizes.log_segment_bytes;
+    setup.sizes.max_retained_log_bytes = segments * setup.sizes.log_segment_bytes;
     record.note_at(Duration::ZERO, &format!("seed {seed}: {setup:?}"));
     let starts = (0..=setup.members).map(|number| {
         let disk = MemVfs::default();

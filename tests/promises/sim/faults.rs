@@ -186,7 +186,9 @@ impl TimedFault {
             Fault::SlowDisk { member, bytes_per_second } => {
                 cluster.disk(*member).limit_rate(Some(*bytes_per_second));
             }
-            Fault::FullDisk(member, room_bytes) => cluster.disk(*member).leave_room(*room_bytes),
+            Fault::FullDisk(member, room_bytes) => {
+                cluster.disk(*member).set_free_bytes(*room_bytes)
+            }
             Fault::DiskError { member, operation, after, .. } => {
                 cluster.fail_disk(*member, |disk| disk.fail(*operation, *after, ErrorKind::Other));
             }

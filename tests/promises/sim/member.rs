@@ -11,8 +11,8 @@ use futures::{StreamExt, stream};
 use holdfast::api::connection::Tracked;
 use holdfast::clock::{Clock, SeededEntropy};
 use holdfast::config::ServerArgs;
-use holdfast::dial::{Dial, Dialled, Stream};
-use holdfast::node::{Sizes, World};
+use holdfast::dial::{Dial, DialFuture, Stream};
+use holdfast::node::{Platform, Sizes};
 use holdfast::server::{self, Incoming, Ports, Server};
 use holdfast::storage::MemoryEngines;
 use holdfast::vfs::MemVfs;
@@ -86,7 +86,7 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
     let mut settings = server::settings(&config);
     settings.sizes = setup.sizes;
     let disk = Arc::new(start.disk);
-    let world = World {
+    let platform = Platform {
         clock: Arc::new(SimulatedClock::new(start.drift_ppm, start.wall_ms)),
         entropy: Arc::new(SeededEntropy::new(start.entropy)),
         vfs: disk.clone(),
@@ -95,7 +95,7 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
     };
     let (clients, peers) = (vec![listen(CLIENT_PORT).await], vec![listen(PEER_PORT).await]);
     let ports = Ports { clients, peers, http: Vec::new(), metrics: Vec::new() };
-    let server = match Server::start(&config, &settings, world, ports).await {
+    let server = match Server::start(&config, &settings, platform, ports).await {
         Ok(server) => server,
         Err(error) => return format!("{NOT_STARTED}{error}"),
     };
@@ -120,7 +120,7 @@ async fn listen(port: u16) -> Incoming<TcpStream> {
 pub struct SimulatedDial;
 
 impl Dial for SimulatedDial {
-    fn dial(&self, url: &http::Uri) -> Dialled {
+    fn dial(&self, url: &http::Uri) -> DialFuture {
         let url = url.clone();
         Box::pin(async move { Ok(Box::new(connect(url).await?) as Box<dyn Stream>) })
     }

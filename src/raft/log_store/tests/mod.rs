@@ -15,9 +15,9 @@ use openraft::EntryPayload;
 use openraft::alias::CommittedLeaderIdOf;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
-use super::record::{Frame, Place, Record};
+use super::record::{Frame, Record, RecordPosition};
 use super::segment::{HEADER_BYTES, SegmentId};
-use super::{Drive, LogOptions, LogStore};
+use super::{LogOptions, LogStore, WriterMode};
 use crate::raft::types::{LogEntry, LogId, Payload, Raft, Vote};
 use crate::vfs::{MemVfs, Vfs};
 
@@ -46,12 +46,12 @@ fn entries(term: u64, indices: std::ops::RangeInclusive<u64>) -> Vec<LogEntry> {
 }
 
 /// Options with small segments and an empty cache.
-fn small(drive: Drive) -> LogOptions {
-    LogOptions { segment_bytes: 1024, cache_bytes: 0, drive, ..LogOptions::default() }
+fn small(writer_mode: WriterMode) -> LogOptions {
+    LogOptions { segment_bytes: 1024, cache_bytes: 0, writer_mode, ..LogOptions::default() }
 }
 
 fn open(vfs: &MemVfs) -> io::Result<LogStore> {
-    LogStore::open(Arc::new(vfs.clone()), PathBuf::from(DIR), small(Drive::Inline))
+    LogStore::open(Arc::new(vfs.clone()), PathBuf::from(DIR), small(WriterMode::Inline))
 }
 
 /// An inline log never waits for another thread, so no runtime is needed.
@@ -103,7 +103,7 @@ fn records(vfs: &MemVfs, path: &Path) -> BTreeMap<usize, (usize, Record)> {
     let id = SegmentId::from_file_name(path.file_name().unwrap().to_str().unwrap()).unwrap();
     let mut records = BTreeMap::new();
     let mut at = HEADER_BYTES;
-    let place = |at: usize| Place { segment: id.sequence, offset: at as u32 };
+    let place = |at: usize| RecordPosition { segment: id.sequence, offset: at as u32 };
     while let Some(frame) = Frame::parse(&bytes[at..], place(at)) {
         records.insert(at, (frame.len(), frame.decode().unwrap()));
         at += frame.len();

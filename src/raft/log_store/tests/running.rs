@@ -27,7 +27,7 @@ async fn append_later(log: &LogStore, entries: Vec<LogEntry>) -> io::Result<Done
 #[tokio::test]
 async fn entries_that_are_not_cached_are_read_from_their_files() {
     let dir = tempfile::tempdir().unwrap();
-    let mut log = open_threaded(OsVfs, dir.path(), small(Drive::Thread));
+    let mut log = open_threaded(OsVfs, dir.path(), small(WriterMode::Thread));
     for index in 0..100 {
         append_later(&log, vec![entry(1, index)]).await.unwrap().await.unwrap().unwrap();
     }
@@ -45,7 +45,8 @@ async fn entries_that_are_not_cached_are_read_from_their_files() {
 async fn a_limited_read_returns_about_a_mebibyte_but_at_least_one_entry() {
     for cache_bytes in [0, 64 << 20] {
         let vfs = MemVfs::default();
-        let options = LogOptions { cache_bytes, segment_bytes: 8 << 20, ..small(Drive::Thread) };
+        let options =
+            LogOptions { cache_bytes, segment_bytes: 8 << 20, ..small(WriterMode::Thread) };
         let mut log = open_threaded(vfs, Path::new(DIR), options);
         let big = 600 << 10;
         let all: Vec<_> = (0..10)
@@ -93,7 +94,7 @@ async fn an_entry_is_readable_when_append_returns_and_later_appends_wait_for_roo
 #[tokio::test]
 async fn completions_come_in_the_order_of_the_appends() {
     let dir = tempfile::tempdir().unwrap();
-    let mut log = open_threaded(OsVfs, dir.path(), small(Drive::Thread));
+    let mut log = open_threaded(OsVfs, dir.path(), small(WriterMode::Thread));
     let mut flushed = Vec::new();
     for index in 0..500 {
         flushed.push(append_later(&log, vec![entry(1, index)]).await.unwrap());
@@ -104,7 +105,7 @@ async fn completions_come_in_the_order_of_the_appends() {
         one.try_recv().expect("completed before the vote").unwrap();
     }
     log.close().unwrap();
-    let mut again = open_threaded(OsVfs, dir.path(), small(Drive::Thread));
+    let mut again = open_threaded(OsVfs, dir.path(), small(WriterMode::Thread));
     assert_eq!(again.try_get_log_entries(..).await.unwrap(), entries(1, 0..=499));
 }
 
@@ -112,11 +113,12 @@ async fn completions_come_in_the_order_of_the_appends() {
 async fn the_first_error_stops_the_log_for_good() {
     let faults =
         [Operation::Write, Operation::Sync, Operation::Resize, Operation::Name, Operation::SyncDir];
-    for (operation, drive) in
-        faults.into_iter().flat_map(|fault| [(fault, Drive::Thread), (fault, Drive::Inline)])
+    for (operation, writer_mode) in faults
+        .into_iter()
+        .flat_map(|fault| [(fault, WriterMode::Thread), (fault, WriterMode::Inline)])
     {
         let vfs = MemVfs::default();
-        let mut log = open_threaded(vfs.clone(), Path::new(DIR), small(drive));
+        let mut log = open_threaded(vfs.clone(), Path::new(DIR), small(writer_mode));
         let mut fault = log.watch_fault();
         append_later(&log, vec![entry(1, 0)]).await.unwrap().await.unwrap().unwrap();
         assert!(fault.borrow().is_none());
@@ -153,7 +155,7 @@ async fn the_first_error_stops_the_log_for_good() {
 async fn the_fault_is_set_before_a_caller_receives_the_error() {
     for _ in 0..200 {
         let vfs = MemVfs::default();
-        let log = open_threaded(vfs.clone(), Path::new(DIR), small(Drive::Thread));
+        let log = open_threaded(vfs.clone(), Path::new(DIR), small(WriterMode::Thread));
         let fault = log.watch_fault();
         vfs.fail(Operation::Sync, 0, io::ErrorKind::Other);
         let mut next = 0;
@@ -167,7 +169,7 @@ async fn the_fault_is_set_before_a_caller_receives_the_error() {
 #[tokio::test]
 async fn a_vote_that_could_not_be_synced_is_not_confirmed() {
     let vfs = MemVfs::default();
-    let mut log = open_threaded(vfs.clone(), Path::new(DIR), small(Drive::Thread));
+    let mut log = open_threaded(vfs.clone(), Path::new(DIR), small(WriterMode::Thread));
     vfs.fail(Operation::Sync, 0, io::ErrorKind::Other);
     assert!(log.save_vote(&Vote::new(1, 1)).await.is_err());
     assert!(log.watch_fault().borrow().is_some());
@@ -218,19 +220,20 @@ async fn the_writer_reports_how_long_the_current_batch_takes() {
             let _ = held.lock().unwrap().recv();
         }
     };
-    let options = LogOptions { sync_observer: Some(Arc::new(observer)), ..small(Drive::Thread) };
+    let options =
+        LogOptions { sync_observer: Some(Arc::new(observer)), ..small(WriterMode::Thread) };
     let log = open_threaded(MemVfs::default(), Path::new(DIR), options);
     let work = log.work();
     hold.store(true, Ordering::Relaxed);
     let done = append_later(&log, vec![entry(1, 0)]).await.unwrap();
     let pause = Duration::from_millis(2);
-    while work.time().is_none_or(|time| time < 5 * pause) {
+    while work.elapsed().is_none_or(|time| time < 5 * pause) {
         tokio::time::sleep(pause).await;
     }
     hold.store(false, Ordering::Relaxed);
     drop(release);
     done.await.unwrap().unwrap();
-    while work.time().is_some() {
+    while work.elapsed().is_some() {
         tokio::time::sleep(pause).await;
     }
     log.close().unwrap();

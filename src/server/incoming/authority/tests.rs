@@ -184,8 +184,8 @@ async fn a_valid_authority_stays() {
 
 #[tokio::test]
 async fn a_call_may_have_an_empty_authority_or_none() {
-    let spelled = b"\0\x0a:authority\0";
-    for field in [&[][..], &[0x81], &[0x01, 0], &[0x11, HUFFMAN], spelled] {
+    let literal = b"\0\x0a:authority\0";
+    for field in [&[][..], &[0x81], &[0x01, 0], &[0x11, HUFFMAN], literal] {
         for call in [[&CALL, field].concat(), [field, &CALL].concat()] {
             assert_eq!(authorities(&[call.clone(), call]).await, ["", ""], "{field:x?}");
         }

@@ -6,7 +6,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use super::*;
 use crate::raft::log_store::{LogOptions, LogStore};
 use crate::raft::types::{LogEntry, LogId, Payload};
-use crate::storage::{Batch, Home, Sled};
+use crate::storage::{Batch, Sled, StateDir};
 
 /// A recorded data directory of a cluster of one.
 fn recorded() -> TempDir {
@@ -41,7 +41,7 @@ async fn reason(data: &TempDir) -> String {
 async fn an_entry_of_a_later_release_is_reported_as_the_reason() {
     let data = recorded();
     let options = LogOptions::default();
-    let mut log = LogStore::open(world().vfs, data.path().join("log"), options).unwrap();
+    let mut log = LogStore::open(platform().vfs, data.path().join("log"), options).unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let log_id = LogId { index: last.index + 1, ..last };
     let payload = EntryPayload::Normal(Payload(vec![250; 20].into()));
@@ -55,7 +55,7 @@ async fn an_entry_of_a_later_release_is_reported_as_the_reason() {
 #[tokio::test]
 async fn a_stored_pair_of_a_later_release_is_refused() {
     let data = recorded();
-    let home = Home::on_disk(data.path().join("state"), Sled::DEFAULT_CACHE_BYTES);
+    let home = StateDir::on_disk(data.path().join("state"), Sled::DEFAULT_CACHE_BYTES);
     let mut engine = home.open().unwrap();
     let mut batch = Batch::default();
     batch.put("k", "of a kind that this release does not know");

@@ -26,7 +26,7 @@ use ::http::Uri;
 use super::*;
 use crate::backup::new_cluster::NewMember;
 use crate::backup::restore;
-use crate::dial::{Dial, Dialled};
+use crate::dial::{Dial, DialFuture};
 use crate::machine::RestoreRebase;
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -58,7 +58,7 @@ fn releases() -> Vec<PathBuf> {
 struct Rerouted(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
 
 impl Dial for Rerouted {
-    fn dial(&self, url: &Uri) -> Dialled {
+    fn dial(&self, url: &Uri) -> DialFuture {
         let recorded = format!("http://{}", url.authority().unwrap());
         let address = self.0.lock().unwrap()[&recorded];
         Dialer(None).dial(&format!("http://{address}").parse().unwrap())

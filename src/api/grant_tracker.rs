@@ -1,20 +1,21 @@
-//! Undoes grants whose clients cancelled the call before they had the answer.
+//! Undoes a grant if the client cancelled the call before it received the response.
 //!
-//! A client whose deadline passes reports DEADLINE_EXCEEDED, although a grant may be on its way to it. It then resets
-//! the stream of the call, as it does for any call that it cancels, and never once it has the whole answer. The HTTP/2
-//! library drops this reset, because for the server the stream has ended with the answer. So the filter between the
-//! connection and the library (`server/incoming/`) reports it here.
+//! A client whose deadline passes reports DEADLINE_EXCEEDED, even if a grant is in flight. It then sends
+//! RST_STREAM, as for any cancelled call; it never does so after receiving the complete response. The HTTP/2
+//! library ignores this reset, because on the server side the stream ended with the response. So the frame filter
+//! between the socket and the library (`server/incoming/`) reports it here.
 //!
-//! A call cannot ask for the number of its stream. So the answer carries a mark in a header of its own, and the
-//! filter finds the stream when the mark passes:
+//! A handler has no access to its HTTP/2 stream id. So the response carries a *mark*, a serial number in a
+//! dedicated header, and the filter maps the mark to a stream when that header is written:
 //!
 //! ```text
-//! call      --- answer with mark 7 ---> library ---> filter: mark 7 has stream 31 ---> client
+//! call      -- response with mark 7 --> library ---> filter: mark 7 has stream 31 ---> client
 //! undo 7   <--------------------------------------- filter: stream 31 was reset <----- client
 //! ```
 //!
-//! The reset may also arrive while the answer waits in the library, which then drops the answer. The mark notices when
-//! the library lets go of it, and the filter whether it has passed by the time all is written.
+//! The reset may also arrive while the response is still queued in the library, which then discards it. [`Mark`]
+//! records when the library drops the header. If the filter has not seen that mark by the next flush, the response
+//! was discarded.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
@@ -27,41 +28,42 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use tokio::time::Instant;
 
-/// The header with the mark of an answer.
+/// The header that carries the mark of a response.
 pub const MARK_HEADER: &str = "holdfast-answer";
 
-/// How long the reset of an answered call is expected. A connection that confirms nothing for this long is closed.
+/// How long after a response its reset can still arrive. A connection that acknowledges nothing for this long is
+/// closed.
 const RESET_TIMEOUT: Duration = Duration::from_secs(30);
-/// Answers on one connection that can be undone. Beyond that, the oldest cannot be undone any more.
+/// The maximum number of sent grants tracked per connection. Older ones can no longer be undone.
 const MAX_SENT: usize = 1_000;
-/// Cancelled streams that are remembered while answers wait in the library.
+/// The maximum number of cancelled streams tracked while responses are queued in the library.
 const MAX_CANCELLED: usize = 10_000;
 
 type Undo = Box<dyn FnOnce() + Send>;
 
-/// The answers on one connection that can still be undone. Clones share them.
+/// The grants on one connection that can still be undone. Clones share their state.
 #[derive(Clone, Default)]
-pub struct Answers(Arc<Shared>);
+pub struct GrantTracker(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// How many marks have not passed the filter: it looks for none while this is zero.
+    /// The number of marks that the filter has not seen yet. It skips header parsing while this is zero.
     queued: AtomicUsize,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Whether a filter follows the connection.
+    /// Whether the connection has a frame filter.
     has_filter: bool,
     last_mark: u64,
-    /// By mark: answers that have not passed the filter.
+    /// Responses that the filter has not seen yet, by mark.
     queued: HashMap<u64, Queued>,
-    /// By the number of the stream: answers that have.
+    /// Responses that were written to the connection, by stream id.
     sent: HashMap<u32, Undo>,
-    /// The same streams and others, in the order in which they were answered.
+    /// The streams in `sent`, oldest first. May include streams that have since been cancelled.
     order: VecDeque<(Instant, u32)>,
-    /// Streams that were cancelled while answers were queued.
+    /// Streams that were cancelled while responses were queued.
     cancelled: HashSet<u32>,
     cancelled_at: Option<Instant>,
     /// Wakes the task that serves the connection.
@@ -70,13 +72,14 @@ struct State {
 
 struct Queued {
     undo: Undo,
-    /// The library has written the answer into its buffer, or has dropped it.
+    /// The library has written the response into its buffer, or has dropped it.
     is_released: bool,
 }
 
-impl Answers {
-    /// Adds a mark to the `headers` of an answer. `undo` is called if the client cancels the call before it has the
-    /// answer; it must not block. Does nothing where no filter follows the connection, as over HTTP/1.1.
+impl GrantTracker {
+    /// Adds a mark to the `headers` of a response. `undo` is called if the client cancels the call before it
+    /// receives the response; it must not block. Does nothing on a connection without a frame filter, such as
+    /// HTTP/1.1.
     pub fn mark(&self, headers: &mut HeaderMap, undo: impl FnOnce() + Send + 'static) {
         let mark = {
             let mut state = self.state();
@@ -90,16 +93,16 @@ impl Answers {
             self.0.queued.store(state.queued.len(), Ordering::Release);
             mark
         };
-        let text = Mark { text: mark.to_string(), mark, answers: Arc::downgrade(&self.0) };
+        let text = Mark { text: mark.to_string(), mark, tracker: Arc::downgrade(&self.0) };
         let value = HeaderValue::from_maybe_shared(Bytes::from_owner(text));
         let mut value = value.expect("digits are a valid header");
-        // So the header compression spells it out each time.
+        // HPACK never indexes a sensitive header, so the filter always sees it as a literal.
         value.set_sensitive(true);
         headers.insert(MARK_HEADER, value);
     }
 
-    /// A filter follows the connection from its first byte on.
-    pub fn follow(&self) {
+    /// Enables marks. Called by the filter, which must see the connection from its first byte.
+    pub fn enable(&self) {
         self.state().has_filter = true;
     }
 
@@ -108,12 +111,12 @@ impl Answers {
         self.0.queued.load(Ordering::Acquire) > 0
     }
 
-    /// The answer with this `mark` goes to the client on `stream`.
-    pub fn sent(&self, mark: u64, stream: u32) {
+    /// Records that the response with this `mark` was written on `stream`.
+    pub fn on_sent(&self, mark: u64, stream: u32) {
         let mut state = self.state();
         let Some(Queued { undo, .. }) = state.queued.remove(&mark) else { return };
         if state.cancelled.contains(&stream) {
-            self.settle(state);
+            self.sync_queued(state);
             return undo();
         }
         let now = Instant::now();
@@ -125,11 +128,11 @@ impl Answers {
             state.order.pop_front();
             state.sent.remove(&oldest);
         }
-        self.settle(state);
+        self.sync_queued(state);
     }
 
-    /// The client has cancelled the call on `stream`. `waker`: of the task that serves the connection.
-    pub fn cancelled(&self, stream: u32, waker: &Waker) {
+    /// Records that the client cancelled the call on `stream`. `waker` wakes the connection's task.
+    pub fn on_cancelled(&self, stream: u32, waker: &Waker) {
         let mut state = self.state();
         if let Some(undo) = state.sent.remove(&stream) {
             drop(state);
@@ -142,16 +145,16 @@ impl Answers {
         }
     }
 
-    /// All that the library had in its buffer has passed the filter.
-    pub fn flushed(&self) {
+    /// Called once the library's whole buffer has passed the filter. Undoes the grants that the library discarded.
+    pub fn on_flush(&self) {
         let mut state = self.state();
-        let lost = state.queued.extract_if(|_, queued| queued.is_released);
-        let lost: Vec<Queued> = lost.map(|(_, queued)| queued).collect();
-        // The library drops answers of cancelled calls only.
-        let is_cancelled = state.was_cancelled();
-        self.settle(state);
+        let discarded = state.queued.extract_if(|_, queued| queued.is_released);
+        let discarded: Vec<Queued> = discarded.map(|(_, queued)| queued).collect();
+        // The library drops responses of cancelled calls only.
+        let is_cancelled = state.has_recent_cancellation();
+        self.sync_queued(state);
         if is_cancelled {
-            lost.into_iter().for_each(|queued| (queued.undo)());
+            discarded.into_iter().for_each(|queued| (queued.undo)());
         }
     }
 
@@ -159,8 +162,8 @@ impl Answers {
         self.0.state()
     }
 
-    /// After a change of what is queued.
-    fn settle(&self, mut state: MutexGuard<'_, State>) {
+    /// Updates the counter and releases the lock. Call this after removing from `queued`.
+    fn sync_queued(&self, mut state: MutexGuard<'_, State>) {
         self.0.queued.store(state.queued.len(), Ordering::Release);
         if state.queued.is_empty() {
             state.cancelled.clear();
@@ -168,10 +171,10 @@ impl Answers {
     }
 }
 
-impl fmt::Debug for Answers {
+impl fmt::Debug for GrantTracker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state();
-        f.debug_struct("Answers")
+        f.debug_struct("GrantTracker")
             .field("queued", &state.queued.len())
             .field("sent", &state.sent.len())
             .finish()
@@ -185,17 +188,17 @@ impl Shared {
 }
 
 impl State {
-    /// Whether any call was cancelled lately.
-    fn was_cancelled(&self) -> bool {
+    /// Whether any call was cancelled within [`RESET_TIMEOUT`].
+    fn has_recent_cancellation(&self) -> bool {
         self.cancelled_at.is_some_and(|at| at.elapsed() <= RESET_TIMEOUT)
     }
 }
 
-/// The value of the header. The library drops it when it writes the answer into its buffer, or drops the answer.
+/// The value of the header. The library drops it when it writes the response into its buffer, or drops the response.
 struct Mark {
     text: String,
     mark: u64,
-    answers: Weak<Shared>,
+    tracker: Weak<Shared>,
 }
 
 impl AsRef<[u8]> for Mark {
@@ -206,12 +209,12 @@ impl AsRef<[u8]> for Mark {
 
 impl Drop for Mark {
     fn drop(&mut self) {
-        let Some(answers) = self.answers.upgrade() else { return };
-        let mut state = answers.state();
+        let Some(tracker) = self.tracker.upgrade() else { return };
+        let mut state = tracker.state();
         let Some(queued) = state.queued.get_mut(&self.mark) else { return };
         queued.is_released = true;
-        // The connection may be idle by now, and nothing would be written any more.
-        let waker = if state.was_cancelled() { state.waker.clone() } else { None };
+        // Wake the connection's task: it may be idle by now, and would never flush again.
+        let waker = if state.has_recent_cancellation() { state.waker.clone() } else { None };
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
@@ -223,59 +226,59 @@ impl Drop for Mark {
 mod tests {
     use super::*;
 
-    /// An answer, and whether it is undone.
-    fn answer(answers: &Answers) -> (HeaderMap, Arc<AtomicUsize>) {
+    /// A response, and whether it is undone.
+    fn answer(tracker: &GrantTracker) -> (HeaderMap, Arc<AtomicUsize>) {
         let (mut headers, undone) = (HeaderMap::new(), Arc::new(AtomicUsize::new(0)));
         let count = undone.clone();
-        answers.mark(&mut headers, move || _ = count.fetch_add(1, Ordering::Relaxed));
+        tracker.mark(&mut headers, move || _ = count.fetch_add(1, Ordering::Relaxed));
         (headers, undone)
     }
 
     #[test]
     fn an_answer_that_the_library_drops_is_undone_when_its_call_was_cancelled() {
         for is_cancelled in [true, false] {
-            let answers = Answers::default();
-            answers.follow();
-            let (headers, undone) = answer(&answers);
+            let tracker = GrantTracker::default();
+            tracker.enable();
+            let (headers, undone) = answer(&tracker);
             if is_cancelled {
-                answers.cancelled(5, Waker::noop());
+                tracker.on_cancelled(5, Waker::noop());
             }
-            answers.flushed();
+            tracker.on_flush();
             assert_eq!(undone.load(Ordering::Relaxed), 0, "it may still be sent");
             drop(headers);
-            answers.flushed();
+            tracker.on_flush();
             assert_eq!(undone.load(Ordering::Relaxed), usize::from(is_cancelled));
-            assert!(!answers.has_queued_marks());
+            assert!(!tracker.has_queued_marks());
         }
     }
 
     #[test]
     fn an_answer_that_leaves_after_the_cancellation_is_undone() {
-        let answers = Answers::default();
-        answers.follow();
-        let ((_first, first), (_second, second)) = (answer(&answers), answer(&answers));
-        answers.cancelled(5, Waker::noop());
-        answers.sent(1, 3);
-        answers.sent(2, 5);
+        let tracker = GrantTracker::default();
+        tracker.enable();
+        let ((_first, first), (_second, second)) = (answer(&tracker), answer(&tracker));
+        tracker.on_cancelled(5, Waker::noop());
+        tracker.on_sent(1, 3);
+        tracker.on_sent(2, 5);
         assert_eq!([&first, &second].map(|undone| undone.load(Ordering::Relaxed)), [0, 1]);
-        answers.cancelled(3, Waker::noop());
+        tracker.on_cancelled(3, Waker::noop());
         assert_eq!(first.load(Ordering::Relaxed), 1);
     }
 
     #[test]
     fn a_connection_remembers_a_bounded_number_of_answers() {
-        let answers = Answers::default();
-        answers.follow();
+        let tracker = GrantTracker::default();
+        tracker.enable();
         let streams = 1..=MAX_SENT as u32 + 1;
         let undone: Vec<_> = streams
             .clone()
             .map(|stream| {
-                let (_headers, undone) = answer(&answers);
-                answers.sent(u64::from(stream), stream);
+                let (_headers, undone) = answer(&tracker);
+                tracker.on_sent(u64::from(stream), stream);
                 undone
             })
             .collect();
-        streams.for_each(|stream| answers.cancelled(stream, Waker::noop()));
+        streams.for_each(|stream| tracker.on_cancelled(stream, Waker::noop()));
         let undone: Vec<_> = undone.iter().map(|undone| undone.load(Ordering::Relaxed)).collect();
         assert_eq!((undone[0], undone[1..].iter().sum::<usize>()), (0, MAX_SENT));
     }

@@ -6,7 +6,7 @@ use crate::metrics::Counter;
 
 /// The number of watches and events of this member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Census {
+pub struct WatchStats {
     pub streams: usize,
     pub watchers: usize,
     /// Watchers that are behind and read the history.
@@ -19,7 +19,7 @@ pub struct Census {
 
 /// Counters shared by the hub, its streams and its watchers.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct Counters {
     pub streams: AtomicUsize,
     pub watchers: AtomicUsize,
     pub live: AtomicUsize,
@@ -27,10 +27,10 @@ pub struct Tally {
     pub events: Counter,
 }
 
-impl Tally {
-    pub fn census(&self) -> Census {
+impl Counters {
+    pub fn stats(&self) -> WatchStats {
         let watchers = self.watchers.load(Ordering::Relaxed);
-        Census {
+        WatchStats {
             streams: self.streams.load(Ordering::Relaxed),
             watchers,
             // The two counters are not read at the same moment, so their difference could be negative.

@@ -5,11 +5,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::machine::Alarm;
 use crate::node::{DiskState, Node};
 use crate::types::MemberId;
-use crate::watch::Census;
+use crate::watch::WatchStats;
 
 /// The present state of this member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct NodeStats {
     pub has_leader: bool,
     pub is_leader: bool,
     pub is_learner: bool,
@@ -30,7 +30,7 @@ pub struct Facts {
     pub compacted: i64,
     /// Without deleted keys.
     pub keys: usize,
-    pub watches: Census,
+    pub watches: WatchStats,
     pub disk: DiskState,
     /// The other members, and whether they answer this one.
     pub peers: Vec<(MemberId, bool)>,
@@ -39,7 +39,7 @@ pub struct Facts {
 }
 
 impl Node {
-    pub fn facts(&self) -> Facts {
+    pub fn stats(&self) -> NodeStats {
         let status = self.status();
         let committed = {
             let metrics = self.raft.metrics();
@@ -55,7 +55,7 @@ impl Node {
         let others = self.members().into_iter().map(|member| member.id);
         let others = others.filter(|id| *id != self.identity.member_id);
         let peers = others.map(|id| (id, self.shared.contacts.since(id).is_some())).collect();
-        Facts {
+        NodeStats {
             has_leader: status.leader.is_some(),
             is_leader: status.leader.is_some() && role.leader == Some(self.identity.member_id),
             is_learner: status.is_learner,
@@ -71,7 +71,7 @@ impl Node {
             revision: self.store.revision(),
             compacted: self.store.compacted(),
             keys,
-            watches: self.hub().census(),
+            watches: self.hub().stats(),
             disk: self.disk(),
             peers,
             history_holds,
