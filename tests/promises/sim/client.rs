@@ -60,7 +60,7 @@ impl Client {
     }
 
     /// A value that no other call writes.
-    pub fn unique(&mut self) -> String {
+    pub fn unique_value(&mut self) -> String {
         self.calls += 1;
         format!("{}-{}", self.name, self.calls)
     }
@@ -101,15 +101,15 @@ impl Client {
             Err(_) => ((None, Response::Unknown), ": timed out".to_owned()),
         };
         if let Some(header) = header.filter(|header| header.revision > 0) {
-            self.record.saw_revision(header.revision);
+            self.record.observe_revision(header.revision);
             let reconfigures =
                 matches!(request, Request::PromoteMember { .. } | Request::RemoveMember { .. });
             if reconfigures || matches!(response, Response::Done { .. }) {
-                self.record.saw_term(header.raft_term);
+                self.record.observe_term(header.raft_term);
             }
         }
         let (name, took) = (&self.name, now().saturating_sub(began).as_millis());
-        self.record.note(&format!("{name} m{member} {request:?} -> {response:?}{error} {took} ms"));
+        self.record.log(&format!("{name} m{member} {request:?} -> {response:?}{error} {took} ms"));
         if response == Response::Unknown {
             self.switch_to_any();
         }

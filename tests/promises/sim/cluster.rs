@@ -27,7 +27,7 @@ use crate::extra_member::ExtraMember;
 use crate::faults::{CrashKind, Fault, TimedFault};
 use crate::member::{self, ClusterSetup, StartConfig};
 use crate::record::Record;
-use crate::timeline::SOON;
+use crate::timeline::RESPONSE_LIMIT;
 use crate::{determinism, workloads};
 
 /// The maximum network latency without faults.
@@ -36,9 +36,9 @@ const TICK: Duration = Duration::from_millis(2);
 /// The maximum time to sync a batch of the log.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(40);
 /// All members must serve within this time after the last fault has healed.
-const CONVERGENCE: Duration = Duration::from_secs(10);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same limit for a new cluster.
-const STARTUP: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 const FAULTS_PER_RUN: std::ops::Range<usize> = 3..7;
 /// Enough clients to write faster than a slow disk.
 const BULK_CLIENTS: usize = 4;
@@ -98,24 +98,24 @@ impl Cluster {
     }
 
     /// Injects a disk failure, after which the member is allowed to exit.
-    pub fn fail_disk(&self, member: usize, how: impl FnOnce(&MemVfs)) {
+    pub fn fail_disk(&self, member: usize, inject: impl FnOnce(&MemVfs)) {
         let start = &mut self.starts.borrow_mut()[member];
         start.disk_fails = true;
-        how(&start.disk);
+        inject(&start.disk);
     }
 
     /// Shifts the member's wall clock.
-    pub fn jump(&self, member: usize, by_ms: i64) {
+    pub fn jump_clock(&self, member: usize, by_ms: i64) {
         let wall_ms = &self.starts.borrow()[member].wall_ms;
         let current_ms = wall_ms.load(Ordering::Relaxed);
         wall_ms.store(current_ms.saturating_add_signed(by_ms), Ordering::Relaxed);
     }
 
     /// Starts or stops the extra member as the workload wants. It starts with an empty disk.
-    fn set_extra_running(&self, sim: &mut Sim<'_>, runs: bool) {
+    fn set_extra_running(&self, sim: &mut Sim<'_>, running: bool) {
         let number = self.extra.number();
         self.crash(sim, &[number], CrashKind::Kill);
-        if runs {
+        if running {
             let disk = MemVfs::default();
             disk.simulate_time(self.starts.borrow()[number].entropy, MAX_SYNC_TIME / 2);
             self.starts.borrow_mut()[number].disk = disk;
@@ -124,11 +124,11 @@ impl Cluster {
     }
 
     /// Crashes the members and prepares their disks for the restart.
-    pub fn crash(&self, sim: &mut Sim<'_>, members: &[usize], end: CrashKind) {
+    pub fn crash(&self, sim: &mut Sim<'_>, members: &[usize], kind: CrashKind) {
         for member in members {
             let start = &mut self.starts.borrow_mut()[*member];
             // Copy the disk first, so that the dying process cannot change it.
-            start.disk = match end {
+            start.disk = match kind {
                 CrashKind::PowerCut(survival) | CrashKind::TornWrite { survival, .. } => {
                     let survival = match survival {
                         Survival::Some(seed) => Survival::Some(seed ^ *member as u64),
@@ -158,7 +158,7 @@ struct Run {
     cluster: Cluster,
     rng: StdRng,
     clients: usize,
-    logs_seen: Cell<Duration>,
+    last_log_check: Cell<Duration>,
 }
 
 /// The simulator settings that all scenarios share.
@@ -203,7 +203,7 @@ pub fn run(seed: u64) -> Outcome {
     };
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
     setup.sizes.max_retained_log_bytes = segments * setup.sizes.log_segment_bytes;
-    record.note_at(Duration::ZERO, &format!("seed {seed}: {setup:?}"));
+    record.log_at(Duration::ZERO, &format!("seed {seed}: {setup:?}"));
     let starts = (0..=setup.members).map(|number| {
         let disk = MemVfs::default();
         disk.simulate_time(rng.random(), MAX_SYNC_TIME.mul_f64(rng.random()));
@@ -222,10 +222,10 @@ pub fn run(seed: u64) -> Outcome {
         });
     }
     let cluster = Cluster { record, extra, setup, starts };
-    let mut run = Run { cluster, rng, clients: 0, logs_seen: Cell::default() };
-    let end = run.execute(&mut sim);
+    let mut run = Run { cluster, rng, clients: 0, last_log_check: Cell::default() };
+    let result = run.execute(&mut sim);
     let mut violations = run.cluster.record.violations.borrow().clone();
-    if let Err(error) = end {
+    if let Err(error) = result {
         // If the run was aborted, an earlier violation may explain why.
         let cause = run.check(sim.elapsed()).err().filter(|cause| *cause != error);
         violations.extend(cause);
@@ -243,23 +243,23 @@ async fn run_member(
     extra: Option<ExtraMember>,
 ) -> turmoil::Result {
     let (number, disk) = (start.number, start.disk.clone());
-    if extra.as_ref().is_some_and(|extra| !extra.runs()) {
+    if extra.as_ref().is_some_and(|extra| !extra.is_running()) {
         return Ok(());
     }
-    record.note(&format!("m{number} starts"));
+    record.log(&format!("m{number} starts"));
     let mut reason = member::run(setup.clone(), start.clone()).await;
     // The members that it contacts may not have applied its addition yet.
     while extra.is_some() && reason.starts_with(member::NOT_STARTED) {
-        record.note(&format!("m{number} does not start: {reason}"));
+        record.log(&format!("m{number} does not start: {reason}"));
         tokio::time::sleep(Duration::from_millis(300)).await;
         reason = member::run(setup.clone(), start.clone()).await;
     }
-    record.note(&format!("m{number} ended: {reason}"));
-    record.note_stop(number);
+    record.log(&format!("m{number} ended: {reason}"));
+    record.record_stop(number);
     let disk_is_gone = disk.list(Path::new("/data")).is_err();
-    let may_end =
+    let may_exit =
         starts.borrow()[number].disk_fails || (extra.is_some() && !record.extra_is_voter.get());
-    if !disk_is_gone && !may_end {
+    if !disk_is_gone && !may_exit {
         record.violation(format!("m{number} exited unexpectedly: {reason}"));
     }
     Ok(())
@@ -267,73 +267,74 @@ async fn run_member(
 
 impl Run {
     fn execute(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
-        self.client(sim, "observer", observe);
-        self.client(sim, "witness", workloads::witness);
-        self.wait_until_all_serve(sim, "beginning", STARTUP)?;
+        self.spawn_client(sim, "observer", track_leader);
+        self.spawn_client(sim, "witness", workloads::witness);
+        self.wait_until_all_serve(sim, "beginning", STARTUP_TIMEOUT)?;
         for n in 0..3 {
-            self.client(sim, &format!("kv{n}"), workloads::kv);
+            self.spawn_client(sim, &format!("kv{n}"), workloads::kv);
         }
-        self.client(sim, "reader", workloads::reads);
-        let kinds = self.rng.random_range(1..64);
-        if kinds & 1 != 0 {
+        self.spawn_client(sim, "reader", workloads::reads);
+        let workload_mask = self.rng.random_range(1..64);
+        if workload_mask & 1 != 0 {
             for n in 0..3 {
-                self.client(sim, &format!("lock{n}"), workloads::locks);
+                self.spawn_client(sim, &format!("lock{n}"), workloads::locks);
             }
             for n in 0..2 {
-                self.client(sim, &format!("recipe{n}"), workloads::recipes);
+                self.spawn_client(sim, &format!("recipe{n}"), workloads::recipes);
             }
         }
-        if kinds & 2 != 0 {
-            self.client(sim, "lease", workloads::leases);
+        if workload_mask & 2 != 0 {
+            self.spawn_client(sim, "lease", workloads::leases);
             for n in 0..2 {
-                self.client(sim, &format!("brink{n}"), workloads::renew_late);
+                self.spawn_client(sim, &format!("brink{n}"), workloads::renew_late);
             }
         }
-        if kinds & 4 != 0 {
-            self.client(sim, "compactor", workloads::compact);
+        if workload_mask & 4 != 0 {
+            self.spawn_client(sim, "compactor", workloads::compact);
         }
-        if kinds & 8 != 0 {
+        if workload_mask & 8 != 0 {
             for n in 0..3 {
-                self.client(sim, &format!("candidate{n}"), workloads::candidates);
+                self.spawn_client(sim, &format!("candidate{n}"), workloads::candidates);
             }
-            self.client(sim, "elections", workloads::observers);
+            self.spawn_client(sim, "elections", workloads::observers);
         }
-        if kinds & 16 != 0 {
+        if workload_mask & 16 != 0 {
             let extra = self.cluster.extra.clone();
-            self.client(sim, "changer", |client| workloads::change_members(client, extra));
-            self.client(sim, "members", workloads::list_members);
+            self.spawn_client(sim, "changer", |client| workloads::change_members(client, extra));
+            self.spawn_client(sim, "members", workloads::list_members);
         }
-        if kinds & 32 != 0 {
+        if workload_mask & 32 != 0 {
             for n in 0..2 {
-                self.client(sim, &format!("watcher{n}"), workloads::watchers);
+                self.spawn_client(sim, &format!("watcher{n}"), workloads::watchers);
             }
         }
         for _ in 0..self.rng.random_range(FAULTS_PER_RUN) {
-            let calm = self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));
-            self.advance(sim, calm)?;
+            let quiet_period =
+                self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));
+            self.advance(sim, quiet_period)?;
             let injected = TimedFault::draw(&mut self.rng, &self.cluster);
             let (elapsed, record) = (sim.elapsed(), &self.cluster.record);
-            record.note_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.duration));
+            record.log_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.duration));
             // A jump of the wall clock excuses no delay.
             if !matches!(injected.fault, Fault::ClockJump { .. }) {
-                let recovered = elapsed + injected.duration + CONVERGENCE;
+                let recovered = elapsed + injected.duration + RECOVERY_TIMEOUT;
                 record.faults.borrow_mut().push((elapsed, recovered));
             }
             if matches!(injected.fault, Fault::SlowDisk { .. }) {
                 for _ in 0..BULK_CLIENTS {
                     let (name, until) =
                         (format!("bulk{}", self.clients), elapsed + injected.duration);
-                    self.client(sim, &name, move |client| workloads::bulk(client, until));
+                    self.spawn_client(sim, &name, move |client| workloads::bulk(client, until));
                 }
             }
             injected.begin(sim, &self.cluster);
             self.advance(sim, injected.duration)?;
             injected.end(sim, &self.cluster);
-            self.cluster.record.note_at(sim.elapsed(), "healed");
+            self.cluster.record.log_at(sim.elapsed(), "healed");
         }
         self.cluster.record.faults_over.set(true);
-        self.wait_until_all_serve(sim, "healed", CONVERGENCE)?;
-        self.advance(sim, SOON)?;
+        self.wait_until_all_serve(sim, "healed", RECOVERY_TIMEOUT)?;
+        self.advance(sim, RESPONSE_LIMIT)?;
         // All members have served, so all faults are over.
         let (now, record) = (sim.elapsed(), &self.cluster.record);
         for (_, recovered) in record.faults.borrow_mut().iter_mut() {
@@ -343,8 +344,8 @@ impl Run {
         self.finish(sim)
     }
 
-    /// A client on a host of its own.
-    fn client<F: Future<Output = ()> + 'static>(
+    /// Spawns a client on its own simulated host.
+    fn spawn_client<F: Future<Output = ()> + 'static>(
         &mut self,
         sim: &mut Sim<'_>,
         name: &str,
@@ -363,11 +364,11 @@ impl Run {
     fn step(&self, sim: &mut Sim<'_>) -> Result<(), String> {
         determinism::set_time(sim.elapsed());
         sim.step().map_err(|error| error.to_string())?;
-        if let Some(runs) = self.cluster.extra.take_request() {
-            self.cluster.set_extra_running(sim, runs);
+        if let Some(running) = self.cluster.extra.take_request() {
+            self.cluster.set_extra_running(sim, running);
         }
-        if sim.elapsed() >= self.logs_seen.get() + LOG_CHECK_INTERVAL {
-            self.logs_seen.set(sim.elapsed());
+        if sim.elapsed() >= self.last_log_check.get() + LOG_CHECK_INTERVAL {
+            self.last_log_check.set(sim.elapsed());
             self.cluster.check_logs()?;
         }
         match self.cluster.record.violations.borrow().first() {
@@ -405,26 +406,26 @@ impl Run {
     fn wait_until_all_serve(
         &mut self,
         sim: &mut Sim<'_>,
-        when: &str,
+        phase: &str,
         limit: Duration,
     ) -> Result<(), String> {
         let members = self.cluster.voters();
         let served = Rc::new(Cell::new(0));
         for member in 0..members {
             let served = served.clone();
-            self.client(sim, &format!("{when}-m{member}"), move |mut client| async move {
+            self.spawn_client(sim, &format!("{phase}-m{member}"), move |mut client| async move {
                 loop {
                     client.switch_to(member);
-                    let value = client.unique();
+                    let value = client.unique_value();
                     let key = format!("probe/{member}");
                     let request = workloads::put_request(&key, &value, 0);
                     let channel = client.channel();
                     let mut kv = holdfast::pb::etcdserverpb::kv_client::KvClient::new(channel);
                     let put =
                         async { Ok(client::done(kv.put(request).await?.into_inner().header)) };
-                    let within = Duration::from_millis(1_500);
+                    let timeout = Duration::from_millis(1_500);
                     let recorded = Request::Put { key, value, lease: 0 };
-                    let put = client.call_within(within, recorded, put).await;
+                    let put = client.call_within(timeout, recorded, put).await;
                     // Errors are retried, but a call that hangs exceeds the limit.
                     if matches!(put, Response::Done { .. })
                         && workloads::take_free_lock(&mut client).await
@@ -437,7 +438,7 @@ impl Run {
                 }
             });
         }
-        self.wait(sim, when, limit, || served.get() == members)
+        self.wait(sim, phase, limit, || served.get() == members)
     }
 
     /// Collects the final state of all members and checks the run.
@@ -445,31 +446,31 @@ impl Run {
         self.advance(sim, FINAL_IDLE)?;
         let last = Rc::new(RefCell::new(0));
         let found = last.clone();
-        self.client(sim, "last", move |mut client| async move {
+        self.spawn_client(sim, "last", move |mut client| async move {
             while *found.borrow() == 0 {
                 let put = workloads::put(&mut client, "last".to_owned(), 0).await;
                 *found.borrow_mut() = put.revision().unwrap_or(0);
             }
         });
-        self.wait(sim, "a last write", CONVERGENCE, || *last.borrow() > 0)?;
+        self.wait(sim, "a last write", RECOVERY_TIMEOUT, || *last.borrow() > 0)?;
         let last = *last.borrow();
         let record = self.cluster.record.clone();
         record.last_revision.set(Some(last));
         let states = Rc::new(RefCell::new(Vec::new()));
-        let witnesses = self.cluster.voters();
-        for member in 0..witnesses {
+        let voters = self.cluster.voters();
+        for member in 0..voters {
             let states = states.clone();
-            self.client(sim, &format!("judge{member}"), move |client| async move {
+            self.spawn_client(sim, &format!("judge{member}"), move |client| async move {
                 match final_state(member, last).await {
                     Ok(state) => states.borrow_mut().push(state),
-                    Err(why) => {
-                        client.record.violation(format!("m{member} returns no final state: {why}"))
-                    }
+                    Err(reason) => client
+                        .record
+                        .violation(format!("m{member} returns no final state: {reason}")),
                 }
             });
         }
-        self.wait(sim, "the final state of all members", CONVERGENCE, || {
-            record.witnessed.borrow().revision() >= last && states.borrow().len() == witnesses
+        self.wait(sim, "the final state of all members", RECOVERY_TIMEOUT, || {
+            record.witnessed.borrow().revision() >= last && states.borrow().len() == voters
         })?;
         agreement::check(&states.borrow(), &record.witnessed.borrow().changes, last)?;
         self.check(sim.elapsed())?;
@@ -489,7 +490,7 @@ impl Run {
 }
 
 /// Tracks the current Raft leader.
-async fn observe(mut client: Client) {
+async fn track_leader(mut client: Client) {
     let mut ids = Vec::new();
     while !client.is_stopping() {
         client.switch_to_any();

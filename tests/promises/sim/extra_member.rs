@@ -10,13 +10,17 @@ pub struct ExtraMember(Rc<State>);
 #[derive(Debug)]
 struct State {
     number: usize,
-    wanted: Cell<bool>,
-    runs: Cell<bool>,
+    should_run: Cell<bool>,
+    running: Cell<bool>,
 }
 
 impl ExtraMember {
     pub fn new(number: usize) -> ExtraMember {
-        ExtraMember(Rc::new(State { number, wanted: Cell::new(false), runs: Cell::new(false) }))
+        ExtraMember(Rc::new(State {
+            number,
+            should_run: Cell::new(false),
+            running: Cell::new(false),
+        }))
     }
 
     pub fn number(&self) -> usize {
@@ -24,20 +28,20 @@ impl ExtraMember {
     }
 
     pub fn start(&self) {
-        self.0.wanted.set(true);
+        self.0.should_run.set(true);
     }
 
     pub fn stop(&self) {
-        self.0.wanted.set(false);
+        self.0.should_run.set(false);
     }
 
-    pub fn runs(&self) -> bool {
-        self.0.runs.get()
+    pub fn is_running(&self) -> bool {
+        self.0.running.get()
     }
 
-    /// Whether it has to be started or stopped now.
+    /// Takes the pending request, if any: `true` to start the member, `false` to stop it.
     pub fn take_request(&self) -> Option<bool> {
-        let wanted = self.0.wanted.get();
-        (self.0.runs.replace(wanted) != wanted).then_some(wanted)
+        let should_run = self.0.should_run.get();
+        (self.0.running.replace(should_run) != should_run).then_some(should_run)
     }
 }

@@ -19,12 +19,13 @@ const MAX_DURATION: Duration = Duration::from_millis(5_000);
 const BRIEF_PARTITION: std::ops::Range<Duration> =
     Duration::from_millis(20)..Duration::from_millis(400);
 
-/// Free space, from so little that a member refuses all writes to enough. A member writes less than the minimum
-/// between two checks of its disk.
+/// The free space during a full-disk fault. At the low end a member refuses all writes; the high end is enough. The
+/// minimum exceeds what a member writes between two checks of its disk.
 const FREE_BYTES: std::ops::Range<u64> = (4 << 20)..(320 << 20);
 /// The bytes per second of a slow disk, and the duration of the fault.
-const SLOW_RATE: std::ops::Range<u64> = (20 << 10)..(60 << 10);
-const SLOW_FOR: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(9);
+const SLOW_DISK_RATE: std::ops::Range<u64> = (20 << 10)..(60 << 10);
+const SLOW_DISK_DURATION: std::ops::Range<Duration> =
+    Duration::from_secs(4)..Duration::from_secs(9);
 const JUMP_MS: i64 = 300_000;
 const OPERATIONS: [Operation; 5] =
     [Operation::Write, Operation::Sync, Operation::Resize, Operation::Name, Operation::SyncDir];
@@ -87,15 +88,15 @@ impl TimedFault {
         let mut duration = rng.random_range(MIN_DURATION..MAX_DURATION);
         let members = cluster.members();
         let minority = (members - 1) / 2;
-        let one = match cluster.record.leader.get() {
+        let target = match cluster.record.leader.get() {
             Some(leader) if rng.random_ratio(1, 2) => leader,
             _ => rng.random_range(0..members),
         };
-        let mut several: Vec<usize> = (0..members).collect();
-        several.shuffle(rng);
-        several.retain(|member| *member != one);
-        several.truncate(minority - 1);
-        several.push(one);
+        let mut targets: Vec<usize> = (0..members).collect();
+        targets.shuffle(rng);
+        targets.retain(|member| *member != target);
+        targets.truncate(minority - 1);
+        targets.push(target);
         let all = (0..members).collect();
         let seed = rng.random();
         let survival = match rng.random_range(0..3) {
@@ -103,48 +104,51 @@ impl TimedFault {
             _ => Survival::Some(seed),
         };
         if cluster.record.extra_is_voter.get() && rng.random_ratio(1, 6) {
-            let end = if rng.random() { CrashKind::Kill } else { CrashKind::PowerCut(survival) };
-            return TimedFault { fault: Fault::Crash(vec![cluster.extra.number()], end), duration };
+            let kind = if rng.random() { CrashKind::Kill } else { CrashKind::PowerCut(survival) };
+            return TimedFault {
+                fault: Fault::Crash(vec![cluster.extra.number()], kind),
+                duration,
+            };
         }
         let fault = match rng.random_range(0..20) {
-            0 => Fault::Crash(vec![one], CrashKind::Kill),
-            1 => Fault::Crash(several, CrashKind::PowerCut(survival)),
+            0 => Fault::Crash(vec![target], CrashKind::Kill),
+            1 => Fault::Crash(targets, CrashKind::PowerCut(survival)),
             torn @ (2 | 3) => {
                 let operations = rng.random_range(0..12);
-                let members = if torn == 2 { vec![one] } else { all };
+                let members = if torn == 2 { vec![target] } else { all };
                 Fault::Crash(members, CrashKind::TornWrite { operations, survival })
             }
             4 => Fault::Crash((0..members).collect(), CrashKind::PowerCut(survival)),
             5 => Fault::Crash((0..members).collect(), CrashKind::Kill),
-            6 | 7 => Fault::Partition(several),
-            8 => Fault::DropInbound(one),
-            9 => Fault::DropOutbound(one),
-            10 => Fault::Hold(several),
+            6 | 7 => Fault::Partition(targets),
+            8 => Fault::DropInbound(target),
+            9 => Fault::DropOutbound(target),
+            10 => Fault::Hold(targets),
             11..14 => {
                 duration = rng.random_range(BRIEF_PARTITION);
-                Fault::BriefPartition(one)
+                Fault::BriefPartition(target)
             }
             14 => {
                 Fault::Slow(rng.random_range(Duration::from_millis(20)..Duration::from_millis(400)))
             }
-            15 => Fault::FullDisk(one, rng.random_range(FREE_BYTES)),
+            15 => Fault::FullDisk(target, rng.random_range(FREE_BYTES)),
             16 | 17 => {
                 let operation = *OPERATIONS.choose(rng).expect("not empty");
                 Fault::DiskError {
-                    member: one,
+                    member: target,
                     operation,
                     after: rng.random_range(0..12),
                     survival,
                 }
             }
             18 => {
-                duration = rng.random_range(SLOW_FOR);
-                // A leader can commit without its own disk.
+                duration = rng.random_range(SLOW_DISK_DURATION);
+                // Choose a follower, because a leader can commit without its own disk.
                 let leader = cluster.record.leader.get();
-                let member = (0..members).rfind(|member| Some(*member) != leader).unwrap_or(one);
-                Fault::SlowDisk { member, bytes_per_second: rng.random_range(SLOW_RATE) }
+                let member = (0..members).rfind(|member| Some(*member) != leader).unwrap_or(target);
+                Fault::SlowDisk { member, bytes_per_second: rng.random_range(SLOW_DISK_RATE) }
             }
-            _ => Fault::ClockJump { member: one, by_ms: rng.random_range(-JUMP_MS..JUMP_MS) },
+            _ => Fault::ClockJump { member: target, by_ms: rng.random_range(-JUMP_MS..JUMP_MS) },
         };
         TimedFault { fault, duration }
     }
@@ -156,7 +160,7 @@ impl TimedFault {
                     .iter()
                     .for_each(|member| cluster.disk(*member).cut_power_after(*operations));
             }
-            Fault::Crash(members, end) => cluster.crash(sim, members, *end),
+            Fault::Crash(members, kind) => cluster.crash(sim, members, *kind),
             Fault::Partition(members) => {
                 for (a, b) in cluster.links_across(members) {
                     sim.partition(a, b);
@@ -182,25 +186,25 @@ impl TimedFault {
                     sim.hold(a, b);
                 }
             }
-            Fault::Slow(up_to) => slow(sim, cluster, *up_to),
+            Fault::Slow(up_to) => set_max_latency(sim, cluster, *up_to),
             Fault::SlowDisk { member, bytes_per_second } => {
                 cluster.disk(*member).limit_rate(Some(*bytes_per_second));
             }
-            Fault::FullDisk(member, room_bytes) => {
-                cluster.disk(*member).set_free_bytes(*room_bytes)
+            Fault::FullDisk(member, free_bytes) => {
+                cluster.disk(*member).set_free_bytes(*free_bytes)
             }
             Fault::DiskError { member, operation, after, .. } => {
                 cluster.fail_disk(*member, |disk| disk.fail(*operation, *after, ErrorKind::Other));
             }
-            Fault::ClockJump { member, by_ms } => cluster.jump(*member, *by_ms),
+            Fault::ClockJump { member, by_ms } => cluster.jump_clock(*member, *by_ms),
         }
     }
 
     pub fn end(&self, sim: &mut Sim<'_>, cluster: &Cluster) {
         match &self.fault {
-            Fault::Crash(members, end) => {
-                if let CrashKind::TornWrite { .. } = end {
-                    cluster.crash(sim, members, *end);
+            Fault::Crash(members, kind) => {
+                if let CrashKind::TornWrite { .. } = kind {
+                    cluster.crash(sim, members, *kind);
                 }
                 for member in members {
                     sim.bounce(member::address(*member));
@@ -217,7 +221,7 @@ impl TimedFault {
                     sim.release(a, b);
                 }
             }
-            Fault::Slow(_) => slow(sim, cluster, crate::cluster::LATENCY),
+            Fault::Slow(_) => set_max_latency(sim, cluster, crate::cluster::LATENCY),
             Fault::SlowDisk { member, .. } => cluster.disk(*member).limit_rate(None),
             Fault::FullDisk(member, _) => cluster.disk(*member).set_capacity(u64::MAX),
             Fault::DiskError { member, survival, .. } => {
@@ -238,7 +242,7 @@ fn repair(sim: &Sim<'_>, cluster: &Cluster, members: &[usize]) {
     }
 }
 
-fn slow(sim: &Sim<'_>, cluster: &Cluster, up_to: Duration) {
+fn set_max_latency(sim: &Sim<'_>, cluster: &Cluster, up_to: Duration) {
     let all: Vec<IpAddr> = (0..=cluster.members()).map(member::address).collect();
     for a in &all {
         for b in all.iter().filter(|b| *b > a) {

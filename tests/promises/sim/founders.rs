@@ -1,12 +1,12 @@
-//! Founders that boot minutes apart, some of them after losing their disks.
+//! Founders (initial members) that boot minutes apart, some of them after losing their disks.
 //!
 //! ```text
-//! boot -> write -> power cut of all, some disks are gone -> boot, while a client writes on -> what each member has
+//! boot -> write -> cut all power, wipe some disks -> boot while a client keeps writing -> read each member's keys
 //! ```
 //!
-//! 1. The cluster begins once all founders have booted, and after a power cut once a majority with its data has.
+//! 1. A new cluster serves once all founders have booted. After a power cut, a majority with intact disks suffices.
 //! 2. A member that has kept its disk has every write that was acknowledged before, and none of another cluster.
-//! 3. Founders that have lost their disks begin a new cluster only where they are a majority and have waited for
+//! 3. Founders that have lost their disks bootstrap a new cluster only if they are a majority and have waited for
 //!    the others. It continues to serve when the others return.
 
 use std::cell::RefCell;
@@ -55,7 +55,7 @@ struct Machine {
 }
 
 /// Each key that was written, and when that was acknowledged.
-type Written = Rc<RefCell<Vec<(String, Duration)>>>;
+type AcknowledgedWrites = Rc<RefCell<Vec<(String, Duration)>>>;
 
 struct Run<'a> {
     sim: Sim<'a>,
@@ -109,12 +109,12 @@ async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -
     let Machine { start, boots_at, lost_disk } = machine;
     let (number, disk) = (start.number, start.disk.clone());
     tokio::time::sleep(boots_at.saturating_sub(client::now())).await;
-    record.note(&format!("m{number} boots"));
+    record.log(&format!("m{number} boots"));
     let reason = member::run(setup, start).await;
-    record.note(&format!("m{number} ended: {reason}"));
+    record.log(&format!("m{number} ended: {reason}"));
     let is_disk_cut_off = disk.list(Path::new("/data")).is_err();
-    let may_end = lost_disk && reason.contains("it has lost its data");
-    if !is_disk_cut_off && !may_end {
+    let may_exit = lost_disk && reason.contains("it has lost its data");
+    if !is_disk_cut_off && !may_exit {
         record.violation(format!("m{number} exited unexpectedly: {reason}"));
     }
     Ok(())
@@ -123,7 +123,7 @@ async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -
 impl Run<'_> {
     fn execute(&mut self) -> Result<(), String> {
         let members = self.machines.borrow().len();
-        let old = self.write("old", Some(WRITES));
+        let old = self.spawn_writer("old", Some(WRITES));
         let all_booted = self.last_boot();
         self.advance_until(all_booted + SERVE_TIMEOUT)?;
         if old.borrow().len() < WRITES {
@@ -136,17 +136,17 @@ impl Run<'_> {
 
         let lost = self.cut_power(members);
         let (kept, majority) = (members - lost.len(), members / 2 + 1);
-        let new = self.write("new", None);
+        let new = self.spawn_writer("new", None);
         let end = self.last_boot() + SERVE_TIMEOUT;
         self.advance_until(end)?;
 
-        let have = self.read_all(members)?;
-        for (number, keys) in have.iter().enumerate() {
-            let has = |written: &Written| {
+        let keys_by_member = self.read_all(members)?;
+        for (number, keys) in keys_by_member.iter().enumerate() {
+            let count_present = |written: &AcknowledgedWrites| {
                 let written = written.borrow();
                 (written.iter().filter(|(key, _)| keys.contains(key)).count(), written.len())
             };
-            let ((old, all_old), (new, _)) = (has(&old), has(&new));
+            let ((old, all_old), (new, _)) = (count_present(&old), count_present(&new));
             let lost_disk = lost.contains(&number);
             if !lost_disk && old < all_old {
                 return Err(format!("m{number} has kept its disk and {old} of {all_old} writes"));
@@ -155,17 +155,17 @@ impl Run<'_> {
                 return Err(format!("m{number} has data of two clusters"));
             }
         }
-        let (has_begun, serves) = match new.borrow().last() {
+        let (has_bootstrapped, serves) = match new.borrow().last() {
             Some((_, last)) => (true, *last + SERVE_TIMEOUT / 2 > end),
             None => (false, false),
         };
-        match self.may_bootstrap(&lost, majority) {
+        match self.must_bootstrap(&lost, majority) {
             _ if kept >= majority && !serves => {
                 Err("a majority has its data, and does not serve".to_owned())
             }
             _ if kept >= majority => Ok(()),
             None => Ok(()),
-            Some(false) if has_begun => {
+            Some(false) if has_bootstrapped => {
                 Err("a cluster began without the founders that have the data".to_owned())
             }
             Some(true) if !serves => {
@@ -175,9 +175,9 @@ impl Run<'_> {
         }
     }
 
-    /// Whether founders that have lost their disks must begin a new cluster, or must not. `None` where a founder
-    /// with data boots at about the end of their wait.
-    fn may_bootstrap(&self, lost: &[usize], majority: usize) -> Option<bool> {
+    /// Whether founders that have lost their disks must bootstrap a new cluster, or must not. `None` if either is
+    /// allowed, because a founder with data boots at about the end of their wait.
+    fn must_bootstrap(&self, lost: &[usize], majority: usize) -> Option<bool> {
         let machines = self.machines.borrow();
         let boots = |lost_disk| {
             let chosen = machines.iter().filter(move |machine| machine.lost_disk == lost_disk);
@@ -189,10 +189,10 @@ impl Run<'_> {
         if lost.len() < majority {
             return Some(false);
         }
-        let waited = lost_boots[majority - 1] + FOUNDER_WAIT;
-        if first_kept > waited + SERVE_TIMEOUT {
+        let wait_ends = lost_boots[majority - 1] + FOUNDER_WAIT;
+        if first_kept > wait_ends + SERVE_TIMEOUT {
             Some(true)
-        } else if first_kept + SERVE_TIMEOUT < waited {
+        } else if first_kept + SERVE_TIMEOUT < wait_ends {
             Some(false)
         } else {
             None
@@ -206,7 +206,7 @@ impl Run<'_> {
         let fewest = if self.rng.random_ratio(1, 2) { members / 2 + 1 } else { 1 };
         lost.truncate(self.rng.random_range(fewest..members));
         // Machines of one rack may come back long after the others.
-        let is_apart = self.rng.random_ratio(1, 2);
+        let is_staggered = self.rng.random_ratio(1, 2);
         let now = self.sim.elapsed();
         for (number, machine) in self.machines.borrow_mut().iter_mut().enumerate() {
             machine.lost_disk = lost.contains(&number);
@@ -217,7 +217,7 @@ impl Run<'_> {
                 start.disk = disk(start.entropy);
             }
             machine.boots_at = now + self.rng.random_range(Duration::ZERO..BOOT_SPREAD);
-            if is_apart {
+            if is_staggered {
                 let later = if machine.lost_disk {
                     Duration::ZERO
                 } else {
@@ -227,7 +227,7 @@ impl Run<'_> {
                     now + later + self.rng.random_range(Duration::ZERO..BOOT_SPREAD / 4);
             }
         }
-        self.record.note_at(now, &format!("power cut, disks of {lost:?} are gone"));
+        self.record.log_at(now, &format!("power cut, disks of {lost:?} are gone"));
         for number in 0..members {
             self.sim.crash(member::address(number));
         }
@@ -237,9 +237,9 @@ impl Run<'_> {
         lost
     }
 
-    /// Writes `count` keys under `prefix`, or keys without end, through each member in turn.
-    fn write(&mut self, prefix: &'static str, count: Option<usize>) -> Written {
-        let written = Written::default();
+    /// Writes `count` keys under `prefix`, without limit if `None`, through each member in turn.
+    fn spawn_writer(&mut self, prefix: &'static str, count: Option<usize>) -> AcknowledgedWrites {
+        let written = AcknowledgedWrites::default();
         let (members, record) = (self.machines.borrow().len(), self.record.clone());
         let result = written.clone();
         self.sim.client(format!("{prefix}-writer"), async move {
@@ -252,7 +252,7 @@ impl Run<'_> {
                 let mut kv = KvClient::new(connect(number));
                 let put = tokio::time::timeout(DEADLINE, kv.put(request)).await;
                 if matches!(put, Ok(Ok(_))) {
-                    record.note(&format!("{key} through m{number}"));
+                    record.log(&format!("{key} through m{number}"));
                     written.borrow_mut().push((key, client::now()));
                 }
                 tokio::time::sleep(DEADLINE / 2).await;
@@ -276,7 +276,7 @@ impl Run<'_> {
                     ..RangeRequest::default()
                 };
                 let keys = match tokio::time::timeout(DEADLINE, kv.range(all)).await {
-                    Ok(Ok(answer)) => answer.into_inner().kvs,
+                    Ok(Ok(response)) => response.into_inner().kvs,
                     _ => Vec::new(),
                 };
                 found.borrow_mut().push(keys.iter().map(|pair| client::text(&pair.key)).collect());

@@ -34,14 +34,14 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// Selects the run of a child process, as `--seed N` or `--founders N`.
-const CHILD: &str = "HOLDFAST_SIM_CHILD";
+const CHILD_ENV: &str = "HOLDFAST_SIM_CHILD";
 /// Seeds that found defects, one per line with a description.
 const CORPUS: &str = include_str!("corpus");
 /// Seeds that are multiples of this run twice and must produce the same trace.
 const REPLAY_EVERY: u64 = 20;
 
 fn main() -> ExitCode {
-    let child = env::var(CHILD).unwrap_or_default();
+    let child = env::var(CHILD_ENV).unwrap_or_default();
     if let Some(run) = Run::parse(child.split_whitespace()) {
         return run_one(run, false);
     }
@@ -52,15 +52,16 @@ fn main() -> ExitCode {
     if !is_selected(&arguments) {
         return ExitCode::SUCCESS;
     }
-    let first = number("HOLDFAST_SIM_FIRST").unwrap_or(1);
-    let count = number("HOLDFAST_SIM_SEEDS");
+    let first = env_number("HOLDFAST_SIM_FIRST").unwrap_or(1);
+    let count = env_number("HOLDFAST_SIM_SEEDS");
     // Without optimization a run takes 20 s.
     let (count, corpus) = count.map_or((1, ""), |count| (count, CORPUS));
-    let known = corpus.lines().filter(|line| !line.starts_with('#'));
-    let known = known.filter_map(|line| line.split_whitespace().next());
-    let known = known.map(|seed| seed.parse().expect("a line of the corpus begins with a seed"));
+    let corpus_seeds = corpus.lines().filter(|line| !line.starts_with('#'));
+    let corpus_seeds = corpus_seeds.filter_map(|line| line.split_whitespace().next());
+    let corpus_seeds =
+        corpus_seeds.map(|seed| seed.parse().expect("a line of the corpus begins with a seed"));
     let seeds = first..first + count;
-    let runs = known.chain(seeds.clone()).map(Run::Faults);
+    let runs = corpus_seeds.chain(seeds.clone()).map(Run::Faults);
     let runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
     let failed = run_all(&runs);
     println!("{} runs, {} failed: {failed:?}", runs.len(), failed.len());
@@ -107,7 +108,7 @@ fn is_selected(arguments: &[String]) -> bool {
     filters.next().is_none_or(|filter| "simulation".contains(filter.as_str()))
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
 }
@@ -165,7 +166,7 @@ fn passes(run: Run) -> bool {
     let seed = run.seed();
     let start = || {
         let program = env::current_exe().expect("this program has a path");
-        let child = Command::new(program).env(CHILD, run.to_string()).output();
+        let child = Command::new(program).env(CHILD_ENV, run.to_string()).output();
         child.expect("this program can be run")
     };
     let first = start();

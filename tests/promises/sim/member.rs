@@ -28,7 +28,8 @@ pub const NOT_STARTED: &str = "start: ";
 pub struct ClusterSetup {
     pub members: usize,
     pub snapshot_count: u64,
-    /// Changes of the members are refused unless all have been connected for a while.
+    /// `--strict-reconfig-check`: membership changes are refused unless all members have been
+    /// connected for a while.
     pub strict: bool,
     pub sizes: Sizes,
 }
@@ -43,7 +44,7 @@ pub struct StartConfig {
     /// Its wall clock at the beginning of the simulation; it jumps while the member runs.
     pub wall_ms: Arc<AtomicU64>,
     pub disk: MemVfs,
-    /// The disk is going to fail an operation, upon which the member may end.
+    /// Set if a disk error was injected, which allows the member to exit.
     pub disk_fails: bool,
 }
 
@@ -64,19 +65,19 @@ pub fn peer_url(number: usize) -> String {
 
 /// Runs a member until it ends, and returns the reason. A member that is not a founder joins.
 pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
-    let own = address(start.number);
+    let ip = address(start.number);
     let joins = start.number >= setup.members;
-    let listed = (0..setup.members).chain(joins.then_some(start.number));
-    let listed = listed.map(|n| format!("m{n}={}", peer_url(n)));
+    let initial_cluster = (0..setup.members).chain(joins.then_some(start.number));
+    let initial_cluster = initial_cluster.map(|n| format!("m{n}={}", peer_url(n)));
     let arguments = [
         "holdfast".to_owned(),
         format!("--name=m{}", start.number),
         "--data-dir=/data".to_owned(),
-        format!("--listen-client-urls=http://{own}:{CLIENT_PORT}"),
-        format!("--advertise-client-urls=http://{own}:{CLIENT_PORT}"),
+        format!("--listen-client-urls=http://{ip}:{CLIENT_PORT}"),
+        format!("--advertise-client-urls=http://{ip}:{CLIENT_PORT}"),
         format!("--listen-peer-urls={}", peer_url(start.number)),
         format!("--initial-advertise-peer-urls={}", peer_url(start.number)),
-        format!("--initial-cluster={}", listed.collect::<Vec<_>>().join(",")),
+        format!("--initial-cluster={}", initial_cluster.collect::<Vec<_>>().join(",")),
         format!("--initial-cluster-state={}", if joins { "existing" } else { "new" }),
         format!("--snapshot-count={}", setup.snapshot_count),
         format!("--strict-reconfig-check={}", setup.strict),
@@ -131,7 +132,7 @@ pub async fn connect(url: http::Uri) -> io::Result<TcpStream> {
     TcpStream::connect((host, url.port_u16().unwrap_or(80))).await
 }
 
-/// Runs a little fast or slow.
+/// A clock that runs slightly fast or slow.
 struct SimulatedClock {
     began: tokio::time::Instant,
     drift_ppm: i32,

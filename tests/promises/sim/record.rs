@@ -65,18 +65,18 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn note(&self, text: &str) {
+    pub fn log(&self, text: &str) {
         let at = turmoil::sim_elapsed().unwrap_or_default();
-        self.note_at(at, text);
+        self.log_at(at, text);
     }
 
-    pub fn note_at(&self, at: Duration, text: &str) {
+    pub fn log_at(&self, at: Duration, text: &str) {
         writeln!(self.trace.borrow_mut(), "{:>10.3} {text}", at.as_secs_f64() * 1e3)
             .expect("writing to a string");
     }
 
     /// Records that `member` need not respond to the calls that are open now.
-    pub fn note_stop(&self, member: usize) {
+    pub fn record_stop(&self, member: usize) {
         self.stops.borrow_mut().push((member, now()));
     }
 
@@ -87,11 +87,11 @@ impl Record {
         calls.len() - 1
     }
 
-    pub fn saw_revision(&self, revision: i64) {
+    pub fn observe_revision(&self, revision: i64) {
         keep_earliest(&mut self.revisions_seen.borrow_mut(), revision);
     }
 
-    pub fn saw_term(&self, term: u64) {
+    pub fn observe_term(&self, term: u64) {
         keep_earliest(&mut self.terms_seen.borrow_mut(), term);
     }
 
@@ -150,7 +150,7 @@ impl Record {
 
     /// Records a violation, which aborts the run.
     pub fn violation(&self, text: String) {
-        self.note(&format!("VIOLATION {text}"));
+        self.log(&format!("VIOLATION {text}"));
         self.violations.borrow_mut().push(text);
     }
 

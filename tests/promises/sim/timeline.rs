@@ -17,7 +17,7 @@ use crate::record::Record;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit for wake-ups, clean-ups and watch events without faults.
-pub const SOON: Duration = Duration::from_millis(500);
+pub const RESPONSE_LIMIT: Duration = Duration::from_millis(500);
 /// The same after a membership change, which may have removed the leader.
 const RECONFIGURATION: Duration = Duration::from_secs(3);
 /// How long a lease may outlive its TTL.
@@ -73,7 +73,7 @@ impl Timeline {
     }
 
     fn deadline(&self, since: Duration) -> Duration {
-        extend(since.saturating_add(SOON), &self.disturbances)
+        extend(since.saturating_add(RESPONSE_LIMIT), &self.disturbances)
     }
 }
 
@@ -81,7 +81,7 @@ impl Environment for Timeline {
     fn tolerances(&self) -> Tolerances {
         Tolerances {
             crossing: Duration::from_millis(10),
-            retry: SOON,
+            retry: RESPONSE_LIMIT,
             drift: Duration::from_millis(5),
             retransmits: false,
             ends_with_holders: true,
@@ -140,7 +140,8 @@ impl Environment for Timeline {
     fn excuses_ghost(&self, abandoned: &Call, attempts: &[&Call]) -> bool {
         let deadline = self.deadline(abandoned.ended);
         attempts.iter().any(|call| {
-            self.deadline(call.began) > call.began + SOON || self.excuses_silence(call, deadline)
+            self.deadline(call.began) > call.began + RESPONSE_LIMIT
+                || self.excuses_silence(call, deadline)
         })
     }
 }
@@ -155,7 +156,7 @@ fn extend(deadline: Duration, delays: &[(Duration, Duration)]) -> Duration {
 /// The time in which `call` may cause a change of leader.
 fn disturbance(call: &Call) -> Option<(Duration, Duration)> {
     let recovery = match call.request {
-        Request::MoveLeader { .. } => SOON,
+        Request::MoveLeader { .. } => RESPONSE_LIMIT,
         Request::AddLearner { .. }
         | Request::PromoteMember { .. }
         | Request::RemoveMember { .. } => RECONFIGURATION,

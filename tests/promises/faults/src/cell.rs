@@ -1,4 +1,5 @@
-//! What a run consists of: a workload, a fault, and how much of both.
+//! A *cell* of the test matrix is one workload under one fault. [`Setup`] adds the parameters of
+//! one run of it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -86,7 +87,7 @@ pub struct Cell {
     pub fault: Fault,
     /// `None`: the size from the command line.
     pub members: Option<usize>,
-    /// Some members, by the seed, run the released program.
+    /// Whether some members, chosen by the seed, run the released binary.
     pub mixed: bool,
 }
 
@@ -122,7 +123,7 @@ impl fmt::Display for Cell {
 }
 
 impl Cell {
-    /// What its parts are called on the command line.
+    /// The command-line names of the workload and the fault.
     pub fn names(self) -> (String, String) {
         let name = |value: Option<clap::builder::PossibleValue>| {
             value.expect("each value has a name").get_name().to_owned()
@@ -130,7 +131,7 @@ impl Cell {
         (name(self.workload.to_possible_value()), name(self.fault.to_possible_value()))
     }
 
-    /// A name for files.
+    /// The cell's name, without characters that are awkward in a path.
     pub fn file_name(&self) -> String {
         self.to_string().replace([':', '@', '+'], "-")
     }
@@ -162,7 +163,7 @@ impl Workload {
     }
 }
 
-/// All that a run depends on, and what it ran with.
+/// The parameters of a run, and the binaries that it tested.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Setup {
     pub workload: Workload,
@@ -181,7 +182,7 @@ pub struct Setup {
     pub retention: Option<u32>,
     pub binary: String,
     pub version: String,
-    /// The program that some of the members run instead.
+    /// In a mixed-version cluster, the released binary that some members run instead of `binary`.
     #[serde(default)]
     pub released: Option<String>,
 }

@@ -11,7 +11,7 @@ use holdfast_client_tests::disks;
 use holdfast_client_tests::shell::run;
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// How often [`Disk::sync_time`] syncs.
+/// How many times [`Disk::sync_time`] syncs.
 const SYNCS: u32 = 2;
 
 /// The write throttle of block devices. A kernel that uses only cgroup v2 does not have it.
@@ -23,7 +23,7 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file that fills a disk.
 const BALLAST: &str = "ballast";
 
-/// Removed and unmounted with the runner's mount namespace.
+/// One member's file system. Its mount disappears with the runner's mount namespace.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
@@ -34,11 +34,11 @@ pub struct Disk {
 
 impl Disk {
     /// Creates a file system of `mib` MiB in `image` and mounts it at `mount`.
-    pub fn make(image: &Path, mount: &Path, mib: u64) -> Result<Disk, String> {
+    pub fn create(image: &Path, mount: &Path, mib: u64) -> Result<Disk, String> {
         let io = |e: std::io::Error| format!("{}: {e}", image.display());
         File::create(image).map_err(io)?.set_len(mib << 20).map_err(io)?;
         fs::create_dir_all(mount).map_err(io)?;
-        // Without reserved blocks, which root could still write to when it is full.
+        // Reserve no blocks (`-m 0`), or root could still write to a full disk.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image.to_string_lossy()])?;
         let (image, mount) = (image.to_owned(), mount.to_owned());
         let disk = Disk { image, mount, device: Mutex::default() };
@@ -46,7 +46,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// It writes its journal every five minutes only, so that a power cut loses what was not synced.
+    /// Mounts the disk with a journal commit interval of five minutes, so that a power cut loses unsynced data.
     fn mount(&self) -> Result<(), String> {
         let (image, mount_point) = (self.image.to_string_lossy(), self.mount.to_string_lossy());
         run("mount", &["-o", "loop,commit=300", &image, &mount_point])?;
@@ -54,12 +54,12 @@ impl Disk {
         *self.device.lock().expect("not poisoned") = device.trim().to_owned();
         if Path::new(THROTTLE).exists() {
             // A run that was killed may have left its limit on the same device.
-            self.limit(0)?;
+            self.throttle(0)?;
         }
         Ok(())
     }
 
-    /// From now on every operation fails, and what was not synced is gone.
+    /// Discards unsynced data and makes every further operation fail.
     pub fn cut_power(&self) -> Result<(), String> {
         disks::shut_down(&self.mount).map_err(|e| format!("{}: {e}", self.mount.display()))
     }
@@ -76,7 +76,7 @@ impl Disk {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        // While the loop device lives, mounting would give the dead file system back.
+        // Wait until the loop device is detached, or `mount` would reuse the failed file system.
         while !run("losetup", &["-j", &self.image.to_string_lossy()])?.is_empty() {
             if Instant::now() > deadline {
                 return Err(format!("the loop device of {} stays", self.image.display()));
@@ -88,7 +88,7 @@ impl Disk {
     }
 
     /// Limits the writes per second; 0 removes the limit.
-    pub fn limit(&self, writes_per_second: u32) -> Result<(), String> {
+    pub fn throttle(&self, writes_per_second: u32) -> Result<(), String> {
         let device = self.device.lock().expect("not poisoned").clone();
         let text = format!("{device} {writes_per_second}");
         fs::write(THROTTLE, text).map_err(|e| format!("{THROTTLE}: {e}"))
@@ -114,11 +114,11 @@ impl Disk {
         let io = |e: std::io::Error| format!("{}: {e}", path.display());
         let mut file = File::create(&path).map_err(io)?;
         let mut length = 0;
-        // Space is taken in smaller and smaller pieces, without being written to.
-        for piece in [64 << 20, 1 << 20, 64 << 10, 4096] {
-            let more = |at| fallocate(&file, FallocateFlags::empty(), at, piece).is_ok();
-            while more(length) {
-                length += piece;
+        // Allocate ever smaller chunks, without writing to them.
+        for chunk in [64 << 20, 1 << 20, 64 << 10, 4096] {
+            let allocate = |at| fallocate(&file, FallocateFlags::empty(), at, chunk).is_ok();
+            while allocate(length) {
+                length += chunk;
             }
         }
         file.seek(SeekFrom::End(0)).map_err(io)?;
@@ -139,7 +139,7 @@ impl Drop for Disk {
         // A leftover limit would affect the next user of the device. The mount ends with the
         // namespace.
         if Path::new(THROTTLE).exists()
-            && let Err(message) = self.limit(0)
+            && let Err(message) = self.throttle(0)
         {
             eprintln!("{message}");
         }
@@ -147,7 +147,7 @@ impl Drop for Disk {
     }
 }
 
-/// Whether devices can be made slow here.
+/// Whether this kernel can throttle block devices.
 pub fn can_throttle() -> bool {
     Path::new(THROTTLE).exists()
 }

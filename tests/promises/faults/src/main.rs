@@ -142,7 +142,7 @@ fn execute(command: Command) -> Result<u8, String> {
         }
         Command::Report { dir } => {
             let judgement = judge(&dir)?;
-            write_page(&dir, &judgement)?;
+            write_report(&dir, &judgement)?;
             Ok(0)
         }
     }
@@ -181,20 +181,20 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     let out = out.canonicalize().map_err(|e| e.to_string())?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let ran = runtime.map_err(|e| e.to_string())?.block_on(async {
+    let result = runtime.map_err(|e| e.to_string())?.block_on(async {
         tokio::select! {
-            ran = run::run(&setup, &out) => ran,
+            result = run::run(&setup, &out) => result,
             _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
         }
     });
-    if let Err(message) = ran {
+    if let Err(message) = result {
         remove_data(&out)?;
         return Err(message);
     }
     let judgement = judge(&out)?;
     let text = serde_json::to_string_pretty(&judgement).map_err(|e| e.to_string())?;
     std::fs::write(out.join(VERDICT), text).map_err(|e| e.to_string())?;
-    write_page(&out, &judgement)?;
+    write_report(&out, &judgement)?;
     print(&judgement);
     println!("    {}", out.display());
     if judgement.verdict != Verdict::Violated {
@@ -224,13 +224,13 @@ fn judge(dir: &Path) -> Result<Judgement, String> {
     verdict::judge(&lines, &record::read(&dir.join(NEMESIS))?, &samples(dir)?)
 }
 
-/// Empty for a record without samples.
+/// Reads the resource samples in `dir`; empty if the run recorded none.
 fn samples(dir: &Path) -> Result<Vec<Sample>, String> {
     let path = dir.join(RESOURCES);
     if path.exists() { record::read(&path) } else { Ok(Vec::new()) }
 }
 
-fn write_page(dir: &Path, judgement: &Judgement) -> Result<(), String> {
+fn write_report(dir: &Path, judgement: &Judgement) -> Result<(), String> {
     let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
     let events: Vec<record::Event> = record::read(&dir.join(NEMESIS))?;
     let path = dir.join("report.html");
@@ -249,7 +249,7 @@ fn print(judgement: &Judgement) {
     for reason in &judgement.invalid {
         println!("    INVALID: {reason}");
     }
-    for what in &judgement.violations {
-        println!("    VIOLATED: {what}");
+    for violation in &judgement.violations {
+        println!("    VIOLATED: {violation}");
     }
 }

@@ -1,4 +1,4 @@
-//! Several cells, each a process of its own, some of them at the same time.
+//! Runs several cells, each in its own process, optionally in parallel.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -46,12 +46,12 @@ pub struct Matrix {
 ///
 /// # Errors
 ///
-/// If the list of cells is invalid, or this program cannot be started again.
+/// If the list of cells is invalid, or a child process cannot be started.
 pub fn run(matrix: &Matrix) -> Result<u8, String> {
     let cells: Result<Vec<Cell>, String> =
         matrix.cells.split_whitespace().map(str::parse).collect();
     let mut cells = cells?;
-    let expected: Result<Vec<Expected>, String> =
+    let expected: Result<Vec<ExpectedViolation>, String> =
         matrix.expect_violated.split_whitespace().map(str::parse).collect();
     let expected = expected?;
     if let Some(turn) = matrix.turn.filter(|_| cells.is_empty()) {
@@ -60,33 +60,33 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     let mut waiting: VecDeque<(Cell, bool)> = cells.iter().map(|cell| (*cell, false)).collect();
     let mut running: Vec<(Cell, bool, Child)> = Vec::new();
     let mut outcomes = Vec::new();
-    let dir = |cell: Cell, again| {
-        matrix.out.join(format!("{}{}", cell.file_name(), if again { "-again" } else { "" }))
+    let dir = |cell: Cell, is_retry| {
+        matrix.out.join(format!("{}{}", cell.file_name(), if is_retry { "-again" } else { "" }))
     };
     loop {
-        while let Some((cell, again)) = waiting.front().copied()
-            && running.len() < if again { 1 } else { matrix.at_once.max(1) }
-            && !running.iter().any(|(_, again, _)| *again)
+        while let Some((cell, is_retry)) = waiting.front().copied()
+            && running.len() < if is_retry { 1 } else { matrix.at_once.max(1) }
+            && !running.iter().any(|(_, is_retry, _)| *is_retry)
         {
             waiting.pop_front();
-            running.push((cell, again, start(cell, &dir(cell, again), &matrix.options)?));
+            running.push((cell, is_retry, start(cell, &dir(cell, is_retry), &matrix.options)?));
         }
         if running.is_empty() {
             break;
         }
         let mut ended = Vec::new();
-        for (at, (_, _, child)) in running.iter_mut().enumerate() {
+        for (index, (_, _, child)) in running.iter_mut().enumerate() {
             if let Some(status) = child.try_wait().map_err(|e| e.to_string())? {
-                ended.push((at, status.code()));
+                ended.push((index, status.code()));
             }
         }
-        for (at, code) in ended.into_iter().rev() {
-            let (cell, again, _) = running.remove(at);
-            if code == Some(i32::from(INVALID)) && !again {
+        for (index, code) in ended.into_iter().rev() {
+            let (cell, is_retry, _) = running.remove(index);
+            if code == Some(i32::from(INVALID)) && !is_retry {
                 println!("{cell}: invalid run, repeating it");
                 waiting.push_back((cell, true));
             } else {
-                outcomes.push((cell, code, Judgement::read_from(&dir(cell, again))));
+                outcomes.push((cell, code, Judgement::read_from(&dir(cell, is_retry))));
             }
         }
         // Polls, because the standard library cannot wait for any one of several children.
@@ -120,7 +120,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
         return Ok(u8::from(!missed.is_empty()));
     }
     let codes: Vec<Option<i32>> = outcomes.iter().map(|(_, code, _)| *code).collect();
-    match worst(&codes) {
+    match worst_exit_code(&codes) {
         0 if operations < matrix.least_operations => {
             println!("INVALID: at least {} are required", matrix.least_operations);
             Ok(INVALID)
@@ -129,19 +129,22 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     }
 }
 
-/// The rule that a workload must find violated, as the violation's text begins.
-struct Expected {
+/// A rule that a workload must find violated. `rule` is the text before a violation's first colon.
+struct ExpectedViolation {
     workload: Workload,
     rule: String,
 }
 
-impl FromStr for Expected {
+impl FromStr for ExpectedViolation {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Expected, String> {
+    fn from_str(text: &str) -> Result<ExpectedViolation, String> {
         let (workload, rule) =
             text.split_once(':').ok_or("--expect-violated takes WORKLOAD:RULE")?;
-        Ok(Expected { workload: Workload::from_str(workload, false)?, rule: rule.to_owned() })
+        Ok(ExpectedViolation {
+            workload: Workload::from_str(workload, false)?,
+            rule: rule.to_owned(),
+        })
     }
 }
 
@@ -149,17 +152,17 @@ impl FromStr for Expected {
 fn has_expected_violations(
     workload: Workload,
     violations: &[String],
-    expected: &[Expected],
+    expected: &[ExpectedViolation],
 ) -> bool {
     let mut rules = expected.iter().filter(|e| e.workload == workload).peekable();
-    let is_broken = |e: &Expected| {
+    let is_broken = |e: &ExpectedViolation| {
         violations.iter().any(|v| v.split_once(':').is_some_and(|(rule, _)| rule == e.rule))
     };
     rules.peek().is_some() && rules.all(is_broken)
 }
 
 /// The worst of these exit codes: violated, then could not be run, then invalid.
-pub fn worst(codes: &[Option<i32>]) -> u8 {
+pub fn worst_exit_code(codes: &[Option<i32>]) -> u8 {
     let any = |wanted| codes.contains(&Some(wanted));
     let broken = codes.iter().any(|code| !matches!(code, Some(0 | 1 | 3)));
     match (any(1), broken, any(3)) {
@@ -174,11 +177,11 @@ pub fn worst(codes: &[Option<i32>]) -> u8 {
 ///
 /// # Errors
 ///
-/// If this program cannot be started again.
+/// If a child process cannot be started.
 pub fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String> {
-    let own = std::env::current_exe().map_err(|e| e.to_string())?;
+    let current_exe = std::env::current_exe().map_err(|e| e.to_string())?;
     let (workload, fault) = cell.names();
-    let mut command = Command::new(own);
+    let mut command = Command::new(current_exe);
     command.args(["run", "--workload", &workload, "--fault", &fault, "--out"]);
     command.arg(dir);
     command.args(["--seconds", &options.seconds.to_string()]);

@@ -19,7 +19,7 @@ const PEER_PORT: u16 = 2380;
 /// A member's data directory, within its mount.
 const DATA_DIR: &str = "member-data";
 
-/// The processes end with the runner, or when this is dropped.
+/// The cluster's processes. They are killed when the runner exits or this is dropped.
 #[derive(Debug)]
 pub struct Members {
     addresses: Addresses,
@@ -106,30 +106,30 @@ impl Members {
         &self.addresses
     }
 
-    /// From its next start on, a member has this variable in its environment.
-    pub fn set(&mut self, member: usize, variable: &str, value: &str) {
+    /// Sets an environment variable, effective from the member's next start.
+    pub fn set_env(&mut self, member: usize, variable: &str, value: &str) {
         self.members[member].environment.push((variable.to_owned(), value.to_owned()));
     }
 
-    /// From its next start on, a member has another value of this flag.
+    /// Changes the value of a flag, effective from the member's next start.
     pub fn set_flag(&mut self, member: usize, flag: &str, value: &str) {
         let arguments = &mut self.members[member].arguments;
         let at = arguments.iter().position(|a| a.strip_prefix("--") == Some(flag));
         arguments[1 + at.expect("every member is started with it")] = value.to_owned();
     }
 
-    /// From its next start on, a member runs the next one of the programs.
+    /// Switches a member to the next program in the list, effective from its next start.
     pub fn change_program(&mut self, member: usize) {
         let program = &mut self.members[member].program;
         *program = (*program + 1) % self.programs.len();
     }
 
-    /// The program of a member, from its next start on.
+    /// The program that a member will run at its next start.
     pub fn program(&self, member: usize) -> &Path {
         &self.programs[self.members[member].program]
     }
 
-    /// Where the others reach a member.
+    /// The URL at which a member's peers reach it.
     pub fn peer_url(&self, member: usize) -> String {
         format!("http://{}:{PEER_PORT}", address(member))
     }
@@ -153,7 +153,7 @@ impl Members {
         &self.programs
     }
 
-    /// What a member has printed.
+    /// A member's stdout and stderr so far.
     pub fn log(&self, member: usize) -> String {
         let bytes = std::fs::read(&self.members[member].log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -224,7 +224,7 @@ impl Members {
         stat.rsplit_once(") ")?.1.chars().next()
     }
 
-    /// The member that leads, as far as these agree on one within `limit`.
+    /// The leader that the members in `among` agree on; `None` if they do not agree within `limit`.
     pub async fn leader(&self, among: &[usize], limit: Duration) -> Option<usize> {
         let leader = self.addresses.leader_among(among);
         tokio::time::timeout(limit, leader).await.ok()
@@ -234,20 +234,20 @@ impl Members {
     /// that did not.
     pub async fn not_serving(&self, among: &[usize], limit: Duration) -> Vec<usize> {
         let deadline = tokio::time::Instant::now() + limit;
-        let mut left = Vec::new();
+        let mut unavailable = Vec::new();
         for member in among {
             loop {
                 if self.addresses.serves(*member).await {
                     break;
                 }
                 if tokio::time::Instant::now() > deadline {
-                    left.push(*member);
+                    unavailable.push(*member);
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        left
+        unavailable
     }
 }
 
@@ -267,7 +267,7 @@ impl Drop for Members {
     }
 }
 
-/// What a member is called.
+/// A member's `--name`.
 pub fn name(member: usize) -> String {
     format!("m{member}")
 }

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// Set in the environment of a runner that is inside.
+/// Set in the environment of a runner that has entered the namespaces.
 const INSIDE: &str = "HOLDFAST_FAULTS_INSIDE";
 
 /// Re-executes this program inside the namespaces, unless it already runs in them. `HOLDFAST_BIN`
@@ -24,10 +24,11 @@ pub fn enter(binary: &Path) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("namespaces, mounts and packet filters need root".to_owned());
     }
-    let own = std::env::current_exe().map_err(|e| format!("no path of this program: {e}"))?;
+    let current_exe =
+        std::env::current_exe().map_err(|e| format!("no path of this program: {e}"))?;
     let error = Command::new("unshare")
         .args(["--net", "--mount", "--propagation", "private", "--"])
-        .arg(own)
+        .arg(current_exe)
         .args(std::env::args_os().skip(1))
         .env(INSIDE, "1")
         .env("HOLDFAST_BIN", binary)

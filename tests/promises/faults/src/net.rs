@@ -1,7 +1,7 @@
 //! The network between the members: a namespace for each, one bridge, and filter rules.
 //!
 //! Clients run in the runner and reach every member over the bridge, whatever is cut between the
-//! members: rules are on what the bridge forwards from one port to another.
+//! members: the rules apply only to packets that the bridge forwards from one port to another.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -27,7 +27,7 @@ pub type Link = (usize, usize);
 
 #[derive(Debug)]
 pub struct Net {
-    /// Each holds the namespace of a member, which thereby outlives the member's process.
+    /// One idle process per member, which keeps its namespace alive across restarts.
     holders: Vec<Child>,
     /// Set while packets are delayed.
     relay: Mutex<Option<Relay>>,
@@ -98,7 +98,7 @@ impl Net {
     }
 
     /// Drops this percentage of the packets between members from now on, at random.
-    pub fn lose(&self, percent: u32) -> Result<(), String> {
+    pub fn drop_randomly(&self, percent: u32) -> Result<(), String> {
         let rule =
             format!("add rule bridge faults cut numgen random mod 100 < {percent} counter drop\n");
         run_with_input("nft", &["-f", "-"], &rule).map(|_| ())
@@ -180,14 +180,14 @@ impl Net {
 impl Drop for Net {
     fn drop(&mut self) {
         for holder in &mut self.holders {
-            // They would end with the runner as well.
+            // Errors are harmless: these processes also die with the runner.
             let _ = holder.kill();
             let _ = holder.wait();
         }
     }
 }
 
-/// Waits for the packet with this number; others are earlier ones that came twice.
+/// Waits for the packet with this number; any others are duplicates of earlier packets.
 fn receive(socket: &UdpSocket, number: u32) -> std::io::Result<()> {
     let mut buffer = [0; 4];
     while socket.recv(&mut buffer)? != buffer.len() || u32::from_be_bytes(buffer) != number {}

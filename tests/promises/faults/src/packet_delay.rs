@@ -83,7 +83,8 @@ impl Relay {
     /// If the kernel has no such devices.
     pub fn start(bridge: &str, seed: u64) -> Result<Relay, String> {
         let tap = open().map_err(|e| format!("{TUN}: {e}"))?;
-        // A bridge has the lowest of its ports' addresses, which must not change under the clients.
+        // A bridge adopts the lowest MAC address of its ports. Use a high one, so that the bridge's
+        // address does not change while clients are connected.
         run("ip", &["link", "set", DEVICE, "address", "fe:ff:ff:ff:ff:ff", "master", bridge])?;
         let port = "learning off flood off mcast_flood off bcast_flood off";
         let port: Vec<&str> = port.split(' ').collect();
@@ -118,7 +119,7 @@ pub fn is_supported() -> bool {
 }
 
 #[repr(C)]
-struct Request {
+struct IfReq {
     name: [u8; 16],
     flags: u16,
     rest: [u8; 22],
@@ -127,10 +128,10 @@ struct Request {
 fn open() -> std::io::Result<File> {
     let nonblocking = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).expect("a small flag");
     let tap = File::options().read(true).write(true).custom_flags(nonblocking).open(TUN)?;
-    let mut request = Request { name: [0; 16], flags: TAP, rest: [0; 22] };
+    let mut request = IfReq { name: [0; 16], flags: TAP, rest: [0; 22] };
     request.name[..DEVICE.len()].copy_from_slice(DEVICE.as_bytes());
     // SAFETY: TUNSETIFF reads a `struct ifreq`, which has this layout and size, and keeps no pointer.
-    unsafe { ioctl(&tap, Setter::<TUNSETIFF, Request>::new(request))? };
+    unsafe { ioctl(&tap, Setter::<TUNSETIFF, IfReq>::new(request))? };
     Ok(tap)
 }
 
@@ -138,21 +139,21 @@ fn relay(mut tap: File, mut links: Links, stop: &AtomicBool, counts: &Mutex<Coun
     let mut buffer = [0; FRAME_BYTES];
     while !stop.load(Ordering::SeqCst) {
         let now = Instant::now();
-        let rest = links.next_due().map_or(MIN_DELAY, |due| due.saturating_duration_since(now));
-        let rest = rest.min(MIN_DELAY);
-        let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(rest.subsec_nanos()) };
-        // It ends early when there is a frame, and an error here shows again at the read.
+        let wait = links.next_due().map_or(MIN_DELAY, |due| due.saturating_duration_since(now));
+        let wait = wait.min(MIN_DELAY);
+        let timeout = Timespec { tv_sec: 0, tv_nsec: i64::from(wait.subsec_nanos()) };
+        // `poll` returns early when a frame arrives. Any error recurs in the read below.
         let _ = poll(&mut [PollFd::new(&tap, PollFlags::IN)], Some(&timeout));
         loop {
             match tap.read(&mut buffer) {
-                Ok(length) => links.hold(&buffer[..length], Instant::now()),
+                Ok(length) => links.enqueue(&buffer[..length], Instant::now()),
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 // There is nothing more, or the device is not up yet.
                 Err(_) => break,
             }
         }
-        while let Some(frame) = links.take(Instant::now()) {
-            // What the bridge does not take is lost.
+        while let Some(frame) = links.pop_due(Instant::now()) {
+            // A frame that the bridge rejects is dropped.
             let _ = tap.write(&frame);
         }
         *counts.lock().expect("not poisoned") = links.counts;
@@ -173,9 +174,9 @@ struct QueuedFrame {
 #[derive(Debug)]
 struct Link {
     delay: Duration,
-    drawn: Instant,
-    /// When the last frame that waits for those before it is due.
-    last: Instant,
+    drawn_at: Instant,
+    /// When the link's newest in-order frame is due.
+    last_due: Instant,
 }
 
 /// The held frames of all links. A link is a pair of source and destination MAC addresses.
@@ -200,7 +201,7 @@ impl Links {
     }
 
     /// Queues a frame that arrived at `now`, and decides when it is due.
-    fn hold(&mut self, frame: &[u8], now: Instant) {
+    fn enqueue(&mut self, frame: &[u8], now: Instant) {
         // Only the members' IPv4 traffic is redirected here; anything else comes from the device
         // itself.
         let (Some(addresses), Some([0x08, 0x00])) = (frame.first_chunk::<12>(), frame.get(12..14))
@@ -215,23 +216,23 @@ impl Links {
         let draw = |random: &mut StdRng| Duration::from_millis(random.random_range(DELAY_MS));
         let link = self.links.entry(*addresses).or_insert_with(|| Link {
             delay: draw(random),
-            drawn: now,
-            last: now,
+            drawn_at: now,
+            last_due: now,
         });
-        if now.saturating_duration_since(link.drawn) >= REDRAW_INTERVAL {
-            (link.delay, link.drawn) = (draw(random), now);
+        if now.saturating_duration_since(link.drawn_at) >= REDRAW_INTERVAL {
+            (link.delay, link.drawn_at) = (draw(random), now);
         }
         let due = if random.random_bool(REORDER_RATE) {
-            self.counts.reordered += u64::from(now + MIN_DELAY < link.last);
+            self.counts.reordered += u64::from(now + MIN_DELAY < link.last_due);
             now + MIN_DELAY
         } else {
-            link.last = link.last.max(now + link.delay);
-            link.last
+            link.last_due = link.last_due.max(now + link.delay);
+            link.last_due
         };
         self.counts.delayed += 1;
-        let again = random.random_bool(DUPLICATE_RATE).then(|| due + draw(random) / 2);
-        self.counts.duplicated += u64::from(again.is_some());
-        for due in [Some(due), again].into_iter().flatten() {
+        let duplicate_due = random.random_bool(DUPLICATE_RATE).then(|| due + draw(random) / 2);
+        self.counts.duplicated += u64::from(duplicate_due.is_some());
+        for due in [Some(due), duplicate_due].into_iter().flatten() {
             self.number += 1;
             self.held.push(Reverse(QueuedFrame {
                 due,
@@ -246,7 +247,7 @@ impl Links {
     }
 
     /// The next frame that is due by now.
-    fn take(&mut self, now: Instant) -> Option<Vec<u8>> {
+    fn pop_due(&mut self, now: Instant) -> Option<Vec<u8>> {
         if self.next_due()? > now {
             return None;
         }
@@ -274,15 +275,15 @@ mod tests {
         for n in 0..1100_u16 {
             now = began + Duration::from_millis(u64::from(n));
             if n < 1000 {
-                links.hold(&frame(1, n), now);
+                links.enqueue(&frame(1, n), now);
             }
-            while let Some(frame) = links.take(now) {
+            while let Some(frame) = links.pop_due(now) {
                 let sent = u16::from_be_bytes([frame[14], frame[15]]);
                 assert!(n >= sent + 20, "{sent} arrives at {n}");
                 arrived.push(sent);
             }
         }
-        while let Some(frame) = links.take(now + Duration::from_secs(1)) {
+        while let Some(frame) = links.pop_due(now + Duration::from_secs(1)) {
             arrived.push(u16::from_be_bytes([frame[14], frame[15]]));
         }
         let Counts { delayed, duplicated, reordered, lost } = links.counts;
@@ -305,7 +306,7 @@ mod tests {
         let now = Instant::now();
         let mut links = Links::new(7);
         for _ in 0..MAX_QUEUED_FRAMES + 100 {
-            links.hold(&frame(1, 0), now);
+            links.enqueue(&frame(1, 0), now);
         }
         assert!(
             links.held.len() <= MAX_QUEUED_FRAMES + 1 && links.counts.lost >= 100,
@@ -317,8 +318,8 @@ mod tests {
     #[test]
     fn frames_other_than_ipv4_are_ignored() {
         let mut links = Links::new(7);
-        links.hold(&[0xff; 60], Instant::now());
-        links.hold(&[8], Instant::now());
+        links.enqueue(&[0xff; 60], Instant::now());
+        links.enqueue(&[8], Instant::now());
         assert!(links.next_due().is_none());
     }
 }

@@ -29,7 +29,8 @@ pub const NEMESIS: &str = "nemesis.jsonl";
 pub enum Line {
     /// A call that counts as load.
     Call(Call),
-    /// A call that is checked but is no load: a message to an observer, or a put within [`Line::Wrote`].
+    /// A call that is checked but does not count as load: a message to an observer, or a put within
+    /// [`Line::Wrote`].
     Uncounted(Call),
     /// A revision that all members report identically.
     Revision(Witnessed),
@@ -37,7 +38,7 @@ pub enum Line {
     Differs { member: usize, witnessed: Witnessed },
     /// The responses of one watch of the `watch` workload, and whether it is a witness.
     Watched { witness: bool, record: Record },
-    /// One turn of a writer of `watch`.
+    /// One iteration of a writer in the `watch` workload.
     Wrote(Span),
     /// The final revision of `watch`, and how soon all watches reached it.
     End { revision: i64, compacted: i64, caught_up_ms: u64 },
@@ -120,7 +121,7 @@ pub enum EventKind {
     InjectionFailed {
         reason: String,
     },
-    /// A fault is about to start. All limits restart at its end.
+    /// A fault is about to start. All time limits restart when it ends.
     Injecting {
         fault: Fault,
         leader: usize,
@@ -148,7 +149,8 @@ pub enum EventKind {
         members: usize,
         lost: usize,
     },
-    /// These files were damaged while their member was down; whether its start was refused.
+    /// These files were damaged while their member was down. `refused` is set if it then refused to
+    /// start.
     Damaged {
         files: Vec<String>,
         refused: bool,
@@ -169,8 +171,7 @@ pub enum EventKind {
         leader: Option<usize>,
         term: u64,
     },
-    /// The hash of the whole store at a revision, from each member, and how far its history was compacted:
-    /// `None` for no answer.
+    /// Each member's hash of the store at `revision`, with its compaction revision; `None` if it did not respond.
     Hashes {
         revision: i64,
         hashes: Vec<Option<KvHash>>,

@@ -17,14 +17,14 @@ use crate::verdict::Judgement;
 const WIDTH: f64 = 1100.0;
 /// The space for labels on the left of each chart.
 const MARGIN: f64 = 70.0;
-/// Latencies are drawn from 0.1 ms to 100 s, a decade each.
+/// The logarithmic latency axis spans this many powers of ten, from 0.1 ms to 100 s.
 const DECADES: f64 = 6.0;
 const LATENCY_HEIGHT: f64 = 260.0;
 const RATE_HEIGHT: f64 = 140.0;
 /// More fault names or axis labels than this would overlap.
 const MAX_FAULT_LABELS: usize = 60;
 const MAX_AXIS_LABELS: f64 = 24.0;
-const ROW: f64 = 18.0;
+const ROW_HEIGHT: f64 = 18.0;
 /// Operations are counted over this time.
 const BUCKET_MICROS: u64 = 500_000;
 
@@ -61,7 +61,7 @@ fn seconds(at: Instant) -> f64 {
     micros(at) as f64 / 1e6
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -72,11 +72,11 @@ impl Page {
             .iter()
             .map(|(fault, from, to)| (format!("{fault:?}"), seconds(*from), seconds(*to)))
             .collect();
-        let seconds = events.last().map_or(1.0, |d| seconds(d.at)).max(1.0);
+        let seconds = events.last().map_or(1.0, |event| seconds(event.at)).max(1.0);
         Page { html: String::new(), seconds, faults }
     }
 
-    fn put(&mut self, text: &str) {
+    fn append(&mut self, text: &str) {
         self.html.push_str(text);
     }
 
@@ -85,7 +85,7 @@ impl Page {
     }
 
     fn head(&mut self, judgement: &Judgement) {
-        let title = escaped(&format!("{} {}", judgement.verdict, judgement.cell));
+        let title = escape_html(&format!("{} {}", judgement.verdict, judgement.cell));
         let _ = write!(
             self.html,
             "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\
@@ -97,13 +97,13 @@ impl Page {
             [("bad", &judgement.violations), ("bad", &judgement.invalid), ("", &judgement.facts)]
         {
             for text in texts {
-                let _ = write!(self.html, "<p class=\"{class}\">{}</p>", escaped(text));
+                let _ = write!(self.html, "<p class=\"{class}\">{}</p>", escape_html(text));
             }
         }
     }
 
     /// Starts a chart with shaded faults and a time axis.
-    fn begin(&mut self, title: &str, height: f64) {
+    fn begin_chart(&mut self, title: &str, height: f64) {
         let _ = write!(
             self.html,
             "<h2>{title}</h2><svg width=\"{WIDTH}\" height=\"{}\" role=\"img\">",
@@ -140,17 +140,17 @@ impl Page {
             "<text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
             MARGIN - 6.0,
             y + 4.0,
-            escaped(text)
+            escape_html(text)
         );
     }
 
-    fn end(&mut self) {
-        self.put("</svg>");
+    fn end_chart(&mut self) {
+        self.append("</svg>");
     }
 
     /// Draws a point at the end of each call, and merges overlapping points.
     fn latencies(&mut self, lines: &[Line]) {
-        self.begin("Latency: answered blue, refused orange, unknown red", LATENCY_HEIGHT);
+        self.begin_chart("Latency: answered blue, refused orange, unknown red", LATENCY_HEIGHT);
         let y_of = |millis: f64| {
             let decade = (millis.max(0.1) / 0.1).log10().min(DECADES);
             12.0 + LATENCY_HEIGHT * (1.0 - decade / DECADES)
@@ -187,7 +187,7 @@ impl Page {
                 );
             }
         }
-        self.end();
+        self.end_chart();
     }
 
     fn rates(&mut self, lines: &[Line]) {
@@ -199,9 +199,9 @@ impl Page {
             *counts.entry(bucket).or_default() += 1;
         }
         let per_second = 1e6 / BUCKET_MICROS as f64;
-        let most = done.values().chain(unknown.values()).max().copied().unwrap_or(1) as f64;
-        self.begin("Operations a second: answered blue, unknown red", RATE_HEIGHT);
-        self.label(12.0, &format!("{:.0}/s", most * per_second));
+        let peak = done.values().chain(unknown.values()).max().copied().unwrap_or(1) as f64;
+        self.begin_chart("Operations a second: answered blue, unknown red", RATE_HEIGHT);
+        self.label(12.0, &format!("{:.0}/s", peak * per_second));
         self.label(12.0 + RATE_HEIGHT, "0");
         for (counts, colour) in [(&done, COLOURS[0]), (&unknown, COLOURS[5])] {
             let last = (self.seconds * per_second) as u64;
@@ -209,7 +209,7 @@ impl Page {
             for bucket in 0..=last {
                 let count = counts.get(&bucket).copied().unwrap_or(0) as f64;
                 let x = self.x((bucket as f64 + 0.5) / per_second);
-                let y = 12.0 + RATE_HEIGHT * (1.0 - count / most);
+                let y = 12.0 + RATE_HEIGHT * (1.0 - count / peak);
                 let _ = write!(points, "{x:.1},{y:.1} ");
             }
             let _ = write!(
@@ -217,7 +217,7 @@ impl Page {
                 "<polyline fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\" points=\"{points}\"/>"
             );
         }
-        self.end();
+        self.end_chart();
     }
 
     /// Draws one row per member with the leaders that it reported.
@@ -228,10 +228,10 @@ impl Page {
                 rows.entry(*by).or_default().push((seconds(event.at), *leader, *term));
             }
         }
-        self.begin("The leader according to each member", ROW * rows.len() as f64);
+        self.begin_chart("The leader according to each member", ROW_HEIGHT * rows.len() as f64);
         for (row, (member, changes)) in rows.into_iter().enumerate() {
-            let y = 12.0 + ROW * row as f64;
-            self.label(y + ROW / 2.0, &format!("m{member}"));
+            let y = 12.0 + ROW_HEIGHT * row as f64;
+            self.label(y + ROW_HEIGHT / 2.0, &format!("m{member}"));
             for (at, (from, leader, term)) in changes.iter().enumerate() {
                 let to = changes.get(at + 1).map_or(self.seconds, |next| next.0);
                 let Some(leader) = leader else { continue };
@@ -239,25 +239,25 @@ impl Page {
                 self.bar((*from, to), y, COLOURS[leader % COLOURS.len()], &text);
             }
         }
-        self.end();
+        self.end_chart();
     }
 
     /// Draws a bar with a tooltip, and with a label if that fits.
     fn bar(&mut self, (from, to): (f64, f64), y: f64, colour: &str, text: &str) {
         let (from, to) = (self.x(from), self.x(to));
-        let (width, text) = ((to - from).max(0.7), escaped(text));
+        let (width, text) = ((to - from).max(0.7), escape_html(text));
         let _ = write!(
             self.html,
             "<rect x=\"{from:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{}\" fill=\"{colour}\" \
              opacity=\".75\"><title>{text}</title></rect>",
-            ROW - 4.0
+            ROW_HEIGHT - 4.0
         );
         if width > 7.0 * text.len() as f64 {
             let _ = write!(
                 self.html,
                 "<text x=\"{:.1}\" y=\"{:.1}\">{text}</text>",
                 from + 3.0,
-                y + ROW - 7.0
+                y + ROW_HEIGHT - 7.0
             );
         }
     }
@@ -272,10 +272,10 @@ impl Page {
         let history = History::new(&calls, &changes);
         let mut names: Vec<&str> = history.queued().map(|(name, _)| name).collect();
         names.dedup();
-        self.begin("Lock holders and election leaders", ROW * names.len() as f64);
+        self.begin_chart("Lock holders and election leaders", ROW_HEIGHT * names.len() as f64);
         for (row, name) in names.iter().enumerate() {
-            let y = 12.0 + ROW * row as f64;
-            self.label(y + ROW / 2.0, name.trim_start_matches(QUEUES));
+            let y = 12.0 + ROW_HEIGHT * row as f64;
+            self.label(y + ROW_HEIGHT / 2.0, name.trim_start_matches(QUEUES));
             let queue = history.queued().filter(|(queue, _)| queue == name);
             let holds = queue.filter_map(|(_, hold)| Some((hold.turn?, hold)));
             for (at, (turn, hold)) in holds.enumerate() {
@@ -285,17 +285,19 @@ impl Page {
                 self.bar((from, to), y, COLOURS[at % 2], &text);
             }
         }
-        self.end();
+        self.end_chart();
     }
 
     fn events(&mut self, events: &[Event]) {
-        self.put("<h2>Events</h2><table>");
-        for event in events.iter().filter(|d| !matches!(d.kind, EventKind::LeaderChanged { .. })) {
+        self.append("<h2>Events</h2><table>");
+        for event in
+            events.iter().filter(|event| !matches!(event.kind, EventKind::LeaderChanged { .. }))
+        {
             let what = serde_json::to_string(&event.kind).expect("serializable");
             let at = seconds(event.at);
-            let _ = write!(self.html, "<tr><td>{at:.2} s</td><td>{}</td></tr>", escaped(&what));
+            let _ = write!(self.html, "<tr><td>{at:.2} s</td><td>{}</td></tr>", escape_html(&what));
         }
-        self.put("</table></html>\n");
+        self.append("</table></html>\n");
     }
 }
 
@@ -305,6 +307,6 @@ mod tests {
 
     #[test]
     fn text_of_a_record_cannot_become_markup() {
-        assert_eq!(escaped("<b>&</b>"), "&lt;b&gt;&amp;&lt;/b&gt;");
+        assert_eq!(escape_html("<b>&</b>"), "&lt;b&gt;&amp;&lt;/b&gt;");
     }
 }

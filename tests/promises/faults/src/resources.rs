@@ -21,8 +21,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far the median of the last quarter may exceed that of the second, in addition to the slack.
 const GROWTH_PERCENT: u64 = 25;
-/// Slack for a temporarily larger store; for one more connection each way, with its streams; and
-/// for log segments and state files that await removal.
+/// Absolute slack. Memory allows for a temporarily larger store, descriptors for one more
+/// connection each way with its streams, and disk for log segments and state files that await
+/// removal.
 const MEMORY_SLACK_BYTES: u64 = 32 << 20;
 const DESCRIPTORS_SLACK: u64 = 64;
 const DISK_SLACK_BYTES: u64 = 128 << 20;
@@ -33,10 +34,10 @@ pub struct Sample {
     #[serde(with = "timestamp")]
     pub at: Instant,
     pub member: usize,
-    /// Resident.
+    /// The resident set size.
     pub memory_bytes: u64,
     pub descriptors: u64,
-    /// Allocated to the files of its data directory.
+    /// The space allocated to the files in the data directory.
     pub disk_bytes: u64,
 }
 
@@ -67,7 +68,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// Begins `resources.jsonl` in `dir`.
+    /// Starts writing `resources.jsonl` in `dir`.
     pub fn start(dir: &Path, members: &Members) -> Result<Sampler, String> {
         let path = dir.join(RESOURCES);
         let mut file = File::create(&path).map_err(|e| format!("{}: {e}", path.display()))?;
@@ -122,17 +123,17 @@ fn sample(
         member,
         memory_bytes: kib << 10,
         descriptors: u64::try_from(descriptors).expect("the number fits"),
-        disk_bytes: allocated(data).ok()?,
+        disk_bytes: allocated_bytes(data).ok()?,
     })
 }
 
-fn allocated(dir: &Path) -> std::io::Result<u64> {
+fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         bytes += match entry.metadata() {
-            Ok(data) if data.is_dir() => allocated(&entry.path())?,
-            // `st_blocks` counts these, whatever the blocks of the file system are.
+            Ok(data) if data.is_dir() => allocated_bytes(&entry.path())?,
+            // `st_blocks` counts 512-byte units, whatever the file system's block size.
             Ok(data) => data.blocks() * 512,
             // Files may be removed during the scan.
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => 0,
@@ -148,25 +149,26 @@ pub fn usages(samples: &[Sample], from: Instant, until: Instant) -> Vec<Usage> {
     let within = |s: &&Sample| (from..=until).contains(&s.at);
     let mut usages = Vec::new();
     for member in 0..members {
-        let own = samples.iter().filter(|s| s.member == member).filter(within);
-        let own: Vec<&Sample> = own.collect();
+        let member_samples = samples.iter().filter(|s| s.member == member).filter(within);
+        let member_samples: Vec<&Sample> = member_samples.collect();
         let trend = |quantity: fn(&Sample) -> u64| {
             let quarter = |number: u32| {
                 let length = until.saturating_duration_since(from) / 4;
                 let (begin, end) = (from + length * number, from + length * (number + 1));
-                let inside = own.iter().filter(|s| s.at >= begin && (s.at < end || number == 3));
+                let inside =
+                    member_samples.iter().filter(|s| s.at >= begin && (s.at < end || number == 3));
                 median(inside.map(|s| quantity(s)).collect())
             };
             Trend {
                 first_quarter: quarter(0),
                 second_quarter: quarter(1),
                 last_quarter: quarter(3),
-                peak: own.iter().map(|s| quantity(s)).max().unwrap_or(0),
+                peak: member_samples.iter().map(|s| quantity(s)).max().unwrap_or(0),
             }
         };
         usages.push(Usage {
             member,
-            samples: own.len(),
+            samples: member_samples.len(),
             memory_bytes: trend(|s| s.memory_bytes),
             descriptors: trend(|s| s.descriptors),
             disk_bytes: trend(|s| s.disk_bytes),
@@ -180,34 +182,34 @@ fn median(mut values: Vec<u64>) -> Option<u64> {
     values.get(values.len() / 2).copied()
 }
 
-/// Checks the rule "flat". Returns a sentence for each quantity that grew.
+/// Checks that resource usage stays flat. Returns a violation for each quantity that grew.
 ///
 /// # Errors
 ///
 /// If there are too few samples to tell.
 pub fn growth(usages: &[Usage], members: usize) -> Result<Vec<String>, String> {
-    let mut grown = Vec::new();
+    let mut violations = Vec::new();
     for member in 0..members {
-        let own = usages.iter().find(|u| u.member == member);
-        let own = own.ok_or_else(|| format!("no samples of what member {member} uses"))?;
-        for (what, trend, slack) in [
-            ("bytes of memory", own.memory_bytes, MEMORY_SLACK_BYTES),
-            ("descriptors", own.descriptors, DESCRIPTORS_SLACK),
-            ("bytes on disk", own.disk_bytes, DISK_SLACK_BYTES),
+        let usage = usages.iter().find(|u| u.member == member);
+        let usage = usage.ok_or_else(|| format!("no samples of what member {member} uses"))?;
+        for (quantity, trend, slack) in [
+            ("bytes of memory", usage.memory_bytes, MEMORY_SLACK_BYTES),
+            ("descriptors", usage.descriptors, DESCRIPTORS_SLACK),
+            ("bytes on disk", usage.disk_bytes, DISK_SLACK_BYTES),
         ] {
             let (Some(second), Some(last)) = (trend.second_quarter, trend.last_quarter) else {
                 return Err(format!("a quarter without samples of what member {member} uses"));
             };
             let limit = second + second * GROWTH_PERCENT / 100 + slack;
             if last > limit {
-                grown.push(format!(
-                    "growth: member {member} used {second} {what} in the second quarter and {last} in \
+                violations.push(format!(
+                    "growth: member {member} used {second} {quantity} in the second quarter and {last} in \
                      the last one, more than {limit}"
                 ));
             }
         }
     }
-    Ok(grown)
+    Ok(violations)
 }
 
 #[cfg(test)]
@@ -216,7 +218,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A sample every 5 s for 1,600 s, of one member; memory as the function says.
+    /// Samples of one member, every 5 s for 1,600 s. `memory_bytes` maps a second to its memory
+    /// usage.
     fn samples(memory_bytes: impl Fn(u64) -> u64) -> Vec<Sample> {
         let sample = |second| Sample {
             at: timestamp::at(second * 1_000_000),

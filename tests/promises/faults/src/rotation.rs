@@ -12,7 +12,7 @@ use crate::{disks, nemesis, packet_delay};
 const CELLS_PER_TURN: usize = 12;
 /// One cell in this many has five members; which ones changes with each cycle.
 const FIVE_MEMBERS_EVERY: usize = 4;
-/// The same for members of two versions.
+/// Likewise, one cell in this many has a mixed-version cluster.
 const MIXED_EVERY: usize = 3;
 
 /// The cells of turn `number`. Any number is valid.
@@ -43,7 +43,7 @@ fn cell(faults: &[Fault], index: usize) -> Cell {
     let workloads = Workload::value_variants();
     let cycle = index / (workloads.len() * faults.len());
     let (row, column) = (index / workloads.len() % faults.len(), index % workloads.len());
-    // In each row each workload is under another fault, and in the next row under the next one.
+    // Within a row, each workload gets a different fault. The next row advances each by one.
     let fault = faults[(row + column * faults.len() / workloads.len()) % faults.len()];
     let five = (index + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
     let mixed = (index + cycle) % MIXED_EVERY == 1 && has_released();

@@ -17,9 +17,9 @@ use crate::net::Net;
 use crate::record::{self, EventKind, EventLog, HISTORY, Line};
 use crate::resources::Sampler;
 use crate::witness::Witnesses;
-use crate::workloads::Running;
+use crate::workloads::RunningWorkload;
 
-/// All members serve this soon after their first start.
+/// All members must serve within this time after their first start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for the load to ramp up before its rate is measured.
 const WARM_UP: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const WARM_UP: Duration = Duration::from_secs(2);
 const BASELINE: Duration = Duration::from_secs(5);
 /// The period without faults at the end.
 const COOL_DOWN: Duration = Duration::from_secs(3);
-/// Clients end within this time.
+/// Clients must stop within this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The interval between polls for the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,7 +38,7 @@ const DISK_MIB: u64 = 400;
 /// The entries between snapshots, for faults that must force a snapshot transfer.
 const SNAPSHOT_COUNT: &str = "1000";
 
-/// Runs it and leaves the record in `dir`.
+/// Runs the cell and leaves the record in `dir`.
 ///
 /// # Errors
 ///
@@ -69,13 +69,13 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     let programs = programs.into_iter().flatten().map(PathBuf::from).collect();
     let mut members = Members::prepare(dir, programs, &net, setup.members, &flags);
     if setup.released.is_some() {
-        nemesis::mix(&mut members, setup.seed);
+        nemesis::mix_versions(&mut members, setup.seed);
     }
     let mut disks = Vec::new();
     if setup.fault.needs_disks() {
         for member in 0..setup.members {
             let image = dir.join(format!("disk-{member}.img"));
-            disks.push(Disk::make(&image, members.data(member), DISK_MIB)?);
+            disks.push(Disk::create(&image, members.data(member), DISK_MIB)?);
         }
     }
     if setup.fault == Fault::ClockJump {
@@ -85,9 +85,12 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     for member in &all_members {
         members.start(*member)?;
     }
-    let left = members.not_serving(&all_members, START_TIMEOUT).await;
-    if !left.is_empty() {
-        return Err(format!("members {left:?} do not serve; see the logs in {}", dir.display()));
+    let unavailable = members.not_serving(&all_members, START_TIMEOUT).await;
+    if !unavailable.is_empty() {
+        return Err(format!(
+            "members {unavailable:?} do not serve; see the logs in {}",
+            dir.display()
+        ));
     }
     let sampler = Sampler::start(dir, &members)?;
     let history = run_workload(setup, &mut members, &net, &disks, &log).await?;
@@ -104,9 +107,9 @@ async fn run_workload(
 ) -> Result<Vec<Line>, String> {
     let addresses = members.addresses().clone();
     let polling = tokio::spawn(poll_leaders(addresses.clone(), log.clone()));
-    // The watches of `watch` have witnesses of their own, behind which they compact.
+    // The `watch` workload runs its own witnesses, and compacts only what they have received.
     let witnesses = (setup.workload != Workload::Watch).then(|| Witnesses::start(&addresses));
-    let running = Running::start(&addresses, setup).await?;
+    let running = RunningWorkload::start(&addresses, setup).await?;
     let began = Instant::now();
     tokio::time::sleep(WARM_UP).await;
     log.record(EventKind::Baseline);
@@ -125,12 +128,12 @@ async fn run_workload(
     });
     let mut lines = match tokio::time::timeout(STOP_TIMEOUT, stopping).await {
         Ok(Ok(lines)) => lines,
-        Ok(Err(ended)) => vec![Line::Failed { what: panicked_with(ended) }],
+        Ok(Err(error)) => vec![Line::Failed { what: panic_message(error) }],
         Err(_) => {
             vec![Line::Failed { what: format!("the clients do not end in {STOP_TIMEOUT:?}") }]
         }
     };
-    nemesis.hashes().await;
+    nemesis.record_hashes().await;
     if let Some(witnesses) = witnesses {
         match last_revision(&addresses).await {
             Some(last) => lines.extend(witnesses.finish(last).await),
@@ -142,21 +145,21 @@ async fn run_workload(
     Ok(lines)
 }
 
-fn panicked_with(ended: tokio::task::JoinError) -> String {
-    let Ok(panic) = ended.try_into_panic() else { return "the clients were cancelled".to_owned() };
+fn panic_message(error: tokio::task::JoinError) -> String {
+    let Ok(panic) = error.try_into_panic() else { return "the clients were cancelled".to_owned() };
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
     format!("a client: {}", text.unwrap_or("it panicked"))
 }
 
-/// The revision of a last write.
+/// Makes one final write and returns its revision.
 async fn last_revision(cluster: &Addresses) -> Option<i64> {
     let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
         let mut client = cluster.client(0).await;
         let put = client.put("end", "", None);
-        if let Ok(Ok(answer)) = tokio::time::timeout(START_TIMEOUT / 10, put).await {
-            return answer.header().map(|h| h.revision());
+        if let Ok(Ok(response)) = tokio::time::timeout(START_TIMEOUT / 10, put).await {
+            return response.header().map(|h| h.revision());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

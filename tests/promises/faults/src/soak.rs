@@ -14,7 +14,7 @@ use clap::Args;
 
 use crate::Options;
 use crate::cell::{Cell, Fault, Workload};
-use crate::matrix::{INVALID, start, worst};
+use crate::matrix::{INVALID, start, worst_exit_code};
 use crate::record::HISTORY;
 use crate::resources::Trend;
 use crate::rotation;
@@ -67,7 +67,7 @@ pub struct Soak {
 ///
 /// # Errors
 ///
-/// If this program cannot be started again, or the table cannot be written.
+/// If a child process cannot be started, or the table cannot be written.
 pub fn run(soak: &Soak) -> Result<u8, String> {
     let until = Instant::now() + Duration::from_secs(soak.seconds);
     let options = Options {
@@ -94,7 +94,7 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
     let (mut turn, mut count) = (soak.turn, 0);
     let mut longest = Duration::from_secs(soak.cell_seconds) + CELL_OVERHEAD;
     while Instant::now() + longest < until {
-        let Some((cell, again)) = waiting.pop_front() else {
+        let Some((cell, is_retry)) = waiting.pop_front() else {
             waiting.extend(rotation::turn(turn).into_iter().map(|cell| (cell, false)));
             turn += 1;
             continue;
@@ -102,23 +102,23 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
         count += 1;
         let dir = soak.out.join(format!("{count:03}-{}", cell.file_name()));
         let began = Instant::now();
-        let ended = start(cell, &dir, &options)?.wait().map_err(|e| e.to_string())?;
+        let status = start(cell, &dir, &options)?.wait().map_err(|e| e.to_string())?;
         longest = longest.max(began.elapsed());
-        let code = ended.code();
-        if code == Some(i32::from(INVALID)) && !again {
+        let code = status.code();
+        if code == Some(i32::from(INVALID)) && !is_retry {
             println!("{cell}: invalid run, will be repeated");
             waiting.push_back((cell, true));
         }
         if code == Some(0) {
-            // Hours of records are many GiB. The verdict, the faults and the page stay.
+            // Hours of histories take many GiB. Keep the verdict, the nemesis log and the report.
             fs::remove_file(dir.join(HISTORY)).map_err(|e| format!("{}: {e}", dir.display()))?;
         }
         table.add(cell, code, Judgement::read_from(&dir).as_ref());
         table.write(&soak.out)?;
     }
-    let ended = long.wait().map_err(|e| e.to_string())?;
+    let status = long.wait().map_err(|e| e.to_string())?;
     table.long = Judgement::read_from(&long_dir);
-    table.long_code = Some(ended.code());
+    table.long_code = Some(status.code());
     table.write(&soak.out)?;
     println!("\n{}", table.text());
     Ok(table.code())
@@ -162,7 +162,7 @@ impl Table {
             let worse = row.codes.iter().copied().filter(|c| *c != Some(i32::from(INVALID)));
             codes.extend(worse.chain(last));
         }
-        worst(&codes)
+        worst_exit_code(&codes)
     }
 
     fn write(&self, out: &Path) -> Result<(), String> {
@@ -179,38 +179,44 @@ impl Table {
             let name = format!("**{LONG}**, for the whole time");
             let (operations, faults) =
                 self.long.as_ref().map_or((0, 0), |long| (long.acknowledged, long.faults));
-            line(&mut text, &name, &[code], operations, faults);
+            write_row(&mut text, &name, &[code], operations, faults);
         }
         for row in &self.rows {
-            line(&mut text, &row.cell.to_string(), &row.codes, row.operations, row.faults);
+            write_row(&mut text, &row.cell.to_string(), &row.codes, row.operations, row.faults);
         }
         let codes: Vec<_> = self.rows.iter().flat_map(|row| row.codes.iter().copied()).collect();
         let operations = self.rows.iter().map(|row| row.operations).sum();
         let faults = self.rows.iter().map(|row| row.faults).sum();
-        line(&mut text, "all cells beside it", &codes, operations, faults);
+        write_row(&mut text, "all cells beside it", &codes, operations, faults);
         if let Some(long) = &self.long {
-            resources(&mut text, long);
+            write_resources(&mut text, long);
         }
         text
     }
 }
 
-fn line(text: &mut String, name: &str, codes: &[Option<i32>], operations: usize, faults: usize) {
+fn write_row(
+    text: &mut String,
+    name: &str,
+    codes: &[Option<i32>],
+    operations: usize,
+    faults: usize,
+) {
     let count = |verdict: Verdict| {
         codes.iter().filter(|code| **code == Some(i32::from(verdict.code()))).count()
     };
     let counts = [Verdict::Passed, Verdict::Violated, Verdict::Invalid].map(count);
     let [passed, violated, invalid] = counts;
     let runs = codes.len();
-    let broken = runs - counts.iter().sum::<usize>();
+    let not_run = runs - counts.iter().sum::<usize>();
     let _ = writeln!(
         text,
-        "| {name} | {runs} | {passed} | {violated} | {invalid} | {broken} | {operations} | {faults} |"
+        "| {name} | {runs} | {passed} | {violated} | {invalid} | {not_run} | {operations} | {faults} |"
     );
 }
 
-/// What the members of the long cell used.
-fn resources(text: &mut String, long: &Judgement) {
+/// Appends the resource usage of the long cell's members.
+fn write_resources(text: &mut String, long: &Judgement) {
     text.push_str(
         "\n| member | what | first quarter | second | last | peak |\n\
          | --- | --- | ---: | ---: | ---: | ---: |\n",
@@ -218,17 +224,17 @@ fn resources(text: &mut String, long: &Judgement) {
     let number = |value: Option<u64>, unit: u64| {
         value.map_or_else(|| "none".to_owned(), |value| (value / unit).to_string())
     };
-    for own in &long.resources {
+    for usage in &long.resources {
         let rows: [(&str, Trend, u64); 3] = [
-            ("memory, MiB", own.memory_bytes, 1 << 20),
-            ("descriptors", own.descriptors, 1),
-            ("disk, MiB", own.disk_bytes, 1 << 20),
+            ("memory, MiB", usage.memory_bytes, 1 << 20),
+            ("descriptors", usage.descriptors, 1),
+            ("disk, MiB", usage.disk_bytes, 1 << 20),
         ];
         for (what, trend, unit) in rows {
             let _ = writeln!(
                 text,
                 "| m{} | {what} | {} | {} | {} | {} |",
-                own.member,
+                usage.member,
                 number(trend.first_quarter, unit),
                 number(trend.second_quarter, unit),
                 number(trend.last_quarter, unit),

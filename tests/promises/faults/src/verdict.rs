@@ -21,20 +21,21 @@ use crate::workloads::{lease, member, txn};
 /// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";
 
-/// The promise is two seconds; the rest is for a machine that is busy with the run itself.
-const CAUGHT_UP_MS: u64 = 8000;
+/// How soon all watches must reach the final revision. Two seconds are promised; the rest allows
+/// for a machine that is busy with the run itself.
+const CATCH_UP_LIMIT_MS: u64 = 8000;
 
 /// The minimum number of faults in a valid run of at least [`LONG_SECONDS`].
 const MIN_FAULTS: usize = 2;
 const LONG_SECONDS: u64 = 30;
 
-/// A run of this length that compacts its history must not grow.
+/// Resource usage must not grow in a run that lasts at least this long and compacts its history.
 const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
 
 /// A run with compaction has hundreds of faults; one in this many may fail to take effect.
 const FAULTS_PER_TOLERATED_MISS: usize = 20;
 
-/// The minimum number of adds, updates and removals in a valid run of `member`.
+/// The minimum number of adds, updates and removals in a valid run of `check_membership`.
 const MIN_CHANGES: usize = 10;
 
 /// A kind of violation is listed with this many examples.
@@ -112,7 +113,7 @@ impl Judgement {
 ///
 /// If the record has no setup.
 pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Judgement, String> {
-    let setup = events.iter().find_map(|d| match &d.kind {
+    let setup = events.iter().find_map(|event| match &event.kind {
         EventKind::Setup(setup) => Some(setup.clone()),
         _ => None,
     });
@@ -125,11 +126,11 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
         invalid: Vec::new(),
         facts: Vec::new(),
     };
-    let (rate, acknowledged) = judge.load();
-    let faults = judge.nemesis();
-    let resources = judge.resources(samples);
-    judge.clients();
-    judge.workload();
+    let (rate, acknowledged) = judge.check_load();
+    let faults = judge.check_faults();
+    let resources = judge.check_resources(samples);
+    judge.check_clients();
+    judge.check_workload();
     let Judge { setup, violations, invalid, facts, .. } = judge;
     let violations = examples(violations);
     let verdict = match (violations.is_empty(), invalid.is_empty()) {
@@ -181,44 +182,48 @@ fn examples(violations: Vec<String>) -> Vec<String> {
 impl Judge<'_> {
     /// Checks the load, and returns the rate before the first fault and the number of acknowledged calls. Refusals
     /// do not count, because a broken cluster can refuse at any rate.
-    fn load(&mut self) -> (f64, usize) {
-        let quiet =
-            self.events.iter().find(|d| matches!(d.kind, EventKind::Baseline)).map(|d| d.at);
-        let until = self.events.iter().find(|d| {
+    fn check_load(&mut self) -> (f64, usize) {
+        let baseline_start = self
+            .events
+            .iter()
+            .find(|event| matches!(event.kind, EventKind::Baseline))
+            .map(|event| event.at);
+        let until = self.events.iter().find(|event| {
             matches!(
-                d.kind,
+                event.kind,
                 EventKind::Injecting { .. }
                     | EventKind::Finished
                     | EventKind::InjectionFailed { .. }
             )
         });
-        let (mut acknowledged, mut early) = (0, 0);
+        let (mut acknowledged, mut in_baseline) = (0, 0);
         for span in self.lines.iter().filter_map(Line::span) {
             if span.outcome != Outcome::Done {
                 continue;
             }
             acknowledged += 1;
-            if let (Some(from), Some(until)) = (quiet, until) {
-                early +=
+            if let (Some(from), Some(until)) = (baseline_start, until) {
+                in_baseline +=
                     usize::from((since_origin(from)..since_origin(until.at)).contains(&span.ended));
             }
         }
-        let time = match (quiet, until) {
+        let time = match (baseline_start, until) {
             (Some(from), Some(until)) => until.at.saturating_duration_since(from).as_secs_f64(),
             _ => 0.0,
         };
-        let rate = if time > 0.0 { early as f64 / time } else { 0.0 };
-        let least = self.setup.least_rate;
-        if rate < least {
+        let rate = if time > 0.0 { in_baseline as f64 / time } else { 0.0 };
+        let minimum = self.setup.least_rate;
+        if rate < minimum {
             self.invalid.push(format!(
-                "{rate:.0} operations a second before the first fault, at least {least:.0} are required"
+                "{rate:.0} operations a second before the first fault, at least {minimum:.0} are required"
             ));
         }
         (rate, acknowledged)
     }
 
-    /// Checks that every fault took effect and that the cluster served in time.
-    fn nemesis(&mut self) -> usize {
+    /// Checks that every fault took effect and that the cluster served in time. Returns the number
+    /// of confirmed faults.
+    fn check_faults(&mut self) -> usize {
         let mut missed = Vec::new();
         for event in self.events {
             match &event.kind {
@@ -247,52 +252,57 @@ impl Judge<'_> {
                 _ => {}
             }
         }
-        let count =
-            self.events.iter().filter(|d| matches!(d.kind, EventKind::Confirmed { .. })).count();
+        let count = self
+            .events
+            .iter()
+            .filter(|event| matches!(event.kind, EventKind::Confirmed { .. }))
+            .count();
         if self.setup.retention.is_some() && missed.len() * FAULTS_PER_TOLERATED_MISS <= count {
             self.facts.extend(missed);
         } else {
             self.invalid.extend(missed);
         }
-        let began = self.events.iter().find(|d| matches!(d.kind, EventKind::Injecting { .. }));
-        let over = self.events.iter().find(|d| matches!(d.kind, EventKind::Finished));
-        if let (Some(began), Some(over)) = (began, over) {
-            let hours = over.at.saturating_duration_since(began.at).as_secs_f64() / 3600.0;
+        let began =
+            self.events.iter().find(|event| matches!(event.kind, EventKind::Injecting { .. }));
+        let finished = self.events.iter().find(|event| matches!(event.kind, EventKind::Finished));
+        if let (Some(began), Some(finished)) = (began, finished) {
+            let hours = finished.at.saturating_duration_since(began.at).as_secs_f64() / 3600.0;
             self.facts.push(format!("{count} faults, {:.0} an hour", count as f64 / hours));
         }
-        let least = match (self.setup.fault, self.setup.seconds >= LONG_SECONDS) {
+        let minimum = match (self.setup.fault, self.setup.seconds >= LONG_SECONDS) {
             (Fault::None, _) => 0,
             (Fault::Snapshot, _) => 1,
             (_, true) => MIN_FAULTS,
             (_, false) => 1,
         };
-        if count < least {
-            self.invalid.push(format!("{count} faults took effect, at least {least} are required"));
+        if count < minimum {
+            self.invalid
+                .push(format!("{count} faults took effect, at least {minimum} are required"));
         }
-        if !self.events.iter().any(|d| matches!(d.kind, EventKind::Hashes { .. })) {
+        if !self.events.iter().any(|event| matches!(event.kind, EventKind::Hashes { .. })) {
             self.invalid.push("the members' hashes were never compared".to_owned());
         }
-        self.losses();
-        if !self.events.iter().any(|d| matches!(d.kind, EventKind::Finished)) {
+        self.check_storage_faults();
+        if !self.events.iter().any(|event| matches!(event.kind, EventKind::Finished)) {
             self.invalid.push("the run did not finish".to_owned());
         }
         count
     }
 
     /// Checks that at least one power cut lost data, and that at least one damaged file was detected.
-    fn losses(&mut self) {
+    fn check_storage_faults(&mut self) {
         let (mut cut, mut lost, mut checked, mut refused) = (0, 0, 0, 0);
         for event in self.events {
             match &event.kind {
-                EventKind::PowerLost { members, lost: of_these } => {
+                EventKind::PowerLost { members, lost: members_with_loss } => {
                     cut += members;
-                    lost += of_these;
+                    lost += members_with_loss;
                 }
-                EventKind::Damaged { files, refused: noticed } => {
+                EventKind::Damaged { files, refused: was_refused } => {
                     let is_checked =
                         |file: &String| CHECKSUMMED_FILES.iter().any(|part| file.contains(part));
                     checked += usize::from(files.iter().any(is_checked));
-                    refused += usize::from(*noticed);
+                    refused += usize::from(*was_refused);
                 }
                 _ => {}
             }
@@ -314,10 +324,11 @@ impl Judge<'_> {
     }
 
     /// Returns the members' resource usage, and checks that it did not grow in a long run.
-    fn resources(&mut self, samples: &[Sample]) -> Vec<Usage> {
-        let at = |wanted: fn(&EventKind) -> bool| self.events.iter().find(|d| wanted(&d.kind));
-        let from = at(|what| matches!(what, EventKind::Baseline)).map(|d| d.at);
-        let until = at(|what| matches!(what, EventKind::Finished)).map(|d| d.at);
+    fn check_resources(&mut self, samples: &[Sample]) -> Vec<Usage> {
+        let at =
+            |wanted: fn(&EventKind) -> bool| self.events.iter().find(|event| wanted(&event.kind));
+        let from = at(|kind| matches!(kind, EventKind::Baseline)).map(|event| event.at);
+        let until = at(|kind| matches!(kind, EventKind::Finished)).map(|event| event.at);
         let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
         let usages = usages(samples, from, until);
         if self.setup.retention.is_some() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
@@ -329,7 +340,7 @@ impl Judge<'_> {
         usages
     }
 
-    fn clients(&mut self) {
+    fn check_clients(&mut self) {
         for line in self.lines {
             match line {
                 Line::Failed { what } => self.violations.push(what.clone()),
@@ -359,44 +370,44 @@ impl Judge<'_> {
         summary
     }
 
-    fn workload(&mut self) {
+    fn check_workload(&mut self) {
         let calls = calls(self.lines);
         match self.setup.workload {
             Workload::Register => {
                 self.report(load::check(&calls, &changes(self.lines, load::PREFIX)));
             }
-            Workload::Txn => self.txn(&calls),
-            Workload::Watch => self.watch(calls),
-            Workload::Lease => self.lease(&calls),
-            Workload::Lock | Workload::Election => self.hold(calls),
-            Workload::Member => self.member(&calls),
+            Workload::Txn => self.check_txns(&calls),
+            Workload::Watch => self.check_watches(calls),
+            Workload::Lease => self.check_leases(&calls),
+            Workload::Lock | Workload::Election => self.check_locks(calls),
+            Workload::Member => self.check_membership(&calls),
         }
     }
 
-    fn keys(&mut self, calls: &[Call], prefix: &str) {
+    fn check_keys(&mut self, calls: &[Call], prefix: &str) {
         self.report(holdfast_rules::check_keys(&History::new(calls, &changes(self.lines, prefix))));
     }
 
-    fn txn(&mut self, calls: &[Call]) {
-        self.keys(calls, txn::PREFIX);
+    fn check_txns(&mut self, calls: &[Call]) {
+        self.check_keys(calls, txn::PREFIX);
         if let Err(violation) = check_balances(calls, txn::ACCOUNTS, txn::TOTAL) {
             self.violations.push(violation.to_string());
         }
     }
 
-    fn watch(&mut self, puts: Vec<Call>) {
-        let mut witnessed = watchers::Recorded { puts, ..Default::default() };
+    fn check_watches(&mut self, puts: Vec<Call>) {
+        let mut recorded = watchers::Recorded { puts, ..Default::default() };
         let mut ended = false;
         for line in self.lines {
             match line {
-                Line::Watched { witness: true, record } => witnessed.witnesses.push(record.clone()),
-                Line::Watched { witness: false, record } => witnessed.readers.push(record.clone()),
+                Line::Watched { witness: true, record } => recorded.witnesses.push(record.clone()),
+                Line::Watched { witness: false, record } => recorded.readers.push(record.clone()),
                 Line::End { revision, compacted, caught_up_ms } => {
                     ended = true;
-                    (witnessed.last, witnessed.compacted) = (*revision, *compacted);
-                    if *caught_up_ms > CAUGHT_UP_MS {
-                        let what = format!("the last watch caught up after {caught_up_ms} ms");
-                        self.violations.push(what);
+                    (recorded.last, recorded.compacted) = (*revision, *compacted);
+                    if *caught_up_ms > CATCH_UP_LIMIT_MS {
+                        let violation = format!("the last watch caught up after {caught_up_ms} ms");
+                        self.violations.push(violation);
                     }
                 }
                 _ => {}
@@ -406,18 +417,22 @@ impl Judge<'_> {
             self.invalid.push("the watches did not finish".to_owned());
             return;
         }
-        match witnessed.check() {
-            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", witnessed.last)),
-            Err(what) => self.violations.push(what),
+        match recorded.check() {
+            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", recorded.last)),
+            Err(violation) => self.violations.push(violation),
         }
     }
 
-    fn lease(&mut self, calls: &[Call]) {
+    fn check_leases(&mut self, calls: &[Call]) {
         let mut clock = self.clock();
         // A new leader may restart the TTL, even without a fault.
-        let elections =
-            self.events.iter().filter(|d| matches!(d.kind, EventKind::LeaderChanged { .. }));
-        clock.faults.extend(elections.map(|d| (since_origin(d.at), since_origin(d.at))));
+        let elections = self
+            .events
+            .iter()
+            .filter(|event| matches!(event.kind, EventKind::LeaderChanged { .. }));
+        clock
+            .faults
+            .extend(elections.map(|event| (since_origin(event.at), since_origin(event.at))));
         let changes = changes(self.lines, lease::PREFIX);
         let (summary, violations) = holdfast_rules::check(&History::new(calls, &changes), &clock);
         let expired = self.report((summary.leases, violations)).expired;
@@ -426,8 +441,8 @@ impl Judge<'_> {
         }
     }
 
-    fn member(&mut self, calls: &[Call]) {
-        self.keys(calls, member::PREFIX);
+    fn check_membership(&mut self, calls: &[Call]) {
+        self.check_keys(calls, member::PREFIX);
         let assumptions = Assumptions {
             permanent_voters: &[],
             learners_start: false,
@@ -435,9 +450,9 @@ impl Judge<'_> {
         };
         match membership::check(calls, assumptions) {
             Ok(summary) => {
-                let least = summary.adds.min(summary.updates).min(summary.removals);
-                if least < MIN_CHANGES {
-                    self.invalid.push(format!("{least} adds, updates or removals"));
+                let minimum = summary.adds.min(summary.updates).min(summary.removals);
+                if minimum < MIN_CHANGES {
+                    self.invalid.push(format!("{minimum} adds, updates or removals"));
                 }
                 self.facts.push(format!("{summary:?}"));
             }
@@ -445,7 +460,7 @@ impl Judge<'_> {
         }
     }
 
-    fn hold(&mut self, calls: Vec<Call>) {
+    fn check_locks(&mut self, calls: Vec<Call>) {
         let changes = changes(self.lines, holders::PREFIX);
         let summary =
             self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
@@ -459,18 +474,18 @@ impl Judge<'_> {
                 self.invalid.push(format!("the observers received only {observed} leaders"));
             }
         }
-        self.wake_ups(&summary);
+        self.report_wake_ups(&summary);
     }
 
     /// Reports wake-up latencies, and the longest time in which two clients assumed they held one lock.
-    fn wake_ups(&mut self, summary: &Summary) {
-        let mut took = summary.waiters.wake_ups.0.clone();
-        took.sort_unstable();
-        if let Some(longest) = took.last() {
-            let most = took[(took.len() - 1) * WAKE_UP_PERCENTILE / 100];
+    fn report_wake_ups(&mut self, summary: &Summary) {
+        let mut latencies = summary.waiters.wake_ups.0.clone();
+        latencies.sort_unstable();
+        if let Some(longest) = latencies.last() {
+            let percentile = latencies[(latencies.len() - 1) * WAKE_UP_PERCENTILE / 100];
             self.facts.push(format!(
                 "from release to grant, without faults: {WAKE_UP_PERCENTILE} % within {} ms, longest {} ms",
-                millis(most),
+                millis(percentile),
                 millis(*longest)
             ));
         }

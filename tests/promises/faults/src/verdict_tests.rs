@@ -140,8 +140,11 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
     assert_eq!(verdict(&lines, &without(8)), Verdict::Invalid);
     assert_eq!(verdict(&lines, &without(9)), Verdict::Invalid);
     // A fault that did not take effect beside one that did.
-    let weak = event(9000, EventKind::Unconfirmed { reason: String::new() });
-    assert_eq!(verdict(&lines, &[&good[..9], &[weak], &good[9..]].concat()), Verdict::Invalid);
+    let unconfirmed = event(9000, EventKind::Unconfirmed { reason: String::new() });
+    assert_eq!(
+        verdict(&lines, &[&good[..9], &[unconfirmed], &good[9..]].concat()),
+        Verdict::Invalid
+    );
     // A quarter of the load.
     let few: Vec<Line> = lines
         .iter()
@@ -184,8 +187,9 @@ fn faults_without_effect_make_a_run_invalid() {
 
 #[test]
 fn each_kind_of_violation_has_its_examples() {
-    let of = |kind: &str, count| (0..count).map(|n| format!("{kind}: {n}")).collect::<Vec<_>>();
-    let listed = examples([of("NoGhost", 30), of("Lasting", 2)].concat());
+    let violations =
+        |kind: &str, count| (0..count).map(|n| format!("{kind}: {n}")).collect::<Vec<_>>();
+    let listed = examples([violations("NoGhost", 30), violations("Lasting", 2)].concat());
     assert_eq!(listed.len(), EXAMPLES + 3);
     assert_eq!(listed[EXAMPLES..], ["Lasting: 0", "Lasting: 1", "NoGhost: 10 more"]);
 }
@@ -218,7 +222,8 @@ fn too_few_membership_changes_make_a_run_invalid() {
     assert_eq!(verdict(&lines, &events), Verdict::Violated);
 }
 
-/// Samples of all members, every 10 s for the time of a long run, descriptors as the function says.
+/// Samples of all members, every 10 s throughout a long run. `descriptors` maps a sample's index to
+/// its descriptor count.
 fn samples(descriptors: impl Fn(u64) -> u64) -> Vec<Sample> {
     let sample = |n: u64, member| Sample {
         at: at(n * 10_000),

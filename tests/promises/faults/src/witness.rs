@@ -115,10 +115,10 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
     for revision in revisions {
         let mut reports: Vec<Option<(Vec<Change>, u64)>> =
             witnessed.iter_mut().map(|t| t.remove(&revision)).collect();
-        let given: Vec<_> = reports.iter().flatten().map(|(changes, _)| changes).collect();
-        let alike =
-            given.len() == witnessed.len() && given.iter().all(|changes| *changes == given[0]);
-        if alike {
+        let reported: Vec<_> = reports.iter().flatten().map(|(changes, _)| changes).collect();
+        let all_agree = reported.len() == witnessed.len()
+            && reported.iter().all(|changes| *changes == reported[0]);
+        if all_agree {
             let seen = reports.iter().flatten().map(|(_, seen)| *seen).collect();
             let (changes, _) = reports.swap_remove(0).expect("all members report it");
             lines.push(Line::Revision(Witnessed { revision, changes, seen }));
@@ -149,21 +149,22 @@ impl MemberWitness {
         let create = history::watch_request(&everything, 1, from, false);
         let mut call = WireClient::lazy(endpoint).watch(vec![create]).await?;
         loop {
-            let answer = call.next().await?;
-            if answer.canceled {
-                let revision = answer.compact_revision;
-                let what = format!("cancelled at {from}, compacted {revision}: {answer:?}");
+            let response = call.next().await?;
+            if response.canceled {
+                let revision = response.compact_revision;
+                let what = format!("cancelled at {from}, compacted {revision}: {response:?}");
                 self.errors.lock().expect("not poisoned").push(what);
                 self.last.fetch_max(revision - 1, Ordering::SeqCst);
                 return Err(tonic::Status::cancelled("the watch"));
             }
             let seen = timestamp::micros(Instant::now());
             let mut revisions = self.revisions.lock().expect("not poisoned");
-            for own in answer.events.chunk_by(|a, b| a.revision() == b.revision()) {
-                let revision = own[0].revision();
-                let changes = history::events(own).into_iter().map(|event| event.change).collect();
+            for batch in response.events.chunk_by(|a, b| a.revision() == b.revision()) {
+                let revision = batch[0].revision();
+                let changes =
+                    history::events(batch).into_iter().map(|event| event.change).collect();
                 if revision <= self.last.load(Ordering::SeqCst) {
-                    let what = format!("{revision} after {:?}: {own:?}", self.last);
+                    let what = format!("{revision} after {:?}: {batch:?}", self.last);
                     self.errors.lock().expect("not poisoned").push(what);
                     continue;
                 }

@@ -17,13 +17,13 @@ pub struct Summary {
     pub observations: usize,
 }
 
-pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
+pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) -> Summary {
     let mut summary = Summary::default();
     // For each election and observer: the revision at which its latest value began to lead.
     let mut positions: HashMap<(&str, u64), i64> = HashMap::new();
     for call in history.calls {
         let mut report =
-            |problem: &str| found.push(Rule::Leader.violated(format!("{problem}: {call}")));
+            |problem: &str| violations.push(Rule::Leader.violated(format!("{problem}: {call}")));
         match (&call.request, &call.response) {
             (Request::Proclaim { key, token, .. }, _) => {
                 for put in history.applied(call) {

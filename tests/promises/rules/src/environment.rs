@@ -1,4 +1,4 @@
-//! The input of the rules about time: when revisions were committed, and how faults extend deadlines.
+//! What the timing rules need to know about a run: when revisions were committed, and how faults extend deadlines.
 //!
 //! [`WallClock`] serves all tests of real processes. The simulation has its own implementation, because it has
 //! exact times and a record of each crash.
@@ -47,7 +47,7 @@ pub trait Environment {
 /// What the rules may assume about an environment.
 #[derive(Debug, Clone, Copy)]
 pub struct Tolerances {
-    /// How long a cancellation may be in flight. If a grant crosses it, the client must release the key.
+    /// How long a cancellation may be in flight. If the lock is granted meanwhile, the client must release the key.
     pub crossing: Duration,
     /// A call with the same key that begins this soon after an abandoned one takes over the key.
     pub retry: Duration,

@@ -15,7 +15,7 @@ pub struct Summary {
     pub refused: usize,
 }
 
-pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
+pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) -> Summary {
     let mut summary = Summary::default();
     let mut writes = Vec::new();
     for call in history.calls {
@@ -26,7 +26,7 @@ pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
             writes.push((revision, key, *token));
             if !history.with_token(holder, *token).is_some_and(|hold| hold.holds_at(revision)) {
                 let details = format!("applied at {revision}, outside its hold: {call}");
-                found.push(Rule::Fencing.violated(details));
+                violations.push(Rule::Fencing.violated(details));
             }
         }
     }
@@ -37,7 +37,7 @@ pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
         if token < *highest {
             let details =
                 format!("{key} was written at {revision} with token {token}, after {highest}");
-            found.push(Rule::Fencing.violated(details));
+            violations.push(Rule::Fencing.violated(details));
         }
         *highest = token.max(*highest);
     }

@@ -33,7 +33,7 @@ pub(crate) struct Leases<'a> {
 pub(crate) fn check(
     history: &History,
     environment: &dyn Environment,
-    found: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) -> Summary {
     let leases = Leases::new(history, environment);
     let mut keys: HashMap<i64, Vec<&Generation>> = HashMap::new();
@@ -46,10 +46,10 @@ pub(crate) fn check(
         summary.granted += usize::from(leases.grant(id).is_some());
         summary.renewals += leases.calls(id).filter(is_renewal).count();
         let mut keys = keys.remove(&id).unwrap_or_default();
-        leases.check_responses(id, found);
-        leases.check_not_late(id, &keys, found);
+        leases.check_responses(id, violations);
+        leases.check_not_late(id, &keys, violations);
         keys.retain(|generation| !history.is_queue_key(generation.key));
-        found.extend(leases.check_not_early(id, &keys, &mut summary).err());
+        violations.extend(leases.check_not_early(id, &keys, &mut summary).err());
     }
     summary
 }
@@ -114,37 +114,37 @@ impl<'a> Leases<'a> {
         Some(self.environment.expiry_deadline(renewed, ttl))
     }
 
-    fn check_responses(&self, id: i64, found: &mut Vec<Violation>) {
+    fn check_responses(&self, id: i64, violations: &mut Vec<Violation>) {
         let Some(promised) = self.promised_until(id) else { return };
         for call in self.calls(id).filter(|call| call.response == Response::LeaseNotFound) {
             if call.ended < promised && !self.may_be_revoked_by(id, call.ended) {
                 let details =
                     format!("lease {id:x} ended {:?} too early: {call}", promised - call.ended);
-                found.push(Rule::Lasting.violated(details));
+                violations.push(Rule::Lasting.violated(details));
             }
         }
     }
 
-    fn check_not_late(&self, id: i64, keys: &[&Generation], found: &mut Vec<Violation>) {
+    fn check_not_late(&self, id: i64, keys: &[&Generation], violations: &mut Vec<Violation>) {
         let (revoked, deadline) = (self.revoked_at(id), self.expiry_deadline(id));
         for key in keys {
             if let Some(revoked) = revoked
                 && key.deleted.is_none_or(|deleted| deleted > revoked)
             {
                 let details = format!("lease {id:x} was revoked at {revoked}, but {key}");
-                found.push(Rule::LeaseEnds.violated(details));
+                violations.push(Rule::LeaseEnds.violated(details));
             }
-            let present = self.environment.pending_until(key.deleted);
-            let was_revoked = key.deleted.is_some() && self.may_be_revoked_by(id, present);
+            let present_until = self.environment.pending_until(key.deleted);
+            let was_revoked = key.deleted.is_some() && self.may_be_revoked_by(id, present_until);
             if let Some(deadline) = deadline
-                && present > deadline
+                && present_until > deadline
                 && !was_revoked
             {
                 let details = format!(
-                    "lease {id:x} is {:?} too late at {present:?}: {key}",
-                    present - deadline
+                    "lease {id:x} is {:?} too late at {present_until:?}: {key}",
+                    present_until - deadline
                 );
-                found.push(Rule::LeaseEnds.violated(details));
+                violations.push(Rule::LeaseEnds.violated(details));
             }
         }
     }

@@ -52,22 +52,22 @@ pub struct Summary {
 
 /// Checks the promises about reads and writes, which need no deadlines.
 pub fn check_keys(history: &History) -> (transactions::Summary, Vec<Violation>) {
-    let mut found = Vec::new();
-    let summary = transactions::check(history, &mut found);
-    revisions::check(history, &mut found);
-    (summary, found)
+    let mut violations = Vec::new();
+    let summary = transactions::check(history, &mut violations);
+    revisions::check(history, &mut violations);
+    (summary, violations)
 }
 
 /// Checks the promises about reads, writes, locks, elections and leases.
 pub fn check(history: &History, environment: &dyn Environment) -> (Summary, Vec<Violation>) {
-    let (keys, mut found) = check_keys(history);
+    let (keys, mut violations) = check_keys(history);
     let summary = Summary {
         keys,
-        locks: locks::check(history, environment, &mut found),
-        elections: elections::check(history, &mut found),
-        fencing: fencing::check(history, &mut found),
-        leases: leases::check(history, environment, &mut found),
-        waiters: waiters::check(history, environment, &mut found),
+        locks: locks::check(history, environment, &mut violations),
+        elections: elections::check(history, &mut violations),
+        fencing: fencing::check(history, &mut violations),
+        leases: leases::check(history, environment, &mut violations),
+        waiters: waiters::check(history, environment, &mut violations),
     };
-    (summary, found)
+    (summary, violations)
 }

@@ -24,23 +24,23 @@ pub struct Summary {
 pub(crate) fn check(
     history: &History,
     environment: &dyn Environment,
-    found: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) -> Summary {
     let mut summary = Summary { overlap: longest_overlap(history.calls), ..Summary::default() };
     let leases = Leases::new(history, environment);
     for call in history.calls {
         summary.grants += usize::from(matches!(call.response, Response::Granted { .. }));
         if let Err((rule, problem)) = check_grant(history, &leases, call) {
-            found.push(rule.violated(format!("{problem}: {call}")));
+            violations.push(rule.violated(format!("{problem}: {call}")));
         }
         if let (Request::Release { key }, Response::Done { revision }) =
             (&call.request, &call.response)
             && let Some(remaining) = history.generation_at(key, *revision)
         {
-            found.push(Rule::NoGhost.violated(format!("{remaining} survived {call}")));
+            violations.push(Rule::NoGhost.violated(format!("{remaining} survived {call}")));
         }
     }
-    summary.expired = check_ends(history, environment, &leases, found);
+    summary.expired = check_hold_ends(history, environment, &leases, violations);
     summary
 }
 
@@ -84,11 +84,11 @@ fn check_grant(history: &History, leases: &Leases, call: &Call) -> Result<(), (R
 }
 
 /// Checks the delete of each granted key, and returns how many of them expired.
-fn check_ends(
+fn check_hold_ends(
     history: &History,
     environment: &dyn Environment,
     leases: &Leases,
-    found: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) -> usize {
     let mut releases: HashMap<&str, Vec<&Call>> = HashMap::new();
     for call in history.calls {
@@ -102,9 +102,9 @@ fn check_ends(
         let Some(deleted) = hold.deleted else { continue };
         let ended = environment.committed_by(deleted);
         if ended < call.began {
-            found.push(Rule::RealTime.violated(format!("{hold} ended before {call}")));
+            violations.push(Rule::RealTime.violated(format!("{hold} ended before {call}")));
         }
-        // A lease that the server chose may end without its client.
+        // A lease that the server chose may end without any call from the client.
         let Request::Acquire { key: Some(_), .. } = call.request else { continue };
         let may_have_deleted = |cause: &Call| {
             cause.began <= ended && cause.response.revision().is_none_or(|at| at >= deleted)
@@ -115,7 +115,7 @@ fn check_ends(
         }
         match leases.promised_until(hold.lease) {
             Some(promised) if promised <= ended => expired += 1,
-            promised => found.push(Rule::Lasting.violated(format!(
+            promised => violations.push(Rule::Lasting.violated(format!(
                 "{hold} ended by {ended:?} without a release, with a lease until {promised:?}: {call}"
             ))),
         }

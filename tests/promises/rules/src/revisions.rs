@@ -9,19 +9,19 @@ use std::collections::HashMap;
 
 use crate::{Call, Change, History, Outcome, Request, Response, Rule, Violation};
 
-pub(crate) fn check(history: &History, found: &mut Vec<Violation>) {
-    found.extend(check_sequence(history.changes).err());
-    found.extend(history.calls.iter().filter_map(|call| check_read(history, call).err()));
-    check_real_time(history, found);
+pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) {
+    violations.extend(check_sequence(history.changes).err());
+    violations.extend(history.calls.iter().filter_map(|call| check_read(history, call).err()));
+    check_real_time(history, violations);
 }
 
 /// Checks that a witness of the whole key space has every revision, in order.
 pub fn check_no_gaps(revisions: impl IntoIterator<Item = i64>) -> Result<(), Violation> {
     // An empty store is at revision 1.
-    for (expected, found) in (2..).zip(revisions) {
-        if found != expected {
+    for (expected, actual) in (2..).zip(revisions) {
+        if actual != expected {
             return Err(
-                Rule::Sequence.violated(format!("expected revision {expected}, found {found}"))
+                Rule::Sequence.violated(format!("expected revision {expected}, found {actual}"))
             );
         }
     }
@@ -93,7 +93,7 @@ fn effects<'a>(history: &History<'a>) -> Vec<Effect<'a>> {
     effects
 }
 
-fn check_real_time(history: &History, found: &mut Vec<Violation>) {
+fn check_real_time(history: &History, violations: &mut Vec<Violation>) {
     let mut by_start = effects(history);
     let mut by_end = by_start.clone();
     // A write without a response may be applied after its call has ended.
@@ -122,7 +122,8 @@ fn check_real_time(history: &History, found: &mut Vec<Violation>) {
         if let Some(Effect { call: earlier, .. }) = conflict {
             let is_read = matches!(call.response, Response::Found { .. });
             let rule = if is_read { Rule::Stale } else { Rule::RealTime };
-            found.push(rule.violated(format!("{call} took effect at {revision}, after {earlier}")));
+            violations
+                .push(rule.violated(format!("{call} took effect at {revision}, after {earlier}")));
         }
     }
 }

@@ -21,7 +21,7 @@ pub struct Summary {
     pub reads: usize,
 }
 
-pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
+pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) -> Summary {
     let mut summary = Summary::default();
     for call in history.calls {
         if call.request.puts().is_empty() {
@@ -35,7 +35,7 @@ pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
                 Request::Proclaim { .. } => Rule::Leader,
                 _ => Rule::Write,
             };
-            found.push(rule.violated(format!("{problem}: {call}, applied as {applied:?}")));
+            violations.push(rule.violated(format!("{problem}: {call}, applied as {applied:?}")));
         }
         match call.outcome() {
             Outcome::Done => summary.writes_done += 1,
@@ -46,7 +46,7 @@ pub(crate) fn check(history: &History, found: &mut Vec<Violation>) -> Summary {
             }
         }
     }
-    check_causes(history, found);
+    check_causes(history, violations);
     summary
 }
 
@@ -96,7 +96,7 @@ fn compares_hold(history: &History, request: &Request, revision: i64) -> bool {
     }
 }
 
-fn check_causes(history: &History, found: &mut Vec<Violation>) {
+fn check_causes(history: &History, violations: &mut Vec<Violation>) {
     let requested: HashSet<_> = history.calls.iter().flat_map(|call| call.request.puts()).collect();
     for change in history.changes.iter().filter(|change| !(history.is_untracked)(change)) {
         let has_cause = match change.deleted {
@@ -105,7 +105,7 @@ fn check_causes(history: &History, found: &mut Vec<Violation>) {
             false => requested.contains(&(change.key.as_str(), change.value.as_str())),
         };
         if !has_cause {
-            found.push(Rule::Write.violated(format!("no client requested {change:?}")));
+            violations.push(Rule::Write.violated(format!("no client requested {change:?}")));
         }
     }
 }

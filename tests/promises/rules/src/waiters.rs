@@ -27,7 +27,7 @@ pub struct Summary {
     pub wake_ups: Latencies,
 }
 
-/// Samples that print only their number.
+/// Samples that print only their count.
 #[derive(Default, Clone)]
 pub struct Latencies(pub Vec<Duration>);
 
@@ -43,13 +43,13 @@ struct Checker<'a> {
     /// The calls that tried to acquire each key.
     attempts: HashMap<&'a str, Vec<&'a Call>>,
     summary: Summary,
-    found: &'a mut Vec<Violation>,
+    violations: &'a mut Vec<Violation>,
 }
 
 pub(crate) fn check(
     history: &History,
     environment: &dyn Environment,
-    found: &mut Vec<Violation>,
+    violations: &mut Vec<Violation>,
 ) -> Summary {
     let mut attempts: HashMap<&str, Vec<&Call>> = HashMap::new();
     for call in history.calls {
@@ -58,7 +58,7 @@ pub(crate) fn check(
         }
     }
     let mut checker =
-        Checker { history, environment, attempts, summary: Summary::default(), found };
+        Checker { history, environment, attempts, summary: Summary::default(), violations };
     for call in history.calls {
         let Request::Acquire { key, wait, .. } = &call.request else { continue };
         if *wait == Wait::Never {
@@ -98,7 +98,7 @@ impl<'a> Checker<'a> {
             let superseded = deleted.filter(|_| environment.tolerances().retransmits);
             if is_late(since, superseded.map_or(call.ended, |at| at.min(call.ended))) {
                 let details = format!("{entry} had its turn by {since:?}: {call}");
-                self.found.push(Rule::NoLostWakeUp.violated(details));
+                self.violations.push(Rule::NoLostWakeUp.violated(details));
             }
             if matches!(call.response, Response::Granted { .. }) && turn > entry.created {
                 self.summary.waited += 1;
@@ -112,7 +112,7 @@ impl<'a> Checker<'a> {
             && is_late(deleted, call.ended)
         {
             let details = format!("{entry} was deleted by {deleted:?}: {call}");
-            self.found.push(Rule::WaitEnds.violated(details));
+            self.violations.push(Rule::WaitEnds.violated(details));
         }
     }
 
@@ -127,8 +127,11 @@ impl<'a> Checker<'a> {
             _ => return,
         };
         let attempts = &self.attempts[key];
-        let soon = call.ended..call.ended.saturating_add(tolerances.retry);
-        if attempts.iter().any(|other| !std::ptr::eq(*other, call) && soon.contains(&other.began)) {
+        let retry_window = call.ended..call.ended.saturating_add(tolerances.retry);
+        if attempts
+            .iter()
+            .any(|other| !std::ptr::eq(*other, call) && retry_window.contains(&other.began))
+        {
             self.summary.retried += usize::from(!abandoned.is_empty());
             return;
         }
@@ -137,10 +140,10 @@ impl<'a> Checker<'a> {
         }
         let deadline = environment.clean_up_deadline(call.ended);
         for entry in abandoned {
-            let present = environment.pending_until(entry.deleted);
-            if present > deadline && !self.grant_crossed(call, entry) {
-                let details = format!("{entry} still existed at {present:?}: {call}");
-                self.found.push(Rule::NoGhost.violated(details));
+            let present_until = environment.pending_until(entry.deleted);
+            if present_until > deadline && !self.grant_crossed(call, entry) {
+                let details = format!("{entry} still existed at {present_until:?}: {call}");
+                self.violations.push(Rule::NoGhost.violated(details));
             }
         }
     }
@@ -172,22 +175,22 @@ impl<'a> Checker<'a> {
             self.summary.queue_keys += 1;
             self.summary.orphans += usize::from(is_orphan);
             let created = environment.committed_by(entry.created);
-            let present = environment.pending_until(entry.deleted);
+            let present_until = environment.pending_until(entry.deleted);
             // A killed member cannot clean up after its callers.
-            if is_orphan && environment.is_disturbed(created, present) {
+            if is_orphan && environment.is_disturbed(created, present_until) {
                 continue;
             }
             let crossed = |call: &&Call| call.began <= created && self.grant_crossed(call, entry);
             if entry.deleted.is_none() && !environment.tolerances().ends_with_holders {
-                self.found.push(Rule::NoGhost.violated(format!("{entry} is left at the end")));
+                self.violations.push(Rule::NoGhost.violated(format!("{entry} is left at the end")));
             } else if is_orphan
                 && let Some(turn) = entry.turn
                 && !anonymous.get(name).is_some_and(|calls| calls.iter().any(crossed))
-                && present > environment.clean_up_deadline(environment.committed_by(turn))
+                && present_until > environment.clean_up_deadline(environment.committed_by(turn))
             {
                 let details =
-                    format!("{entry} has no client and blocked its queue until {present:?}");
-                self.found.push(Rule::NoGhost.violated(details));
+                    format!("{entry} has no client and blocked its queue until {present_until:?}");
+                self.violations.push(Rule::NoGhost.violated(details));
             }
         }
     }

@@ -37,7 +37,7 @@ pub enum Guarantee {
     Resumable,
     /// No event is missing or invented.
     Reliable,
-    /// Create revision equals mod revision exactly when the put made the key.
+    /// Create revision equals mod revision exactly when the put created the key.
     IsCreate,
     /// `prev_kv` is correct, and present unless it is compacted.
     PrevKv,
@@ -143,13 +143,13 @@ impl Witness {
         self.revisions.keys().copied().take_while(is_due).last().unwrap_or(0)
     }
 
-    fn at<'a>(&'a self, revision: i64, spec: &'a WatchSpec) -> Vec<&'a Event> {
+    fn events_at<'a>(&'a self, revision: i64, spec: &'a WatchSpec) -> Vec<&'a Event> {
         let events = self.revisions.get(&revision).into_iter().flatten();
         events.filter(|e| spec.wants(e)).collect()
     }
 
     /// The first matching event in a span of revisions, both ends included.
-    fn first(&self, from: i64, to: i64, spec: &WatchSpec) -> Option<&Event> {
+    fn first_event(&self, from: i64, to: i64, spec: &WatchSpec) -> Option<&Event> {
         if from > to {
             return None;
         }
@@ -221,7 +221,7 @@ impl Record {
     ///
     /// If the client resumed at another revision than its next one.
     pub fn check(&self, witness: &Witness, last: i64) -> Result<Summary, WatchViolation> {
-        let mut check = Checker {
+        let mut checker = Checker {
             witness,
             spec: &self.spec,
             next: None,
@@ -232,10 +232,10 @@ impl Record {
             summary: Summary::default(),
         };
         for (n, step) in self.steps.iter().enumerate() {
-            check.step(step, &self.steps[n + 1..])?;
+            checker.check_step(step, &self.steps[n + 1..])?;
         }
-        check.missing(last, &[])?;
-        Ok(check.summary)
+        checker.check_none_missing(last, &[])?;
+        Ok(checker.summary)
     }
 }
 
@@ -254,7 +254,7 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    fn step(&mut self, step: &Step, later: &[Step]) -> Result<(), WatchViolation> {
+    fn check_step(&mut self, step: &Step, later: &[Step]) -> Result<(), WatchViolation> {
         match step {
             Step::Began { from } => {
                 assert!(self.next.is_none_or(|n| n == *from), "began at {from}: {:?}", self.next);
@@ -270,9 +270,10 @@ impl Checker<'_> {
                 if *fragment {
                     return Ok(());
                 }
-                let whole = std::mem::take(&mut self.fragments);
-                for revision in whole.chunk_by(|a, b| a.change.revision == b.change.revision) {
-                    self.revision(revision, *compacted, later)?;
+                let reassembled = std::mem::take(&mut self.fragments);
+                for revision in reassembled.chunk_by(|a, b| a.change.revision == b.change.revision)
+                {
+                    self.check_revision(revision, *compacted, later)?;
                 }
                 Ok(())
             }
@@ -281,10 +282,10 @@ impl Checker<'_> {
                     let details = format!("progress at {revision} between fragments");
                     return broken(Guarantee::Bookmarkable, details);
                 }
-                let next = self.started();
-                if let Some(event) = self.witness.first(next, *revision, self.spec) {
+                let next = self.next_revision();
+                if let Some(event) = self.witness.first_event(next, *revision, self.spec) {
                     let details = format!("progress at {revision}, but not yet: {event:?}");
-                    return match arrives(event, later) {
+                    return match arrives_later(event, later) {
                         true => broken(Guarantee::Bookmarkable, details),
                         false => broken(Guarantee::Reliable, details),
                     };
@@ -295,7 +296,7 @@ impl Checker<'_> {
                 Ok(())
             }
             Step::Compacted { revision } => {
-                let next = self.started();
+                let next = self.next_revision();
                 if *revision <= next {
                     let details = format!("cancelled for {revision}, but it was at {next}");
                     return broken(Guarantee::Reliable, details);
@@ -307,18 +308,18 @@ impl Checker<'_> {
         }
     }
 
-    fn started(&self) -> i64 {
+    fn next_revision(&self) -> i64 {
         self.next.expect("a watch begins before its first response")
     }
 
     /// Checks the events of one revision from one response.
-    fn revision(
+    fn check_revision(
         &mut self,
         events: &[Event],
         compacted: i64,
         later: &[Step],
     ) -> Result<(), WatchViolation> {
-        let (revision, next) = (events[0].change.revision, self.started());
+        let (revision, next) = (events[0].change.revision, self.next_revision());
         if let Some(event) = events.iter().find(|e| !self.spec.wants(e)) {
             return broken(Guarantee::Filter, format!("not asked for: {event:?}"));
         }
@@ -328,14 +329,14 @@ impl Checker<'_> {
                 broken(Guarantee::Resumable, details)
             } else if revision <= self.bookmark {
                 broken(Guarantee::Bookmarkable, details)
-            } else if self.witness.at(revision, self.spec).contains(&&events[0]) {
+            } else if self.witness.events_at(revision, self.spec).contains(&&events[0]) {
                 broken(Guarantee::Unique, details)
             } else {
                 broken(Guarantee::Reliable, details)
             };
         }
-        self.missing(revision - 1, later)?;
-        let expected = self.witness.at(revision, self.spec);
+        self.check_none_missing(revision - 1, later)?;
+        let expected = self.witness.events_at(revision, self.spec);
         for (n, event) in events.iter().enumerate() {
             let key = &event.change.key;
             if events[..n].iter().any(|e| e.change.key == *key) {
@@ -344,12 +345,13 @@ impl Checker<'_> {
             let Some(witnessed) = expected.iter().find(|e| e.change.key == *key) else {
                 return broken(Guarantee::Reliable, format!("not in the history: {event:?}"));
             };
-            self.same(event, witnessed, compacted)?;
+            self.check_event(event, witnessed, compacted)?;
         }
-        let came = |e: &&&Event| events.iter().any(|actual| actual.change.key == e.change.key);
-        if let Some(event) = expected.iter().find(|e| !came(e)) {
+        let was_received =
+            |e: &&&Event| events.iter().any(|actual| actual.change.key == e.change.key);
+        if let Some(event) = expected.iter().find(|e| !was_received(e)) {
             let details = format!("a part of revision {revision} came without {event:?}");
-            return match arrives(event, later) {
+            return match arrives_later(event, later) {
                 true => broken(Guarantee::Atomic, details),
                 false => broken(Guarantee::Reliable, details),
             };
@@ -364,11 +366,11 @@ impl Checker<'_> {
     }
 
     /// Checks that no event up to `to` is outstanding.
-    fn missing(&self, to: i64, later: &[Step]) -> Result<(), WatchViolation> {
-        let next = self.started();
-        let Some(event) = self.witness.first(next, to, self.spec) else { return Ok(()) };
+    fn check_none_missing(&self, to: i64, later: &[Step]) -> Result<(), WatchViolation> {
+        let next = self.next_revision();
+        let Some(event) = self.witness.first_event(next, to, self.spec) else { return Ok(()) };
         let details = format!("at {next}, before {}, missing event: {event:?}", to + 1);
-        if arrives(event, later) {
+        if arrives_later(event, later) {
             broken(Guarantee::Ordered, details)
         } else if self.resumed {
             broken(Guarantee::Resumable, details)
@@ -377,7 +379,7 @@ impl Checker<'_> {
         }
     }
 
-    fn same(
+    fn check_event(
         &self,
         actual: &Event,
         witnessed: &Event,
@@ -392,22 +394,22 @@ impl Checker<'_> {
             return broken(Guarantee::Reliable, details());
         }
         // `prev_kv` is read at the preceding revision, which may be compacted.
-        let gone = actual.prev_kv.is_none() && actual.change.revision <= compacted;
-        let right = match self.spec.prev_kv {
-            true => actual.prev_kv == witnessed.prev_kv || gone,
+        let prev_kv_compacted = actual.prev_kv.is_none() && actual.change.revision <= compacted;
+        let is_correct = match self.spec.prev_kv {
+            true => actual.prev_kv == witnessed.prev_kv || prev_kv_compacted,
             false => actual.prev_kv.is_none(),
         };
-        if right { Ok(()) } else { broken(Guarantee::PrevKv, details()) }
+        if is_correct { Ok(()) } else { broken(Guarantee::PrevKv, details()) }
     }
 }
 
 /// Whether this event arrives later on the same stream.
-fn arrives(event: &Event, later: &[Step]) -> bool {
-    let until = |step: &&Step| !matches!(step, Step::Began { .. });
+fn arrives_later(event: &Event, later: &[Step]) -> bool {
+    let is_same_stream = |step: &&Step| !matches!(step, Step::Began { .. });
     let same = |e: &Event| {
         (e.change.revision, &e.change.key) == (event.change.revision, &event.change.key)
     };
-    later.iter().take_while(until).any(|step| match step {
+    later.iter().take_while(is_same_stream).any(|step| match step {
         Step::Events { events, .. } => events.iter().any(same),
         _ => false,
     })

@@ -8,19 +8,19 @@ use crate::scenario::{MS, Scenario, at};
 
 impl Scenario {
     /// Creates a queue key.
-    fn enters(&mut self, revision: i64, key: &str) {
+    fn enqueue(&mut self, revision: i64, key: &str) {
         let (_, hex) = key.rsplit_once('/').expect("a queue key");
         self.put(revision, key, "", i64::from_str_radix(hex, 16).expect("a lease id"));
     }
 
     /// Releases a queue key.
-    fn releases(&mut self, revision: i64, key: &str) {
+    fn release(&mut self, revision: i64, key: &str) {
         self.delete(revision, key);
         let request = Request::Release { key: key.to_owned() };
         self.call(revision, revision, request, Response::Done { revision });
     }
 
-    fn acquires(&mut self, began: i64, ended: i64, key: &str, response: Response) {
+    fn acquire(&mut self, began: i64, ended: i64, key: &str, response: Response) {
         let name = queue_of(key).expect("a queue key").to_owned();
         self.call(
             began,
@@ -30,20 +30,21 @@ impl Scenario {
         );
     }
 
-    /// Requested at `began`, and granted at `revision` with `token` without delay.
+    /// Records an acquire call that starts at `began` and is promptly granted at `revision` with
+    /// `token`.
     fn granted(&mut self, began: i64, key: &str, token: i64, revision: i64) {
         let (key, granted) = (key.to_owned(), (Some(token), Some(revision)));
         let response =
             Response::Granted { key: key.clone(), token: granted.0, revision: granted.1 };
-        self.acquires(began, revision + 1, &key, response);
+        self.acquire(began, revision + 1, &key, response);
     }
 
-    /// A's lease, of one second.
-    fn renews(&mut self, at: i64, response: Response) {
+    /// Records a keep-alive of A's one-second lease.
+    fn renew(&mut self, at: i64, response: Response) {
         self.call(at, at, Request::KeepAlive { lease: 0xa }, response);
     }
 
-    fn writes(&mut self, revision: i64, key: &str, token: i64, response: Response) {
+    fn fenced_put(&mut self, revision: i64, key: &str, token: i64, response: Response) {
         let value = format!("{token} at {revision}");
         if matches!(response, Response::Done { .. }) {
             self.put(revision, "h/g/m", &value, 0);
@@ -55,8 +56,9 @@ impl Scenario {
 
     fn leader(&mut self, revision: i64, key: &str, token: i64, mod_revision: i64, value: &str) {
         let (key, value) = (key.to_owned(), value.to_owned());
-        let leads = Response::Leader { revision, key, create_revision: token, mod_revision, value };
-        self.call(revision, revision, Request::Leader { name: NAME.to_owned() }, leads);
+        let response =
+            Response::Leader { revision, key, create_revision: token, mod_revision, value };
+        self.call(revision, revision, Request::Leader { name: NAME.to_owned() }, response);
     }
 }
 
@@ -67,34 +69,34 @@ const B: &str = "h/q/m/b";
 const C: &str = "h/q/m/c";
 
 /// A holds the lock, and B and C wait.
-fn three() -> Scenario {
+fn holder_and_two_waiters() -> Scenario {
     let mut scenario = Scenario::default();
-    scenario.enters(2, A);
+    scenario.enqueue(2, A);
     scenario.granted(1, A, 2, 2);
-    scenario.enters(3, B);
-    scenario.enters(4, C);
-    scenario.writes(5, A, 2, Response::Done { revision: 5 });
+    scenario.enqueue(3, B);
+    scenario.enqueue(4, C);
+    scenario.fenced_put(5, A, 2, Response::Done { revision: 5 });
     scenario
 }
 
-/// As [`three`], with B and C granted in turn and gone in the end.
-fn in_turn() -> Scenario {
-    let mut scenario = three();
-    scenario.releases(10, A);
+/// As [`holder_and_two_waiters`], after which B and C each acquire and release the lock in turn.
+fn granted_in_turn() -> Scenario {
+    let mut scenario = holder_and_two_waiters();
+    scenario.release(10, A);
     scenario.granted(2, B, 3, 10);
-    scenario.writes(12, B, 3, Response::Done { revision: 12 });
-    scenario.releases(15, B);
+    scenario.fenced_put(12, B, 3, Response::Done { revision: 12 });
+    scenario.release(15, B);
     scenario.granted(3, C, 4, 15);
-    scenario.writes(16, C, 4, Response::Done { revision: 16 });
-    scenario.releases(18, C);
+    scenario.fenced_put(16, C, 4, Response::Done { revision: 16 });
+    scenario.release(18, C);
     scenario
 }
 
 #[test]
 fn a_good_history_is_accepted_and_counted() {
-    let mut scenario = in_turn();
-    scenario.writes(19, C, 4, Response::Refused { revision: 19 });
-    scenario.acquires(2, 19, "h/q/other/d", Response::Unknown);
+    let mut scenario = granted_in_turn();
+    scenario.fenced_put(19, C, 4, Response::Refused { revision: 19 });
+    scenario.acquire(2, 19, "h/q/other/d", Response::Unknown);
     let summary = scenario.passes();
     assert_eq!(
         (summary.locks.grants, summary.waiters.waited, summary.waiters.queue_keys),
@@ -109,19 +111,20 @@ fn a_good_history_is_accepted_and_counted() {
 
 #[test]
 fn a_double_grant_is_found() {
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.granted(2, B, 3, 8);
     scenario.finds(Rule::OneHolder);
 }
 
 #[test]
 fn a_hold_that_ends_by_itself_is_found() {
-    let mut scenario = in_turn();
-    scenario.enters(20, A);
+    let mut scenario = granted_in_turn();
+    scenario.enqueue(20, A);
     scenario.granted(19, A, 20, 20);
     scenario.delete(25, A);
     scenario.finds(Rule::Lasting);
-    // An unlock that was too early for it, and one that may have come late.
+    // An unlock that completed before the hold cannot explain the delete, but one with an unknown
+    // outcome can.
     let request = || Request::Release { key: A.to_owned() };
     scenario.call(18, 19, request(), Response::Done { revision: 19 });
     scenario.finds(Rule::Lasting);
@@ -132,19 +135,19 @@ fn a_hold_that_ends_by_itself_is_found() {
 #[test]
 fn a_retry_with_the_same_lease_keeps_the_key() {
     let retries = || {
-        let mut scenario = in_turn();
-        scenario.enters(19, A);
+        let mut scenario = granted_in_turn();
+        scenario.enqueue(19, A);
         scenario.granted(18, A, 19, 19);
-        scenario.enters(20, B);
-        scenario.acquires(19, 21, B, Response::Cancelled);
-        scenario.releases(80, A);
+        scenario.enqueue(20, B);
+        scenario.acquire(19, 21, B, Response::Cancelled);
+        scenario.release(80, A);
         scenario.granted(22, B, 20, 80);
         scenario
     };
     let mut scenario = retries();
-    scenario.releases(90, B);
+    scenario.release(90, B);
     assert_eq!(scenario.passes().waiters.retried, 1);
-    // The clean-up of the first call takes the key from the second.
+    // The clean-up of the first call deletes the key that the retry holds.
     let mut scenario = retries();
     scenario.delete(81, B);
     scenario.finds(Rule::Lasting);
@@ -152,61 +155,61 @@ fn a_retry_with_the_same_lease_keeps_the_key() {
 
 #[test]
 fn a_reordered_grant_is_found() {
-    let mut scenario = three();
-    scenario.releases(10, A);
+    let mut scenario = holder_and_two_waiters();
+    scenario.release(10, A);
     scenario.granted(3, C, 4, 11);
-    scenario.releases(15, C);
-    scenario.releases(16, B);
+    scenario.release(15, C);
+    scenario.release(16, B);
     scenario.finds(Rule::InOrder);
 }
 
 #[test]
 fn the_token_of_another_hold_is_found() {
-    let mut scenario = in_turn();
-    scenario.enters(20, A);
+    let mut scenario = granted_in_turn();
+    scenario.enqueue(20, A);
     scenario.granted(19, A, 2, 20);
-    scenario.releases(21, A);
+    scenario.release(21, A);
     scenario.finds(Rule::Token);
-    let mut scenario = in_turn();
-    scenario.enters(20, A);
+    let mut scenario = granted_in_turn();
+    scenario.enqueue(20, A);
     scenario.granted(19, A, 7, 20);
-    scenario.releases(21, A);
+    scenario.release(21, A);
     scenario.finds(Rule::Token);
 }
 
 #[test]
 fn a_lock_taken_again_has_the_same_token() {
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.granted(6, A, 2, 7);
     scenario.passes();
 }
 
 #[test]
 fn a_grant_of_a_key_that_never_existed_is_found() {
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.granted(2, "h/q/m/d", 9, 16);
     scenario.finds(Rule::NoPhantom);
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.granted(2, "h/q/nowhere/d", 9, 16);
     scenario.finds(Rule::NoPhantom);
 }
 
 #[test]
 fn a_phantom_leader_is_found_even_when_its_grant_names_no_revision() {
-    let mut scenario = three();
+    let mut scenario = holder_and_two_waiters();
     // B's lease ends while it waits.
-    scenario.releases(6, B);
-    scenario.releases(10, A);
+    scenario.release(6, B);
+    scenario.release(10, A);
     let granted = Response::Granted { key: B.to_owned(), token: Some(3), revision: None };
-    scenario.acquires(2, 11, B, granted);
+    scenario.acquire(2, 11, B, granted);
     scenario.granted(3, C, 4, 10);
-    scenario.releases(18, C);
+    scenario.release(18, C);
     scenario.finds(Rule::NoPhantom);
 }
 
 #[test]
 fn a_grant_after_the_end_of_the_lease_is_found() {
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.call(14, 16, Request::Revoke { lease: 0xb }, Response::Done { revision: 15 });
     scenario.passes();
     scenario.granted(2, B, 3, 17);
@@ -215,7 +218,7 @@ fn a_grant_after_the_end_of_the_lease_is_found() {
 
 #[test]
 fn a_key_of_a_lease_that_ended_is_found() {
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.call(12, 13, Request::Revoke { lease: 0xb }, Response::Done { revision: 13 });
     scenario.finds(Rule::LeaseEnds);
 }
@@ -223,21 +226,22 @@ fn a_key_of_a_lease_that_ended_is_found() {
 #[test]
 fn a_ghost_key_is_found() {
     let stays_until = |deleted: Option<i64>| {
-        let mut scenario = in_turn();
-        scenario.enters(19, A);
+        let mut scenario = granted_in_turn();
+        scenario.enqueue(19, A);
         scenario.granted(18, A, 19, 19);
-        scenario.enters(20, "h/q/m/d");
-        scenario.acquires(19, 21, "h/q/m/d", Response::Cancelled);
+        scenario.enqueue(20, "h/q/m/d");
+        scenario.acquire(19, 21, "h/q/m/d", Response::Cancelled);
         if let Some(deleted) = deleted {
-            scenario.releases(deleted, "h/q/m/d");
+            scenario.release(deleted, "h/q/m/d");
         }
-        scenario.releases(90, A);
+        scenario.release(90, A);
         scenario
     };
     stays_until(None).finds(Rule::NoGhost);
     stays_until(Some(80)).finds(Rule::NoGhost);
     stays_until(Some(30)).passes();
-    // A member killed meanwhile may have been the one to remove it; one killed before was not.
+    // A fault just after the cancellation may have prevented the clean-up; a fault before the call
+    // cannot have.
     let mut scenario = stays_until(Some(80));
     scenario.faults.push((at(22), at(23)));
     scenario.passes();
@@ -248,12 +252,12 @@ fn a_ghost_key_is_found() {
 
 #[test]
 fn an_orphan_that_blocks_its_queue_is_found() {
-    let mut scenario = in_turn();
-    scenario.enters(20, "h/q/m/d");
-    scenario.releases(30, "h/q/m/d");
+    let mut scenario = granted_in_turn();
+    scenario.enqueue(20, "h/q/m/d");
+    scenario.release(30, "h/q/m/d");
     assert_eq!(scenario.passes().waiters.orphans, 1);
-    scenario.enters(31, "h/q/m/d");
-    scenario.releases(100, "h/q/m/d");
+    scenario.enqueue(31, "h/q/m/d");
+    scenario.release(100, "h/q/m/d");
     scenario.finds(Rule::NoGhost);
     // Unless the grant crossed a cancellation.
     let request =
@@ -264,19 +268,19 @@ fn an_orphan_that_blocks_its_queue_is_found() {
 
 #[test]
 fn a_key_that_survives_its_release_is_found() {
-    let mut scenario = three();
+    let mut scenario = holder_and_two_waiters();
     scenario.call(8, 9, Request::Release { key: A.to_owned() }, Response::Done { revision: 9 });
     scenario.finds(Rule::NoGhost);
 }
 
 #[test]
 fn a_lost_wake_up_is_found_and_a_fault_excuses_it() {
-    let mut scenario = three();
-    scenario.releases(10, A);
-    scenario.acquires(2, 80, B, Response::Unknown);
-    scenario.releases(80, B);
+    let mut scenario = holder_and_two_waiters();
+    scenario.release(10, A);
+    scenario.acquire(2, 80, B, Response::Unknown);
+    scenario.release(80, B);
     scenario.granted(3, C, 4, 80);
-    scenario.releases(90, C);
+    scenario.release(90, C);
     scenario.finds(Rule::NoLostWakeUp);
     scenario.faults.push((at(9), at(40)));
     assert_eq!(scenario.passes().waiters.wake_ups.0, [10 * MS]);
@@ -284,12 +288,12 @@ fn a_lost_wake_up_is_found_and_a_fault_excuses_it() {
 
 #[test]
 fn a_waiter_that_is_not_notified_of_its_deleted_key_is_found() {
-    let mut scenario = three();
-    scenario.releases(6, B);
-    scenario.releases(10, A);
-    scenario.acquires(2, 70, B, Response::Unknown);
+    let mut scenario = holder_and_two_waiters();
+    scenario.release(6, B);
+    scenario.release(10, A);
+    scenario.acquire(2, 70, B, Response::Unknown);
     scenario.granted(3, C, 4, 10);
-    scenario.releases(18, C);
+    scenario.release(18, C);
     scenario.finds(Rule::WaitEnds);
     // A recipe does not notice the loss of its own key.
     for call in &mut scenario.calls {
@@ -304,22 +308,22 @@ fn a_waiter_that_is_not_notified_of_its_deleted_key_is_found() {
 fn a_write_outside_of_its_hold_is_found() {
     // After the hold, between other holders' writes, and before the hold.
     for revision in [13, 17] {
-        let mut scenario = in_turn();
-        scenario.writes(revision, A, 2, Response::Done { revision });
+        let mut scenario = granted_in_turn();
+        scenario.fenced_put(revision, A, 2, Response::Done { revision });
         scenario.finds(Rule::Fencing);
     }
-    let mut scenario = three();
-    scenario.writes(6, B, 3, Response::Done { revision: 6 });
+    let mut scenario = holder_and_two_waiters();
+    scenario.fenced_put(6, B, 3, Response::Done { revision: 6 });
     scenario.finds(Rule::Fencing);
 }
 
 #[test]
 fn a_write_that_was_wrongly_refused_or_lost_is_found() {
-    let mut scenario = in_turn();
-    scenario.writes(13, B, 3, Response::Refused { revision: 13 });
+    let mut scenario = granted_in_turn();
+    scenario.fenced_put(13, B, 3, Response::Refused { revision: 13 });
     scenario.finds(Rule::Fencing);
-    let mut scenario = in_turn();
-    scenario.writes(13, B, 3, Response::Done { revision: 13 });
+    let mut scenario = granted_in_turn();
+    scenario.fenced_put(13, B, 3, Response::Done { revision: 13 });
     scenario.changes.retain(|c| c.revision != 13);
     scenario.finds(Rule::Fencing);
 }
@@ -332,7 +336,7 @@ fn a_wrong_leader_is_found() {
         let request = Request::Proclaim { key, token, value };
         scenario.call(revision, revision, request, Response::Done { revision });
     };
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     proclaim(&mut scenario, 13, B, 3, "mine");
     scenario.leader(11, B, 3, 3, "");
     scenario.leader(13, B, 3, 13, "mine");
@@ -340,63 +344,63 @@ fn a_wrong_leader_is_found() {
     for (revision, key, token, mod_revision, value) in
         [(12, B, 3, 13, "mine"), (13, B, 3, 3, ""), (16, B, 3, 13, "mine"), (9, B, 3, 3, "")]
     {
-        let mut scenario = in_turn();
+        let mut scenario = granted_in_turn();
         proclaim(&mut scenario, 13, B, 3, "mine");
         scenario.leader(revision, key, token, mod_revision, value);
         scenario.finds(Rule::Leader);
     }
     // C is still waiting.
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     proclaim(&mut scenario, 13, C, 4, "theirs");
     scenario.finds(Rule::Leader);
 }
 
 #[test]
 fn a_stream_that_reports_a_wrong_leader_or_goes_backward_is_found() {
-    let observes =
+    let observe =
         |scenario: &mut Scenario, at: i64, key: &str, token: i64, modified: i64, value: &str| {
             let (key, value) = (key.to_owned(), value.to_owned());
             let (create_revision, mod_revision) = (token, modified);
-            let leads =
+            let response =
                 Response::Leader { revision: at, key, create_revision, mod_revision, value };
             scenario.call(
                 at,
                 at,
                 Request::Observe { name: NAME.to_owned(), observer: 1, may_repeat: false },
-                leads,
+                response,
             );
         };
     let proclaimed = || {
-        let mut scenario = in_turn();
+        let mut scenario = granted_in_turn();
         scenario.put(13, B, "mine", 0xb);
         let request = Request::Proclaim { key: B.to_owned(), token: 3, value: "mine".to_owned() };
         scenario.call(13, 13, request, Response::Done { revision: 13 });
         scenario
     };
     let mut scenario = proclaimed();
-    observes(&mut scenario, 5, A, 2, 2, "");
-    observes(&mut scenario, 11, B, 3, 3, "");
-    observes(&mut scenario, 14, B, 3, 13, "mine");
+    observe(&mut scenario, 5, A, 2, 2, "");
+    observe(&mut scenario, 11, B, 3, 3, "");
+    observe(&mut scenario, 14, B, 3, 13, "mine");
     assert_eq!(scenario.passes().elections.observations, 3);
-    // Before its time, with a value it never had, of another key's token.
+    // B is reported before its turn, with a value that it never had, and with another key's token.
     for (at, key, token, modified, value) in
         [(9, B, 3, 3, ""), (13, B, 3, 13, "yours"), (13, B, 4, 13, "mine")]
     {
         let mut scenario = proclaimed();
-        observes(&mut scenario, at, key, token, modified, value);
+        observe(&mut scenario, at, key, token, modified, value);
         scenario.finds(Rule::Leader);
     }
     for (first, second) in [((14, 13, "mine"), (14, 3, "")), ((14, 13, "mine"), (14, 13, "mine"))] {
         let mut scenario = proclaimed();
-        observes(&mut scenario, first.0, B, 3, first.1, first.2);
-        observes(&mut scenario, second.0, B, 3, second.1, second.2);
+        observe(&mut scenario, first.0, B, 3, first.1, first.2);
+        observe(&mut scenario, second.0, B, 3, second.1, second.2);
         scenario.finds(Rule::Leader);
     }
 }
 
 #[test]
 fn a_stale_response_is_found() {
-    let mut scenario = in_turn();
+    let mut scenario = granted_in_turn();
     scenario.call(9, 12, Request::Revoke { lease: 9 }, Response::Done { revision: 12 });
     scenario.granted(13, B, 3, 11);
     let call = scenario.calls.last_mut().expect("not empty");
@@ -414,13 +418,13 @@ fn stops_renewing(deleted: i64) -> Scenario {
 fn next_is_granted(deleted: i64, granted_at: i64) -> Scenario {
     let mut scenario = Scenario::default();
     scenario.call(1, 1, Request::Grant { ttl_seconds: 1 }, RENEWED);
-    scenario.enters(2, A);
+    scenario.enqueue(2, A);
     scenario.granted(1, A, 2, 2);
-    scenario.enters(3, B);
-    scenario.renews(50, RENEWED);
+    scenario.enqueue(3, B);
+    scenario.renew(50, RENEWED);
     scenario.delete(deleted, A);
     scenario.granted(2, B, 3, granted_at);
-    scenario.releases(granted_at + 5, B);
+    scenario.release(granted_at + 5, B);
     scenario
 }
 
@@ -432,10 +436,10 @@ fn a_hold_may_end_with_its_lease_and_neither_early_nor_late() {
     stops_renewing(101).finds(Rule::Lasting);
     stops_renewing(200).passes();
     stops_renewing(202).finds(Rule::LeaseEnds);
-    // A renewal without an answer may have counted, and does not have to.
+    // A renewal without a response may or may not have taken effect.
     for deleted in [150, 202] {
         let mut scenario = stops_renewing(deleted);
-        scenario.renews(90, Response::Unknown);
+        scenario.renew(90, Response::Unknown);
         scenario.passes();
     }
     // A fault extends the deadline.
@@ -447,10 +451,10 @@ fn a_hold_may_end_with_its_lease_and_neither_early_nor_late() {
 #[test]
 fn a_lease_that_is_reported_missing_too_early_is_found() {
     let mut scenario = stops_renewing(150);
-    scenario.renews(151, Response::LeaseNotFound);
+    scenario.renew(151, Response::LeaseNotFound);
     scenario.passes();
     let mut scenario = stops_renewing(150);
-    scenario.renews(149, Response::LeaseNotFound);
+    scenario.renew(149, Response::LeaseNotFound);
     scenario.finds(Rule::Lasting);
 }
 
@@ -462,21 +466,21 @@ fn the_next_waiter_is_woken_when_a_lease_expires() {
 
 #[test]
 fn the_longest_overlap_of_two_assumed_holds_is_reported() {
-    let mut scenario = in_turn();
-    let works = |scenario: &mut Scenario, began, ended, key: &str| {
+    let mut scenario = granted_in_turn();
+    let work = |scenario: &mut Scenario, began, ended, key: &str| {
         scenario.call(began, ended, Request::Work { key: key.to_owned() }, Response::Unknown);
     };
-    works(&mut scenario, 2, 9, A);
-    works(&mut scenario, 11, 17, B);
-    works(&mut scenario, 12, 13, "h/q/other/d");
+    work(&mut scenario, 2, 9, A);
+    work(&mut scenario, 11, 17, B);
+    work(&mut scenario, 12, 13, "h/q/other/d");
     assert_eq!(scenario.passes().locks.overlap, Duration::ZERO);
-    works(&mut scenario, 15, 18, C);
+    work(&mut scenario, 15, 18, C);
     assert_eq!(scenario.passes().locks.overlap, 20 * MS);
 }
 
 #[test]
 fn an_observer_may_repeat_a_leader_on_a_new_stream_but_not_move_backward() {
-    let observes = |scenario: &mut Scenario, key: &str, token| {
+    let observe = |scenario: &mut Scenario, key: &str, token| {
         let response = Response::Leader {
             revision: 18,
             key: key.to_owned(),
@@ -491,23 +495,23 @@ fn an_observer_may_repeat_a_leader_on_a_new_stream_but_not_move_backward() {
             response,
         );
     };
-    let mut scenario = in_turn();
-    observes(&mut scenario, B, 3);
-    observes(&mut scenario, B, 3);
+    let mut scenario = granted_in_turn();
+    observe(&mut scenario, B, 3);
+    observe(&mut scenario, B, 3);
     scenario.passes();
-    observes(&mut scenario, A, 2);
+    observe(&mut scenario, A, 2);
     scenario.finds(Rule::Leader);
     // C leaves before its turn.
-    let mut scenario = three();
-    scenario.releases(6, C);
-    observes(&mut scenario, C, 4);
+    let mut scenario = holder_and_two_waiters();
+    scenario.release(6, C);
+    observe(&mut scenario, C, 4);
     scenario.finds(Rule::Leader);
 }
 
 #[test]
 fn a_grant_of_a_key_that_ended_before_the_call_is_found() {
-    let mut scenario = in_turn();
-    scenario.acquires(
+    let mut scenario = granted_in_turn();
+    scenario.acquire(
         20,
         21,
         A,

@@ -76,20 +76,26 @@ impl Scenario {
 
     #[track_caller]
     pub fn passes(&self) -> Summary {
-        let (summary, found) = self.check();
-        assert_eq!(found, []);
+        let (summary, violations) = self.check();
+        assert_eq!(violations, []);
         summary
     }
 
     #[track_caller]
     pub fn finds(&self, rule: Rule) {
-        let (_, found) = self.check();
-        assert!(found.iter().any(|violation| violation.rule == rule), "{rule:?} in {found:?}");
+        let (_, violations) = self.check();
+        assert!(
+            violations.iter().any(|violation| violation.rule == rule),
+            "{rule:?} in {violations:?}"
+        );
     }
 
     #[track_caller]
     pub fn reports(&self, text: &str) {
-        let (_, found) = self.check();
-        assert!(found.iter().any(|v| v.to_string().contains(text)), "{text} in {found:?}");
+        let (_, violations) = self.check();
+        assert!(
+            violations.iter().any(|v| v.to_string().contains(text)),
+            "{text} in {violations:?}"
+        );
     }
 }

@@ -48,10 +48,10 @@ fn witness() -> Witness {
 fn good() -> Record {
     let spec =
         WatchSpec { key: "a".into(), range_end: "d".into(), prev_kv: true, ..WatchSpec::default() };
-    let own: Vec<Event> = history().into_iter().filter(|e| spec.wants(e)).collect();
+    let matching: Vec<Event> = history().into_iter().filter(|e| spec.wants(e)).collect();
     let mut record = Record::new(spec);
     record.steps.push(Step::Began { from: 1 });
-    for revision in own.chunk_by(|a, b| a.change.revision == b.change.revision) {
+    for revision in matching.chunk_by(|a, b| a.change.revision == b.change.revision) {
         record.steps.push(response(revision));
     }
     record
@@ -70,11 +70,11 @@ fn events_of(step: &mut Step) -> &mut Vec<Event> {
 
 /// The index of the response with this revision.
 fn index_of(record: &Record, revision: i64) -> usize {
-    let is_it = |step: &Step| match step {
+    let has_revision = |step: &Step| match step {
         Step::Events { events, .. } => events[0].change.revision == revision,
         _ => false,
     };
-    record.steps.iter().position(is_it).expect("the revision exists")
+    record.steps.iter().position(has_revision).expect("the revision exists")
 }
 
 /// Asserts that exactly this guarantee is reported as broken.

@@ -58,7 +58,7 @@ pub async fn observers(mut client: Client) {
         let until = STREAM_LIFETIME.mul_f64(client.rng.random());
         // After any error, continue on another member.
         if let Ok(Err(status)) = tokio::time::timeout(until, observe(&mut client)).await {
-            client.record.note(&format!("{}: {}", client.name, status.message()));
+            client.record.log(&format!("{}: {}", client.name, status.message()));
         }
         client.switch_to_any();
         client.pause(Duration::from_millis(100)).await;
@@ -72,7 +72,7 @@ async fn campaign(
     lease: i64,
     wait_limit: Duration,
 ) -> Option<LeaderKey> {
-    let value = client.unique();
+    let value = client.unique_value();
     let channel = client.channel();
     let request = CampaignRequest {
         name: Bytes::from(name.to_owned()),
@@ -81,8 +81,8 @@ async fn campaign(
     };
     let mut elected = None;
     let call = async {
-        let answer = ElectionClient::new(channel.clone()).campaign(request).await?.into_inner();
-        let leader = answer.leader.ok_or(Status::data_loss("elected without a key"))?;
+        let response = ElectionClient::new(channel.clone()).campaign(request).await?.into_inner();
+        let leader = response.leader.ok_or(Status::data_loss("elected without a key"))?;
         let range = RangeRequest { key: leader.key.clone(), ..RangeRequest::default() };
         let found = KvClient::new(channel).range(range).await?.into_inner();
         let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == leader.rev);
@@ -106,7 +106,7 @@ async fn campaign(
 }
 
 async fn proclaim(client: &mut Client, leader: &LeaderKey) {
-    let value = client.unique();
+    let value = client.unique_value();
     let owner = text(&leader.key);
     let request =
         ProclaimRequest { leader: Some(leader.clone()), value: Bytes::from(value.clone()) };
@@ -135,11 +135,11 @@ async fn leader(client: &mut Client) {
 async fn observe(client: &mut Client) -> Result<(), Status> {
     let (began, member) = (now(), client.member());
     let request = LeaderRequest { name: Bytes::from_static(NAME.as_bytes()) };
-    let answers = ElectionClient::new(client.channel()).observe(request).await?;
-    let mut answers = answers.into_inner();
-    while let Some(answer) = answers.message().await? {
-        let (_, response) = leader_reply(answer)?;
-        client.record.note(&format!("{} m{member} observes {response:?}", client.name));
+    let messages = ElectionClient::new(client.channel()).observe(request).await?;
+    let mut messages = messages.into_inner();
+    while let Some(message) = messages.message().await? {
+        let (_, response) = leader_reply(message)?;
+        client.record.log(&format!("{} m{member} observes {response:?}", client.name));
         let request = Request::Observe { name: NAME.to_owned(), observer: 0, may_repeat: true };
         client.record.push(Call { member: Some(member), request, response, began, ended: now() });
     }

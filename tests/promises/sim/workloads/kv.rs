@@ -50,7 +50,7 @@ pub async fn reads(mut client: Client) {
 pub async fn bulk(mut client: Client, until: Duration) {
     while now() < until && !client.is_stopping() {
         let key = format!("bulk/{}", client.rng.random_range(0..KEYS));
-        let value = client.unique() + &"-".repeat(BULK_BYTES);
+        let value = client.unique_value() + &"-".repeat(BULK_BYTES);
         put_value(&mut client, key, value, 0).await;
         client.pause(Duration::from_millis(10)).await;
     }
@@ -58,7 +58,7 @@ pub async fn bulk(mut client: Client, until: Duration) {
 
 /// Puts a unique value. `lease` is 0 for a key without a lease.
 pub async fn put(client: &mut Client, key: String, lease: i64) -> Response {
-    let value = client.unique();
+    let value = client.unique_value();
     put_value(client, key, value, lease).await
 }
 
@@ -71,8 +71,8 @@ async fn put_value(client: &mut Client, key: String, value: String, lease: i64) 
 
 async fn put_both(client: &mut Client) {
     let keys = [0, 1].map(|n| format!("kv/{n}"));
-    let value = client.unique();
-    let puts = keys.iter().map(|key| op(put_request(key, &value, 0))).collect();
+    let value = client.unique_value();
+    let puts = keys.iter().map(|key| put_op(put_request(key, &value, 0))).collect();
     let request = TxnRequest { success: puts, ..TxnRequest::default() };
     let mut kv = KvClient::new(client.channel());
     let recorded =
@@ -81,34 +81,34 @@ async fn put_both(client: &mut Client) {
 }
 
 async fn swap(client: &mut Client, key: String) {
-    let Some(if_at) = read(client, key.clone(), false).await else { return };
+    let Some(expected_revision) = read(client, key.clone(), false).await else { return };
     client.pause(Duration::from_millis(20)).await;
-    let value = client.unique();
+    let value = client.unique_value();
     let request = TxnRequest {
         compare: vec![Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             key: Bytes::from(key.clone()),
-            target_union: Some(TargetUnion::ModRevision(if_at)),
+            target_union: Some(TargetUnion::ModRevision(expected_revision)),
             ..Compare::default()
         }],
-        success: vec![op(put_request(&key, &value, 0))],
+        success: vec![put_op(put_request(&key, &value, 0))],
         failure: vec![],
     };
     let mut kv = KvClient::new(client.channel());
     let call = async {
-        let answer = kv.txn(request).await?.into_inner();
-        Ok(reply(answer.header, |revision| Response::of_txn(answer.succeeded, revision)))
+        let response = kv.txn(request).await?.into_inner();
+        Ok(reply(response.header, |revision| Response::of_txn(response.succeeded, revision)))
     };
-    client.call(Request::swap(&key, &value, if_at), call).await;
+    client.call(Request::swap(&key, &value, expected_revision), call).await;
 }
 
-/// The mod revision of the key, zero if it is absent, `None` without an answer.
+/// The mod revision of the key, zero if it is absent, `None` without a response.
 async fn read(client: &mut Client, key: String, serializable: bool) -> Option<i64> {
     let request =
         RangeRequest { key: Bytes::from(key.clone()), serializable, ..RangeRequest::default() };
     let mut kv = KvClient::new(client.channel());
-    let call = async { Ok(found(kv.range(request).await?.into_inner())) };
+    let call = async { Ok(range_reply(kv.range(request).await?.into_inner())) };
     let response = client.call(Request::Get { key, serializable }, call).await;
     match response {
         Response::Found { pairs, .. } => Some(pairs.first().map_or(0, |pair| pair.mod_revision)),
@@ -116,7 +116,7 @@ async fn read(client: &mut Client, key: String, serializable: bool) -> Option<i6
     }
 }
 
-pub fn found(range: RangeResponse) -> Reply {
+pub fn range_reply(range: RangeResponse) -> Reply {
     let pairs = range.kvs.iter().map(|kv| Pair {
         key: text(&kv.key),
         mod_revision: kv.mod_revision,
@@ -130,6 +130,6 @@ pub fn put_request(key: &str, value: &str, lease: i64) -> PutRequest {
     PutRequest { key, value, lease, ..PutRequest::default() }
 }
 
-pub fn op(put: PutRequest) -> RequestOp {
+pub fn put_op(put: PutRequest) -> RequestOp {
     RequestOp { request: Some(request_op::Request::RequestPut(put)) }
 }

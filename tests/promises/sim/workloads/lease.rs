@@ -39,9 +39,10 @@ pub async fn renew_late(mut client: Client) {
             attach(&mut client, id).await;
             let mut alive = true;
             while alive && !client.is_stopping() {
-                let over = renewed + Duration::from_secs(LATE_RENEWAL_TTL_SECONDS.unsigned_abs());
+                let expires_at =
+                    renewed + Duration::from_secs(LATE_RENEWAL_TTL_SECONDS.unsigned_abs());
                 let early = LATE_RENEWAL_MARGIN.mul_f64(client.rng.random());
-                tokio::time::sleep(over.saturating_sub(now() + early)).await;
+                tokio::time::sleep(expires_at.saturating_sub(now() + early)).await;
                 renewed = now();
                 alive = keep_alive(&mut client, id).await;
             }
@@ -74,13 +75,13 @@ pub async fn keep_alive(client: &mut Client, lease: i64) -> bool {
         // Keep the stream open until the response arrives.
         let requests = stream::iter([LeaseKeepAliveRequest { id: lease }]);
         let requests = futures::StreamExt::chain(requests, stream::pending());
-        let mut answers = leases.lease_keep_alive(requests).await?.into_inner();
-        let answer = answers.message().await?.ok_or(Status::unavailable("the stream ended"))?;
-        let response = match answer.ttl {
-            ttl_seconds @ 1.. => Response::Lease { id: answer.id, ttl_seconds },
+        let mut messages = leases.lease_keep_alive(requests).await?.into_inner();
+        let message = messages.message().await?.ok_or(Status::unavailable("the stream ended"))?;
+        let response = match message.ttl {
+            ttl_seconds @ 1.. => Response::Lease { id: message.id, ttl_seconds },
             _ => Response::LeaseNotFound,
         };
-        Ok((answer.header, response))
+        Ok((message.header, response))
     };
     let response = client.call(Request::KeepAlive { lease }, call).await;
     matches!(response, Response::Lease { .. })

@@ -11,7 +11,7 @@ use holdfast::pb::v3lockpb::{LockRequest, UnlockRequest};
 use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 
-use super::kv::{op, put_request};
+use super::kv::{put_op, put_request};
 use super::lease::{grant, keep_alive};
 use crate::client::{Client, done, reply};
 
@@ -88,14 +88,14 @@ pub async fn token(client: &mut Client, owner: &str) -> Option<i64> {
     let call = async {
         let found = kv.range(request).await?.into_inner();
         token = found.kvs.first().map(|kv| kv.create_revision);
-        Ok(super::kv::found(found))
+        Ok(super::kv::range_reply(found))
     };
     client.call(Request::Get { key: owner.to_owned(), serializable: false }, call).await;
     token
 }
 
 pub async fn fenced_put(client: &mut Client, owner: &str, token: i64) {
-    let (key, value) = ("guarded".to_owned(), client.unique());
+    let (key, value) = ("guarded".to_owned(), client.unique_value());
     let request = TxnRequest {
         compare: vec![Compare {
             result: CompareResult::Equal.into(),
@@ -104,13 +104,13 @@ pub async fn fenced_put(client: &mut Client, owner: &str, token: i64) {
             target_union: Some(TargetUnion::CreateRevision(token)),
             ..Compare::default()
         }],
-        success: vec![op(put_request(&key, &value, 0))],
+        success: vec![put_op(put_request(&key, &value, 0))],
         failure: vec![],
     };
     let mut kv = KvClient::new(client.channel());
     let call = async {
-        let answer = kv.txn(request).await?.into_inner();
-        Ok(reply(answer.header, |revision| Response::of_txn(answer.succeeded, revision)))
+        let response = kv.txn(request).await?.into_inner();
+        Ok(reply(response.header, |revision| Response::of_txn(response.succeeded, revision)))
     };
     client.call(Request::FencedPut { key, value, holder: owner.to_owned(), token }, call).await;
 }

@@ -18,7 +18,7 @@ use crate::extra_member::ExtraMember;
 use crate::member;
 
 /// A learner may take long to catch up under faults.
-const ATTEMPTS: usize = 40;
+const PROMOTION_ATTEMPTS: usize = 40;
 
 /// Changes the membership until the faults are over. No other client does, so only its own calls with unknown
 /// outcomes can conflict.
@@ -28,7 +28,7 @@ pub async fn change_members(mut client: Client, extra: ExtraMember) {
         client.pause(Duration::from_secs(1)).await;
         if let Some(id) = add(&mut client, &url).await {
             extra.start();
-            if promoted(&mut client, id).await {
+            if promote(&mut client, id).await {
                 client.record.extra_is_voter.set(true);
                 client.pause(Duration::from_secs(4)).await;
                 if client.record.faults_over.get() {
@@ -38,9 +38,9 @@ pub async fn change_members(mut client: Client, extra: ExtraMember) {
             }
         }
         // A removed member may be isolated and unresponsive for long before it detects its removal.
-        client.record.note_stop(extra.number());
+        client.record.record_stop(extra.number());
         if !remove(&mut client, &url).await {
-            client.record.note_stop(extra.number());
+            client.record.record_stop(extra.number());
             return;
         }
         extra.stop();
@@ -69,7 +69,10 @@ async fn add(client: &mut Client, url: &str) -> Option<u64> {
     let call = async {
         let added = cluster.member_add(request).await?.into_inner();
         let member = added.member.ok_or(Status::data_loss("the response has no member"))?;
-        Ok((added.header, Response::Added { id: member.id, list: listed(added.members) }))
+        Ok((
+            added.header,
+            Response::Added { id: member.id, list: members_from_proto(added.members) },
+        ))
     };
     match client.call(Request::AddLearner { urls: vec![url.to_owned()], taken: false }, call).await
     {
@@ -79,13 +82,13 @@ async fn add(client: &mut Client, url: &str) -> Option<u64> {
 }
 
 /// Retries the promotion, and returns whether it succeeded.
-async fn promoted(client: &mut Client, id: u64) -> bool {
-    for _ in 0..ATTEMPTS {
+async fn promote(client: &mut Client, id: u64) -> bool {
+    for _ in 0..PROMOTION_ATTEMPTS {
         client.pause(Duration::from_millis(400)).await;
         let mut cluster = ClusterClient::new(client.channel());
         let call = async {
             let promoted = cluster.member_promote(MemberPromoteRequest { id }).await?.into_inner();
-            Ok((promoted.header, Response::Members { list: listed(promoted.members) }))
+            Ok((promoted.header, Response::Members { list: members_from_proto(promoted.members) }))
         };
         if let Response::Members { .. } = client.call(Request::PromoteMember { id }, call).await {
             return true;
@@ -108,7 +111,10 @@ async fn remove(client: &mut Client, url: &str) -> bool {
             let mut cluster = ClusterClient::new(client.channel());
             let call = async {
                 let removed = cluster.member_remove(MemberRemoveRequest { id }).await?.into_inner();
-                Ok((removed.header, Response::Members { list: listed(removed.members) }))
+                Ok((
+                    removed.header,
+                    Response::Members { list: members_from_proto(removed.members) },
+                ))
             };
             client.call(Request::RemoveMember { id }, call).await;
         }
@@ -122,7 +128,7 @@ async fn list(client: &mut Client) -> Option<Vec<Member>> {
     let call = async {
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await?;
         let list = list.into_inner();
-        Ok((list.header, Response::Members { list: listed(list.members) }))
+        Ok((list.header, Response::Members { list: members_from_proto(list.members) }))
     };
     match client.call(Request::ListMembers { linearizable: true }, call).await {
         Response::Members { list } => Some(list),
@@ -130,7 +136,7 @@ async fn list(client: &mut Client) -> Option<Vec<Member>> {
     }
 }
 
-fn listed(members: Vec<etcdserverpb::Member>) -> Vec<Member> {
+fn members_from_proto(members: Vec<etcdserverpb::Member>) -> Vec<Member> {
     let members = members.into_iter().map(|member| Member {
         id: member.id,
         urls: member.peer_ur_ls,

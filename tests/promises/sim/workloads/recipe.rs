@@ -56,7 +56,11 @@ pub async fn recipes(mut client: Client) {
 async fn version(client: &mut Client) -> u32 {
     let mut upgrade = UpgradeClient::new(client.channel());
     let support = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
-    support.await.ok().and_then(Result::ok).map_or(0, |answer| answer.into_inner().cluster_version)
+    support
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .map_or(0, |response| response.into_inner().cluster_version)
 }
 
 /// Whether `key` is the oldest below the lock's name.

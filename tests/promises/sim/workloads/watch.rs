@@ -9,7 +9,7 @@ use holdfast_rules::watches::{Event, WatchSpec};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::witness::{change, changed, watch};
+use super::witness::{change, change_from_event, watch};
 use crate::client::{Client, now};
 use crate::record::WatchStream;
 
@@ -37,7 +37,7 @@ pub async fn watchers(mut client: Client) {
     while record.last_revision.get().is_none() {
         client.switch_to_any();
         let lifetime = STREAM_LIFETIME.mul_f64(client.rng.random());
-        record.note(&format!("{} watches m{} from {from}", client.name, client.member()));
+        record.log(&format!("{} watches m{} from {from}", client.name, client.member()));
         let index = record.watch_streams.borrow().len();
         let began = now();
         let stream = WatchStream {
@@ -51,7 +51,7 @@ pub async fn watchers(mut client: Client) {
         let watched = watch(client.channel(), request(&spec, from), lifetime, |events| {
             let events = events.into_iter().map(|mut event| Event {
                 prev_kv: event.prev_kv.take().map(|pair| change(pair, false)),
-                change: changed(event),
+                change: change_from_event(event),
             });
             let events: Vec<Event> = events.collect();
             from = events.last().map_or(from, |last| last.change.revision + 1);
@@ -59,9 +59,9 @@ pub async fn watchers(mut client: Client) {
             true
         });
         // After any error, continue on another member.
-        if let Ok(Err(why)) = tokio::time::timeout(lifetime, watched).await {
-            record.note(&format!("{}: {why}", client.name));
-            if why.contains("compacted") {
+        if let Ok(Err(reason)) = tokio::time::timeout(lifetime, watched).await {
+            record.log(&format!("{}: {reason}", client.name));
+            if reason.contains("compacted") {
                 // Only witnessed revisions are compacted.
                 from = record.witnessed.borrow().revision();
             }

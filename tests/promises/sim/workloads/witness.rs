@@ -22,26 +22,26 @@ pub async fn witness(mut client: Client) {
         client.switch_to_any();
         let (member, record) = (client.member(), client.record.clone());
         let from = record.witnessed.borrow().revision() + 1;
-        let many = client.rng.random_range(1..40);
-        record.note(&format!("{} watches m{member} from {from}", client.name));
-        let mut taken = 0;
+        let max_responses = client.rng.random_range(1..40);
+        record.log(&format!("{} watches m{member} from {from}", client.name));
+        let mut received = 0;
         let ended = watch(client.channel(), everything(from), IDLE_TIMEOUT, |events| {
             let mut witnessed = record.witnessed.borrow_mut();
-            for change in events.into_iter().map(changed) {
+            for change in events.into_iter().map(change_from_event) {
                 if change.revision < from || change.revision < witnessed.revision() {
                     record.violation(format!("the watch on m{member} went back: {change:?}"));
                 }
-                record.saw_revision(change.revision);
+                record.observe_revision(change.revision);
                 witnessed.changes.push(change);
             }
-            taken += 1;
+            received += 1;
             let last = record.last_revision.get();
-            taken < many && last.is_none_or(|last| witnessed.revision() < last)
+            received < max_responses && last.is_none_or(|last| witnessed.revision() < last)
         });
-        if let Err(why) = ended.await {
-            record.note(&format!("{}: {why}", client.name));
-            if why.contains("compacted") {
-                record.violation(format!("the watch on m{member} from {from}: {why}"));
+        if let Err(reason) = ended.await {
+            record.log(&format!("{}: {reason}", client.name));
+            if reason.contains("compacted") {
+                record.violation(format!("the watch on m{member} from {from}: {reason}"));
                 return;
             }
         }
@@ -57,7 +57,7 @@ pub async fn witness(mut client: Client) {
 pub async fn history_of(channel: Channel, from: i64, last: i64) -> Result<Vec<Change>, String> {
     let mut history = Vec::new();
     watch(channel, everything(from), IDLE_TIMEOUT, |events| {
-        history.extend(events.into_iter().map(changed));
+        history.extend(events.into_iter().map(change_from_event));
         history.last().is_none_or(|change: &Change| change.revision < last)
     })
     .await?;
@@ -73,38 +73,38 @@ fn everything(from: i64) -> WatchCreateRequest {
     }
 }
 
-/// Passes whole revisions to `take` until it returns false.
+/// Passes whole revisions to `on_events` until it returns false.
 pub async fn watch(
     channel: Channel,
     create: WatchCreateRequest,
     idle_timeout: Duration,
-    mut take: impl FnMut(Vec<Event>) -> bool,
+    mut on_events: impl FnMut(Vec<Event>) -> bool,
 ) -> Result<(), String> {
     let create =
         WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
     let requests = futures::StreamExt::chain(stream::iter([create]), stream::pending());
     let mut client = WatchClient::new(channel);
-    let answers = tokio::time::timeout(idle_timeout, client.watch(requests)).await;
-    let answers = answers.map_err(|_| "silence")?;
-    let mut answers = answers.map_err(|status| status.message().to_owned())?.into_inner();
+    let responses = tokio::time::timeout(idle_timeout, client.watch(requests)).await;
+    let responses = responses.map_err(|_| "silence")?;
+    let mut responses = responses.map_err(|status| status.message().to_owned())?.into_inner();
     loop {
-        let answer = tokio::time::timeout(idle_timeout, answers.message()).await;
-        let answer = answer.map_err(|_| "silence")?;
-        let answer = answer.map_err(|status| status.message().to_owned())?.ok_or("it ended")?;
-        if answer.canceled {
-            let compacted = answer.compact_revision;
+        let response = tokio::time::timeout(idle_timeout, responses.message()).await;
+        let response = response.map_err(|_| "silence")?;
+        let response = response.map_err(|status| status.message().to_owned())?.ok_or("it ended")?;
+        if response.canceled {
+            let compacted = response.compact_revision;
             return Err(match compacted {
-                0 => answer.cancel_reason,
+                0 => response.cancel_reason,
                 at => format!("compacted at {at}"),
             });
         }
-        if !answer.events.is_empty() && !take(answer.events) {
+        if !response.events.is_empty() && !on_events(response.events) {
             return Ok(());
         }
     }
 }
 
-pub fn changed(event: Event) -> Change {
+pub fn change_from_event(event: Event) -> Change {
     let deleted = event.r#type() == EventType::Delete;
     change(event.kv.unwrap_or_default(), deleted)
 }

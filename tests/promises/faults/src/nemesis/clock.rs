@@ -15,7 +15,7 @@ const LIBRARIES: [&str; 2] = [
 
 const JUMP_SECONDS: i64 = 300;
 
-/// The program for this fault, where the one under test is linked statically: `HOLDFAST_DYNAMIC_BIN`.
+/// The dynamically linked build in `HOLDFAST_DYNAMIC_BIN`. libfaketime cannot be preloaded into a static binary.
 pub fn dynamic_program() -> Option<PathBuf> {
     std::env::var_os("HOLDFAST_DYNAMIC_BIN").map(PathBuf::from)
 }
@@ -25,7 +25,7 @@ pub fn clocks_can_jump() -> bool {
     dynamic_program().is_some() && library().is_ok()
 }
 
-/// Has the members start with clocks that can jump.
+/// Configures the members to start with libfaketime preloaded.
 pub fn prepare(members: &mut Members) -> Result<(), String> {
     let library = library()?;
     for member in 0..members.size() {
@@ -33,7 +33,7 @@ pub fn prepare(members: &mut Members) -> Result<(), String> {
         std::fs::create_dir_all(members.data(member)).map_err(|e| e.to_string())?;
         std::fs::write(&file, "+0").map_err(|e| e.to_string())?;
         for (variable, value) in variables(&library, &file) {
-            members.set(member, variable, &value);
+            members.set_env(member, variable, &value);
         }
     }
     Ok(())
@@ -58,7 +58,7 @@ fn offset_file(members: &Members, member: usize) -> PathBuf {
 }
 
 impl Nemesis<'_> {
-    pub(super) fn jump(&mut self, leader: usize) -> Result<ActiveFault, String> {
+    pub(super) fn jump_clock(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         let pid = self.members.pid(target).ok_or("the member does not run")?;
         let maps =
@@ -75,17 +75,18 @@ impl Nemesis<'_> {
     }
 
     /// Confirms the jump by running `date` with the member's clock settings.
-    pub(super) fn confirm_jumped(&self, member: usize) -> Result<String, String> {
-        let seconds = |printed: String| printed.trim().parse::<i64>().map_err(|e| e.to_string());
+    pub(super) fn confirm_clock_jump(&self, member: usize) -> Result<String, String> {
+        let seconds = |output: String| output.trim().parse::<i64>().map_err(|e| e.to_string());
         let now = seconds(run("date", &["+%s"])?)?;
-        let set = variables(&library()?, &offset_file(self.members, member));
-        let mut arguments: Vec<String> = set.iter().map(|(n, v)| format!("{n}={v}")).collect();
+        let environment = variables(&library()?, &offset_file(self.members, member));
+        let mut arguments: Vec<String> =
+            environment.iter().map(|(n, v)| format!("{n}={v}")).collect();
         arguments.extend(["date".to_owned(), "+%s".to_owned()]);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let theirs = seconds(run("env", &arguments)?)?;
-        match (theirs - now).abs() >= JUMP_SECONDS - 5 {
-            true => Ok(format!("its clock is {} s off", theirs - now)),
-            false => Err(format!("its clock is only {} s off", theirs - now)),
+        let member_time = seconds(run("env", &arguments)?)?;
+        match (member_time - now).abs() >= JUMP_SECONDS - 5 {
+            true => Ok(format!("its clock is {} s off", member_time - now)),
+            false => Err(format!("its clock is only {} s off", member_time - now)),
         }
     }
 

@@ -15,11 +15,11 @@
 //! | `slow-net` | a slow round trip between two members' namespaces |
 //! | `slow-disk` | a slow sync |
 //! | `full-disk` | ENOSPC for another writer |
-//! | `io-error` | the member has ended by itself |
-//! | `power-cut`, `power-cut-all` | no process; of all cuts of a run at least one has lost a write that was not synced |
+//! | `io-error` | the member has exited by itself |
+//! | `power-cut`, `power-cut-all` | no process; at least one cut in the run lost an unsynced write |
 //! | `member` | the new member lists itself as a voter with another id |
-//! | `clock-jump` | another process with the same clock |
-//! | `corruption` | of all starts of a run on damaged files that are verified, at least one was refused |
+//! | `clock-jump` | `date` shows the offset under the member's clock settings |
+//! | `corruption` | if checksummed files were damaged, a member refused to start at least once in the run |
 //! | `snapshot` | the follower has another state directory afterwards |
 
 mod clock;
@@ -38,7 +38,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 pub use clock::{clocks_can_jump, dynamic_program, prepare as prepare_clocks};
-pub use upgrade::mix;
+pub use upgrade::mix_versions;
 
 use crate::cell::{Fault, Setup};
 use crate::disks::Disk;
@@ -48,9 +48,9 @@ use crate::record::{EventKind, EventLog, comparable, millis};
 use crate::witness::Witnesses;
 
 /// How long a fault lasts at least, in milliseconds.
-const HOLD_MS: std::ops::Range<u64> = 2500..4500;
+const FAULT_DURATION_MS: std::ops::Range<u64> = 2500..4500;
 /// The pause between two faults.
-const BETWEEN_MS: std::ops::Range<u64> = 500..1500;
+const PAUSE_MS: std::ops::Range<u64> = 500..1500;
 /// A healthy majority must serve within this time. Two election timeouts plus a second are
 /// promised; the rest allows for detecting broken connections and for a busy machine.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ pub struct Nemesis<'a> {
     setup: &'a Setup,
     rounds: usize,
     /// The faults that remain in the current cycle of `all`.
-    left: Vec<Fault>,
+    remaining_faults: Vec<Fault>,
 }
 
 /// An active fault.
@@ -147,7 +147,17 @@ impl<'a> Nemesis<'a> {
         setup: &'a Setup,
     ) -> Nemesis<'a> {
         let random = StdRng::seed_from_u64(setup.seed.wrapping_mul(31));
-        Nemesis { members, net, disks, witnesses, log, random, setup, rounds: 0, left: Vec::new() }
+        Nemesis {
+            members,
+            net,
+            disks,
+            witnesses,
+            log,
+            random,
+            setup,
+            rounds: 0,
+            remaining_faults: Vec::new(),
+        }
     }
 
     /// Runs one fault until all members serve again. Returns whether to run another.
@@ -174,21 +184,21 @@ impl<'a> Nemesis<'a> {
         };
         let ActiveFault { targets, description, healthy, required, undo } = injected;
         self.log.record(EventKind::Injected { targets: targets.clone(), description });
-        let hold = Duration::from_millis(self.random.random_range(HOLD_MS));
+        let hold = Duration::from_millis(self.random.random_range(FAULT_DURATION_MS));
         let hold = tokio::time::sleep(hold);
         let availability = async {
             if required > 0 {
-                let serving = self.served(&healthy, required).await;
+                let serving = self.count_serving(&healthy, required).await;
                 let limit_ms = millis(AVAILABILITY_TIMEOUT);
                 self.log.record(EventKind::Availability { serving, required, limit_ms });
             }
         };
         tokio::join!(hold, availability);
         self.confirm(fault, &targets, &undo).await;
-        let after = match self.undo(undo).await {
-            Ok((description, after)) => {
+        let expected_snapshot = match self.undo(undo).await {
+            Ok((description, expected_snapshot)) => {
                 self.log.record(EventKind::Healed { description });
-                after
+                expected_snapshot
             }
             Err(reason) => {
                 self.log.record(EventKind::InjectionFailed {
@@ -197,30 +207,30 @@ impl<'a> Nemesis<'a> {
                 return self.recover().await;
             }
         };
-        let left = self.members.not_serving(&all_members, RECOVERY_TIMEOUT).await;
-        let served = left.is_empty();
-        if served {
+        let unavailable = self.members.not_serving(&all_members, RECOVERY_TIMEOUT).await;
+        let all_serving = unavailable.is_empty();
+        if all_serving {
             self.log.record(EventKind::Serving);
-            if let Some((member, before)) = after {
+            if let Some((member, before)) = expected_snapshot {
                 self.confirm_snapshot(member, &before);
             }
-            self.hashes().await;
+            self.record_hashes().await;
         } else {
             self.log.record(EventKind::NotServing {
-                members: left,
+                members: unavailable,
                 limit_ms: millis(RECOVERY_TIMEOUT),
             });
         }
         self.rounds += 1;
-        let between = self.random.random_range(BETWEEN_MS);
-        tokio::time::sleep(Duration::from_millis(between)).await;
+        let pause_ms = self.random.random_range(PAUSE_MS);
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         // A member keeps its log for half a minute after sending a snapshot, so a second one cannot
         // be forced reliably.
-        served && self.setup.fault != Fault::Snapshot
+        all_serving && self.setup.fault != Fault::Snapshot
     }
 
-    /// Cleans up after a failed injection, which makes most runs invalid; only a long run
-    /// continues. Returns whether it can.
+    /// Cleans up after a failed injection, and returns whether the run can continue. Only a long
+    /// run does; the failure makes any other run invalid.
     async fn recover(&mut self) -> bool {
         let all_members = self.others(&[]);
         if self.setup.retention.is_none() || self.net.heal().is_err() {
@@ -231,27 +241,29 @@ impl<'a> Nemesis<'a> {
                 return false;
             }
         }
-        let left = self.members.not_serving(&all_members, RECOVERY_TIMEOUT).await;
-        let served = left.is_empty();
-        self.log.record(match served {
+        let unavailable = self.members.not_serving(&all_members, RECOVERY_TIMEOUT).await;
+        let all_serving = unavailable.is_empty();
+        self.log.record(match all_serving {
             true => EventKind::Serving,
-            false => EventKind::NotServing { members: left, limit_ms: millis(RECOVERY_TIMEOUT) },
+            false => {
+                EventKind::NotServing { members: unavailable, limit_ms: millis(RECOVERY_TIMEOUT) }
+            }
         });
-        served
+        all_serving
     }
 
     fn next_of_all(&mut self) -> Fault {
-        if self.left.is_empty() {
-            self.left = ALL_FAULTS.to_vec();
-            self.left.retain(|fault| match fault {
+        if self.remaining_faults.is_empty() {
+            self.remaining_faults = ALL_FAULTS.to_vec();
+            self.remaining_faults.retain(|fault| match fault {
                 Fault::SlowDisk => crate::disks::can_throttle(),
                 Fault::SlowNet => crate::packet_delay::is_supported(),
                 Fault::Upgrade => self.setup.released.is_some(),
                 _ => true,
             });
-            self.left.shuffle(&mut self.random);
+            self.remaining_faults.shuffle(&mut self.random);
         }
-        self.left.pop().expect("just filled")
+        self.remaining_faults.pop().expect("just filled")
     }
 
     async fn inject(&mut self, fault: Fault, leader: usize) -> Result<ActiveFault, String> {
@@ -271,8 +283,8 @@ impl<'a> Nemesis<'a> {
             Fault::FullDisk => self.fill_disk(leader),
             Fault::IoError => self.break_disk(leader),
             Fault::PowerCut | Fault::PowerCutAll => self.cut_power(fault, leader),
-            Fault::Member => self.replace(leader).await,
-            Fault::ClockJump => self.jump(leader),
+            Fault::Member => self.replace_member(leader).await,
+            Fault::ClockJump => self.jump_clock(leader),
             Fault::Corruption => self.corrupt(leader).await,
             Fault::Snapshot => self.force_snapshot(leader).await,
             Fault::Upgrade => Ok(self.change_program(leader)),
@@ -280,7 +292,7 @@ impl<'a> Nemesis<'a> {
     }
 
     /// How many of `healthy` answer a linearizable read. Returns once `required` do, or at the timeout.
-    async fn served(&self, healthy: &[usize], required: usize) -> usize {
+    async fn count_serving(&self, healthy: &[usize], required: usize) -> usize {
         let deadline = tokio::time::Instant::now() + AVAILABILITY_TIMEOUT;
         loop {
             let mut serving = 0;
@@ -303,7 +315,7 @@ impl<'a> Nemesis<'a> {
             Undo::RemoveDelay(from, to) => self.confirm_delayed(*from, *to),
             Undo::Unthrottle(member) => self.confirm_slow(*member),
             Undo::FreeSpace(member) => self.confirm_full(*member),
-            Undo::SetClock(member) => self.confirm_jumped(*member),
+            Undo::SetClock(member) => self.confirm_clock_jump(*member),
             Undo::Repair(member) => self.confirm_broken(*member),
             Undo::Replaced(member, old) => self.confirm_replaced(*member, *old).await,
             Undo::Restore(member, files, _) => Ok(self.confirm_corrupted(*member, files)),
@@ -340,7 +352,7 @@ impl<'a> Nemesis<'a> {
                 "packet delay removed".to_owned()
             }
             Undo::Unthrottle(member) => {
-                self.disks[member].limit(0)?;
+                self.disks[member].throttle(0)?;
                 format!("the disk of {member} is fast")
             }
             Undo::FreeSpace(member) => self.free_disk(member)?,
@@ -367,7 +379,7 @@ impl<'a> Nemesis<'a> {
 
     /// Records every member's hash of the store at one revision. Retries while a member does not
     /// answer or the compacted revisions differ.
-    pub async fn hashes(&self) {
+    pub async fn record_hashes(&self) {
         let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let (revision, hashes) = self.read_hashes().await;
@@ -383,22 +395,22 @@ impl<'a> Nemesis<'a> {
     async fn read_hashes(&self) -> (i64, Vec<Option<KvHash>>) {
         let read = self.members.client(0).await;
         let mut read = read.kv_client();
-        let Ok(Ok(answer)) =
+        let Ok(Ok(response)) =
             tokio::time::timeout(RECOVERY_TIMEOUT / 10, read.get("hash", None)).await
         else {
             return (0, vec![None; self.members.size()]);
         };
-        let revision = answer.header().map_or(0, |h| h.revision());
+        let revision = response.header().map_or(0, |h| h.revision());
         let mut hashes = Vec::new();
         for member in 0..self.members.size() {
-            // After it has served a read it has this revision.
+            // A member that has served a linearizable read has applied this revision.
             let hash = async {
                 if !self.members.serves(member).await {
                     return None;
                 }
                 let mut client = self.members.client(member).await.maintenance_client();
-                let answer = client.hash_kv(revision).await.ok()?;
-                Some((answer.hash(), answer.compact_version()))
+                let response = client.hash_kv(revision).await.ok()?;
+                Some((response.hash(), response.compact_version()))
             };
             hashes.push(tokio::time::timeout(RECOVERY_TIMEOUT / 5, hash).await.ok().flatten());
         }

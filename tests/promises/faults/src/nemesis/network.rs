@@ -7,7 +7,7 @@ use crate::cell::Fault;
 use crate::net::{Link, between, ring};
 use crate::packet_delay::MIN_DELAY;
 
-const LOST_PERCENT: u32 = 20;
+const LOSS_PERCENT: u32 = 20;
 
 impl Nemesis<'_> {
     pub(super) fn disconnect(
@@ -25,8 +25,8 @@ impl Nemesis<'_> {
             Fault::PartitionMinority => {
                 let mut targets = vec![self.random_follower(leader)];
                 while targets.len() < self.minority() {
-                    let beside: Vec<usize> = [&targets[..], &[leader]].concat();
-                    targets.push(self.others(&beside)[0]);
+                    let excluded: Vec<usize> = [&targets[..], &[leader]].concat();
+                    targets.push(self.others(&excluded)[0]);
                 }
                 let links = between(&targets, &self.others(&targets));
                 let description = format!("{targets:?} are partitioned from leader {leader}");
@@ -47,8 +47,8 @@ impl Nemesis<'_> {
                 (all_members.clone(), ring(size, keep), description)
             }
             Fault::Lossy => {
-                self.net.lose(LOST_PERCENT)?;
-                let description = format!("{LOST_PERCENT} % of all packets are lost");
+                self.net.drop_randomly(LOSS_PERCENT)?;
+                let description = format!("{LOSS_PERCENT} % of all packets are lost");
                 let undo = Undo::Connect;
                 return Ok(ActiveFault::new(all_members, description, Vec::new(), undo));
             }
@@ -63,7 +63,7 @@ impl Nemesis<'_> {
         Ok(ActiveFault { targets, description, healthy, required, undo: Undo::Connect })
     }
 
-    /// Everything stays connected, so all must serve all the time.
+    /// Delays packets. No link is cut, so all members must keep serving.
     pub(super) fn slow_net(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let all_members = self.others(&[]);
         let (targets, whose) = match self.random.random_range(0..3) {

@@ -32,7 +32,7 @@ impl Nemesis<'_> {
         Ok(lost)
     }
 
-    /// Every operation of a disk fails from now on. Its member must end by itself.
+    /// Makes every operation on one member's disk fail. That member must exit by itself.
     pub(super) fn break_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         self.disks[target].cut_power()?;

@@ -1,4 +1,4 @@
-//! Faults of processes: killed, and stopped.
+//! Process faults: SIGKILL and SIGSTOP.
 
 use rand::Rng;
 use rustix::process::Signal;
@@ -30,16 +30,16 @@ impl Nemesis<'_> {
 
     /// Stops the leader, a follower, or a majority with SIGSTOP.
     pub(super) fn pause(&mut self, leader: usize) -> Result<ActiveFault, String> {
-        let many = self.rounds > 0 && self.random.random_range(0..4) == 0;
+        let pause_majority = self.rounds > 0 && self.random.random_range(0..4) == 0;
         let mut targets = vec![self.leader_or_follower(leader)];
-        if many {
+        if pause_majority {
             let more = self.others(&targets);
             targets.extend(&more[..self.minority()]);
         }
         for member in &targets {
             self.members.signal(*member, Signal::STOP)?;
         }
-        let healthy = if many { Vec::new() } else { self.others(&targets) };
+        let healthy = if pause_majority { Vec::new() } else { self.others(&targets) };
         let description = format!("SIGSTOP to {targets:?}, leader {leader}");
         Ok(ActiveFault::new(targets.clone(), description, healthy, Undo::Resume(targets)))
     }

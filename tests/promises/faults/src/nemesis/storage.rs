@@ -1,4 +1,5 @@
-//! Faults of disks and files: slow, full, damaged, and a log that the others no longer have.
+//! Storage faults: slow disks, full disks, corrupted files, and a follower so far behind that it
+//! needs a snapshot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,13 +18,14 @@ use crate::record::EventKind;
 
 /// The write limit of a slow disk.
 const WRITES_PER_SECOND: u32 = 20;
-/// The least time that a sync then takes; a fast one takes a few milliseconds.
+/// The minimum duration of a sync on a throttled disk; a normal sync takes a few milliseconds.
 const SLOW_SYNC: Duration = Duration::from_millis(40);
 
-/// How long a member with damaged files may take to refuse or to serve.
+/// How long a member with damaged files may take either to exit or to serve.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// More entries than the others keep behind a snapshot, which is 5,000.
+/// How far the follower falls behind: more than the 5,000 entries that members keep after a
+/// snapshot.
 const ENTRIES_BEHIND: u64 = 8000;
 const FILLERS: usize = 4;
 /// The time for a follower to take the snapshots that are due and purge its log.
@@ -35,7 +37,7 @@ impl Nemesis<'_> {
             return Err("there is no blkio controller of cgroup v1".to_owned());
         }
         let target = self.leader_or_follower(leader);
-        self.disks[target].limit(WRITES_PER_SECOND)?;
+        self.disks[target].throttle(WRITES_PER_SECOND)?;
         let description =
             format!("{WRITES_PER_SECOND} writes a second for {target}, leader {leader}");
         // With a slow leader everything may be slow.
@@ -51,17 +53,17 @@ impl Nemesis<'_> {
 
     pub(super) fn fill_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
-        let seen = self.disks[target].fill()?;
-        let description = format!("no space for {target}, leader {leader}; {seen}");
+        let evidence = self.disks[target].fill()?;
+        let description = format!("no space for {target}, leader {leader}; {evidence}");
         // The member may continue while its files have space. The others must serve in any case.
         let healthy = self.others(&[target]);
         Ok(ActiveFault::new(vec![target], description, healthy, Undo::FreeSpace(target)))
     }
 
     pub(super) fn confirm_full(&mut self, member: usize) -> Result<String, String> {
-        let seen = self.disks[member].fill()?;
+        let evidence = self.disks[member].fill()?;
         let ended = self.members.exit_status(member);
-        Ok(format!("{seen}; the member {}", ended.unwrap_or_else(|| "runs".to_owned())))
+        Ok(format!("{evidence}; the member {}", ended.unwrap_or_else(|| "runs".to_owned())))
     }
 
     pub(super) fn free_disk(&mut self, member: usize) -> Result<String, String> {
@@ -147,8 +149,8 @@ impl Nemesis<'_> {
         if !refused {
             return "the process runs".to_owned();
         }
-        let printed = self.members.log(member);
-        let last = printed.lines().rev().find(|l| !l.trim().is_empty());
+        let output = self.members.log(member);
+        let last = output.lines().rev().find(|l| !l.trim().is_empty());
         format!("it refused: {}", last.unwrap_or_default())
     }
 
@@ -157,7 +159,7 @@ impl Nemesis<'_> {
         let refused = self.members.exit_status(member).is_some();
         let (from, to) = (saved.to_string_lossy(), data.to_string_lossy());
         if refused {
-            // The mount stays, if it is one.
+            // Delete only the contents, because the directory may be a mount point.
             run("find", &[&to, "-mindepth", "1", "-delete"])?;
             run("cp", &["-a", &format!("{from}/."), &to])?;
             self.members.start(member)?;
@@ -173,8 +175,9 @@ impl Nemesis<'_> {
     /// compacts the history that the witnesses have seen.
     pub(super) async fn force_snapshot(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.random_follower(leader);
-        let before = self.state_of(target)?;
-        // The witnesses must have seen what is compacted, and the target's will see no more.
+        let before = self.state_name(target)?;
+        // Compact only revisions that all witnesses have received. The target's witness receives no
+        // more after the kill.
         let revision = self.witnesses.map_or(0, |w| w.seen_by_all());
         self.members.kill(target);
         let mut fillers = tokio::task::JoinSet::new();
@@ -182,7 +185,8 @@ impl Nemesis<'_> {
             let wire = WireClient::lazy(&self.members.endpoint(leader));
             let mut client = connect(&self.members.endpoint(leader)).await;
             fillers.spawn(async move {
-                // Commands that arrive together share an entry, so the index counts, not the calls.
+                // Commands that arrive together share an entry, so track the log index instead of
+                // counting calls.
                 let goal = last_index(&mut client).await? + ENTRIES_BEHIND;
                 while last_index(&mut client).await? < goal {
                     // Adds a log entry but no revision, because the key does not exist.
@@ -205,14 +209,14 @@ impl Nemesis<'_> {
         tokio::time::sleep(PURGE_DELAY).await;
         // The leader may retain the entries that it still tries to send to the target. A former
         // follower has retained none.
-        self.hand_over(leader).await?;
+        self.restart_leader(leader).await?;
         let healthy = self.others(&[target]);
         let undo = Undo::Snapshot(target, before);
         Ok(ActiveFault::new(vec![target], description, healthy, undo))
     }
 
     /// Stops the leader gracefully, so that it transfers leadership, and starts it again.
-    async fn hand_over(&mut self, leader: usize) -> Result<(), String> {
+    async fn restart_leader(&mut self, leader: usize) -> Result<(), String> {
         self.members.signal(leader, Signal::TERM)?;
         let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
         while self.members.exit_status(leader).is_none() {
@@ -227,7 +231,7 @@ impl Nemesis<'_> {
     }
 
     /// The name of the member's current state. Installing a snapshot changes it.
-    fn state_of(&self, member: usize) -> Result<String, String> {
+    fn state_name(&self, member: usize) -> Result<String, String> {
         if target_is_etcd() {
             let count = self.members.log(member).matches("applied snapshot").count();
             return Ok(count.to_string());
@@ -240,7 +244,7 @@ impl Nemesis<'_> {
     }
 
     pub(super) fn confirm_snapshot(&self, member: usize, before: &str) {
-        self.record_confirmation(match self.state_of(member) {
+        self.record_confirmation(match self.state_name(member) {
             Ok(now) if now != before => {
                 Ok(format!("member {member} went from {} to {}", before.trim(), now.trim()))
             }

@@ -9,11 +9,11 @@ use crate::members::Members;
 
 /// Gives half of the members, chosen by the seed, the other program. The cluster version is held,
 /// so that either program can read what the other has written.
-pub fn mix(members: &mut Members, seed: u64) {
+pub fn mix_versions(members: &mut Members, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut all: Vec<usize> = (0..members.size()).collect();
     for member in &all {
-        members.set(*member, "HOLDFAST_HOLD_VERSION", "true");
+        members.set_env(*member, "HOLDFAST_HOLD_VERSION", "true");
     }
     all.shuffle(&mut random);
     // For an odd number, rounds up or down at random.

@@ -27,9 +27,9 @@ impl Page {
         }
         let names: Vec<String> = (0..members).map(|m| format!("m{m} {}", colour_name(m))).collect();
         for (title, quantity, unit, name) in QUANTITIES {
-            let most = samples.iter().map(quantity).max().unwrap_or(0).max(1) as f64;
-            self.begin(&format!("{title}: {}", names.join(", ")), HEIGHT);
-            self.label(12.0, &format!("{:.0}{name}", most / unit));
+            let peak = samples.iter().map(quantity).max().unwrap_or(0).max(1) as f64;
+            self.begin_chart(&format!("{title}: {}", names.join(", ")), HEIGHT);
+            self.label(12.0, &format!("{:.0}{name}", peak / unit));
             self.label(12.0 + HEIGHT, "0");
             let y = 12.0 + HEIGHT;
             let _ = write!(
@@ -43,7 +43,7 @@ impl Page {
                     let at = seconds(sample.at);
                     let pen = if at - last > GAP_SECONDS { 'M' } else { 'L' };
                     last = at;
-                    let y = 12.0 + HEIGHT * (1.0 - quantity(sample) as f64 / most);
+                    let y = 12.0 + HEIGHT * (1.0 - quantity(sample) as f64 / peak);
                     let _ = write!(line, "{pen}{:.1} {y:.1}", self.x(at));
                 }
                 let colour = COLOURS[member % COLOURS.len()];
@@ -52,7 +52,7 @@ impl Page {
                     "<path fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\" d=\"{line}\"/>"
                 );
             }
-            self.end();
+            self.end_chart();
         }
     }
 }

@@ -118,9 +118,9 @@ impl Session<'_> {
                 .await
             } else {
                 self.record(Request::TimeToLive { lease }, async {
-                    let left = leases.lease_time_to_live(lease, None).await;
+                    let remaining = leases.lease_time_to_live(lease, None).await;
                     // The remaining whole seconds: 0 in the last second, -1 after expiry.
-                    classify(left.map(|left| match left.ttl() {
+                    classify(remaining.map(|remaining| match remaining.ttl() {
                         ttl_seconds @ 0.. => Response::Lease { id: lease, ttl_seconds },
                         _ => Response::LeaseNotFound,
                     }))

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 /// One more than the learner limit.
-const CHANGERS: usize = MAX_LEARNERS + 1;
+const LEARNER_CLIENTS: usize = MAX_LEARNERS + 1;
 const READERS_PER_MEMBER: usize = 3;
 pub const PREFIX: &str = "m/";
 
@@ -32,7 +32,8 @@ const BETWEEN_READS: Duration = Duration::from_millis(8);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 /// A joining member must name all members, so clients pause while one has not started, at most for this long.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// All members agree this long after the last request. An abandoned change may still be applied for 7 s.
+/// All members must agree within this time after the last request. An abandoned change may still be applied for 7
+/// s.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The running clients.
@@ -62,12 +63,13 @@ impl Clients {
         });
         let mut clients = JoinSet::new();
         let random = |client: usize| StdRng::seed_from_u64(seed.wrapping_add(client as u64));
-        for number in 0..CHANGERS {
+        for number in 0..LEARNER_CLIENTS {
             let (run, random) = (run.clone(), random(number));
-            clients.spawn(async move { Changer::new(&run, number, random).await.work().await });
+            clients
+                .spawn(async move { LearnerClient::new(&run, number, random).await.work().await });
         }
         for reader in 0..cluster.size() * READERS_PER_MEMBER {
-            let random = random(CHANGERS + reader);
+            let random = random(LEARNER_CLIENTS + reader);
             clients.spawn(run.clone().read(reader % cluster.size(), random));
         }
         Clients { run, clients }
@@ -96,7 +98,7 @@ impl Run {
         let began = now();
         let response = match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => response,
-            Ok(Err(status)) => refused(&status),
+            Ok(Err(status)) => classify(&status),
             Err(_) => Response::Unknown,
         };
         Call { member: Some(member), request, response, began, ended: now() }
@@ -112,7 +114,7 @@ impl Run {
         let linearizable = matches!(request, Request::ListMembers { linearizable: true });
         self.call(member, request, READ_TIMEOUT, async {
             let list = wire.member_list(linearizable).await?;
-            Ok(Response::Members { list: list.into_iter().map(listed).collect() })
+            Ok(Response::Members { list: list.into_iter().map(member_from_wire).collect() })
         })
         .await
     }
@@ -147,21 +149,21 @@ impl Run {
                     self.list(member, &WireClient::lazy(endpoint), Request::FinalMembers).await,
                 );
             }
-            let same = last.iter().all(|call| {
+            let settled = last.iter().all(|call| {
                 let list = call.list();
                 list.is_some_and(|list| list.iter().all(|m| !m.learner)) && list == last[0].list()
             });
-            if same || since.elapsed() > SETTLE_TIMEOUT {
+            if settled || since.elapsed() > SETTLE_TIMEOUT {
                 return last;
             }
             // A change may have been applied after its client stopped.
             let learner = |m: &&Member| m.learner;
-            let left = last.iter().filter_map(Call::list).flatten().find(learner).map(|m| m.id);
-            if let Some(id) = left {
+            let leftover = last.iter().filter_map(Call::list).flatten().find(learner).map(|m| m.id);
+            if let Some(id) = leftover {
                 let mut client = connect(&self.endpoints[0]).await;
                 let remove = async {
-                    let answer = client.member_remove(id).await.map_err(status)?;
-                    Ok(Response::Members { list: members_of(answer.members()) })
+                    let response = client.member_remove(id).await.map_err(status)?;
+                    Ok(Response::Members { list: members_of(response.members()) })
                 };
                 let call = self.call(0, Request::RemoveMember { id }, TIMEOUT, remove).await;
                 self.record(call);
@@ -172,7 +174,7 @@ impl Run {
 }
 
 /// A client that owns at most one learner.
-struct Changer<'a> {
+struct LearnerClient<'a> {
     run: &'a Run,
     /// Distinguishes its URLs from those of other clients.
     number: usize,
@@ -183,10 +185,10 @@ struct Changer<'a> {
     list: Vec<Member>,
 }
 
-impl<'a> Changer<'a> {
-    async fn new(run: &'a Run, number: usize, random: StdRng) -> Changer<'a> {
+impl<'a> LearnerClient<'a> {
+    async fn new(run: &'a Run, number: usize, random: StdRng) -> LearnerClient<'a> {
         let client = connect(&run.endpoints[0]).await;
-        Changer { run, number, random, member: 0, client, list: Vec::new() }
+        LearnerClient { run, number, random, member: 0, client, list: Vec::new() }
     }
 
     fn stopped(&self) -> bool {
@@ -225,7 +227,7 @@ impl<'a> Changer<'a> {
                 }
                 _ => {
                     let unknown_id = self.random.random();
-                    self.change_of_unknown(unknown_id)
+                    self.request_for_unknown_member(unknown_id)
                 }
             };
             match (self.change(request.clone()).await, request) {
@@ -240,13 +242,13 @@ impl<'a> Changer<'a> {
         }
         self.remove(id).await;
         if self.random.random_bool(0.3) && !self.stopped() {
-            let request = self.change_of_unknown(id);
+            let request = self.request_for_unknown_member(id);
             self.change(request).await;
         }
     }
 
     /// A change of a member that does not exist.
-    fn change_of_unknown(&mut self, id: u64) -> Request {
+    fn request_for_unknown_member(&mut self, id: u64) -> Request {
         match self.random.random_range(0..3) {
             0 => Request::UpdateMember { id, urls: vec![self.url()] },
             1 => Request::PromoteMember { id },
@@ -280,9 +282,9 @@ impl<'a> Changer<'a> {
             match request.clone() {
                 Request::AddLearner { urls, .. } => {
                     let options = Some(MemberAddOptions::new().with_is_learner());
-                    let answer = client.member_add(urls, options).await.map_err(status)?;
-                    let id = answer.member().map_or(0, etcd_client::Member::id);
-                    return Ok(Response::Added { id, list: members_of(answer.member_list()) });
+                    let response = client.member_add(urls, options).await.map_err(status)?;
+                    let id = response.member().map_or(0, etcd_client::Member::id);
+                    return Ok(Response::Added { id, list: members_of(response.member_list()) });
                 }
                 Request::UpdateMember { id, urls } => {
                     client.member_update(id, urls).await.map(|a| members_of(a.members()))
@@ -350,7 +352,7 @@ impl<'a> Changer<'a> {
     }
 }
 
-fn listed(member: wire::Member) -> Member {
+fn member_from_wire(member: wire::Member) -> Member {
     let wire::Member { id, name, peer_urls: mut urls, is_learner: learner } = member;
     urls.sort_unstable();
     Member { id, urls, learner, started: !name.is_empty() }
@@ -374,7 +376,7 @@ fn status(error: Error) -> Status {
 }
 
 /// Classifies an error as a definite rejection or an unknown outcome.
-fn refused(status: &Status) -> Response {
+fn classify(status: &Status) -> Response {
     let text = status.message().to_owned();
     let definite = match status.code() {
         Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound => true,

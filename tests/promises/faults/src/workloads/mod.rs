@@ -32,8 +32,8 @@ const LOCKS: &[Method] = &[
 const HEX_LOCKS: &[Method] = &[Method::Lock, Method::LockWithoutLease, Method::Recipe];
 const CANDIDATES: &[Method] = &[Method::Campaign];
 
-/// A workload that runs.
-pub enum Running {
+/// The clients of a running workload.
+pub enum RunningWorkload {
     Register(Load),
     Txn(txn::Accounts),
     Watch(Watchers),
@@ -43,8 +43,8 @@ pub enum Running {
     Member(member::Clients),
 }
 
-impl Running {
-    pub async fn start(cluster: &Addresses, setup: &Setup) -> Result<Running, String> {
+impl RunningWorkload {
+    pub async fn start(cluster: &Addresses, setup: &Setup) -> Result<RunningWorkload, String> {
         let seed = setup.seed;
         Ok(match setup.workload {
             Workload::Register => {
@@ -52,37 +52,39 @@ impl Running {
                     true => Reads::Serializable,
                     false => Reads::Linearizable,
                 };
-                Running::Register(Load::start_paced(cluster, reads, setup.rate))
+                RunningWorkload::Register(Load::start_paced(cluster, reads, setup.rate))
             }
-            Workload::Txn => Running::Txn(txn::Accounts::start(cluster, seed).await?),
-            Workload::Watch => Running::Watch(Watchers::start(cluster, seed)),
-            Workload::Lease => Running::Lease(lease::Clients::start(cluster, seed)),
+            Workload::Txn => RunningWorkload::Txn(txn::Accounts::start(cluster, seed).await?),
+            Workload::Watch => RunningWorkload::Watch(Watchers::start(cluster, seed)),
+            Workload::Lease => RunningWorkload::Lease(lease::Clients::start(cluster, seed)),
             Workload::Lock => {
                 let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
-                Running::Lock(LockClients::without_witness(cluster, HOLDERS, NAMES, methods, seed))
+                RunningWorkload::Lock(LockClients::without_witness(
+                    cluster, HOLDERS, NAMES, methods, seed,
+                ))
             }
             Workload::Election => {
                 let observers = observers::Observers::start(cluster, NAMES);
                 let lock_clients =
                     LockClients::without_witness(cluster, HOLDERS, NAMES, CANDIDATES, seed);
-                Running::Election(lock_clients, observers)
+                RunningWorkload::Election(lock_clients, observers)
             }
-            Workload::Member => Running::Member(member::Clients::start(cluster, seed)),
+            Workload::Member => RunningWorkload::Member(member::Clients::start(cluster, seed)),
         })
     }
 
     /// Stops the clients and returns their record. All members must serve.
     pub async fn stop(self, cluster: &Addresses) -> Vec<Line> {
         let (calls, observers) = match self {
-            Running::Register(load) => (load.stop().await, None),
-            Running::Txn(accounts) => (accounts.stop().await, None),
-            Running::Watch(watchers) => return watched(watchers).await,
-            Running::Lease(clients) => (clients.stop().await, None),
-            Running::Lock(mut lock_clients) => (lock_clients.stop().await, None),
-            Running::Election(mut lock_clients, observers) => {
+            RunningWorkload::Register(load) => (load.stop().await, None),
+            RunningWorkload::Txn(accounts) => (accounts.stop().await, None),
+            RunningWorkload::Watch(watchers) => return stop_watchers(watchers).await,
+            RunningWorkload::Lease(clients) => (clients.stop().await, None),
+            RunningWorkload::Lock(mut lock_clients) => (lock_clients.stop().await, None),
+            RunningWorkload::Election(mut lock_clients, observers) => {
                 (lock_clients.stop().await, Some(observers))
             }
-            Running::Member(clients) => (clients.stop().await, None),
+            RunningWorkload::Member(clients) => (clients.stop().await, None),
         };
         let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();
         if let Some(observers) = observers {
@@ -92,7 +94,7 @@ impl Running {
     }
 }
 
-async fn watched(watchers: Watchers) -> Vec<Line> {
+async fn stop_watchers(watchers: Watchers) -> Vec<Line> {
     let recorded = watchers.stop().await;
     let record = |witness| move |record| Line::Watched { witness, record };
     let mut lines: Vec<Line> = recorded.witnesses.into_iter().map(record(true)).collect();

@@ -25,20 +25,20 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const FINAL_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Observers {
-    seen: Arc<Mutex<Vec<Call>>>,
+    observations: Arc<Mutex<Vec<Call>>>,
     tasks: Vec<JoinHandle<()>>,
     names: usize,
 }
 
 impl Observers {
     pub fn start(cluster: &Addresses, names: usize) -> Observers {
-        let seen: Arc<Mutex<Vec<Call>>> = Arc::default();
+        let observations: Arc<Mutex<Vec<Call>>> = Arc::default();
         let endpoints = cluster.endpoints();
         let tasks = (0..names).map(|name| {
-            let (seen, endpoints) = (seen.clone(), endpoints.clone());
-            tokio::spawn(async move { observe(name, &endpoints, &seen).await })
+            let (observations, endpoints) = (observations.clone(), endpoints.clone());
+            tokio::spawn(async move { observe(name, &endpoints, &observations).await })
         });
-        Observers { tasks: tasks.collect(), seen, names }
+        Observers { tasks: tasks.collect(), observations, names }
     }
 
     /// Elects and awaits the final leaders, and returns all observations.
@@ -46,19 +46,19 @@ impl Observers {
         let mut lines = Vec::new();
         let mut client = cluster.client(0).await;
         for name in 0..self.names {
-            if let Err(what) = self.last_leader(&mut client, &name.to_string()).await {
+            if let Err(what) = self.check_final_leader(&mut client, &name.to_string()).await {
                 lines.push(Line::Failed { what });
             }
         }
         for task in self.tasks {
             task.abort();
         }
-        let seen = std::mem::take(&mut *self.seen.lock().expect("not poisoned"));
-        lines.extend(seen.into_iter().map(Line::Uncounted));
+        let observations = std::mem::take(&mut *self.observations.lock().expect("not poisoned"));
+        lines.extend(observations.into_iter().map(Line::Uncounted));
         lines
     }
 
-    async fn last_leader(&self, client: &mut Client, name: &str) -> Result<(), String> {
+    async fn check_final_leader(&self, client: &mut Client, name: &str) -> Result<(), String> {
         let elect = async {
             let lease = client.lease_grant(60, None).await?.id();
             client.campaign(format!("{QUEUES}{name}"), "the last", lease).await?;
@@ -74,7 +74,7 @@ impl Observers {
             Response::Leader { key, value, .. } => key.starts_with(&queue) && value == "the last",
             _ => false,
         };
-        while !self.seen.lock().expect("not poisoned").iter().any(is_last) {
+        while !self.observations.lock().expect("not poisoned").iter().any(is_last) {
             if since.elapsed() > FINAL_LEADER_TIMEOUT {
                 return Err(format!("the observer of {name} does not see the last leader"));
             }
@@ -86,21 +86,21 @@ impl Observers {
     }
 }
 
-async fn observe(name: usize, endpoints: &[String], seen: &Mutex<Vec<Call>>) {
+async fn observe(name: usize, endpoints: &[String], observations: &Mutex<Vec<Call>>) {
     for stream in 0.. {
         let member = (name + stream) % endpoints.len();
         let mut client = connect(&endpoints[member]).await;
         let (name, began) = (format!("{QUEUES}{name}"), now());
         let opened = client.observe(name.as_str());
-        if let Ok(Ok(mut answers)) = tokio::time::timeout(IDLE_TIMEOUT, opened).await {
-            while let Ok(Ok(Some(answer))) =
-                tokio::time::timeout(IDLE_TIMEOUT, answers.message()).await
+        if let Ok(Ok(mut messages)) = tokio::time::timeout(IDLE_TIMEOUT, opened).await {
+            while let Ok(Ok(Some(message))) =
+                tokio::time::timeout(IDLE_TIMEOUT, messages.message()).await
             {
-                let Some(response) = history::leader(&answer) else { continue };
+                let Some(response) = history::leader(&message) else { continue };
                 let request =
                     Request::Observe { name: name.clone(), observer: 0, may_repeat: true };
                 let call = Call { member: Some(member), request, response, began, ended: now() };
-                seen.lock().expect("not poisoned").push(call);
+                observations.lock().expect("not poisoned").push(call);
             }
         }
         tokio::time::sleep(PAUSE).await;

@@ -118,9 +118,9 @@ impl Run {
             member,
             Request::GetPrefix { prefix: PREFIX.to_owned(), serializable },
             async {
-                let answer = client.get(PREFIX, Some(options)).await.ok()?;
-                let pairs = answer.kvs().iter().map(pair).collect();
-                Some(Response::Found { revision: answer.header()?.revision(), pairs })
+                let reply = client.get(PREFIX, Some(options)).await.ok()?;
+                let pairs = reply.kvs().iter().map(pair).collect();
+                Some(Response::Found { revision: reply.header()?.revision(), pairs })
             },
         );
         match response.await {
@@ -138,9 +138,12 @@ impl Run {
         random: &mut StdRng,
     ) -> Option<Vec<Pair>> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let moved = random.random_range(1..5);
+        let transfer_amount = random.random_range(1..5);
         let [from, to] = [amount(&before[0].value), amount(&before[1].value)];
-        let values = [format!("{} v{number}", from - moved), format!("{} v{number}", to + moved)];
+        let values = [
+            format!("{} v{number}", from - transfer_amount),
+            format!("{} v{number}", to + transfer_amount),
+        ];
         let unchanged =
             |a: &Pair| Compare::mod_revision(a.key.as_str(), CompareOp::Equal, a.mod_revision);
         let put = |n: usize| TxnOp::put(before[n].key.as_str(), values[n].as_str(), None);
@@ -154,13 +157,13 @@ impl Run {
             puts: before.iter().map(|pair| pair.key.clone()).zip(values.clone()).collect(),
         };
         let response = self.record(member, request, async {
-            let answer = client.txn(txn).await.ok()?;
-            let revision = answer.header()?.revision();
-            if answer.succeeded() {
+            let reply = client.txn(txn).await.ok()?;
+            let revision = reply.header()?.revision();
+            if reply.succeeded() {
                 return Some(Response::Done { revision });
             }
             let mut found = Vec::new();
-            for response in answer.op_responses() {
+            for response in reply.op_responses() {
                 if let TxnOpResponse::Get(got) = response {
                     found.extend(got.kvs().iter().map(pair));
                 }

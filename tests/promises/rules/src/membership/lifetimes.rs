@@ -37,12 +37,12 @@ pub struct Lifetimes<'a> {
 }
 
 impl<'a> Lifetimes<'a> {
-    pub fn of(calls: &'a [Call], found: &mut Findings) -> Lifetimes<'a> {
+    pub fn new(calls: &'a [Call], findings: &mut Findings) -> Lifetimes<'a> {
         let mut lifetimes = Lifetimes::default();
-        lifetimes.add_acknowledged(calls, found);
-        let seen = lifetimes.add_listed(calls, found);
-        lifetimes.add_updates(calls, &seen, found);
-        lifetimes.add_removals(calls, found);
+        lifetimes.add_acknowledged(calls, findings);
+        let seen = lifetimes.add_listed(calls, findings);
+        lifetimes.add_updates(calls, &seen, findings);
+        lifetimes.add_removals(calls, findings);
         lifetimes
     }
 
@@ -57,8 +57,8 @@ impl<'a> Lifetimes<'a> {
             .insert(id, Lifetime { is_learner, assigned: vec![assigned], promoted: None, removed });
     }
 
-    /// Learners whose adds were acknowledged.
-    fn add_acknowledged(&mut self, calls: &'a [Call], found: &mut Findings) {
+    /// Adds the learners whose additions were acknowledged.
+    fn add_acknowledged(&mut self, calls: &'a [Call], findings: &mut Findings) {
         for call in calls {
             let (Request::AddLearner { urls, .. }, Response::Added { id, .. }) =
                 (&call.request, &call.response)
@@ -66,7 +66,7 @@ impl<'a> Lifetimes<'a> {
                 continue;
             };
             if self.by_id.contains_key(id) {
-                found.add(format!("{id:x} was added before"), call);
+                findings.add(format!("{id:x} was added before"), call);
                 continue;
             }
             let (earliest, latest) = (micros(call.began), micros(call.ended));
@@ -78,7 +78,7 @@ impl<'a> Lifetimes<'a> {
     fn add_listed(
         &mut self,
         calls: &'a [Call],
-        found: &mut Findings,
+        findings: &mut Findings,
     ) -> HashSet<(u64, &'a [String])> {
         let mut requested: HashMap<&[String], Vec<&Call>> = HashMap::new();
         for call in calls {
@@ -100,7 +100,7 @@ impl<'a> Lifetimes<'a> {
                 if seen.insert((id, urls)) {
                     let explained = self.explain(member, requested.get_mut(urls), &voters);
                     explained
-                        .unwrap_or_else(|problem| found.add(format!("{id:x}: {problem}"), call));
+                        .unwrap_or_else(|problem| findings.add(format!("{id:x}: {problem}"), call));
                 }
             }
         }
@@ -156,7 +156,8 @@ impl<'a> Lifetimes<'a> {
         if self.by_id.contains_key(&id) {
             return Err("it was added before".to_owned());
         }
-        // Any of these adds may have made any such member, so the first one stays as the bound for all.
+        // It is unknown which add created which member. Consume the last add, so that the first remains the lower
+        // bound for all of them.
         let earliest = micros(calls[first].began);
         calls.remove(last);
         self.begin(id, true, Assignment { urls, earliest, latest: NEVER }, (NEVER, NEVER));
@@ -183,7 +184,7 @@ impl<'a> Lifetimes<'a> {
         &mut self,
         calls: &'a [Call],
         seen: &HashSet<(u64, &'a [String])>,
-        found: &mut Findings,
+        findings: &mut Findings,
     ) {
         let mut updates: Vec<(&Call, u64, &[String])> = Vec::new();
         for call in calls {
@@ -196,7 +197,7 @@ impl<'a> Lifetimes<'a> {
         updates.sort_by_key(|(call, ..)| call.began);
         for (call, id, urls) in updates {
             let Some(lifetime) = self.by_id.get_mut(&id) else {
-                found.add(format!("{id:x} was updated but never listed"), call);
+                findings.add(format!("{id:x} was updated but never listed"), call);
                 continue;
             };
             let done = call.outcome() == Outcome::Done;
@@ -207,7 +208,7 @@ impl<'a> Lifetimes<'a> {
     }
 
     /// Bounds each removal by the calls that requested or observed it.
-    fn add_removals(&mut self, calls: &'a [Call], found: &mut Findings) {
+    fn add_removals(&mut self, calls: &'a [Call], findings: &mut Findings) {
         let mut done = HashSet::new();
         for call in calls {
             let (Request::RemoveMember { id }
@@ -219,7 +220,7 @@ impl<'a> Lifetimes<'a> {
             let removes = matches!(call.request, Request::RemoveMember { .. });
             let Some(lifetime) = self.by_id.get_mut(&id) else {
                 if removes && call.outcome() == Outcome::Done {
-                    found.add(format!("{id:x} was removed but never listed"), call);
+                    findings.add(format!("{id:x} was removed but never listed"), call);
                 }
                 continue;
             };
@@ -237,7 +238,7 @@ impl<'a> Lifetimes<'a> {
                     *requested = micros(call.began).min(*requested);
                     *removed = micros(call.ended).min(*removed);
                     if !done.insert(id) {
-                        found.add(format!("{id:x} was removed twice"), call);
+                        findings.add(format!("{id:x} was removed twice"), call);
                     }
                 }
             }

@@ -81,29 +81,29 @@ impl Findings {
 ///
 /// All violations.
 pub fn check(calls: &[Call], assumptions: Assumptions) -> Result<Summary, Vec<String>> {
-    let mut found = Findings::default();
+    let mut findings = Findings::default();
     for call in calls {
         if let Some(problem) = call.list().and_then(|list| check_list(list, assumptions)) {
-            found.add(problem, call);
+            findings.add(problem, call);
         }
     }
-    let mut lifetimes = Lifetimes::of(calls, &mut found);
+    let mut lifetimes = Lifetimes::new(calls, &mut findings);
     if assumptions.learners_start {
         lifetimes.add_promotions(calls);
     }
     let mut summary = count(calls);
     summary.members += lifetimes.by_id.len();
     // Unexplained members cannot be ordered.
-    if found.messages.is_empty() {
-        let mut timeline = Timeline::of(calls, &lifetimes, &mut found);
-        match timeline.settle() {
-            Ok(()) => timeline.refusals(&mut found),
-            Err(conflict) => found.messages.push(conflict),
+    if findings.messages.is_empty() {
+        let mut timeline = Timeline::new(calls, &lifetimes, &mut findings);
+        match timeline.solve() {
+            Ok(()) => timeline.check_refusals(&mut findings),
+            Err(conflict) => findings.messages.push(conflict),
         }
         summary.undecided += timeline.linearizable_undecided();
     }
-    check_final_lists(calls, assumptions.final_lists, &mut found);
-    if found.messages.is_empty() { Ok(summary) } else { Err(found.messages) }
+    check_final_lists(calls, assumptions.final_lists, &mut findings);
+    if findings.messages.is_empty() { Ok(summary) } else { Err(findings.messages) }
 }
 
 /// Checks one list by itself.
@@ -129,7 +129,7 @@ fn check_list(list: &[Member], assumptions: Assumptions) -> Option<String> {
 }
 
 /// Checks that all members return the same final list.
-fn check_final_lists(calls: &[Call], members: usize, found: &mut Findings) {
+fn check_final_lists(calls: &[Call], members: usize, findings: &mut Findings) {
     let mut lists: HashMap<usize, (&Call, Vec<&Member>)> = HashMap::new();
     for call in calls.iter().filter(|call| call.request == Request::FinalMembers) {
         if let (Some(member), Some(list)) = (call.member, call.list()) {
@@ -141,10 +141,10 @@ fn check_final_lists(calls: &[Call], members: usize, found: &mut Findings) {
     for member in 0..members {
         match (lists.get(&member), lists.get(&0)) {
             (Some((call, list)), Some((_, first))) if list != first => {
-                found.add(format!("the final list of member 0 is {first:?}"), call);
+                findings.add(format!("the final list of member 0 is {first:?}"), call);
             }
             (Some(_), _) => {}
-            (None, _) => found.messages.push(format!("member {member} returned no final list")),
+            (None, _) => findings.messages.push(format!("member {member} returned no final list")),
         }
     }
 }

@@ -10,14 +10,14 @@ struct Moment {
     earliest: u64,
     latest: u64,
     /// The moments that these bounds come from.
-    from: [usize; 2],
+    sources: [usize; 2],
 }
 
 #[derive(Debug, Default)]
 pub struct Order {
     moments: Vec<Moment>,
     /// The successors of each moment.
-    later: Vec<Vec<usize>>,
+    successors: Vec<Vec<usize>>,
 }
 
 /// A proof that the constraints cannot all hold.
@@ -33,13 +33,13 @@ impl Order {
     /// Adds a moment within an interval and returns its index.
     pub fn moment(&mut self, earliest: u64, latest: u64) -> usize {
         let number = self.moments.len();
-        self.moments.push(Moment { earliest, latest, from: [number, number] });
-        self.later.push(Vec::new());
+        self.moments.push(Moment { earliest, latest, sources: [number, number] });
+        self.successors.push(Vec::new());
         number
     }
 
     pub fn before(&mut self, first: usize, then: usize) {
-        self.later[first].push(then);
+        self.successors[first].push(then);
     }
 
     pub fn earliest(&self, moment: usize) -> u64 {
@@ -58,28 +58,28 @@ impl Order {
     pub fn narrow(&mut self) -> Result<(), Conflict> {
         let sorted = self.sorted()?;
         for &moment in &sorted {
-            let Moment { earliest, from, .. } = self.moments[moment];
-            for &later in &self.later[moment] {
+            let Moment { earliest, sources, .. } = self.moments[moment];
+            for &later in &self.successors[moment] {
                 let later = &mut self.moments[later];
                 if later.earliest < earliest {
-                    (later.earliest, later.from[0]) = (earliest, from[0]);
+                    (later.earliest, later.sources[0]) = (earliest, sources[0]);
                 }
             }
         }
         for &moment in sorted.iter().rev() {
-            for &later in &self.later[moment] {
-                let Moment { latest, from, .. } = self.moments[later];
+            for &later in &self.successors[moment] {
+                let Moment { latest, sources, .. } = self.moments[later];
                 let moment = &mut self.moments[moment];
                 if moment.latest > latest {
-                    (moment.latest, moment.from[1]) = (latest, from[1]);
+                    (moment.latest, moment.sources[1]) = (latest, sources[1]);
                 }
             }
         }
-        let none_left = |&&moment: &&usize| self.earliest(moment) > self.latest(moment);
-        match sorted.iter().find(none_left) {
+        let is_empty = |&&moment: &&usize| self.earliest(moment) > self.latest(moment);
+        match sorted.iter().find(is_empty) {
             None => Ok(()),
             Some(&moment) => {
-                let [not_before, not_after] = self.moments[moment].from;
+                let [not_before, not_after] = self.moments[moment].sources;
                 Err(Conflict::Bounds(moment, not_before, not_after))
             }
         }
@@ -88,36 +88,36 @@ impl Order {
     /// All moments in topological order.
     fn sorted(&self) -> Result<Vec<usize>, Conflict> {
         let all: Range<usize> = 0..self.moments.len();
-        let mut earlier = vec![0; self.moments.len()];
-        for &later in self.later.iter().flatten() {
-            earlier[later] += 1;
+        let mut in_degree = vec![0; self.moments.len()];
+        for &later in self.successors.iter().flatten() {
+            in_degree[later] += 1;
         }
-        let mut sorted: Vec<usize> = all.clone().filter(|moment| earlier[*moment] == 0).collect();
+        let mut sorted: Vec<usize> = all.clone().filter(|moment| in_degree[*moment] == 0).collect();
         let mut at = 0;
         while let Some(&moment) = sorted.get(at) {
             at += 1;
-            for &later in &self.later[moment] {
-                earlier[later] -= 1;
-                if earlier[later] == 0 {
+            for &later in &self.successors[moment] {
+                in_degree[later] -= 1;
+                if in_degree[later] == 0 {
                     sorted.push(later);
                 }
             }
         }
-        let left: Vec<bool> = earlier.iter().map(|count| *count > 0).collect();
-        if left.contains(&true) { Err(self.cycle(&left)) } else { Ok(sorted) }
+        let unsorted: Vec<bool> = in_degree.iter().map(|count| *count > 0).collect();
+        if unsorted.contains(&true) { Err(self.cycle(&unsorted)) } else { Ok(sorted) }
     }
 
     /// Finds a cycle among the moments that the topological sort left over.
-    fn cycle(&self, left: &[bool]) -> Conflict {
-        let mut before = vec![0; left.len()];
-        for moment in (0..left.len()).filter(|moment| left[*moment]) {
-            for &later in &self.later[moment] {
-                before[later] = moment;
+    fn cycle(&self, unsorted: &[bool]) -> Conflict {
+        let mut predecessor = vec![0; unsorted.len()];
+        for moment in (0..unsorted.len()).filter(|moment| unsorted[*moment]) {
+            for &later in &self.successors[moment] {
+                predecessor[later] = moment;
             }
         }
-        let mut path = vec![left.iter().position(|left| *left).expect("some are left")];
+        let mut path = vec![unsorted.iter().position(|unsorted| *unsorted).expect("some are left")];
         loop {
-            let next = before[path[path.len() - 1]];
+            let next = predecessor[path[path.len() - 1]];
             if let Some(at) = path.iter().position(|moment| *moment == next) {
                 path.drain(..at);
                 path.reverse();

@@ -31,23 +31,24 @@ pub(super) struct Timeline<'a> {
     calls: &'a [Call],
     lifetimes: &'a Lifetimes<'a>,
     order: Order,
-    of: Vec<Subject<'a>>,
+    subjects: Vec<Subject<'a>>,
     moments: HashMap<u64, Moments>,
-    /// Lists, and members that they do not show.
+    /// Pairs of a list's moment and a member that it omits. The list may lie either before or after
+    /// that member's lifetime.
     undecided: Vec<(usize, u64)>,
 }
 
 impl<'a> Timeline<'a> {
-    pub(super) fn of(
+    pub(super) fn new(
         calls: &'a [Call],
         lifetimes: &'a Lifetimes<'a>,
-        found: &mut Findings,
+        findings: &mut Findings,
     ) -> Timeline<'a> {
         let mut timeline = Timeline {
             calls,
             lifetimes,
             order: Order::default(),
-            of: Vec::new(),
+            subjects: Vec::new(),
             moments: HashMap::new(),
             undecided: Vec::new(),
         };
@@ -72,9 +73,9 @@ impl<'a> Timeline<'a> {
         }
         for call in calls {
             match (call.list(), &call.response) {
-                (Some(list), _) => timeline.list(call, list, found),
+                (Some(list), _) => timeline.add_list(call, list, findings),
                 (None, Response::Rejected { text, .. }) if text == NOT_IN_SYNC.1 => {
-                    timeline.refused_promotion(call);
+                    timeline.add_refused_promotion(call);
                 }
                 _ => {}
             }
@@ -82,8 +83,8 @@ impl<'a> Timeline<'a> {
         timeline
     }
 
-    fn moment(&mut self, of: Subject<'a>, earliest: u64, latest: u64) -> usize {
-        self.of.push(of);
+    fn moment(&mut self, subject: Subject<'a>, earliest: u64, latest: u64) -> usize {
+        self.subjects.push(subject);
         self.order.moment(earliest, latest)
     }
 
@@ -91,7 +92,7 @@ impl<'a> Timeline<'a> {
         self.moments.get(&id)?.promoted
     }
 
-    fn list(&mut self, call: &'a Call, list: &[Member], found: &mut Findings) {
+    fn add_list(&mut self, call: &'a Call, list: &[Member], findings: &mut Findings) {
         let began = if call.is_serializable() { 0 } else { micros(call.began) };
         let moment = self.moment(Subject::Call(call), began, micros(call.ended));
         let lifetimes = self.lifetimes;
@@ -100,7 +101,7 @@ impl<'a> Timeline<'a> {
             let (Some(lifetime), Some(position)) =
                 (lifetimes.by_id.get(id), lifetimes.position(*id, urls))
             else {
-                found.add(format!("{id:x} was not given {urls:?}"), call);
+                findings.add(format!("{id:x} was not given {urls:?}"), call);
                 continue;
             };
             let Moments { assigned, promoted, removed } = &self.moments[id];
@@ -108,8 +109,8 @@ impl<'a> Timeline<'a> {
                 (Some(promoted), true) => self.order.before(moment, promoted),
                 (Some(promoted), false) => self.order.before(promoted, moment),
                 (None, _) if *learner == lifetime.is_learner => {}
-                (None, true) => found.add(format!("{id:x} is no longer a voter"), call),
-                (None, false) => found.add(format!("{id:x} votes but was not promoted"), call),
+                (None, true) => findings.add(format!("{id:x} is no longer a voter"), call),
+                (None, false) => findings.add(format!("{id:x} votes but was not promoted"), call),
             }
             self.order.before(assigned[position], moment);
             self.order.before(moment, *assigned.get(position + 1).unwrap_or(removed));
@@ -130,14 +131,14 @@ impl<'a> Timeline<'a> {
         let shown: HashSet<u64> = list.iter().map(|member| member.id).collect();
         let (from, to) = (self.order.earliest(moment), self.order.latest(moment));
         let missing = lifetimes.by_id.iter().filter(|(id, lifetime)| {
-            let apart = to < lifetime.assigned[0].earliest || from > lifetime.removed.1;
-            !apart && !shown.contains(id)
+            let disjoint = to < lifetime.assigned[0].earliest || from > lifetime.removed.1;
+            !disjoint && !shown.contains(id)
         });
         self.undecided.extend(missing.map(|(id, _)| (moment, *id)));
     }
 
     /// A promotion that is refused as not in sync proves that the learner existed.
-    fn refused_promotion(&mut self, call: &'a Call) {
+    fn add_refused_promotion(&mut self, call: &'a Call) {
         let Request::PromoteMember { id } = call.request else { return };
         if let Some(Moments { assigned, removed, .. }) = self.moments.get(&id) {
             let (assigned, removed) = (assigned[0], *removed);
@@ -148,10 +149,10 @@ impl<'a> Timeline<'a> {
     }
 
     /// Narrows all moments, and places each list before or after the lifetimes of the members that it omits.
-    pub(super) fn settle(&mut self) -> Result<(), String> {
+    pub(super) fn solve(&mut self) -> Result<(), String> {
         loop {
             self.order.narrow().map_err(|conflict| self.explain(&conflict))?;
-            let mut left = Vec::new();
+            let mut still_undecided = Vec::new();
             let mut decided = false;
             for (list, id) in std::mem::take(&mut self.undecided) {
                 let Moments { assigned, removed, .. } = &self.moments[&id];
@@ -163,11 +164,11 @@ impl<'a> Timeline<'a> {
                 let may_be_before = from <= self.order.latest(added);
                 let may_be_after = to >= self.order.earliest(removed);
                 match (may_be_before, may_be_after) {
-                    (true, true) => left.push((list, id)),
+                    (true, true) => still_undecided.push((list, id)),
                     (true, false) => self.order.before(list, added),
                     (false, true) => self.order.before(removed, list),
                     (false, false) => {
-                        let Subject::Call(call) = self.of[list] else {
+                        let Subject::Call(call) = self.subjects[list] else {
                             unreachable!("it is a list")
                         };
                         return Err(format!("{id:x} exists but is not listed: {call}"));
@@ -175,7 +176,7 @@ impl<'a> Timeline<'a> {
                 }
                 decided |= may_be_before != may_be_after;
             }
-            self.undecided = left;
+            self.undecided = still_undecided;
             if !decided {
                 return Ok(());
             }
@@ -183,7 +184,7 @@ impl<'a> Timeline<'a> {
     }
 
     pub(super) fn linearizable_undecided(&self) -> usize {
-        let linearizable = |(list, _): &&(usize, u64)| match self.of[*list] {
+        let linearizable = |(list, _): &&(usize, u64)| match self.subjects[*list] {
             Subject::Call(call) => !call.is_serializable(),
             _ => false,
         };
@@ -191,7 +192,7 @@ impl<'a> Timeline<'a> {
     }
 
     fn explain(&self, conflict: &Conflict) -> String {
-        let describe = |moment: &usize| match &self.of[*moment] {
+        let describe = |moment: &usize| match &self.subjects[*moment] {
             Subject::Assignment(id, urls) => format!("{id:x} gets {urls:?}"),
             Subject::Promotion(id) => format!("{id:x} is promoted"),
             Subject::Removal(id) => match self.lifetimes.by_id[id].removed {
@@ -218,7 +219,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Checks that each refusal has a reason, and that invalid changes were refused.
-    pub(super) fn refusals(&self, found: &mut Findings) {
+    pub(super) fn check_refusals(&self, findings: &mut Findings) {
         for call in self.calls {
             let refused = match &call.response {
                 Response::Rejected { code, text } => Some((*code, text.as_str())),
@@ -227,7 +228,7 @@ impl<'a> Timeline<'a> {
             if call.outcome() != Outcome::Unknown
                 && let Err(problem) = self.check_refusal(call, refused)
             {
-                found.add(problem.to_owned(), call);
+                findings.add(problem.to_owned(), call);
             }
         }
     }
