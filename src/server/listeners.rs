@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -178,6 +179,10 @@ fn bind_dual_stack(port: u16) -> io::Result<TcpListener> {
 /// Replaces a socket file that a killed process has left behind.
 fn bind_unix(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     let bound = UnixListener::bind(path).or_else(|error| {
+        // A connection to an ordinary file is refused too.
+        if !path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
+            return Err(error);
+        }
         let probe = std::os::unix::net::UnixStream::connect(path);
         match probe {
             Err(refused) if refused.kind() == io::ErrorKind::ConnectionRefused => {
@@ -215,6 +220,13 @@ mod tests {
         let listeners = listen(&any, &None, "--listen-client-urls").await.unwrap();
         assert_eq!(listeners.len(), 2);
         assert_ne!(port(&listeners[0]), port(&listeners[1]));
+    }
+
+    #[tokio::test]
+    async fn an_ordinary_file_at_the_path_of_a_socket_is_kept() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert_eq!(bind_unix(file.path()).err().unwrap().kind(), io::ErrorKind::AddrInUse);
+        assert!(file.path().is_file());
     }
 
     #[tokio::test]
