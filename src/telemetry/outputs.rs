@@ -50,20 +50,22 @@ impl Outputs {
         clock: &Arc<dyn Clock>,
     ) -> (Outputs, Vec<io::Error>) {
         let mut failures = Vec::new();
-        let opened = outputs.iter().map(|output| match output {
-            LogOutput::Stderr => Output::Stderr,
-            LogOutput::Stdout => Output::Stdout,
-            LogOutput::File(path) => LogFile::open(path.clone(), rotation, clock.clone())
-                .map_or_else(
-                    |error| {
-                        failures.push(error);
-                        Output::Stderr
-                    },
-                    Output::File,
-                ),
-        });
-        let opened = opened.map(Mutex::new).collect();
-        (Outputs(opened), failures)
+        let mut opened = Vec::new();
+        for output in outputs {
+            match output {
+                LogOutput::Stderr => opened.push(Output::Stderr),
+                LogOutput::Stdout => opened.push(Output::Stdout),
+                LogOutput::File(path) => match LogFile::open(path.clone(), rotation, clock.clone())
+                {
+                    Ok(file) => opened.push(Output::File(file)),
+                    Err(error) => failures.push(error),
+                },
+            }
+        }
+        if !failures.is_empty() && !outputs.contains(&LogOutput::Stderr) {
+            opened.push(Output::Stderr);
+        }
+        (Outputs(opened.into_iter().map(Mutex::new).collect()), failures)
     }
 }
 
@@ -135,7 +137,10 @@ impl LogFile {
         let now_ms = self.clock.wall_ms();
         let full = self.path.with_file_name(self.rotated_name(now_ms));
         if !full.exists() {
-            fs::rename(&self.path, &full)?;
+            // The file is missing if it was removed, or if the last rotation could not create it.
+            if self.path.exists() {
+                fs::rename(&self.path, &full)?;
+            }
             self.file = append(&self.path)?;
             self.bytes = 0;
         }
@@ -237,6 +242,26 @@ mod tests {
         ];
         let expected = expected.map(|(name, text)| (name.to_owned(), text.to_owned()));
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn rotation_creates_a_missing_file_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("etcd.log");
+        let rotation = Rotation { max_bytes: 10, max_age_days: 0, max_backups: 0 };
+        let clock = Arc::new(ManualClock::at_wall_ms(0));
+        let mut file = LogFile::open(path.clone(), Some(rotation), clock).unwrap();
+        file.write_line(b"line 1\n").unwrap();
+        fs::remove_file(&path).unwrap();
+        file.write_line(b"line 2\n").unwrap();
+        assert_eq!(fs::read_to_string(path).unwrap(), "line 2\n");
+    }
+
+    #[test]
+    fn the_fallback_does_not_duplicate_stderr() {
+        let clock: Arc<dyn Clock> = Arc::new(ManualClock::at_wall_ms(0));
+        let outputs = [LogOutput::File("/no/such/folder/etcd.log".into()), LogOutput::Stderr];
+        assert_eq!(Outputs::open(&outputs, None, &clock).0.0.len(), 1);
     }
 
     #[test]
