@@ -339,7 +339,7 @@ impl ServerArgs {
             self.initial_cluster.as_ref().is_some_and(|list| !list.is_empty());
         let discovery = self.discovery.check(has_initial_cluster)?;
         let single_member = || vec![(name.clone(), initial_advertise_peer_urls.clone())];
-        let mut initial_cluster = match self.initial_cluster {
+        let mut initial_cluster = match self.initial_cluster.filter(|_| discovery.is_none()) {
             Some(text) => cluster::initial_cluster(&text, initial_cluster_state)?,
             None => single_member(),
         };

@@ -133,6 +133,8 @@ fn only_one_source_of_members_is_allowed() {
     let flags = ["--discovery-srv=example.org", "--discovery-srv-name=a"];
     let records = SrvRecords { domain: "example.org".into(), service: Some("a".into()) };
     assert_eq!(config(&flags).discovery, Some(Discovery::Srv(records)));
+    let empty_list = [flags.as_slice(), &["--initial-cluster="]].concat();
+    assert_eq!(config(&empty_list).discovery, config(&flags).discovery);
     let both = [flags.as_slice(), &["--initial-cluster=default=http://localhost:2380"]].concat();
     assert!(refusal(&both).contains("give one of them"));
 
