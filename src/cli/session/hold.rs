@@ -128,7 +128,9 @@ async fn acquire_on_endpoint(
                     not_granted.position,
                 )));
             }
-            Some(Response::Lost(Lost { reason, .. })) => return Err(Status::unavailable(reason)),
+            Some(Response::Lost(Lost { reason, .. })) => {
+                return Err(Status::unavailable(printable(&reason)));
+            }
             // A position in the queue, or a message of a later version.
             _ => {}
         }
@@ -429,7 +431,7 @@ impl HoldKeeper {
                         return Some(ReleaseResult::Gone("the key was deleted".to_owned()));
                     }
                     Some(Response::Lost(Lost { reason, .. })) => {
-                        return Some(ReleaseResult::Gone(reason));
+                        return Some(ReleaseResult::Gone(printable(&reason)));
                     }
                     _ => {}
                 }
