@@ -1,4 +1,4 @@
-//! The service Lease.
+//! The Lease service.
 
 use std::sync::Arc;
 
@@ -15,18 +15,23 @@ use crate::pb::etcdserverpb::{
 use crate::types::{KeyRange, LeaseId};
 
 use super::keep_alive::KeepAlives;
+use super::large::BlockingPool;
 use super::{callers, convert, header, status};
 
 /// How many random ids are tried before a grant fails. A second attempt is hardly ever necessary.
 const ID_ATTEMPTS: usize = 4;
 
+/// How many leases or keys are checked or encoded in one turn on the runtime.
+const ITEMS_PER_STEP: usize = 1_000;
+
 pub struct LeaseService {
     node: Arc<Node>,
+    pool: BlockingPool,
 }
 
 impl LeaseService {
     pub fn new(node: Arc<Node>) -> LeaseService {
-        LeaseService { node }
+        LeaseService { node, pool: BlockingPool::default() }
     }
 }
 
@@ -84,12 +89,14 @@ impl Lease for LeaseService {
         caller.check_user()?;
         let info = self.node.lease_info(LeaseId(request.id), request.keys).await?;
         let access = caller.access()?;
-        for key in info.iter().flat_map(|info| &info.keys) {
-            access.range(Right::Read, &KeyRange::One(key.clone()))?;
-        }
+        let keys = info.as_ref().map_or(&[][..], |info| &info.keys);
+        check_in_steps(keys, |key| Ok(access.range(Right::Read, &KeyRange::One(key.clone()))?))
+            .await?;
         self.node.check_auth_unchanged(&caller)?;
         let header = header::current(&self.node);
-        Ok(Response::new(convert::lease_time_to_live_response(request.id, info, header)))
+        let is_small = keys.len() <= ITEMS_PER_STEP;
+        let response = move || convert::lease_time_to_live_response(request.id, info, header);
+        self.pool.respond(is_small, response).await
     }
 
     async fn lease_leases(
@@ -99,14 +106,16 @@ impl Lease for LeaseService {
         let caller = callers::up_to_date(&self.node, request.metadata()).await?;
         caller.check_user()?;
         let leases = self.node.lease_list().await?;
-        for lease in &leases {
-            self.node.check_lease(&caller, Right::Read, *lease)?;
-        }
+        check_in_steps(&leases, |lease| self.node.check_lease(&caller, Right::Read, *lease))
+            .await?;
         self.node.check_auth_unchanged(&caller)?;
-        Ok(Response::new(LeaseLeasesResponse {
-            header: Some(header::current(&self.node)),
+        let header = Some(header::current(&self.node));
+        let is_small = leases.len() <= ITEMS_PER_STEP;
+        let response = move || LeaseLeasesResponse {
+            header,
             leases: leases.into_iter().map(|lease| LeaseStatus { id: lease.0 }).collect(),
-        }))
+        };
+        self.pool.respond(is_small, response).await
     }
 }
 
@@ -133,4 +142,18 @@ impl LeaseService {
             }
         }
     }
+}
+
+/// Runs `check` on all `items`, and yields to other tasks between steps.
+async fn check_in_steps<T>(
+    items: &[T],
+    check: impl Fn(&T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    for (number, step) in items.chunks(ITEMS_PER_STEP).enumerate() {
+        if number > 0 {
+            tokio::task::yield_now().await;
+        }
+        step.iter().try_for_each(&check)?;
+    }
+    Ok(())
 }

@@ -57,7 +57,12 @@ impl LeaseTable {
 
     /// All leases by deadline, then by id.
     pub fn iter_by_deadline(&self) -> impl Iterator<Item = (LeaseId, &Lease)> {
-        self.by_deadline.iter().map(|(_, id)| (*id, &self.leases[id]))
+        self.ids_by_deadline().map(|id| (id, &self.leases[&id]))
+    }
+
+    /// The ids in the same order, without a lookup of each lease.
+    pub fn ids_by_deadline(&self) -> impl Iterator<Item = LeaseId> {
+        self.by_deadline.iter().map(|(_, id)| *id)
     }
 
     /// The keys attached to `id`, in key order; none if the lease does not exist.

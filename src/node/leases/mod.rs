@@ -34,7 +34,6 @@ impl Node {
     /// All leases, ordered by the time at which they expire.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>, Failure> {
         self.read_barrier().await?;
-        let machine = self.machine();
-        Ok(machine.leases().iter_by_deadline().map(|(id, _)| id).collect())
+        Ok(self.machine().leases().ids_by_deadline().collect())
     }
 }

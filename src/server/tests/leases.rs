@@ -9,8 +9,11 @@ use tokio::sync::Notify;
 
 use super::{Node, cluster, within};
 use crate::machine::Command;
+use crate::machine::tests::{grant, put_on};
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
+use crate::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+};
 use crate::types::LeaseId;
 
 /// There are more requests than can be in progress at once, some for leases that do not exist, and some for
@@ -101,4 +104,24 @@ async fn leases_are_listed_in_order_of_expiry() {
     let listed = within("the leases", leases.lease_leases(LeaseLeasesRequest {})).await.unwrap();
     let listed: Vec<i64> = listed.into_inner().leases.iter().map(|lease| lease.id).collect();
     assert_eq!(listed, [2, 3, 1]);
+}
+
+/// Responses of this size are built outside the runtime.
+#[tokio::test]
+async fn long_lists_of_leases_and_of_their_keys_are_complete() {
+    let members = cluster(1, &[]).await;
+    let ids: Vec<i64> = (1..=1_100).collect();
+    let keys: Vec<String> = ids.iter().map(|id| format!("{id:04}")).collect();
+    let grants: Vec<_> = ids.iter().map(|id| grant(*id, 600 * id)).collect();
+    let puts = keys.iter().map(|key| Command::Put(put_on(key, "", 1))).collect();
+    for commands in [grants, puts] {
+        let proposals =
+            commands.into_iter().map(|command| members[0].node().propose(None, command));
+        within("the writes", futures::future::try_join_all(proposals)).await.unwrap();
+    }
+    let mut leases = LeaseClient::new(members[0].connect().await);
+    let listed = within("the leases", leases.lease_leases(LeaseLeasesRequest {})).await.unwrap();
+    assert!(listed.into_inner().leases.iter().map(|lease| lease.id).eq(ids));
+    let lease = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 1, keys: true });
+    assert_eq!(within("the keys", lease).await.unwrap().into_inner().keys, keys);
 }
