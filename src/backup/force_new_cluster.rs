@@ -133,6 +133,16 @@ mod tests {
         PARTS.iter().map(read).collect()
     }
 
+    #[test]
+    fn nothing_is_moved_while_another_process_uses_the_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        let data = folder.path();
+        fs::create_dir(data.join(MOVING)).unwrap();
+        let _other_process = lock(data).unwrap();
+        assert!(matches!(complete(data), Err(ForceError::InUse(_))));
+        assert!(data.join(MOVING).exists());
+    }
+
     /// Wherever the process was killed, the next start has the new data whole, and the old ones are kept.
     #[test]
     fn an_interrupted_move_is_completed() {

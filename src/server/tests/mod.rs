@@ -15,6 +15,7 @@ mod http;
 mod large;
 mod leases;
 mod limits;
+mod lock_lists;
 mod locks;
 mod maintenance;
 mod members;

@@ -271,6 +271,7 @@ fn a_key_that_survives_its_release_is_found() {
     let mut scenario = holder_and_two_waiters();
     scenario.call(8, 9, Request::Release { key: A.to_owned() }, Response::Done { revision: 9 });
     scenario.finds(Rule::NoGhost);
+    scenario.reports("survived");
 }
 
 #[test]

@@ -1,0 +1,79 @@
+//! Lists of locks that take several steps, while the locks change.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::*;
+use crate::pb::etcdserverpb::kv_client::KvClient;
+use crate::pb::etcdserverpb::lease_client::LeaseClient;
+use crate::pb::etcdserverpb::request_op::Request as Op;
+use crate::pb::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use crate::pb::holdfastpb::ListRequest;
+use crate::pb::holdfastpb::locks_client::LocksClient;
+
+const LEASE: i64 = 7;
+const LOCKS: usize = 900;
+const WRITERS: usize = 8;
+
+fn key(lock: usize) -> Bytes {
+    format!("l{lock:04}/{LEASE:x}").into()
+}
+
+fn lock(number: usize) -> Op {
+    Op::RequestPut(PutRequest { key: key(number), lease: LEASE, ..Default::default() })
+}
+
+fn unlock(number: usize) -> Op {
+    Op::RequestDeleteRange(DeleteRangeRequest { key: key(number), ..Default::default() })
+}
+
+async fn write(channel: &Channel, ops: impl IntoIterator<Item = Op>) {
+    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    KvClient::new(channel.clone()).txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+}
+
+/// Lists all locks, compares them with the keys at the revision of the list, and returns that revision.
+async fn check_list(channel: &Channel) -> i64 {
+    let list = ListRequest { limit: 1_000, ..Default::default() };
+    let page = LocksClient::new(channel.clone()).list(list).await.unwrap().into_inner();
+    let revision = page.header.unwrap().revision;
+    let range =
+        RangeRequest { key: "l".into(), range_end: "m".into(), revision, ..Default::default() };
+    let stored = KvClient::new(channel.clone()).range(range).await.unwrap().into_inner().kvs;
+    assert_eq!((page.locks.len(), stored.len()), (LOCKS, LOCKS), "revision {revision}");
+    for (lock, stored) in page.locks.into_iter().zip(stored) {
+        let holder = lock.holder.unwrap();
+        assert_eq!((holder.key, holder.token), (stored.key, stored.create_revision));
+    }
+    revision
+}
+
+#[tokio::test]
+async fn a_long_list_shows_the_locks_of_one_revision() {
+    let cluster = cluster(1, &["--max-txn-ops=1000"]).await;
+    latest(&cluster[0]).await;
+    let channel = &cluster[0].connect().await;
+    let grant = LeaseGrantRequest { ttl: 600, id: LEASE };
+    LeaseClient::new(channel.clone()).lease_grant(grant).await.unwrap();
+    write(channel, (0..LOCKS).map(lock)).await;
+
+    // Each writer moves a lock between the two ends of the list. A torn list has it twice or not at all.
+    let is_done = &AtomicBool::new(false);
+    let writers = (0..WRITERS).map(|writer| async move {
+        let (mut from, mut to) = (writer, LOCKS + writer);
+        while !is_done.load(Ordering::Relaxed) {
+            write(channel, [unlock(from), lock(to)]).await;
+            (from, to) = (to, from);
+        }
+    });
+    let readers = async {
+        let mut revisions = std::collections::BTreeSet::new();
+        while revisions.len() < 20 {
+            let (first, second) = tokio::join!(check_list(channel), check_list(channel));
+            revisions.extend([first, second]);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    };
+    within("the lists", futures::future::join(futures::future::join_all(writers), readers)).await;
+}
