@@ -18,8 +18,8 @@ pub enum WalDirError {
     #[error("--wal-dir={}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "the log of this member is in {}, not in --wal-dir={}: correct the flag, or move the files there first \
-         and remove the empty folder", found.display(), wanted.display()
+        "the log of this member is in {}, not in --wal-dir={}: correct the flag, or move the files there \
+         and remove the empty folder. If --wal-dir contains an older log, move that away first", found.display(), wanted.display()
     )]
     Elsewhere { found: PathBuf, wanted: PathBuf },
     #[error("--wal-dir={} is not empty: give a new member a folder of its own", .0.display())]
