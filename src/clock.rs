@@ -23,7 +23,7 @@ pub trait Clock: Send + Sync {
 /// Waking an idle process costs more than most periodic tasks do. The wall clock also aligns members whose clocks
 /// are synchronized, so that messages arrive while the receiver is awake. A clock jump cannot stall a task: the
 /// result is always between 1/8 and 9/8 of `interval`.
-pub fn until_shared_tick(clock: &dyn Clock, interval: Duration) -> Duration {
+pub fn time_to_aligned_tick(clock: &dyn Clock, interval: Duration) -> Duration {
     let interval_ms = whole_ms(interval).max(1);
     let rest_ms = interval_ms - clock.wall_ms() % interval_ms;
     // A timer may fire just before the wall clock reaches the tick. Do not run the same tick twice.
@@ -169,7 +169,7 @@ mod tests {
     fn tasks_with_different_intervals_run_together() {
         let at = |wall_ms, interval_ms| {
             let clock = ManualClock::at_wall_ms(wall_ms);
-            until_shared_tick(&clock, Duration::from_millis(interval_ms)).as_millis()
+            time_to_aligned_tick(&clock, Duration::from_millis(interval_ms)).as_millis()
         };
         assert_eq!([at(5_300, 100), at(5_300, 500), at(5_300, 1_000)], [100, 200, 700]);
         assert_eq!([at(5_999, 100), at(5_999, 1_000)], [101, 1_001], "they have just run");

@@ -46,7 +46,7 @@ const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// The default number of locks in one response of List.
 const LIST_DEFAULT: usize = 100;
 const LIST_MAX: usize = 1_000;
-/// A list with more holders and waiters is encoded on another thread.
+/// A list with more than this many holders and waiters is encoded on the blocking pool.
 const MAX_INLINE_PLACES: usize = 256;
 /// The maximum number of concurrent Hold and Watch streams on one member.
 const MAX_STREAMS: usize = 100_000;

@@ -173,8 +173,8 @@ impl Observer {
             if let Some(election) = self.pending.pop_front() {
                 return Some(election);
             }
-            // A first key that is detached from its lease can leave the queue without being deleted, so no watch
-            // event reports it.
+            // If the key at the head of the queue is detached from its lease, it can leave the queue without being
+            // deleted, so no watch event reports it.
             let detached = self.candidates.leader().filter(|leader| !is_attached(leader)).cloned();
             let delivery = tokio::select! {
                 biased;
@@ -218,13 +218,12 @@ fn term(leader: &Option<Record>) -> Option<(i64, &[u8])> {
     leader.as_ref().map(|leader| (leader.create_revision(), leader.key()))
 }
 
-/// Whether a candidate's key is attached to the lease that it names. Otherwise it does not lead.
+/// Whether the key is attached to the lease whose id is its suffix. A detached candidate cannot lead.
 pub fn is_attached(record: &Record) -> bool {
     names_lease(record.key(), record.lease())
 }
 
-/// Waits until the key of `record` exists but is no longer a place in its queue; forever if there is no
-/// record.
+/// Waits until the key leaves its queue without being deleted. Never returns if `record` is `None`.
 async fn wait_until_dequeued(node: &Node, record: Option<&Record>) {
     let Some(record) = record else { return std::future::pending().await };
     let mut waiter = node.waiters().listen(Bytes::copy_from_slice(record.key()));

@@ -1,7 +1,7 @@
 //! The server's side of a Hold stream: a lease, a lock and its notifications in one.
 //!
 //! The client sends pings, and each ping renews the lock's lease. So that the client can stop in time, this member
-//! notifies it when the lock is lost, when another client requests its release, and when the lease has gone
+//! notifies it when the lock is lost, when another client requests its release, and when the lease has been
 //! unconfirmed for so long that it may expire. Lease time is measured on this member's clock from before the
 //! renewal was proposed, so a warning errs on the early side.
 //!

@@ -10,7 +10,7 @@ use crate::telemetry::{LogOutput, LogSettings, Rotation};
 /// All values are text, as in [`super::ServerArgs`].
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LogArgs {
-    /// Minimum level of logged events: debug, info, warn, error, panic or fatal [default: info]
+    /// Minimum level of logged events: debug, info, warn, error, panic or fatal. Only debug builds have debug events [default: info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
 

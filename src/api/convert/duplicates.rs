@@ -3,7 +3,7 @@
 //! The rules are those of etcd:
 //!
 //! - Deleting a key twice is allowed.
-//! - A nested transaction counts with all operations that it might execute. Its two branches never run
+//! - Both branches of a nested transaction count towards the enclosing branch. The two never run
 //!   together, so they may change the same keys, and so may the two branches of the outermost transaction.
 //! - A nested transaction may delete keys that an earlier one in the same branch puts, because they run in
 //!   order.

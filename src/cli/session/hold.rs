@@ -403,7 +403,7 @@ impl HoldKeeper {
                     Ok(Ok(stream))
                 }
                 Ok((stream, Some(Response::Granted(_)))) => {
-                    // A different token means that the lock was lost and this call acquired it anew, so release it.
+                    // A different token means that the lock was lost and this call acquired it again, so release it.
                     // If the request is lost, the lock is released when the lease ends.
                     send(&stream.request_sender, Request::Release(GiveUp {}));
                     Ok(Err("the key was deleted".to_owned()))

@@ -1,4 +1,4 @@
-//! The stored data about places in queues, besides their keys.
+//! Metadata for each holder or waiter (a *place*) in a queue.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ const MAX_FORCED_RELEASES: usize = 1_000;
 
 /// The client of a place in a queue, and the state of the place. Deleted with the key.
 ///
-/// Callers of etcd's services and recipes cannot send an owner, so their places only have the other fields.
+/// `owner` is empty for clients of etcd's services and recipes, which cannot send one.
 /// In cluster version 0, the keys of recipes have no [`PlaceInfo`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceInfo {
@@ -66,17 +66,17 @@ pub struct Releaser {
     /// Empty without authentication.
     pub user: String,
     pub client: String,
-    /// Whether this was a forced release, not an ordinary one with the token of another client.
+    /// False if the caller released the lock normally, with the holder's token.
     pub by_force: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Places {
-    /// Whether a key is a place if and only if it has a [`PlaceInfo`]. True from cluster version 1 on.
+    /// If true, the queued keys are exactly those with a [`PlaceInfo`]. True from cluster version 1 on.
     pub has_registrations: bool,
     pub detached: DetachedKeys,
     pub by_key: BTreeMap<Bytes, PlaceInfo>,
-    /// The claims on each key, unless only the creating call has one.
+    /// The calls that refer to each key. A key has no entry if only its creator refers to it.
     pub claims: BTreeMap<Bytes, BTreeSet<Claim>>,
     /// Forced releases with their sequence numbers, oldest first.
     pub forced: VecDeque<(u64, ForcedRelease)>,

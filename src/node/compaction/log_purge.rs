@@ -16,7 +16,7 @@ use std::sync::Arc;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::mutant;
 use crate::node::{Node, Sizes};
 use crate::raft::log_retention::LogRetention;
@@ -69,7 +69,8 @@ impl Node {
     ) {
         let mut reported = 0;
         loop {
-            tokio::time::sleep(until_shared_tick(self.clock.as_ref(), sizes.purge_interval)).await;
+            tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), sizes.purge_interval))
+                .await;
             // These fail only if the log has stopped, which `Faults` reports.
             let Ok(surplus) = store.surplus(sizes.log_segments_kept) else { return };
             let Ok(bytes) = store.size_bytes() else { return };

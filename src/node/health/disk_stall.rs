@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, until_true};
 use crate::vfs::DiskActivity;
 
@@ -112,7 +112,7 @@ impl Node {
         let mut heartbeats_stopped = false;
         let mut checks = CHECKS_PER_LIMIT;
         loop {
-            let pause = until_shared_tick(self.clock.as_ref(), limit / checks);
+            let pause = time_to_aligned_tick(self.clock.as_ref(), limit / checks);
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = until_true(&mut stopping) => return,

@@ -22,7 +22,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::machine::{Alarm, AlarmAction, AlarmKind, Command, DIGEST_VERSION, Digest, Principal};
 use crate::node::{Node, locked, until_true};
 use crate::raft::frame;
@@ -241,7 +241,7 @@ impl Node {
             first_rounds = if awaited { first_rounds - 1 } else { 0 };
             let pause = match awaited {
                 true => FIRST_INTERVAL,
-                false => until_shared_tick(self.clock.as_ref(), INTERVAL),
+                false => time_to_aligned_tick(self.clock.as_ref(), INTERVAL),
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}

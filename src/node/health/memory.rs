@@ -3,7 +3,7 @@
 //! All data is in memory. If a member reached its memory limit, the kernel would kill it, and again after
 //! each restart. So the member raises the alarm NOSPACE before that, and no member accepts more data.
 //!
-//! The accounted size of keys, history and leases is known exactly, and limits the calls to this member
+//! The size of keys, history and leases is tracked exactly, and used to admit or reject local writes
 //! (`proposals/space.rs`). But depending on the sizes of the values, data takes up to twice as much memory.
 //! So the real memory usage of the process is monitored as well.
 //!
@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::metrics::{anonymous_memory_bytes, return_unused_memory, use_huge_pages};
 use crate::node::Node;
 
@@ -37,8 +37,8 @@ const HUGE_PAGES_MIN_BYTES: u64 = 64 << 20;
 const FEW_ENTRIES: u64 = 10;
 const CHECKS_UNTIL_IDLE: u32 = 5;
 
-/// A received state takes at most this many bytes of memory for two bytes of data.
-const MEMORY_PER_TWO_DATA_BYTES: u64 = 3;
+/// A loaded snapshot needs at most this much memory, relative to the size of its data.
+const SNAPSHOT_MEMORY_PERCENT: u64 = 150;
 
 /// The maximum size of keys, history and leases if the process has `limit_bytes` of memory.
 pub fn data_memory_limit(limit_bytes: u64) -> u64 {
@@ -51,11 +51,10 @@ pub fn process_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
 }
 
-/// Whether a state with `data_bytes` can be loaded while the process still has the present one. `max_process_bytes`:
-/// the maximum memory usage of the process. `None`: unlimited.
+/// Whether a snapshot of `data_bytes` fits in memory alongside the current state. Always true without a limit.
 pub fn second_state_fits(data_bytes: u64, max_process_bytes: Option<u64>) -> bool {
     let Some(max_process_bytes) = max_process_bytes else { return true };
-    let needed_bytes = data_bytes.saturating_mul(MEMORY_PER_TWO_DATA_BYTES) / 2;
+    let needed_bytes = data_bytes.saturating_mul(SNAPSHOT_MEMORY_PERCENT) / 100;
     let fits = |used_bytes: u64| used_bytes.saturating_add(needed_bytes) <= max_process_bytes;
     anonymous_memory_bytes().is_none_or(fits)
 }
@@ -108,11 +107,11 @@ impl Node {
         }
     }
 
-    /// Returns the index of the newest entry applied here, as soon as it is not `known` or after [`IDLE_INTERVAL`].
+    /// Waits up to [`IDLE_INTERVAL`] for the applied index to differ from `known`, then returns it.
     async fn next_applied(&self, known: u64) -> u64 {
         // Subscribe only for this wait, because a subscriber costs a notification per applied entry.
         let mut applied = self.shared.applied.subscribe();
-        let timeout = until_shared_tick(self.clock.as_ref(), IDLE_INTERVAL);
+        let timeout = time_to_aligned_tick(self.clock.as_ref(), IDLE_INTERVAL);
         _ = tokio::time::timeout(timeout, applied.wait_for(|index| *index != known)).await;
         self.applied_index()
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, until_true};
 
 /// The heartbeats of an idle leader per election timeout: the fewest that the flags allow, as in etcd. A follower that
@@ -58,7 +58,7 @@ impl Node {
             pause = if index == last_index && is_acked { idle_interval } else { interval };
             last_index = index;
             tokio::select! {
-                () = tokio::time::sleep(until_shared_tick(self.clock.as_ref(), pause)) => {}
+                () = tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), pause)) => {}
                 () = until_true(&mut stopping) => return,
             }
         }

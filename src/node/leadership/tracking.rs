@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use super::role::{CHECKS_PER_ELECTION_TIMEOUT, LeaderAbsence};
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::node::Node;
 use crate::raft::peer_service::LeaderContact;
 use crate::types::MemberId;
@@ -94,7 +94,7 @@ impl Node {
             }
             if connected || was_connected || is_due {
                 let interval = timeout / CHECKS_PER_ELECTION_TIMEOUT;
-                let shared_tick = until_shared_tick(self.clock.as_ref(), timeout / 2);
+                let shared_tick = time_to_aligned_tick(self.clock.as_ref(), timeout / 2);
                 let pause = match silence {
                     Some(silence) if silence + shared_tick <= timer_off_period => shared_tick,
                     Some(silence) if is_stable => timer_off_period - silence,

@@ -13,7 +13,7 @@ use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
 
-use crate::clock::until_shared_tick;
+use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, locked, until_true};
 use crate::raft::frame;
 use crate::raft::incarnation::other_incarnation;
@@ -111,7 +111,7 @@ impl Node {
                 () => FOLLOWER_INTERVAL,
             };
             tokio::select! {
-                () = tokio::time::sleep(until_shared_tick(self.clock.as_ref(), interval)) => {}
+                () = tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), interval)) => {}
                 () = lost => {}
                 () = until_true(&mut stopping) => return,
             }

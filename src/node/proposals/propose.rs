@@ -1,4 +1,4 @@
-//! Opens a call for each command, and sends its entry to the leader's log.
+//! Sends each command to the leader's log, and tracks it as a pending *call* until it is applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl Node {
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
-    /// Like [`Node::propose`], but without a timeout, and also while the member stops. For commands whose
+    /// Like [`Node::propose`], but never times out and still works during shutdown. For commands whose
     /// outcome must be known, or that undo something.
     pub async fn propose_untimed(
         &self,
@@ -108,7 +108,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Failure::RequestTooLarge`], and as [`super::calls::Calls::open`].
+    /// [`Failure::RequestTooLarge`], or any error of [`super::calls::Calls::open`].
     pub(in crate::node) fn open(
         &self,
         principal: Option<Principal>,
@@ -121,7 +121,7 @@ impl Node {
         let origin = Origin { member: self.identity.member_id, call: id };
         let payload = Entry { at, origin, command, principal }.encode();
         if !Entry::is_decodable(&payload) {
-            // In the log, this entry would stop every member, immediately and at each start.
+            // If committed, this entry would stop every member, and stop it again on every restart.
             return Err(Failure::RequestTooLarge);
         }
         let receiver = self.shared.calls.open(id, payload.clone(), sent, permit)?;
@@ -164,10 +164,10 @@ impl Node {
         loop {
             let now = *role.borrow_and_update();
             streams.borrow_and_update();
-            let guess = mutant::is("forwarded-twice");
+            let resend_all = mutant::is("forwarded-twice");
             self.shared
                 .calls
-                .mark_unsent_if(|it| it.term < now.applied_term || guess && it.stream != 0);
+                .mark_unsent_if(|it| it.term < now.applied_term || resend_all && it.stream != 0);
             let mut needs_resend = false;
             for id in self.shared.calls.unsent() {
                 needs_resend |= !self.send(id).await;

@@ -1,8 +1,8 @@
 //! Raises the cluster version once every member supports a later one.
 //!
-//! The leader asks all members, including learners, for their release. While a member does not answer, runs
-//! an earlier release, or holds the version, the version does not rise, and every member can still be
-//! replaced by one with the earlier release. [`ClusterVersion`] lists what each version allows.
+//! The leader asks all members, including learners, for their release. The version is not raised while a member
+//! is unreachable, runs an earlier release, or has pinned the version. Until it is raised, any member can be
+//! rolled back. [`ClusterVersion`] lists what each version allows.
 
 #[cfg(feature = "next-release")]
 pub(super) mod next_release;
@@ -82,7 +82,7 @@ impl Node {
         *self.shared.version.borrow()
     }
 
-    /// Whether a command that exists since cluster version `since` may be proposed.
+    /// Whether a command introduced in cluster version `since` may be proposed.
     pub fn supports(&self, since: u32) -> bool {
         since <= self.cluster_version().number
     }
