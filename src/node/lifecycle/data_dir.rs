@@ -1,7 +1,7 @@
 //! A member's data directory.
 //!
 //! The file `member.json` is written first, and identifies the cluster and the member. It is rewritten once the
-//! log has been created, so that a deleted log can be told from one that never existed. The file `LOCK` is
+//! log has been created, so that a deleted log differs from one that never existed. The file `LOCK` is
 //! locked while a process uses the directory.
 //!
 //! When a directory is made from a saved state ([`super::new_data_dir`]), `member.json` is written last. So a
