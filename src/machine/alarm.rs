@@ -6,7 +6,7 @@
 //!
 //! | alarm | refuses | allows |
 //! | --- | --- | --- |
-//! | [`AlarmKind::NoSpace`] | what makes the store larger | deletes, compaction, renewals and the end of leases |
+//! | [`AlarmKind::NoSpace`] | what makes the store larger | deletes, compaction, renewals, the end of leases, and repeated lock calls |
 //! | [`AlarmKind::Corrupt`] | every change of keys, leases and history | renewals of leases |
 //! | [`AlarmKind::Diverged`] | nothing | everything: the majority agrees, and the other member has stopped |
 
@@ -15,11 +15,14 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Edit;
-use super::{Command, Machine, Rejection, Reply, schema};
+use super::{Command, Enqueue, Machine, Record, Rejection, Reply, queue_key, schema};
 use crate::types::MemberId;
 
 /// The maximum number of raised alarms. Clients can raise them for any member id.
 const MAX_ALARMS: usize = 1_000;
+
+/// The cluster version from which NOSPACE does not refuse a [repeated call](Command::repeats_place).
+const REPEAT_WITHOUT_SPACE_SINCE: u32 = 2;
 
 /// The size that [`Machine::used_bytes`] counts for each lease and each row of the other small tables.
 pub(super) const ROW_BYTES: u64 = 256;
@@ -65,14 +68,6 @@ impl Alarms {
         self.raised.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// Returns the rejection for `command` if a raised alarm blocks it.
-    pub fn refusal(&self, command: &Command) -> Option<Rejection> {
-        if self.raised.is_empty() {
-            return None;
-        }
-        self.kinds().refusal(command)
-    }
-
     pub fn kinds(&self) -> AlarmKinds {
         AlarmKinds { no_space: self.any(AlarmKind::NoSpace), corrupt: self.any(AlarmKind::Corrupt) }
     }
@@ -98,7 +93,29 @@ impl AlarmKinds {
     }
 }
 
+impl Command {
+    /// Whether this is a lock call or campaign that finds its key and leaves it unchanged, as when a holder
+    /// reconnects. It adds only its claim, of which a key has a bounded number. `get` reads a key.
+    pub(crate) fn repeats_place(&self, get: impl FnOnce(&[u8]) -> Option<Record>) -> bool {
+        let Command::JoinWithClaim(join) = self else { return false };
+        let Enqueue { name, lease, value, rewrite } = join.enqueue();
+        get(&queue_key(name, *lease)).is_some_and(|record| !rewrite || record.value() == value)
+    }
+}
+
 impl Edit<'_> {
+    /// Returns the rejection for `command` if a raised alarm blocks it.
+    pub(super) fn alarm_refusal(&self, command: &Command) -> Option<Rejection> {
+        if self.alarms.raised.is_empty() {
+            return None;
+        }
+        let rejection = self.alarms.kinds().refusal(command)?;
+        let is_exempt = rejection == Rejection::NoSpace
+            && self.version.number >= REPEAT_WITHOUT_SPACE_SINCE
+            && command.repeats_place(|key| self.writer.get(key));
+        (!is_exempt).then_some(rejection)
+    }
+
     pub(super) fn alarm(&mut self, action: AlarmAction) -> Result<Reply, Rejection> {
         Ok(match action {
             AlarmAction::Raise(alarm) => {

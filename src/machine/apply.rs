@@ -62,7 +62,7 @@ impl Machine {
             removed_places: Vec::new(),
             previous_heads: BTreeMap::new(),
         };
-        let rejection = edit.alarms.refusal(&entry.command);
+        let rejection = edit.alarm_refusal(&entry.command);
         let rejection = rejection.or_else(|| edit.auth.refusal(entry, edit.leases));
         let reply = match (rejection, &entry.command) {
             (Some(rejection), _) => Err(rejection),
@@ -96,7 +96,7 @@ pub(super) struct Edit<'m> {
     retired: &'m BTreeSet<MemberId>,
     pub(super) alarms: &'m mut Alarms,
     pub(super) auth: &'m mut Arc<Auth>,
-    version: &'m mut ClusterVersion,
+    pub(super) version: &'m mut ClusterVersion,
     #[cfg(feature = "next-release")]
     marks: &'m mut super::next_release::Marks,
     /// The authenticated user who proposed the entry; empty without one.

@@ -14,7 +14,7 @@ use crate::storage::{Batch, Engine};
 use crate::types::MemberId;
 
 /// The cluster version that allows these changes.
-pub const SINCE: u32 = 2;
+pub const SINCE: u32 = 3;
 
 pub(super) const MARKS_PREFIX: u8 = b'n';
 

@@ -16,6 +16,7 @@
 //! | | | the client and user of a forced release; revisions that grow with the time of a restore |
 //! | | | snapshots that clients save are in etcd's format |
 //! | | | several commands in one entry of the log (`group.rs`) |
+//! | 2 | 0.3.0 | alarm NOSPACE does not refuse a lock call that only repeats an earlier one (`alarm.rs`) |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -55,9 +56,9 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion = if cfg!(feature = "next-release") {
-        ClusterVersion { number: 2, release: Release::CURRENT }
+        ClusterVersion { number: 3, release: Release::CURRENT }
     } else {
-        ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
+        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } }
     };
 
     /// # Errors

@@ -244,3 +244,28 @@ fn only_commands_that_add_data_grow_the_store() {
     assert_ne!(Command::Txn(txn(vec![range.clone()], vec![nested])).growth_bytes(), 0);
     assert_eq!(Command::Txn(txn(vec![range], Vec::new())).growth_bytes(), 0);
 }
+
+#[test]
+fn from_cluster_version_2_on_a_full_store_serves_a_lock_call_that_adds_no_key_and_no_value() {
+    let call = |enqueue| {
+        let claim = Claim::new(String::new(), 7);
+        Command::JoinWithClaim(JoinWithClaim { claim, join: JoinKind::Enqueue(enqueue) })
+    };
+    let campaign = |value| Enqueue { value: key(value), rewrite: true, ..enqueue("m", 1) };
+    let mut member = prepared();
+    member.ok(raise(1, AlarmKind::NoSpace));
+    let version = ClusterVersion { number: 1, ..ClusterVersion::SUPPORTED };
+    member.ok(Command::RaiseVersion(version));
+    assert_eq!(member.apply(call(enqueue("m", 1))).reply, Err(Rejection::NoSpace));
+
+    member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+    for repeated in [enqueue("m", 1), campaign("")] {
+        let reply = member.apply(call(repeated)).reply;
+        assert!(matches!(reply, Ok(Reply::Enqueued(Enqueued { first: true, created: false, .. }))));
+    }
+    for growing in [enqueue("m", 2), enqueue("other", 1), campaign("new")] {
+        assert_eq!(member.apply(call(growing)).reply, Err(Rejection::NoSpace));
+    }
+    member.ok(raise(1, AlarmKind::Corrupt));
+    assert_eq!(member.apply(call(enqueue("m", 1))).reply, Err(Rejection::Corrupt));
+}

@@ -76,7 +76,9 @@ impl Node {
     }
 
     fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
-        let refused = self.disk().room < DiskSpace::Enough && command.growth_bytes() > 0;
+        let refused = self.disk().room < DiskSpace::Enough
+            && command.growth_bytes() > 0
+            && !self.repeats_place(command);
         if refused { Err(Failure::DiskFull) } else { Ok(()) }
     }
 

@@ -88,12 +88,23 @@ impl Node {
         self.read_barrier().await?;
         match space.obstacle(command, limit_bytes) {
             None => Ok(()),
+            // The state machine decides: it refuses this in cluster versions 0 and 1 while the alarm is raised.
+            Some(Obstacle::Alarm(Rejection::NoSpace) | Obstacle::Quota { .. })
+                if self.repeats_place(command) =>
+            {
+                Ok(())
+            }
             Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
             Some(Obstacle::Quota { limit_bytes }) => {
                 self.raise_no_space(limit_bytes).await;
                 Err(Rejection::NoSpace.into())
             }
         }
+    }
+
+    /// [`Command::repeats_place`] in the state of this member.
+    pub(super) fn repeats_place(&self, command: &Command) -> bool {
+        command.repeats_place(|key| self.view().get(key))
     }
 
     /// Raises alarm NOSPACE, unless it is raised already. `limit_bytes`: the exceeded limit, which is the quota or the
