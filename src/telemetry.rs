@@ -24,6 +24,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 use crate::clock::Clock;
+use crate::types::text::{is_unprintable, json as json_string};
 
 use outputs::Outputs;
 pub use outputs::{LogOutput, Rotation};
@@ -316,13 +317,13 @@ impl fmt::Display for Rfc3339 {
     }
 }
 
-/// Text with escaped control characters, so that a logged value cannot forge a line.
+/// Text with escaped unprintable characters, so that a logged value cannot forge a line.
 struct OneLine<'a>(&'a str);
 
 impl fmt::Display for OneLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for character in self.0.chars() {
-            if character.is_control() {
+            if is_unprintable(character) {
                 write!(f, "{}", character.escape_default())?;
             } else {
                 f.write_char(character)?;
@@ -343,10 +344,6 @@ fn level_name(level: &Level) -> &'static str {
 
 fn is_secret(field_name: &str) -> bool {
     ["token", "password", "secret", "authorization"].iter().any(|word| field_name.contains(word))
-}
-
-fn json_string(text: &str) -> String {
-    serde_json::to_string(text).expect("serializing a string cannot fail")
 }
 
 #[cfg(test)]
@@ -429,6 +426,16 @@ mod tests {
         assert_eq!(object["field.level"], "mine");
         assert_eq!(object["field.msg"], 7);
         assert_eq!(object["ratio"], "NaN");
+    }
+
+    #[test]
+    fn no_unprintable_character_reaches_the_log() {
+        for format in [LogFormat::Json, LogFormat::Console] {
+            let text = "größe\x7f\u{9B}\u{2028}\u{202E}";
+            let line = logged(LogLevel::Info, format, || tracing::warn!(user = text, "{text}"));
+            assert!(line.replace("größe", "").is_ascii() && !line.contains('\x7f'), "{line:?}");
+            assert_eq!(line.matches("größe").count(), 2);
+        }
     }
 
     #[test]

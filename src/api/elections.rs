@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::client;
@@ -151,10 +152,12 @@ impl Elections for ElectionsService {
         let responses = self.responses();
         let leaders = usize::from(state.holder().is_some());
         let waiting = state.queue.iter().enumerate().skip(leaders);
+        let waiting = waiting.map(|(ahead, key)| candidate(&responses, key, ahead, state.now));
+        let leader = state.holder().map(|leader| candidate(&responses, leader, 0, state.now));
         Ok(Response::new(pb::CandidatesResponse {
             header: responses.header(),
-            leader: state.holder().map(|leader| candidate(&responses, leader, 0, state.now)),
-            waiting: waiting.map(|(n, key)| candidate(&responses, key, n, state.now)).collect(),
+            waiting: convert::fitting(waiting, leader.as_ref().map_or(0, Message::encoded_len)),
+            leader,
             count: convert::count(state.length - leaders),
         }))
     }

@@ -29,6 +29,7 @@ use crate::node::{Caller, Node, until_true};
 use crate::pb::holdfastpb as pb;
 use crate::pb::holdfastpb::hold_request::Request as HoldMessage;
 use crate::pb::holdfastpb::locks_server::Locks;
+use crate::types::text::escaped;
 use crate::types::{KeyRange, LeaseId};
 
 use super::callers;
@@ -328,8 +329,10 @@ impl Locks for LocksService {
 
     async fn list(
         &self,
-        request: Request<pb::ListRequest>,
+        mut request: Request<pb::ListRequest>,
     ) -> Result<Response<pb::ListResponse>, Status> {
+        // A name can take nearly all of a request's size, so it does not count beside the prefix.
+        let after = Some(std::mem::take(&mut request.get_mut().after)).filter(|it| !it.is_empty());
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let range = KeyRange::prefix(&request.prefix);
         let caller = authorize_range_read(&self.queues.node, &metadata, &range).await?;
@@ -338,19 +341,11 @@ impl Locks for LocksService {
             Ok(limit) => limit.min(LIST_MAX),
         };
         let node = self.queues.node.clone();
-        let after = (!request.after.is_empty()).then_some(request.after);
         let list = locks::list(&node, request.prefix, after, limit).await;
         let list = list.map_err(status::holdfast_status)?;
         check_auth_unchanged(&node, &caller)?;
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
-        let response = move || {
-            let responses = ResponseBuilder { node: &node };
-            pb::ListResponse {
-                header: header(&node, list.revision),
-                locks: list.locks.iter().map(|state| responses.lock(state)).collect(),
-                next: list.next.unwrap_or_default(),
-            }
-        };
+        let response = move || ResponseBuilder { node: &node }.list(list);
         self.pool.respond(places <= MAX_INLINE_PLACES, response).await
     }
 
@@ -471,7 +466,12 @@ impl Locks for LocksService {
         // The variable is named `fence` because the log hides fields that are called tokens.
         let fence = token;
         tracing::warn!(
-            lock = %name.escape_ascii(), fence, by = force.by, reason = force.reason, client, user,
+            lock = escaped(&name),
+            fence,
+            by = force.by,
+            reason = force.reason,
+            client,
+            user,
             "a lock was released by force"
         );
         Ok(Response::new(pb::ForceReleaseResponse { header: self.responses().header() }))
@@ -492,7 +492,10 @@ pub(super) async fn release_and_log(
     let released = locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
     if released == ReleaseResult::OwnedByOther {
         tracing::warn!(
-            lock = %name.escape_ascii(), fence, client, user,
+            lock = escaped(&name),
+            fence,
+            client,
+            user,
             "a lock was released by a client other than its holder"
         );
     }

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::archive::{Archive, ArchiveError};
 use crate::machine::{Fault, PasswordHash, Permission, Record, StateMeta, StatePart};
+use crate::types::text::escaped;
 use crate::types::{LeaseId, Revision};
 
 /// The maximum number of examples for each kind of difference.
@@ -99,9 +100,9 @@ pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparis
     if a.auth_enabled != b.auth_enabled {
         add("authentication", 1, vec!["enabled in one of them".to_owned()]);
     }
-    let (count, examples) = differing(&a.users, &b.users, String::clone);
+    let (count, examples) = differing(&a.users, &b.users, |name| escaped(name.as_bytes()));
     add("users", count, examples);
-    let (count, examples) = differing(&a.roles, &b.roles, String::clone);
+    let (count, examples) = differing(&a.roles, &b.roles, |name| escaped(name.as_bytes()));
     add("roles", count, examples);
 
     let counts = [0, 1].map(|at| {
@@ -284,7 +285,7 @@ fn describe_differing_keys(
             ),
             _ => return None,
         };
-        Some(format!("{}: {how}", key.escape_ascii()))
+        Some(format!("{}: {how}", escaped(&key)))
     };
     Ok(found.into_iter().filter_map(describe).collect())
 }

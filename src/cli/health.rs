@@ -21,6 +21,7 @@ use super::session::endpoints::{Endpoints, NO_USER, within};
 use super::table::aligned;
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
+use crate::types::text::printable;
 
 /// The key of the test read, which need not exist. etcdctl reads the same key.
 const KEY: &str = "health";
@@ -83,7 +84,7 @@ pub async fn run(options: Options) -> ExitCode {
 fn line((endpoint, result): &EndpointHealth) -> String {
     match result {
         Ok(took) => format!("{endpoint} is healthy: a read took {took:.1?}\n"),
-        Err(why) => format!("{endpoint} is unhealthy: {why}\n"),
+        Err(why) => format!("{endpoint} is unhealthy: {}\n", printable(why)),
     }
 }
 

@@ -3,6 +3,8 @@
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
+use crate::types::text;
+
 /// etcdctl's variable for the output format. Formats that only etcdctl supports mean a table.
 const VARIABLE: &str = "ETCDCTL_WRITE_OUT";
 
@@ -38,7 +40,7 @@ impl OutputOptions {
 
 /// Formats `value` as one line of JSON.
 pub fn json_line(value: &impl Serialize) -> String {
-    format!("{}\n", serde_json::to_string(value).expect("numbers and strings are serializable"))
+    format!("{}\n", text::json(value))
 }
 
 /// Bytes as etcd's tools print them: `20 kB`, `1.2 MB`.

@@ -1,5 +1,5 @@
-//! Basic types that all layers use: revisions, keys and ranges, ids of leases and members, releases, and the
-//! time in entries.
+//! Basic types that all layers use: revisions, keys and ranges, ids of leases and members, releases, the
+//! time in entries, and text from users.
 //!
 //! These types do no I/O, read no clock and do not depend on protobuf.
 
@@ -7,6 +7,7 @@ mod ids;
 mod key_range;
 mod release;
 mod revision;
+pub(crate) mod text;
 mod timestamp;
 
 pub use ids::{ClusterId, Incarnation, LeaseId, MemberId};

@@ -2,14 +2,20 @@
 
 use std::time::Duration;
 
+use prost::Message;
+
 use crate::concurrency::hold::{Cause, Loss, ToClient};
-use crate::concurrency::locks::{LockState, NotGranted, TokenStatus};
+use crate::concurrency::locks::{LockList, LockState, NotGranted, TokenStatus};
 use crate::machine::{ForcedRelease, QueueKey, ReleaseRequest};
 use crate::node::Node;
 use crate::pb::holdfastpb as pb;
 use crate::pb::holdfastpb::check_response;
 use crate::pb::holdfastpb::hold_response::{self, Response};
 use crate::types::Timestamp;
+
+/// Lists end at this size, so that a response stays below the 4 MiB that gRPC clients accept by default. The rest
+/// is for the header and the framing of a thousand items.
+const MAX_LISTED_BYTES: usize = (4 << 20) - (16 << 10);
 
 /// Creates the messages of one response.
 pub struct ResponseBuilder<'a> {
@@ -31,6 +37,15 @@ pub fn count(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
+/// The first of `items` that fit into a response beside `used_bytes`. Later ones are not built.
+pub fn fitting<M: Message>(items: impl Iterator<Item = M>, mut used_bytes: usize) -> Vec<M> {
+    let fits = |item: &M| {
+        used_bytes += item.encoded_len();
+        used_bytes <= MAX_LISTED_BYTES
+    };
+    items.take_while(fits).collect()
+}
+
 pub fn wire_token_status(status: TokenStatus) -> i32 {
     use check_response::Standing as Wire;
     i32::from(match status {
@@ -50,16 +65,47 @@ impl ResponseBuilder<'_> {
         header(self.node, self.node.header().revision)
     }
 
+    /// As many locks of `list` as fit into a response, and at least one.
+    pub fn list(&self, list: LockList) -> pb::ListResponse {
+        let (mut locks, mut used_bytes) = (Vec::<pb::Lock>::new(), 0);
+        let mut next = list.next;
+        for lock in list.locks.iter().map(|state| self.lock(state)) {
+            // The name may be repeated in `next`.
+            if !locks.is_empty()
+                && used_bytes + lock.encoded_len() + lock.name.len() > MAX_LISTED_BYTES
+            {
+                break;
+            }
+            used_bytes += lock.encoded_len();
+            locks.push(lock);
+        }
+        // `next` can be the name of a later queue that is no lock, and of any length.
+        let is_next_too_long =
+            next.as_ref().is_some_and(|it| used_bytes + it.len() > MAX_LISTED_BYTES);
+        if let Some(last) =
+            locks.last().filter(|_| locks.len() < list.locks.len() || is_next_too_long)
+        {
+            next = Some(last.name.clone());
+        }
+        let header = header(self.node, list.revision);
+        pb::ListResponse { header, locks, next: next.unwrap_or_default() }
+    }
+
+    /// A lock with its holder, and as many waiters as fit into a response. Each of their keys repeats the name.
     pub fn lock(&self, state: &LockState) -> pb::Lock {
         let holders = usize::from(state.holder().is_some());
-        let waiters = state.queue.iter().enumerate().skip(holders);
-        pb::Lock {
+        let mut lock = pb::Lock {
             name: state.name.clone(),
             holder: state.holder().map(|holder| self.place(holder, 0, state.now)),
-            waiters: waiters.map(|(ahead, key)| self.place(key, ahead, state.now)).collect(),
+            waiters: Vec::new(),
             waiting: count(state.length - holders),
             forced: state.forced.iter().map(|forced| wire_forced(forced, state.now)).collect(),
-        }
+        };
+        let waiters = state.queue.iter().enumerate().skip(holders);
+        let waiters = waiters.map(|(ahead, key)| self.place(key, ahead, state.now));
+        // A list may repeat the name in `next`.
+        lock.waiters = fitting(waiters, lock.encoded_len() + lock.name.len());
+        lock
     }
 
     /// A key in the queue with `ahead` others before it.

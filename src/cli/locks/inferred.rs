@@ -6,11 +6,10 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
-use super::{LocksError, MAX_CONCURRENT_REQUESTS};
+use super::{LocksError, MAX_CONCURRENT_REQUESTS, MAX_RESPONSE_BYTES, kv_client};
 use crate::cli::session::SessionError;
 use crate::cli::session::endpoints::{Endpoints, reason};
 use crate::machine::names_lease;
-use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
@@ -62,7 +61,8 @@ pub async fn watch(
     let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         // The watch would end with the stream of requests.
         let requests = stream::iter([request.clone()]).chain(stream::pending());
-        async move { WatchClient::new(channel).watch(requests).await }
+        let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        async move { client.watch(requests).await }
     });
     let mut responses = opened.await?;
     loop {
@@ -142,7 +142,7 @@ async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, 
                 keys_only: true,
                 ..Default::default()
             };
-            async move { KvClient::new(channel).range(request).await }
+            async move { kv_client(channel).range(request).await }
         });
         let page = page.await?;
         let last = page.kvs.last().map(|last| last.key.clone());

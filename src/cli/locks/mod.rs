@@ -21,6 +21,7 @@ use super::lock::default_owner;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::session::endpoints::{Endpoints, reason};
+use super::session::login::Channel;
 use super::session::{SessionError, owner_text};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -28,11 +29,16 @@ use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
+use crate::types::text::{escaped, printable};
 
 const EXIT_UNREACHABLE: u8 = 76;
 
 /// Concurrent requests for single keys.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+/// A name or value may be as large as the cluster's `--max-request-bytes`, and etcd pages keys by count. So
+/// responses can exceed gRPC's default limit of 4 MiB. This is the limit of etcd's client.
+const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 /// The command line of `locks`.
 #[derive(Debug, Clone, Args)]
@@ -156,7 +162,7 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("holdfast: {error}");
+            eprintln!("holdfast: {}", printable(&error.to_string()));
             match error {
                 LocksError::Session(SessionError::Unreachable(_)) => {
                     ExitCode::from(EXIT_UNREACHABLE)
@@ -197,6 +203,14 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
     }
 }
 
+fn locks_client(channel: Channel) -> LocksClient<Channel> {
+    LocksClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+fn kv_client(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
 /// Returns the lock `name`, and whether it was inferred from its keys because the server lacks our lock service.
 async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), SessionError> {
     match get(endpoints, name).await {
@@ -208,7 +222,7 @@ async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), Ses
 async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
     let found = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         let request = GetRequest { name: name.to_owned().into() };
-        async move { LocksClient::new(channel).get(request).await }
+        async move { locks_client(channel).get(request).await }
     });
     Ok(found.await?.lock.unwrap_or_default())
 }
@@ -234,11 +248,13 @@ async fn release(
             by: by.to_owned(),
             reason: reason.to_owned(),
         };
-        async move { LocksClient::new(channel).force_release(request).await }
+        async move { locks_client(channel).force_release(request).await }
     });
     match released.await {
         Err(SessionError::Refused(status)) if status.code() == Code::FailedPrecondition => {
-            let now = match get(endpoints, name).await?.holder {
+            let holder = get(endpoints, name).await?.holder;
+            let name = escaped(name.as_bytes());
+            let now = match holder {
                 Some(holder) => {
                     format!("{name} is held by {}, token {}", owner_text(&holder), holder.token)
                 }
@@ -279,7 +295,7 @@ async fn with_values(
             let Some(holder) = &lock.holder else { return Ok((lock, Bytes::new())) };
             let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
                 let request = RangeRequest { key: holder.key.clone(), ..RangeRequest::default() };
-                async move { KvClient::new(channel).range(request).await }
+                async move { kv_client(channel).range(request).await }
             });
             let value = match read.await {
                 Ok(found) => found.kvs.into_iter().next().map_or_else(Bytes::new, |kv| kv.value),
@@ -311,7 +327,7 @@ async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>
         let page = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let prefix = prefix.to_owned().into();
             let request = ListRequest { prefix, limit: 0, after: after.clone() };
-            async move { LocksClient::new(channel).list(request).await }
+            async move { locks_client(channel).list(request).await }
         });
         let page = page.await?;
         locks.extend(page.locks);
@@ -337,7 +353,7 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     loop {
         let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let request = WatchRequest { name: name.to_owned().into(), prefix: false };
-            async move { LocksClient::new(channel).watch(request).await }
+            async move { locks_client(channel).watch(request).await }
         });
         let why = match opened.await {
             Err(error) if error.is_unimplemented() => {

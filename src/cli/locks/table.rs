@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::cli::session::printable;
 use crate::cli::table::aligned;
 use crate::pb::holdfastpb::{Forced, Lock, Place};
+use crate::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
 
 /// The text for a missing or unknown value.
 const PLACEHOLDER: &str = "-";
@@ -76,7 +76,7 @@ fn releaser(forced: &Forced) -> String {
 
 /// A table row with the name of the lock, the details of one place, and `last`.
 fn row(lock: &Lock, place: Option<&Place>, last: String) -> Vec<String> {
-    let mut row = vec![lock.name.escape_ascii().to_string()];
+    let mut row = vec![escaped(&lock.name)];
     match place {
         None => row.extend([PLACEHOLDER; 6].map(str::to_owned)),
         Some(place) => {
@@ -161,7 +161,7 @@ fn or_placeholder(text: &str) -> String {
 }
 
 fn value_text(value: &Bytes) -> String {
-    printable(&String::from_utf8_lossy(value))
+    printable(&shortened(&String::from_utf8_lossy(value), MAX_SHOWN_CHARS))
 }
 
 /// Formats milliseconds in a suitable unit.

@@ -7,6 +7,7 @@ use super::{find, table};
 use crate::cli::session::endpoints::Endpoints;
 use crate::cli::session::owner_text;
 use crate::pb::holdfastpb::Lock;
+use crate::types::text::escaped;
 
 /// Shorter waits show nothing.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
@@ -26,6 +27,7 @@ pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infa
                 lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
             let state = Some((holder.token, waiters_ahead));
             if last_shown != state && holder.owner != owner {
+                let name = escaped(name.as_bytes());
                 eprintln!("holdfast: waiting for {name}: {}", text(&lock, waiters_ahead));
                 last_shown = state;
             }

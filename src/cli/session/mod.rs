@@ -23,6 +23,8 @@ use tonic::Status;
 
 use crate::pb::holdfastpb::Place;
 use crate::tls::TlsError;
+use crate::types::text::escaped;
+pub use crate::types::text::printable;
 
 use endpoints::Endpoints;
 
@@ -229,15 +231,10 @@ fn publish(publisher: &watch::Sender<HoldState>, new_state: HoldState) {
     });
 }
 
-/// Replaces the control characters in a text from other clients, which could disturb the terminal.
-pub fn printable(text: &str) -> String {
-    text.chars().map(|char| if char.is_control() { '?' } else { char }).collect()
-}
-
 /// The owner of a place, for people. Shows the key if the name is unknown.
 pub fn owner_text(place: &Place) -> String {
     match (place.owner.as_str(), place.user.as_str()) {
-        ("", "") => format!("key {}", place.key.escape_ascii()),
+        ("", "") => format!("key {}", escaped(&place.key)),
         ("", user) => format!("user {}", printable(user)),
         (owner, "") => printable(owner),
         (owner, user) => format!("{} (user {})", printable(owner), printable(user)),

@@ -1,4 +1,4 @@
-//! Lists of locks that take several steps, while the locks change.
+//! Lists of locks that take several steps while the locks change, or that exceed one response.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,8 +9,9 @@ use crate::pb::etcdserverpb::request_op::Request as Op;
 use crate::pb::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::pb::holdfastpb::ListRequest;
+use crate::pb::holdfastpb::elections_client::ElectionsClient;
 use crate::pb::holdfastpb::locks_client::LocksClient;
+use crate::pb::holdfastpb::{CandidatesRequest, GetRequest, ListRequest};
 
 const LEASE: i64 = 7;
 const LOCKS: usize = 900;
@@ -76,4 +77,47 @@ async fn a_long_list_shows_the_locks_of_one_revision() {
         is_done.store(true, Ordering::Relaxed);
     };
     within("the lists", futures::future::join(futures::future::join_all(writers), readers)).await;
+}
+
+/// Puts the place of `lease` into the queue `name`.
+async fn enqueue(channel: &Channel, name: &str, lease: i64, value: &str) {
+    let (key, value) = (format!("{name}/{lease:x}").into(), value.to_owned().into());
+    write(channel, [Op::RequestPut(PutRequest { key, value, lease, ..Default::default() })]).await;
+}
+
+#[tokio::test]
+async fn long_names_and_values_are_listed_within_the_default_limit_of_a_client() {
+    let cluster = cluster(1, &[]).await;
+    latest(&cluster[0]).await;
+    let channel = &cluster[0].connect().await;
+    let long = |letter: &str| letter.repeat(700_000);
+    let names = [long("a"), long("b"), long("c"), long("d"), "election".to_owned()];
+    for id in 1..=7 {
+        let grant = LeaseGrantRequest { ttl: 600, id };
+        LeaseClient::new(channel.clone()).lease_grant(grant).await.unwrap();
+        enqueue(channel, &names[0], id, "").await;
+        enqueue(channel, "election", id, &long("v")).await;
+    }
+    for name in &names[1..4] {
+        enqueue(channel, name, 1, "").await;
+    }
+
+    let mut locks = LocksClient::new(channel.clone());
+    let (mut listed, mut request) = (Vec::new(), ListRequest::default());
+    loop {
+        let page = locks.list(request).await.unwrap().into_inner();
+        listed.extend(page.locks.into_iter().map(|lock| lock.name));
+        if page.next.is_empty() {
+            break;
+        }
+        request = ListRequest { after: page.next, ..Default::default() };
+    }
+    assert!(listed == names, "{} locks are listed", listed.len());
+
+    let got = locks.get(GetRequest { name: long("a").into() }).await.unwrap().into_inner();
+    let lock = got.lock.unwrap();
+    assert_eq!((lock.holder.unwrap().lease, lock.waiters.len(), lock.waiting), (1, 2, 6));
+    let request = CandidatesRequest { name: "election".into() };
+    let found = ElectionsClient::new(channel.clone()).candidates(request).await.unwrap();
+    assert_eq!((found.get_ref().waiting.len(), found.get_ref().count), (4, 6));
 }

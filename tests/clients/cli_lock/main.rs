@@ -8,6 +8,7 @@ mod accounts;
 #[allow(dead_code)]
 mod cluster;
 mod conventions;
+mod listings;
 // Shared with the client tests, so that the two never take each other's ports.
 #[path = "../src/ports.rs"]
 #[allow(dead_code)]

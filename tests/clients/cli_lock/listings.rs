@@ -1,0 +1,63 @@
+//! No name or value that a client stores breaks a listing or reaches the terminal unescaped.
+
+use holdfast::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast::pb::etcdserverpb::kv_client::KvClient;
+use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast::pb::etcdserverpb::{AuthRoleAddRequest, LeaseGrantRequest, PutRequest};
+use tonic::transport::Channel;
+
+use crate::{code, member, run};
+
+const HOSTILE: &str = "a\n\x1b[31m\u{9B}\u{2028}\u{202E}b";
+
+/// Makes one lease the holder of each name, with the name as the proclaimed value if it is short enough.
+async fn hold(at: &str, names: &[&str]) -> Channel {
+    let channel = Channel::from_shared(format!("http://{at}")).unwrap().connect().await.unwrap();
+    let grant = LeaseGrantRequest { ttl: 600, id: 1 };
+    LeaseClient::new(channel.clone()).lease_grant(grant).await.unwrap();
+    for name in names {
+        let value = if name.len() < 500_000 { name.to_string() } else { String::new() };
+        let (key, value) = (format!("{name}/1").into(), value.into());
+        let put = PutRequest { key, value, lease: 1, ..PutRequest::default() };
+        KvClient::new(channel.clone()).put(put).await.unwrap();
+    }
+    channel
+}
+
+async fn output(at: &str, arguments: &[&str]) -> String {
+    let output = run(at, arguments).await;
+    assert_eq!(code(&output), Some(0), "{arguments:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[tokio::test]
+async fn the_longest_names_are_cut_in_tables_and_whole_in_json() {
+    let (_cluster, at) = member().await;
+    let names = ["a".repeat(65_536), "b".repeat(1_570_000), "c".repeat(1_570_000), "d".into()];
+    hold(&at, &names.each_ref().map(String::as_str)).await;
+    for (command, rows) in [("locks", 4), ("elections", 2)] {
+        let table = output(&at, &[command]).await;
+        assert!(table.lines().count() == 1 + rows && table.len() < 2_000, "{command}");
+    }
+    let json = output(&at, &["locks", "--json"]).await;
+    let name = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["name"].take();
+    assert!(json.lines().map(name).eq(names));
+}
+
+#[tokio::test]
+async fn names_keep_their_script_and_lose_their_control_characters() {
+    let ((_cluster, at), (_other, other_at)) = tokio::join!(member(), member());
+    let channel = hold(&at, &[HOSTILE, "größe"]).await;
+    let role = AuthRoleAddRequest { name: format!("größe{HOSTILE}") };
+    AuthClient::new(channel).role_add(role).await.unwrap();
+    let compared = run(&at, &["compare", &at, &other_at]).await;
+    assert_eq!(code(&compared), Some(1));
+    let mut outputs = vec![String::from_utf8(compared.stdout).unwrap()];
+    for arguments in [&["locks"][..], &["elections"], &["elections", "--json"]] {
+        outputs.push(output(&at, arguments).await);
+    }
+    for text in outputs {
+        let rest = text.replace("größe", "");
+        assert!(rest != text && rest.is_ascii() && !rest.contains('\x1b'), "{text:?}");
+    }
+}
