@@ -22,7 +22,7 @@ mod work;
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -298,6 +298,25 @@ impl VfsFile for OsFile {
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
     }
+}
+
+/// The size limit of a file with keys, certificates or revocation lists: a list of about 400,000 certificates.
+const MAX_KEY_FILE_BYTES: u64 = 16 << 20;
+
+/// Reads a file with keys, certificates or revocation lists from the real file system.
+///
+/// # Errors
+///
+/// Those of the system, and `FileTooLarge` above [`MAX_KEY_FILE_BYTES`], also for a device without an end.
+pub(crate) fn read_key_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_KEY_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_KEY_FILE_BYTES {
+        let mib = MAX_KEY_FILE_BYTES >> 20;
+        let text = format!("it is larger than {mib} MiB; check that this is the right file");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

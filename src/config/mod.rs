@@ -365,14 +365,17 @@ impl ServerArgs {
 
         let members = initial_cluster.iter().flat_map(|(_, urls)| urls).collect();
         let advertised = advertise_client_urls.iter().chain(&initial_advertise_peer_urls);
-        let tls = self.tls.check(&tls::TlsContext {
-            clients: &[listen_client.as_slice(), &listen_client_http].concat(),
-            metrics: &listen_metrics,
-            peers: &listen_peer,
-            members,
-            advertised: advertised.collect(),
-            data_dir: &data_dir,
-        })?;
+        let tls = self.tls.check(
+            &tls::TlsContext {
+                clients: &[listen_client.as_slice(), &listen_client_http].concat(),
+                metrics: &listen_metrics,
+                peers: &listen_peer,
+                members,
+                advertised: advertised.collect(),
+                data_dir: &data_dir,
+            },
+            &mut warnings,
+        )?;
         let (jwt, unknown) = auth_token::parse(self.auth_token.as_deref().unwrap_or_default())?;
         warnings.extend(unknown.iter().map(|option| auth_token::warning(option)));
         let log = self.log.check(&mut warnings)?;

@@ -10,6 +10,26 @@ use crate::tls::{
     self, AllowedNames, ClientTls, IdentityFiles, Protocol, SelfSigned, ServerTls, Version,
 };
 
+/// The cipher suites that etcd takes and the TLS library lacks, because they have known weaknesses.
+const WEAK_CIPHER_SUITES: [&str; 16] = [
+    "TLS_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+];
+
 /// All values are text, as in [`super::ServerArgs`].
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "TLS")]
@@ -227,12 +247,17 @@ impl TlsArgs {
     /// # Errors
     ///
     /// The first invalid flag; a URL that requires TLS without a certificate; a certificate without such a URL.
-    pub(super) fn check(mut self, context: &TlsContext) -> Result<Tls, ConfigError> {
+    pub(super) fn check(
+        mut self,
+        context: &TlsContext,
+        warnings: &mut Vec<String>,
+    ) -> Result<Tls, ConfigError> {
         for (_, setting) in self.settings() {
             // As in etcd, an empty value counts as not given.
             *setting = setting.take().filter(|text| !text.is_empty());
         }
-        let protocol = protocol(self.cipher_suites, self.tls_min_version, self.tls_max_version)?;
+        let protocol =
+            protocol(self.cipher_suites, self.tls_min_version, self.tls_max_version, warnings)?;
         let cn_is_user = switch(flag::CLIENT_CERT_AUTH, self.client_cert_auth, false)?;
         let years = number(flag::SELF_SIGNED_VALIDITY, self.self_signed_cert_validity, 1, 0..=100)?;
         // As in etcd, zero means the default.
@@ -300,6 +325,8 @@ impl TlsArgs {
         let outgoing = dials_with_tls.then_some(ClientTls {
             identity,
             trusted_ca,
+            // The leader connects to the others, so a revoked member must be refused in this direction, too.
+            revocations: peers.as_ref().and_then(|peers| peers.revocations.clone()),
             skip_verify,
             allowed,
             protocol,
@@ -415,6 +442,7 @@ fn protocol(
     suites: Option<String>,
     min_version: Option<String>,
     max_version: Option<String>,
+    warnings: &mut Vec<String>,
 ) -> Result<Protocol, ConfigError> {
     let versions = "TLS1.2, TLS1.3";
     let max_version = max_version.or_else(|| Some("TLS1.3".to_owned()));
@@ -424,20 +452,50 @@ fn protocol(
         return Err(ConfigError::EmptyTlsVersionRange);
     }
     let known: Vec<_> = tls::cipher_suites().collect();
+    let unknown = |name: &str| {
+        let names: Vec<&str> = known.iter().map(|(name, _)| name.as_str()).collect();
+        ConfigError::CipherSuite { name: name.to_owned(), known: names.join(", ") }
+    };
+    let (weak, names): (Vec<&str>, Vec<&str>) = urls::split(suites.as_deref().unwrap_or_default())
+        .partition(|name| WEAK_CIPHER_SUITES.contains(name));
+    if let Some(first) = weak.first() {
+        // An empty list would enable all suites.
+        if names.is_empty() {
+            return Err(unknown(first));
+        }
+        warnings.push(format!(
+            "--{}: ignoring {}, which Holdfast does not offer: clients need one of the other suites",
+            flag::CIPHER_SUITES,
+            weak.join(", ")
+        ));
+    }
     let mut cipher_suites = Vec::new();
-    for name in urls::split(suites.as_deref().unwrap_or_default()) {
+    for name in names {
         // Go also accepts the names of ChaCha20 suites without the suffix `_SHA256`.
         let matches_name = |known: &str| {
             known.strip_prefix(name).is_some_and(|rest| matches!(rest, "" | "_SHA256"))
         };
-        let Some((_, suite)) = known.iter().find(|(known, _)| matches_name(known)) else {
-            let names: Vec<&str> = known.iter().map(|(name, _)| name.as_str()).collect();
-            return Err(ConfigError::CipherSuite {
-                name: name.to_owned(),
-                known: names.join(", "),
-            });
-        };
-        cipher_suites.push(*suite);
+        let found = known.iter().find(|(known, _)| matches_name(known));
+        cipher_suites.push(found.ok_or_else(|| unknown(name))?.1);
     }
     Ok(Protocol { min_version, max_version, cipher_suites })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weak_cipher_suites_are_ignored_with_a_warning_if_another_remains() {
+        let mut warnings = Vec::new();
+        let mut suites = |list: &str| {
+            let protocol = protocol(Some(list.to_owned()), None, None, &mut warnings);
+            protocol.map(|it| it.cipher_suites.len()).map_err(|error| error.to_string())
+        };
+        let (weak, good) = (WEAK_CIPHER_SUITES.join(","), "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256");
+        assert_eq!(suites(&format!("{weak},{good}")), Ok(1));
+        assert!(suites(&weak).unwrap_err().contains(good));
+        assert!(suites(&format!("TLS_MISSPELLED,{good}")).unwrap_err().contains("TLS_MISSPELLED"));
+        assert!(matches!(&warnings[..], [only] if only.contains("TLS_RSA_WITH_RC4_128_SHA")));
+    }
 }

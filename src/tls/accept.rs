@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -11,7 +12,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::names::{AllowedNames, common_name};
 use super::reload::ReloadingConfig;
-use super::{IdentityFiles, Protocol, TlsError, files, trust};
+use super::trust::{self, Trust};
+use super::{IdentityFiles, Protocol, TlsError, files};
 
 /// The maximum duration of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,8 +89,18 @@ fn config(server_tls: &ServerTls) -> Result<ServerConfig, TlsError> {
     let builder = match trusted_ca {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let verifier = trust::client_verifier(path, revocations.as_deref(), &chain, &provider)?;
-            builder.with_client_cert_verifier(verifier)
+            let trust = Trust::load(Some(path), revocations.as_deref(), &provider)?;
+            if let Some(list) = revocations
+                && !trust.knows_signers_of_revocations(&chain)
+            {
+                let problem = format!(
+                    "no authority in {} has signed this list, so it would revoke nothing: give the list of \
+                     that authority, or add the one that has signed it",
+                    path.display()
+                );
+                return Err(TlsError::Pem { path: list.clone(), problem });
+            }
+            builder.with_client_cert_verifier(Arc::new(trust))
         }
     };
     let mut config = builder

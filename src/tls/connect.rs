@@ -19,7 +19,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
 
 use super::reload::ReloadingConfig;
-use super::{AllowedNames, IdentityFiles, Protocol, TlsError, files, trust};
+use super::trust::{self, Trust};
+use super::{AllowedNames, IdentityFiles, Protocol, TlsError, files};
 use crate::dial::{Dial, DialFuture, Stream, Tcp, host, is_secure};
 
 /// TLS settings for outgoing connections.
@@ -28,6 +29,7 @@ pub struct ClientTls {
     pub identity: Option<IdentityFiles>,
     /// The trusted authorities. `None`: those of the system.
     pub trusted_ca: Option<PathBuf>,
+    pub revocations: Option<PathBuf>,
     /// Whether to accept any certificate of the server.
     pub skip_verify: bool,
     pub allowed: AllowedNames,
@@ -65,21 +67,17 @@ impl Connector {
 }
 
 fn config(client_tls: &ClientTls) -> Result<ClientConfig, TlsError> {
-    let ClientTls { identity, trusted_ca, skip_verify, protocol, .. } = client_tls;
+    let ClientTls { identity, trusted_ca, revocations, skip_verify, protocol, .. } = client_tls;
     let provider = protocol.provider();
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocol.versions())
         .map_err(TlsError::Protocol)?;
-    let builder = match trusted_ca {
-        _ if *skip_verify => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        }
-        Some(path) => {
-            let verifier = trust::server_verifier(path, &provider)?;
-            builder.dangerous().with_custom_certificate_verifier(verifier)
-        }
-        None => builder.with_root_certificates(files::system_roots()?),
+    let verifier: Arc<dyn ServerCertVerifier> = if *skip_verify {
+        Arc::new(AnyCertificate(provider))
+    } else {
+        Arc::new(Trust::load(trusted_ca.as_deref(), revocations.as_deref(), &provider)?)
     };
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {

@@ -1,9 +1,7 @@
 //! PEM files: certificates, keys and revocation lists.
 
 use std::path::Path;
-use std::sync::Arc;
 
-use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
@@ -11,9 +9,10 @@ use tokio_rustls::rustls::pki_types::{
 
 use super::certificate::CertificateInfo;
 use super::{IdentityFiles, TlsError};
+use crate::vfs::read_key_file;
 
 fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|source| TlsError::File { path: path.to_owned(), source })
+    read_key_file(path).map_err(|source| TlsError::File { path: path.to_owned(), source })
 }
 
 fn malformed(path: &Path, error: &pem::Error) -> TlsError {
@@ -54,14 +53,6 @@ pub fn identity(files: &IdentityFiles) -> Result<Identity, TlsError> {
 /// The certificates in a file.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     items(path)
-}
-
-/// The authorities that this system trusts.
-pub fn system_roots() -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    // Many systems include some certificates that no library can parse.
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    if roots.is_empty() { Err(TlsError::NoAuthorities) } else { Ok(Arc::new(roots)) }
 }
 
 /// Loads revocation lists. Like etcd, accepts PEM or a single list in DER.

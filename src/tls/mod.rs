@@ -9,6 +9,7 @@ mod connect;
 mod files;
 mod names;
 mod reload;
+mod revocations;
 mod self_signed;
 mod trust;
 

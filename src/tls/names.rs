@@ -2,13 +2,16 @@
 
 use std::io;
 
+use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::server::ParsedCertificate;
-use x509_cert::certificate::CertificateInner;
-use x509_cert::der::Decode;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
-use x509_cert::ext::pkix::name::DirectoryString;
+use x509_cert::der::{Tag, Tagged as _};
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
+
+use super::certificate::CertificateInfo;
 
 /// Restricts valid certificates to certain names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,19 +54,46 @@ impl AllowedNames {
     }
 }
 
+/// As in etcd, an allowed `host` such as `*.example.com` matches a certificate with that very wildcard.
 fn is_valid_for(certificate: &CertificateDer, host: &str) -> bool {
-    let (Ok(parsed), Ok(name)) =
-        (ParsedCertificate::try_from(certificate), ServerName::try_from(host))
-    else {
-        return false;
-    };
-    verify_server_name(&parsed, &name).is_ok()
+    match ServerName::try_from(host) {
+        Ok(name) => verify_host(certificate, &name).is_ok(),
+        Err(_) => has_dns_name(certificate, host),
+    }
+}
+
+/// Checks that `certificate` is valid for `host`.
+///
+/// The library requires two labels behind a wildcard. One is enough here, as in etcd, because the Pods of a
+/// Kubernetes service reach each other as `POD.SERVICE`.
+pub fn verify_host(certificate: &CertificateDer, host: &ServerName) -> Result<(), Error> {
+    verify_server_name(&ParsedCertificate::try_from(certificate)?, host).or_else(|error| {
+        if let ServerName::DnsName(host) = host
+            && let Some((_, parent)) = host.as_ref().trim_end_matches('.').split_once('.')
+            && has_dns_name(certificate, &format!("*.{parent}"))
+        {
+            return Ok(());
+        }
+        Err(error)
+    })
+}
+
+fn has_dns_name(certificate: &CertificateDer, wanted: &str) -> bool {
+    let Some(info) = CertificateInfo::parse(certificate) else { return false };
+    let Ok(Some((_, SubjectAltName(names)))) = info.fields().get_extension() else { return false };
+    names.iter().any(
+        |name| matches!(name, GeneralName::DnsName(name) if name.as_str().eq_ignore_ascii_case(wanted)),
+    )
 }
 
 /// The common name. As in etcd, the last one if there are several.
 pub fn common_name(certificate: &CertificateDer) -> Option<String> {
-    let certificate: CertificateInner = CertificateInner::from_der(certificate).ok()?;
-    let parts = certificate.tbs_certificate().subject().iter();
-    let name = parts.filter(|part| part.oid == COMMON_NAME).last()?;
-    Some(DirectoryString::try_from(&name.value).ok()?.value().into_owned())
+    let info = CertificateInfo::parse(certificate)?;
+    let parts = info.fields().subject().iter();
+    let name = &parts.filter(|part| part.oid == COMMON_NAME).last()?.value;
+    match name.tag() {
+        // RFC 5280 does not allow these types here, but some authorities use them.
+        Tag::Ia5String | Tag::NumericString => String::from_utf8(name.value().to_vec()).ok(),
+        _ => Some(DirectoryString::try_from(name).ok()?.value().into_owned()),
+    }
 }

@@ -1,5 +1,7 @@
 //! Tests of TLS over loopback, with certificates of a test authority.
 
+mod trust;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

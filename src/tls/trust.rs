@@ -1,177 +1,226 @@
-//! Verification of certificates against a file of trusted authorities.
+//! Verification of the certificate at the other end of a connection, for clients and members alike.
 //!
-//! `openssl req -x509` creates a CA certificate (CA:TRUE), and many deployments use it for servers and clients as
-//! well. The TLS library rejects a CA certificate as an end-entity certificate. These verifiers accept it if the
-//! same certificate is in the file: its owner could sign any other certificate anyway.
+//! A certificate that is itself in the file of trusted ones is admitted, whatever has signed it. That includes the
+//! CA certificates of `openssl req -x509`, which many deployments use for servers and clients as well. Any other
+//! certificate needs a path to a listed one.
+//!
+//! The library finds the path and checks its signatures and name constraints. It takes the listed certificate at
+//! the end for a mere key, and ignores key usage. So the rest of RFC 5280, section 6.1, is checked here: every
+//! certificate of the path is within its dates, not revoked and allows the purpose, and every signer is an authority.
 
+use std::cell::Cell;
+use std::error::Error as StdError;
+use std::io;
+use std::iter::once;
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::client::verify_server_name;
-use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
-use x509_cert::crl::CertificateList;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
 use x509_cert::der::oid::ObjectIdentifier;
-use x509_cert::der::{Decode as _, Encode as _};
 
 use super::certificate::CertificateInfo;
-use super::{TlsError, files};
+use super::revocations::RevocationList;
+use super::{TlsError, files, names};
 
-const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
-const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+/// An extended key usage, with its name in OpenSSL.
+type Purpose = (ObjectIdentifier, &'static str);
 
-/// The certificates of a file with authorities.
+const SERVER_AUTH: Purpose = (ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1"), "serverAuth");
+const CLIENT_AUTH: Purpose = (ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2"), "clientAuth");
+
+/// Trusted certificates and revocation lists. Verifies clients and servers.
 #[derive(Debug)]
-struct Authorities {
-    certificates: Vec<CertificateDer<'static>>,
-    revoked: Vec<CertificateList>,
+pub struct Trust {
+    listed: Vec<(CertificateDer<'static>, CertificateInfo)>,
+    /// The same certificates, in the same order.
+    anchors: Vec<TrustAnchor<'static>>,
+    /// The issuers by which a client chooses its certificate.
+    hints: Vec<DistinguishedName>,
+    revocations: Vec<RevocationList>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Authorities {
-    /// Verifies `peer_cert` if it is an authority in this file. Returns `None` for all others, which the TLS library
-    /// verifies.
-    fn verify_listed(
+impl Trust {
+    /// Trusts the certificates in `path`, or those of the system, except what the lists in `revocations` revoke.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or parsed.
+    pub fn load(
+        path: Option<&Path>,
+        revocations: Option<&Path>,
+        provider: &CryptoProvider,
+    ) -> Result<Trust, TlsError> {
+        let mut trust = Trust {
+            listed: Vec::new(),
+            anchors: Vec::new(),
+            hints: Vec::new(),
+            revocations: revocations.map_or(Ok(Vec::new()), RevocationList::load)?,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let Some(path) = path else {
+            for certificate in rustls_native_certs::load_native_certs().certs {
+                // Many systems include some certificates that no library can parse.
+                trust.add(certificate);
+            }
+            return if trust.listed.is_empty() { Err(TlsError::NoAuthorities) } else { Ok(trust) };
+        };
+        for (number, certificate) in (1..).zip(files::certificates(path)?) {
+            trust.add(certificate).ok_or_else(|| TlsError::Pem {
+                path: path.to_owned(),
+                problem: format!("certificate {number} is malformed; remove or replace it"),
+            })?;
+        }
+        Ok(trust)
+    }
+
+    /// Returns `None`, and adds nothing, if the certificate is malformed.
+    fn add(&mut self, certificate: CertificateDer<'static>) -> Option<()> {
+        let info = CertificateInfo::parse(&certificate)?;
+        let anchor = webpki::anchor_from_trusted_cert(&certificate).ok()?.to_owned();
+        self.hints.push(if info.is_authority() {
+            DistinguishedName::in_sequence(&anchor.subject)
+        } else {
+            info.encoded_issuer()?.into()
+        });
+        self.anchors.push(anchor);
+        self.listed.push((certificate, info));
+        Some(())
+    }
+
+    /// Whether a listed certificate, or an intermediate authority in this member's `own_chain`, has signed each
+    /// revocation list.
+    pub fn knows_signers_of_revocations(&self, own_chain: &[CertificateDer]) -> bool {
+        let own: Vec<_> = own_chain.iter().filter_map(CertificateInfo::parse).collect();
+        let known = || self.listed.iter().map(|(_, info)| info).chain(&own);
+        let mut lists = self.revocations.iter();
+        lists.all(|list| known().any(|info| list.is_signed_by(info, &self.algorithms)))
+    }
+
+    fn verify(
         &self,
         peer_cert: &CertificateDer,
-        purpose: ObjectIdentifier,
+        intermediates: &[CertificateDer],
+        purpose: Purpose,
         now: UnixTime,
-    ) -> Option<Result<(), Error>> {
-        if !self.certificates.iter().any(|certificate| certificate == peer_cert) {
-            return None;
+    ) -> Result<(), CertificateError> {
+        if let Some((_, info)) = self.listed.iter().find(|(listed, _)| listed == peer_cert) {
+            return self.check_path(&[info], purpose, now);
         }
-        let info = CertificateInfo::parse(peer_cert).filter(CertificateInfo::is_ca)?;
-        let (begin, end) = info.validity();
-        let now_s = now.as_secs();
-        let refused = if now_s < begin.as_secs() {
-            Some(CertificateError::NotValidYet)
-        } else if now_s > end.as_secs() {
-            Some(CertificateError::Expired)
-        } else if !info.allows_purpose(purpose) {
-            Some(CertificateError::InvalidPurpose)
-        } else if self.is_revoked(&info) {
-            Some(CertificateError::Revoked)
-        } else {
-            None
+        let refusal = Cell::new(None);
+        let check = |path: &VerifiedPath| {
+            self.check_found(path, purpose, now).map_err(|error| {
+                refusal.set(Some(error));
+                // The library then tries other paths: a renewed authority may be listed beside the expired one.
+                webpki::Error::UnknownIssuer
+            })
         };
-        Some(refused.map_or(Ok(()), |error| Err(error.into())))
+        let peer_cert = EndEntityCert::try_from(peer_cert).map_err(from_library)?;
+        let (algorithms, anchors) = (self.algorithms.all, &self.anchors);
+        let path = peer_cert.verify_for_usage(
+            algorithms,
+            anchors,
+            intermediates,
+            now,
+            AnyPurpose,
+            None,
+            Some(&check),
+        );
+        path.map(drop).map_err(|error| refusal.take().unwrap_or_else(|| from_library(error)))
     }
 
-    fn is_revoked(&self, info: &CertificateInfo) -> bool {
-        let peer_cert = info.certificate().tbs_certificate();
-        let lists = self.revoked.iter().map(|list| &list.tbs_cert_list);
-        let issuer_lists = lists.filter(|list| list.issuer == *peer_cert.issuer());
-        let mut revoked = issuer_lists.flat_map(|list| list.revoked_certificates.iter().flatten());
-        revoked.any(|revoked| revoked.serial_number == *peer_cert.serial_number())
+    fn check_found(
+        &self,
+        path: &VerifiedPath,
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        let presented = once(&**path.end_entity()).chain(path.intermediate_certificates());
+        let presented: Option<Vec<_>> =
+            presented.map(|certificate| CertificateInfo::parse(&certificate.der())).collect();
+        let presented = presented.ok_or(CertificateError::BadEncoding)?;
+        let at = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let (_, anchor) = &self.listed[at.expect("a path ends at one of the given anchors")];
+        self.check_path(&presented.iter().chain([anchor]).collect::<Vec<_>>(), purpose, now)
     }
-}
 
-fn roots(
-    path: &Path,
-    certificates: &[CertificateDer<'static>],
-) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates {
-        let added = roots.add(certificate.clone());
-        added.map_err(|source| TlsError::Certificate { path: path.to_owned(), source })?;
-    }
-    Ok(Arc::new(roots))
-}
-
-/// Verifies client certificates against the authorities in `path` and their revocation list.
-///
-/// `own_chain`: the certificate chain of this member. An intermediate authority in it may have signed the list.
-///
-/// # Errors
-///
-/// When a file cannot be parsed, or no known authority has signed the list, which would then revoke nothing.
-pub fn client_verifier(
-    path: &Path,
-    revocations: Option<&Path>,
-    own_chain: &[CertificateDer<'static>],
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let certificates = files::certificates(path)?;
-    let roots = roots(path, &certificates)?;
-    let mut inner = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-    let mut revoked = Vec::new();
-    if let Some(list) = revocations {
-        let failed = |problem| TlsError::Pem { path: list.to_owned(), problem };
-        let lists = files::revocations(list)?;
-        for der in &lists {
-            let parsed =
-                CertificateList::from_der(der).map_err(|error| failed(error.to_string()))?;
-            if !certificates.iter().chain(own_chain).any(|it| has_signed(it, &parsed, provider)) {
-                return Err(failed(format!(
-                    "no authority in {} has signed this list, so it would revoke nothing: give the list of \
-                     that authority, or add the one that has signed it",
-                    path.display()
-                )));
-            }
-            revoked.push(parsed);
+    /// Checks a `path` in which each certificate is signed by the next, and the last one is listed.
+    fn check_path(
+        &self,
+        path: &[&CertificateInfo],
+        (purpose, purpose_name): Purpose,
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        for (below, info) in path.iter().enumerate() {
+            let (begin, end) = info.validity();
+            let problem = if self.revocations.iter().any(|list| list.revokes(info)) {
+                return Err(CertificateError::Revoked);
+            } else if below > 0 && !info.is_authority() {
+                "has signed the presented one but is no authority; sign with a certificate that has \
+                 CA:TRUE and keyCertSign, or add the presented one to the trusted ones"
+                    .to_owned()
+            } else if now.as_secs() < begin.as_secs() {
+                "is not valid yet; check the clocks".to_owned()
+            } else if now.as_secs() > end.as_secs() {
+                "has expired; renew it".to_owned()
+            } else if !info.allows_purpose(purpose) {
+                format!("lacks {purpose_name} in its extendedKeyUsage; sign it again with that")
+            } else if below > 0 && !info.allows_intermediates(below - 1) {
+                "has more authorities below it than its pathlen allows; sign with one of fewer levels"
+                    .to_owned()
+            } else {
+                continue;
+            };
+            let text = format!("the certificate {:?} {problem}", info.subject());
+            return Err(CertificateError::Other(OtherError(Arc::new(Refusal(text)))));
         }
-        // As in etcd, a certificate is valid unless a list contains it.
-        inner = inner.with_crls(lists).allow_unknown_revocation_status();
+        Ok(())
     }
-    let inner = inner.build().map_err(|error| TlsError::Pem {
-        path: revocations.unwrap_or(path).to_owned(),
-        problem: error.to_string(),
-    })?;
-    Ok(Arc::new(ClientVerifier { authorities: Authorities { certificates, revoked }, inner }))
 }
 
-fn has_signed(
-    certificate: &CertificateDer,
-    list: &CertificateList,
-    provider: &CryptoProvider,
-) -> bool {
-    let (Some(info), Ok(message)) =
-        (CertificateInfo::parse(certificate), list.tbs_cert_list.to_der())
-    else {
-        return false;
-    };
-    let key = info.certificate().tbs_certificate().subject_public_key_info();
-    let (key, signature) = (key.subject_public_key.raw_bytes(), list.signature.raw_bytes());
-    let algorithms = provider.signature_verification_algorithms.all;
-    algorithms.iter().any(|it| it.verify_signature(key, &message, signature).is_ok())
+/// Leaves purposes to [`Trust::check_path`], because the library does not accept `anyExtendedKeyUsage`.
+struct AnyPurpose;
+
+impl ExtendedKeyUsageValidator for AnyPurpose {
+    fn validate(&self, _: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        Ok(())
+    }
 }
 
-/// Verifies server certificates against the authorities in `path`.
-///
-/// # Errors
-///
-/// When the file cannot be parsed.
-pub fn server_verifier(
-    path: &Path,
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    let certificates = files::certificates(path)?;
-    let roots = roots(path, &certificates)?;
-    let inner = WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build();
-    let inner = inner
-        .map_err(|error| TlsError::Pem { path: path.to_owned(), problem: error.to_string() })?;
-    let authorities = Authorities { certificates, revoked: Vec::new() };
-    Ok(Arc::new(ServerVerifier { authorities, inner }))
+/// A reason with its remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refusal(String);
+
+/// Keeps the errors for which TLS has an alert of its own.
+fn from_library(error: webpki::Error) -> CertificateError {
+    match error {
+        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
+        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        webpki::Error::CertExpired { time, not_after } => {
+            CertificateError::ExpiredContext { time, not_after }
+        }
+        webpki::Error::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    }
 }
 
-#[derive(Debug)]
-struct ClientVerifier {
-    authorities: Authorities,
-    inner: Arc<dyn ClientCertVerifier>,
-}
-
-impl ClientCertVerifier for ClientVerifier {
+impl ClientCertVerifier for Trust {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -180,10 +229,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.authorities.verify_listed(peer_cert, CLIENT_AUTH, now) {
-            Some(verified) => verified.map(|()| ClientCertVerified::assertion()),
-            None => self.inner.verify_client_cert(peer_cert, intermediates, now),
-        }
+        self.verify(peer_cert, intermediates, CLIENT_AUTH, now)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -192,7 +239,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -201,37 +248,26 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
-#[derive(Debug)]
-struct ServerVerifier {
-    authorities: Authorities,
-    inner: Arc<WebPkiServerVerifier>,
-}
-
-impl ServerCertVerifier for ServerVerifier {
+impl ServerCertVerifier for Trust {
     fn verify_server_cert(
         &self,
         peer_cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.authorities.verify_listed(peer_cert, SERVER_AUTH, now) {
-            Some(verified) => {
-                verified?;
-                verify_server_name(&ParsedCertificate::try_from(peer_cert)?, name)?;
-                Ok(ServerCertVerified::assertion())
-            }
-            None => self.inner.verify_server_cert(peer_cert, intermediates, name, ocsp, now),
-        }
+        self.verify(peer_cert, intermediates, SERVER_AUTH, now)?;
+        names::verify_host(peer_cert, name)?;
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -240,7 +276,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -249,31 +285,33 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
-/// Replaces errors of the TLS library that name only a violated rule by ones that say how to fix the certificate.
-pub fn with_remedy(error: std::io::Error) -> std::io::Error {
-    let text = error.to_string();
-    let remedies = [
-        (
-            "CaUsedAsEndEntity",
+/// Replaces errors of a handshake that name only a violated rule by ones that say how to fix the certificate.
+pub fn with_remedy(error: io::Error) -> io::Error {
+    let Some(Error::InvalidCertificate(CertificateError::Other(OtherError(cause)))) =
+        error.get_ref().and_then(|inner| inner.downcast_ref())
+    else {
+        return error;
+    };
+    let cause: &dyn StdError = cause.as_ref();
+    let text = match (cause.downcast_ref(), cause.downcast_ref()) {
+        (Some(Refusal(text)), _) => text,
+        (_, Some(webpki::Error::CaUsedAsEndEntity)) => {
             "the presented certificate is a CA certificate (CA:TRUE) that is not in the file of trusted \
-             authorities; add it there, or sign one with basicConstraints=CA:FALSE",
-        ),
-        (
-            "UnsupportedCertVersion",
+             authorities; add it there, or sign one with basicConstraints=CA:FALSE"
+        }
+        (_, Some(webpki::Error::UnsupportedCertVersion)) => {
             "the presented certificate is of X.509 version 1; sign it again with an extension, for \
-             example with `openssl x509 -req -extfile FILE`",
-        ),
-    ];
-    match remedies.iter().find(|(rule, _)| text.contains(rule)) {
-        Some((_, remedy)) => std::io::Error::new(error.kind(), *remedy),
-        None => error,
-    }
+             example with `openssl x509 -req -extfile FILE`"
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), text)
 }
