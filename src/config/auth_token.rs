@@ -31,6 +31,8 @@ pub(super) fn parse(text: &str) -> Result<(Option<JwtOptions>, Vec<String>), Con
         let (name, value) =
             part.split_once('=').ok_or_else(|| invalid(format!("{part:?} is not NAME=VALUE")))?;
         match name {
+            // As in etcd, an empty value counts as not given.
+            "pub-key" | "priv-key" | "sign-method" | "ttl" if value.is_empty() => {}
             "pub-key" => public_key = Some(PathBuf::from(value)),
             "priv-key" => private_key = Some(PathBuf::from(value)),
             "sign-method" => {
@@ -85,5 +87,13 @@ mod tests {
             let refused = parse(text).unwrap_err().to_string();
             assert!(refused.contains(problem) && refused.contains("PS512"), "{refused}");
         }
+    }
+
+    #[test]
+    fn an_empty_option_counts_as_not_given() {
+        let plain = "jwt,sign-method=RS256,priv-key=/k";
+        assert_eq!(parse(&format!("{plain},pub-key=,ttl=")), Ok(parse(plain).unwrap()));
+        let refused = parse("jwt,sign-method=HS256,priv-key=").unwrap_err().to_string();
+        assert!(refused.contains("priv-key is missing"), "{refused}");
     }
 }

@@ -11,19 +11,20 @@ use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rsa::PublicEncryptingKey;
 use aws_lc_rs::signature::{
     self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _, RsaEncoding,
     RsaKeyPair, UnparsedPublicKey, VerificationAlgorithm,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::pem::{self, SectionKind};
 use x509_cert::certificate::Certificate;
 use x509_cert::der::{Decode as _, Encode as _};
 
-/// Longer tokens are refused unread.
-const MAX_TOKEN_BYTES: usize = 16 << 10;
+use crate::vfs::read_key_file;
 
 /// How tokens are signed, by the names of RFC 7518.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,6 +160,8 @@ struct Claims {
 #[derive(Deserialize)]
 struct Header {
     alg: String,
+    /// Extensions that a reader must implement (RFC 7515, section 4.1.11). This one implements none.
+    crit: Option<IgnoredAny>,
 }
 
 impl Jwt {
@@ -205,15 +208,13 @@ impl Jwt {
     /// Verifies `token` and returns its user. `None` if the signature or algorithm is wrong, or the token is
     /// expired or not yet valid.
     pub fn bearer(&self, token: &str, now_ms: u64) -> Option<Bearer> {
-        if token.len() > MAX_TOKEN_BYTES {
-            return None;
-        }
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok();
         let header: Header = serde_json::from_slice(&decode(header)?).ok()?;
         // The header must not choose the algorithm.
         if header.alg != self.options.method.to_string()
+            || header.crit.is_some()
             || !self.verify_signature(signed.as_bytes(), &decode(signature)?)
         {
             return None;
@@ -292,7 +293,7 @@ fn verification_algorithm(method: Method) -> &'static dyn VerificationAlgorithm 
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, JwtError> {
-    std::fs::read(path).map_err(|source| JwtError::File { path: path.to_owned(), source })
+    read_key_file(path).map_err(|source| JwtError::File { path: path.to_owned(), source })
 }
 
 /// Loads the keys of an asymmetric method.
@@ -325,7 +326,11 @@ fn load_key_pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> 
                 }
                 _ => None,
             });
-            found.ok_or_else(|| failed(path, hint))?
+            let found = found.ok_or_else(|| failed(path, hint))?;
+            if !is_public_key_for(method, &found) {
+                return Err(failed(path, private_hint(method)));
+            }
+            found
         }
         (None, Some(SigningKey::Rsa(pair, _))) => pair.public_key().as_ref().to_vec(),
         (None, Some(SigningKey::Ecdsa(pair))) => pair.public_key().as_ref().to_vec(),
@@ -336,6 +341,16 @@ fn load_key_pair(method: Method, options: &JwtOptions) -> Result<Key, JwtError> 
         signing,
         public: UnparsedPublicKey::new(verification_algorithm(method), public),
     })
+}
+
+/// Whether `key`, a SubjectPublicKeyInfo, has the type and size that `method` requires. Any other key would refuse
+/// every token.
+fn is_public_key_for(method: Method, key: &[u8]) -> bool {
+    match method {
+        // Unlike a key for verification, this type checks the size when it is parsed.
+        Method::Rs(_) | Method::Ps(_) => PublicEncryptingKey::from_der(key).is_ok(),
+        _ => UnparsedPublicKey::new(verification_algorithm(method), key).parse().is_ok(),
+    }
 }
 
 fn private_hint(method: Method) -> &'static str {
@@ -386,6 +401,9 @@ fn ecdsa(der: &[u8], hash: Hash) -> Option<SigningKey> {
     };
     EcdsaKeyPair::from_private_key_der(algorithm, der).ok().map(SigningKey::Ecdsa)
 }
+
+#[cfg(test)]
+mod fuzz_tests;
 
 #[cfg(test)]
 mod tests {
@@ -442,9 +460,13 @@ mod tests {
             }
             assert_eq!(verifier.sign("alice", 7, NOW_MS), None, "it has no key that signs");
             std::fs::write(&public, other.public_key_pem()).unwrap();
-            let mixed = Jwt::load(&options(method, Some(&private), Some(&public))).unwrap_err();
-            assert!(matches!(mixed, JwtError::Mismatch { .. }), "{mixed}");
+            let unfit = Jwt::load(&options(method, None, Some(&public))).unwrap_err();
+            assert!(matches!(unfit, JwtError::Key { .. }), "{unfit}");
         }
+        let another = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        std::fs::write(&private, another.serialize_pem()).unwrap();
+        let mixed = Jwt::load(&options("ES256", Some(&private), Some(&public))).unwrap_err();
+        assert!(matches!(mixed, JwtError::Mismatch { .. }), "{mixed}");
     }
 
     /// It was signed by `printf HEADER.CLAIMS | openssl dgst -sha256 -hmac secret -binary`.
@@ -477,5 +499,8 @@ mod tests {
         let missing = folder.path().join("missing");
         let refused = Jwt::load(&options("ES256", Some(&missing), None)).unwrap_err().to_string();
         assert!(refused.contains("missing: No such file"), "{refused}");
+        std::fs::File::create(&key).unwrap().set_len((16 << 20) + 1).unwrap();
+        let refused = Jwt::load(&options("HS256", Some(&key), None)).unwrap_err().to_string();
+        assert!(refused.contains("key: it is larger than 16 MiB"), "{refused}");
     }
 }
