@@ -48,12 +48,14 @@ impl Documents {
     /// If the object is too large or the client disconnects.
     pub async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
-            if let Some(end) = self.end() {
+            let end = self.end();
+            if end.unwrap_or(self.received.len()) > self.max_bytes {
+                (self.body, self.received) = (None, BytesMut::new());
+                return Some(Err(status::json_too_large(self.max_bytes)));
+            }
+            if let Some(end) = end {
                 (self.scanned, self.depth, self.text) = (0, 0, StringState::Outside);
                 return Some(Ok(self.received.split_to(end).freeze()));
-            }
-            if self.received.len() > self.max_bytes {
-                return Some(Err(status::json_too_large(self.max_bytes)));
             }
             if self.body.is_none() {
                 let rest = self.received.split().freeze();
@@ -168,6 +170,8 @@ mod tests {
     async fn the_size_of_an_object_is_limited() {
         let text = "{\"key\":\"abc\"}";
         assert_eq!(documents(text, 5, text.len()).await, [Ok(text.to_owned())]);
-        assert_eq!(documents(text, 5, 9).await, [Err(Code::ResourceExhausted)]);
+        for size in 1..=text.len() {
+            assert_eq!(documents(text, size, text.len() - 1).await, [Err(Code::ResourceExhausted)]);
+        }
     }
 }

@@ -17,6 +17,9 @@ use super::schema::{Field, Kind, Message};
 /// Above this limit, floating-point numbers cannot represent every integer.
 const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
+/// The limit of the reason in an error, which quotes the invalid value.
+const MAX_SHOWN_BYTES: usize = 256;
+
 /// The beginning of the error text for an unexpected token.
 const UNEXPECTED: &str = "unexpected token";
 
@@ -33,8 +36,16 @@ pub fn read(message: &'static Message, json: &[u8], bytes: &mut Vec<u8>) -> Resu
         let place = format!(" at line {line} column {column}");
         let text = text.strip_suffix(&place).unwrap_or(&text);
         let kind = if text.starts_with(UNEXPECTED) { "syntax error " } else { "" };
-        format!("proto: {kind}(line {line}:{column}): {text}")
+        let shown = start_of(text);
+        let rest = if shown.len() < text.len() { "..." } else { "" };
+        format!("proto: {kind}(line {line}:{column}): {shown}{rest}")
     })
+}
+
+/// As much of `text` as an error shows.
+fn start_of(text: &str) -> &str {
+    let end = (0..=MAX_SHOWN_BYTES).rev().find(|end| text.is_char_boundary(*end));
+    &text[..end.unwrap_or(0)]
 }
 
 struct Object<'a> {
@@ -159,7 +170,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
-        self.put(Scalar::Text(value), format_args!("{value:?}"))
+        self.put(Scalar::Text(value), format_args!("{:?}", start_of(value)))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
@@ -373,5 +384,25 @@ mod tests {
         assert!(range(&deep).is_err());
         let deep = "{\"success\":[{\"request_txn\":".repeat(100_000);
         assert!(bytes("etcdserverpb.KV/Txn", &deep).unwrap_err().contains("recursion limit"));
+    }
+
+    #[test]
+    fn an_error_quotes_only_the_start_of_a_long_value() {
+        let long = "ä".repeat(10_000);
+        for json in [format!(r#"{{"key":"{long}"}}"#), format!(r#""{long}""#)] {
+            let refusal = range(&json).unwrap_err();
+            assert!(refusal.len() < 300 && refusal.ends_with("ää..."), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn transactions_can_be_nested_42_times() {
+        let nested = |levels| {
+            let (open, close) = (r#"{"success":[{"request_txn":"#, "}]}");
+            let json = format!("{}{{}}{}", open.repeat(levels), close.repeat(levels));
+            bytes("etcdserverpb.KV/Txn", &json)
+        };
+        TxnRequest::decode(&nested(42).unwrap()[..]).unwrap();
+        assert!(nested(43).unwrap_err().contains("recursion limit"));
     }
 }
