@@ -14,6 +14,7 @@ const VERSION: &str = "client-api-version";
 /// clients can send any text.
 const MAX_VERSIONS: usize = 32;
 const MAX_NAME_BYTES: usize = 32;
+const OTHER: &str = "other";
 
 /// Request counters per client version, in order of first appearance.
 #[derive(Default)]
@@ -38,13 +39,13 @@ impl ClientVersions {
     pub fn count(&self, headers: &HeaderMap, rpc_kind: RpcKind) {
         let name = match headers.get(VERSION) {
             None => "unknown",
-            Some(version) => version.to_str().unwrap_or("other"),
+            Some(version) => version.to_str().unwrap_or(OTHER),
         };
         self.requests(name).counter(rpc_kind).increment();
     }
 
     fn requests(&self, name: &str) -> &Requests {
-        if name.len() <= MAX_NAME_BYTES {
+        if name.len() <= MAX_NAME_BYTES && name != OTHER {
             for (known, requests) in &self.known {
                 if known.get_or_init(|| name.to_owned()) == name {
                     return requests;
@@ -60,7 +61,7 @@ impl ClientVersions {
         let mut family = page.family(name, Kind::Counter, help);
         let known = self.known.iter().filter_map(|(name, requests)| Some((name.get()?, requests)));
         let known = known.map(|(name, requests)| (name.as_str(), requests));
-        for (name, requests) in known.chain([("other", &self.other)]) {
+        for (name, requests) in known.chain([(OTHER, &self.other)]) {
             for (rpc_kind, counter) in [("unary", &requests.unary), ("stream", &requests.streams)] {
                 if counter.get() > 0 {
                     family
@@ -108,15 +109,16 @@ mod tests {
     }
 
     #[test]
-    fn client_version_labels_are_bounded() {
+    fn client_version_labels_are_bounded_and_each_appears_once() {
         let versions = ClientVersions::default();
         count(&versions, &"9".repeat(MAX_NAME_BYTES + 1), RpcKind::Unary);
+        count(&versions, OTHER, RpcKind::Unary);
         for number in 0..2 * MAX_VERSIONS {
             count(&versions, &number.to_string(), RpcKind::Unary);
         }
         let samples = samples(&versions);
         assert_eq!(samples.len(), MAX_VERSIONS + 1);
-        let other = MAX_VERSIONS + 1;
+        let other = MAX_VERSIONS + 2;
         assert_eq!(
             samples[MAX_VERSIONS],
             format!("{{type=\"unary\",client_api_version=\"other\"}} {other}")
