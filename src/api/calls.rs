@@ -463,7 +463,6 @@ pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
 /// Parses a timeout header: digits and a unit.
 pub fn timeout(text: &[u8]) -> Option<Duration> {
     let (unit, digits) = text.split_last()?;
-    // The protocol allows at most eight digits.
     let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     let ns_per_unit: u64 = match unit {
         b'H' => 3_600_000_000_000,

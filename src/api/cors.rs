@@ -1,6 +1,7 @@
 //! Cross-origin resource sharing (CORS): which sites may use this member from scripts in a browser.
 //!
-//! The headers are set on every response except those of gRPC, because no script can send gRPC requests.
+//! The headers are set on every response except those of gRPC, because no script can send gRPC requests: a browser
+//! uses HTTP/2 only with TLS, and the preflight request for another origin fails.
 
 use std::sync::Arc;
 

@@ -4,6 +4,8 @@
 //! holder. The last `=` separates them, so a name may contain others. Names that are not printable ASCII use
 //! `holdfast-fence-bin` with the same format. All fences are checked when the write is applied.
 
+use base64::Engine as _;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -15,6 +17,12 @@ use super::status;
 /// Metadata keys for text and for binary values.
 const FENCE: &str = "holdfast-fence";
 const FENCE_BINARY: &str = "holdfast-fence-bin";
+
+/// The encoding of binary metadata, with or without padding.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
 
 /// The maximum number of fences for one write.
 const MAX_FENCES: usize = 16;
@@ -29,8 +37,11 @@ pub fn from_metadata(metadata: &MetadataMap) -> Result<Vec<Fence>, Status> {
     for value in metadata.get_all(FENCE) {
         fences.push(parse(value.as_bytes())?);
     }
-    for value in metadata.get_all_bin(FENCE_BINARY) {
-        let bytes = value.to_bytes().map_err(|_| status::malformed_fence("it is not base64"))?;
+    // gRPC allows a client or proxy to join the values of a binary key with commas.
+    let joined = metadata.get_all_bin(FENCE_BINARY).into_iter();
+    for value in joined.flat_map(|it| it.as_encoded_bytes().split(|byte| *byte == b',')) {
+        let bytes = BASE64.decode(value.trim_ascii());
+        let bytes = bytes.map_err(|_| status::malformed_fence("it is not base64"))?;
         fences.push(parse(&bytes)?);
     }
     if fences.len() > MAX_FENCES {
@@ -106,5 +117,13 @@ mod tests {
         assert_eq!(too_large.code(), Code::InvalidArgument);
         assert_eq!(from_metadata(&text(&["a=1"; 16])).unwrap().len(), 16);
         assert_eq!(from_metadata(&text(&["a=1"; 17])).unwrap_err().code(), Code::InvalidArgument);
+    }
+
+    #[test]
+    fn binary_fences_may_be_padded_and_joined_by_commas() {
+        let mut headers = http::HeaderMap::new();
+        headers.insert(FENCE_BINARY, "YWI9MQ==, YWI9Mg,Yz0z".parse().unwrap());
+        let joined = from_metadata(&MetadataMap::from_headers(headers)).unwrap();
+        assert_eq!(joined, from_metadata(&text(&["ab=1", "ab=2", "c=3"])).unwrap());
     }
 }

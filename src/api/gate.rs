@@ -32,14 +32,12 @@ use super::call_turns::CallTurns;
 use super::callers;
 use super::calls::{Call, Calls, MessageScanner, ReceiveCounter, grpc_code};
 use super::large;
+use super::request_head::is_grpc;
 use super::status::{self, Refusal};
 use crate::node::Failure;
 
 /// The metadata key with which a client requires a leader.
 const REQUIRES_LEADER: &str = "hasleader";
-
-/// The prefix of the content type of every gRPC call.
-const GRPC: &[u8] = b"application/grpc";
 
 /// The methods that a learner answers, as in etcd. For Range, `kv.rs` rejects linearizable ones.
 const OPEN_TO_LEARNERS: [&str; 3] = [
@@ -434,10 +432,6 @@ pub async fn unknown(request: Request<axum::body::Body>) -> Response<Body> {
     } else {
         not_found()
     }
-}
-
-fn is_grpc(headers: &HeaderMap) -> bool {
-    headers.get(header::CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(GRPC))
 }
 
 fn not_found() -> Response<Body> {

@@ -38,6 +38,7 @@ mod packed_events;
 mod poll_on_wake;
 pub mod range_stream;
 mod recipes;
+pub(crate) mod request_head;
 mod send_times;
 pub mod status;
 mod stopping;

@@ -585,6 +585,24 @@ pub fn malformed_timeout(text: &HeaderValue) -> Status {
     Status::invalid_argument(format!("invalid grpc-timeout: {text}"))
 }
 
+pub(super) fn grpc_without_http2() -> Status {
+    Status::internal("holdfast: gRPC requires HTTP/2; over HTTP/1.1, send JSON to /v3/")
+}
+
+pub(super) fn grpc_without_post() -> Status {
+    Status::internal("holdfast: gRPC requires the method POST")
+}
+
+pub(super) fn malformed_grpc_timeout() -> Status {
+    Status::internal("malformed grpc-timeout: it must be 1 to 8 digits and one of H, M, S, m, u, n")
+}
+
+pub(super) fn metadata_too_large(max_bytes: usize) -> Status {
+    Status::resource_exhausted(format!(
+        "holdfast: metadata exceed the limit of {max_bytes} bytes; send fewer or shorter values"
+    ))
+}
+
 /// The error of etcd's gRPC library that corresponds to an error created by tonic. `None` if both are the same
 /// or `status` was not created by tonic.
 pub fn translate_tonic_error(status: &Status) -> Option<Status> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, future};
 use http::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -23,7 +23,7 @@ use tonic::codegen::StdError;
 use tower::Service;
 
 use crate::api::connection::Tracked;
-use crate::api::grpc_timeout;
+use crate::api::{grpc_timeout, request_head};
 use crate::config::Config;
 use crate::dial::Stream;
 use crate::gather::CoalescedWrites;
@@ -47,6 +47,9 @@ const PEER_CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// calls are pending when the member continues. At the limit the connection is closed, with its watches and
 /// locks. The limit bounds the memory that a client can occupy by making and cancelling calls, about 20 MB.
 const PENDING_CANCELLED_CALLS: usize = 10_000;
+/// The headers of one request that the HTTP/2 library decodes. It answers larger ones with a bare 431, so this is
+/// far above the limit of metadata, at which a call gets a status.
+pub(super) const MAX_HEADER_LIST_BYTES: u32 = 4 << 20;
 /// Interval and timeout of HTTP/2 pings to other members. The interval is shorter than for clients, because a
 /// dead member may leave behind a half-received snapshot.
 const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,6 +72,7 @@ impl Transport {
             .builder
             .http2()
             .max_concurrent_streams(config.max_concurrent_streams)
+            .max_header_list_size(MAX_HEADER_LIST_BYTES)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .keep_alive_interval(config.keepalive_interval)
@@ -170,6 +174,9 @@ async fn serve_connection<S, T, B>(
 {
     let connection = stream.connection();
     let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        if let Some(refusal) = request_head::refusal(&request) {
+            return future::ok(refusal).left_future();
+        }
         request.extensions_mut().insert(connection.clone());
         let timeout = grpc_timeout(request.headers());
         let mut response = services.clone().call(request.map(Body::new));
@@ -184,6 +191,7 @@ async fn serve_connection<S, T, B>(
                 (polled, _) => polled,
             }
         })
+        .right_future()
     });
     let stream = TokioIo::new(CoalescedWrites::new(stream));
     let mut serving = pin!(builder.serve_connection(stream, service));

@@ -12,31 +12,40 @@
 //!
 //! Invariants:
 //!
-//! - A frame keeps its length, so only the payload of a HEADERS frame is ever held back, until it is whole.
+//! - Only a header block is ever held back, until it is whole ([`held`]). Its HEADERS frame keeps its length.
 //! - A field that enters the HPACK dynamic table (RFC 7541) still enters it, in the same order, and
 //!   takes no more space there than in the client's table. So every entry that the client refers to
 //!   later exists, with the replaced value.
-//! - Bytes that the filter cannot parse pass unchanged. The library validates them.
+//! - Fields that the filter cannot parse pass unchanged. The library validates them.
 //!
 //! The filter also measures the round-trip time: from the first read until the client acknowledges
 //! the server's SETTINGS, the first frame that the library sends. And it reports which calls the
 //! client cancels and which responses were sent, so that a grant can be undone if its client did not
-//! wait for it ([`GrantTracker`]).
+//! wait for it ([`GrantTracker`]). A connection that does not even show its protocol ends with an error.
+
+mod held;
 
 use std::borrow::Cow;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use bytes::{Buf as _, Bytes};
 use http::uri;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 
+use self::held::{End, HeldBlock};
 use super::huffman;
 use super::written::OutboundParser;
 use crate::api::connection::RoundTrip;
 use crate::api::grant_tracker::GrantTracker;
+
+/// How long a new connection may take to send the preface, or the first bytes of HTTP/1. The HTTP library would
+/// wait for ever, and silent connections would use up the limit of connections.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The HTTP/2 client connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -63,19 +72,14 @@ pub struct AnyAuthority<S> {
     frames: InboundParser,
     outbound: OutboundParser,
     grant_tracker: GrantTracker,
-    /// The payload of a HEADERS frame that arrived in parts.
-    pending: Option<PendingPayload>,
+    held: Option<HeldBlock>,
+    /// Filtered bytes that the library has not read yet.
+    output: Bytes,
+    /// Set if a read had to wait for the preface.
+    preface_deadline: Option<Pin<Box<Sleep>>>,
     /// The time of the first read.
     first_read_at: Option<Instant>,
     round_trip: RoundTrip,
-}
-
-struct PendingPayload {
-    /// Has the length of the complete payload.
-    payload: Vec<u8>,
-    arrived: usize,
-    /// How many bytes the reader has received. Delivery starts once the payload is complete.
-    delivered: usize,
 }
 
 impl<S> AnyAuthority<S> {
@@ -85,7 +89,9 @@ impl<S> AnyAuthority<S> {
             frames: InboundParser::default(),
             outbound: OutboundParser::default(),
             grant_tracker: GrantTracker::default(),
-            pending: None,
+            held: None,
+            output: Bytes::new(),
+            preface_deadline: None,
             first_read_at: None,
             round_trip: RoundTrip::default(),
         }
@@ -97,6 +103,47 @@ impl<S> AnyAuthority<S> {
 
     pub fn round_trip(&self) -> RoundTrip {
         self.round_trip.clone()
+    }
+
+    /// Returns how many of the bytes that have `arrived` can be delivered in place. The others are held, or wait in
+    /// `output`.
+    fn filter(&mut self, arrived: &mut [u8]) -> usize {
+        let passed = if self.held.is_none() { self.parse(arrived) } else { 0 };
+        let (mut at, mut output) = (passed, Vec::new());
+        while let Some(mut held) = self.held.take() {
+            let mut rest = &arrived[at..];
+            let Some(end) = held.take(&mut rest) else {
+                self.held = Some(held);
+                break;
+            };
+            at = arrived.len() - rest.len();
+            held.finish(&end, &mut self.frames.table, &mut output);
+            if let End::Invalid = end {
+                self.frames.next = ParseState::Passthrough;
+            }
+            let parsed = self.parse(&mut arrived[at..]);
+            output.extend_from_slice(&arrived[at..][..parsed]);
+            at += parsed;
+        }
+        self.output = output.into();
+        passed
+    }
+
+    /// Parses `bytes` up to a block that must be held. Returns how far.
+    fn parse(&mut self, bytes: &mut [u8]) -> usize {
+        let Some((parsed, held)) = self.frames.process(bytes) else { return bytes.len() };
+        self.held = Some(held);
+        parsed
+    }
+
+    fn poll_preface_deadline(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !matches!(self.frames.next, ParseState::Preface(_)) {
+            self.preface_deadline = None;
+            return Poll::Pending;
+        }
+        let deadline =
+            self.preface_deadline.get_or_insert_with(|| Box::pin(sleep(PREFACE_TIMEOUT)));
+        deadline.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 
     fn measure(&mut self) {
@@ -117,65 +164,31 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.first_read_at.get_or_insert_with(Instant::now);
-        if this.pending.is_none() {
+        while this.output.is_empty() {
             let before = buffer.filled().len();
-            ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
+            if Pin::new(&mut this.stream).poll_read(context, buffer)?.is_pending() {
+                return this.poll_preface_deadline(context);
+            }
             let arrived = &mut buffer.filled_mut()[before..];
-            let incomplete = this.frames.process(arrived);
+            let is_end = arrived.is_empty();
+            let passed = this.filter(arrived);
+            buffer.set_filled(before + passed);
             this.measure();
             for stream in this.frames.cancelled.drain(..) {
                 this.grant_tracker.on_cancelled(stream, context.waker());
             }
-            let arrived = &mut buffer.filled_mut()[before..];
-            let Some((passed, payload_bytes)) = incomplete else { return Poll::Ready(Ok(())) };
-            let part = &arrived[passed..];
-            let mut payload = vec![0; payload_bytes];
-            payload[..part.len()].copy_from_slice(part);
-            this.pending = Some(PendingPayload { payload, arrived: part.len(), delivered: 0 });
-            buffer.set_filled(before + passed);
-            if passed > 0 {
+            if passed > 0 || is_end {
                 return Poll::Ready(Ok(()));
             }
         }
-        if let Some(pending) = &mut this.pending {
-            ready!(pending.poll_complete(&mut this.stream, &mut this.frames, context))?;
-            if pending.deliver(buffer) {
-                this.pending = None;
-            }
+        let fitting = this.output.len().min(buffer.remaining());
+        buffer.put_slice(&this.output[..fitting]);
+        this.output.advance(fitting);
+        if this.output.is_empty() {
+            // Frees the buffer.
+            this.output = Bytes::new();
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl PendingPayload {
-    /// Reads exactly the rest of the payload. If the stream ends early, the payload is truncated.
-    fn poll_complete<S: AsyncRead + Unpin>(
-        &mut self,
-        stream: &mut S,
-        frames: &mut InboundParser,
-        context: &mut Context<'_>,
-    ) -> Poll<io::Result<()>> {
-        while self.arrived < self.payload.len() {
-            let mut rest = ReadBuf::new(&mut self.payload[self.arrived..]);
-            ready!(Pin::new(&mut *stream).poll_read(context, &mut rest))?;
-            match rest.filled().len() {
-                0 => self.payload.truncate(self.arrived),
-                bytes => self.arrived += bytes,
-            }
-            if self.arrived == self.payload.len() {
-                frames.process(&mut self.payload);
-            }
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Copies as much as fits into `buffer`. Returns whether everything is delivered.
-    fn deliver(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
-        let rest = &self.payload[self.delivered..];
-        let fitting = rest.len().min(buffer.remaining());
-        buffer.put_slice(&rest[..fitting]);
-        self.delivered += fitting;
-        self.delivered == self.payload.len()
     }
 }
 
@@ -235,8 +248,8 @@ enum ParseState {
     Head([u8; HEAD_BYTES], usize),
     /// The payload of a frame without fields, with the number of bytes remaining.
     Payload(usize),
-    /// The payload of a HEADERS frame of this length and with these flags.
-    Fields(usize, u8),
+    /// The payload of a HEADERS frame on this stream, of this length and with these flags.
+    Fields(u32, usize, u8),
     /// An RST_STREAM payload: the stream, the error code, and the number of bytes received.
     Reset(u32, [u8; 4], usize),
     /// Not HTTP/2.
@@ -265,10 +278,9 @@ impl Default for InboundParser {
 impl InboundParser {
     /// Parses the next `bytes`, and replaces invalid authorities in place.
     ///
-    /// Returns `None` if all bytes can be delivered. If they end inside a HEADERS payload, returns the offset and
-    /// full length of that payload. Only the bytes before it can be delivered, and the next call must pass the
-    /// complete payload.
-    fn process(&mut self, bytes: &mut [u8]) -> Option<(usize, usize)> {
+    /// Returns `None` if all bytes can be delivered. Stops at a header block that is not whole in one frame of
+    /// `bytes`, and returns its offset. The next call must pass what follows that block.
+    fn process(&mut self, bytes: &mut [u8]) -> Option<(usize, HeldBlock)> {
         let mut at = 0;
         while at < bytes.len() {
             let rest = &mut bytes[at..];
@@ -316,18 +328,14 @@ impl InboundParser {
                         self.next = NEXT_HEAD;
                     }
                 }
-                ParseState::Fields(length, flags) => {
-                    let (length, flags) = (*length, *flags);
-                    if rest.len() < length {
-                        return Some((at, length));
-                    }
-                    let is_whole = flags & END_HEADERS != 0;
-                    match fields(&mut rest[..length], flags) {
-                        Some(block) => self.table.process(block, is_whole),
-                        None => self.table = Table::default(),
-                    }
-                    at += length;
+                &mut ParseState::Fields(stream, length, flags) => {
                     self.next = NEXT_HEAD;
+                    let block = rest.get(..length).and_then(|payload| fields(payload, flags));
+                    let Some(block) = block.filter(|_| flags & END_HEADERS != 0) else {
+                        return Some((at, HeldBlock::new(stream, length, flags)));
+                    };
+                    self.table.process(&mut rest[block]);
+                    at += length;
                 }
                 ParseState::Passthrough => return None,
             }
@@ -340,11 +348,11 @@ impl ParseState {
     fn payload_of(head: &[u8; HEAD_BYTES]) -> ParseState {
         let [high, middle, low, kind, flags, stream @ ..] = *head;
         match u32::from_be_bytes([0, high, middle, low]) as usize {
+            length if kind == HEADERS && length <= MAX_PAYLOAD_BYTES => {
+                ParseState::Fields(stream_id(stream), length, flags)
+            }
             0 => NEXT_HEAD,
             4 if kind == RST_STREAM => ParseState::Reset(stream_id(stream), [0; 4], 0),
-            length if kind == HEADERS && length <= MAX_PAYLOAD_BYTES => {
-                ParseState::Fields(length, flags)
-            }
             length => ParseState::Payload(length),
         }
     }
@@ -355,8 +363,8 @@ pub(super) fn stream_id(bytes: [u8; 4]) -> u32 {
     u32::from_be_bytes(bytes) & (u32::MAX >> 1)
 }
 
-/// The fields in the payload of a HEADERS frame; `None` if it is malformed.
-fn fields(payload: &mut [u8], flags: u8) -> Option<&mut [u8]> {
+/// The position of the fields in the payload of a HEADERS frame; `None` if it is malformed.
+fn fields(payload: &[u8], flags: u8) -> Option<Range<usize>> {
     let (mut start, mut end) = (0, payload.len());
     if flags & PADDED != 0 {
         start += 1;
@@ -365,7 +373,7 @@ fn fields(payload: &mut [u8], flags: u8) -> Option<&mut [u8]> {
     if flags & PRIORITY != 0 {
         start += 5;
     }
-    payload.get_mut(start..end)
+    (start <= end).then_some(start..end)
 }
 
 /// The index of the newest field in HPACK's dynamic table. Smaller indexes belong to the static table.
@@ -390,16 +398,16 @@ struct Table {
 }
 
 impl Table {
-    /// Replaces the `:authority` in `block`. `is_whole` is false if CONTINUATION frames follow.
-    fn process(&mut self, block: &mut [u8], is_whole: bool) {
-        if self.scan(block, is_whole).is_none() || !is_whole {
+    /// Replaces the `:authority` in `block`.
+    fn process(&mut self, block: &mut [u8]) {
+        if self.scan(block).is_none() {
             // Unparsed fields may have entered the table and shifted the index.
             self.empty_authority = None;
         }
     }
 
     /// `None` for a block that cannot be read to its end.
-    fn scan(&mut self, block: &mut [u8], is_whole: bool) -> Option<()> {
+    fn scan(&mut self, block: &mut [u8]) -> Option<()> {
         let mut is_found = false;
         let mut at = 0;
         while at < block.len() {
@@ -423,7 +431,7 @@ impl Table {
                         self.empty_authority = Some(NEWEST - 1);
                         continue;
                     }
-                } else if is_whole {
+                } else {
                     block[at..].rotate_left(length);
                     let end = block.len();
                     block[end - length..].fill(INDEXED | FROM);
@@ -510,7 +518,12 @@ enum Name {
 
 impl Field {
     /// Parses the field at offset `at`. `None` if it is malformed or incomplete.
-    pub(super) fn read(block: &[u8], mut at: usize) -> Option<Field> {
+    pub(super) fn read(block: &[u8], at: usize) -> Option<Field> {
+        Field::begin(block, at).filter(|field| field.end <= block.len())
+    }
+
+    /// As [`Field::read`], but the value may continue behind the end of `block`.
+    fn begin(block: &[u8], mut at: usize) -> Option<Field> {
         let first = *block.get(at)?;
         if first >= INDEXED {
             let index = number(block, &mut at, 7)?;
@@ -533,7 +546,7 @@ impl Field {
             0 => Name::from_literal(block, &StringLiteral::read(block, &mut at)?),
             index => Name::at(index),
         };
-        let value = Some(StringLiteral::read(block, &mut at)?);
+        let value = Some(StringLiteral::begin(block, &mut at)?);
         Some(Field { end: at, name, index: None, value, is_inserted })
     }
 }
@@ -549,6 +562,9 @@ impl Name {
     }
 
     fn from_literal(block: &[u8], text: &StringLiteral) -> Name {
+        if text.bytes.len() > MAX_PSEUDO_NAME_BYTES {
+            return Name::Other;
+        }
         match &text.plain(block)[..] {
             b":authority" => Name::Authority,
             [b':', ..] => Name::Pseudo,
@@ -556,6 +572,9 @@ impl Name {
         }
     }
 }
+
+/// Longer names are not decoded.
+const MAX_PSEUDO_NAME_BYTES: usize = 16;
 
 /// Set in the first byte of a Huffman-coded string.
 const HUFFMAN: u8 = 0x80;
@@ -577,15 +596,16 @@ impl StringLiteral {
     }
 
     pub(super) fn read(block: &[u8], at: &mut usize) -> Option<StringLiteral> {
+        StringLiteral::begin(block, at).filter(|string| string.bytes.end <= block.len())
+    }
+
+    /// As [`StringLiteral::read`], but the string may continue behind the end of `block`.
+    fn begin(block: &[u8], at: &mut usize) -> Option<StringLiteral> {
         let start = *at;
         let length = number(block, at, 7)?;
         let bytes = *at..*at + length;
         *at = bytes.end;
-        (bytes.end <= block.len()).then(|| StringLiteral {
-            start,
-            bytes,
-            is_huffman: block[start] & HUFFMAN != 0,
-        })
+        Some(StringLiteral { start, bytes, is_huffman: block[start] & HUFFMAN != 0 })
     }
 }
 

@@ -11,6 +11,7 @@ mod failover;
 mod fences;
 mod gateway;
 mod grants;
+mod grpc;
 mod http;
 mod large;
 mod leases;

@@ -8,8 +8,12 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
+use super::held::{CONTINUATION, filler};
 use super::*;
+use crate::api::request_head::MAX_METADATA_BYTES;
 use crate::clock::{Entropy, SystemEntropy};
+use crate::fuzz::mutants_in;
+use crate::server::transport::MAX_HEADER_LIST_BYTES;
 
 /// A client that sends these pieces, and then either closes the connection or waits for ever. Writes to it
 /// are discarded.
@@ -85,12 +89,24 @@ fn connection(calls: &[(u8, Vec<u8>)]) -> Vec<u8> {
 /// The calls that the library serves when `bytes` arrive in pieces of this length.
 async fn served(bytes: &[u8], piece: usize) -> Vec<Request<()>> {
     let pieces = Pieces::new(bytes, piece, false);
-    let mut connection = h2::server::handshake(AnyAuthority::new(pieces.clone())).await.unwrap();
+    served_on(AnyAuthority::new(pieces.clone()), &pieces).await
+}
+
+/// The calls that the library serves on `stream`, which reads `pieces`. Each has its stream id as an extension.
+async fn served_on(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    pieces: &Pieces,
+) -> Vec<Request<()>> {
+    let mut builder = h2::server::Builder::new();
+    builder.max_header_list_size(MAX_HEADER_LIST_BYTES);
+    let mut connection = builder.handshake::<_, &[u8]>(stream).await.unwrap();
     let mut calls = Vec::new();
     loop {
         match futures::poll!(std::pin::pin!(connection.accept())) {
-            Poll::Ready(Some(Ok((call, mut answer)))) => {
-                answer.send_response(Response::new(()), true).unwrap();
+            Poll::Ready(Some(Ok((mut call, mut answer)))) => {
+                call.extensions_mut().insert(answer.stream_id().as_u32());
+                // The client may have reset the stream.
+                _ = answer.send_response(Response::new(()), true);
                 calls.push(call.map(drop));
             }
             Poll::Pending if !pieces.are_sent() => {}
@@ -237,10 +253,89 @@ async fn frames_may_be_padded_and_arrive_in_pieces() {
 async fn fields_may_continue_in_another_frame() {
     let first = [&CALL[..], &[0x41], &plain(ENDPOINTS.as_bytes()), b"\x40\x01k"].concat();
     let mut bytes = connection(&[(0, first)]);
-    bytes.extend(frame(9, END_HEADERS, 1, b"\x01v"));
+    bytes.extend(frame(CONTINUATION, END_HEADERS, 1, b"\x01v"));
     let served = served(&bytes, usize::MAX).await;
     assert_eq!(authority(&served[0]), "127.0.0.1-2379-127.0.0.1-22379");
     assert_eq!(served[0].headers()["k"], "v");
+}
+
+/// The frames of a call whose `block` continues in another frame at each of the `cuts`.
+fn continued(stream: u32, block: &[u8], mut cuts: Vec<usize>) -> Vec<u8> {
+    cuts.extend([0, block.len()]);
+    cuts.sort_unstable();
+    let frames = cuts.windows(2).enumerate().map(|(number, part)| {
+        let (kind, end_stream) = if number == 0 { (HEADERS, 1) } else { (CONTINUATION, 0) };
+        let end_headers = if number + 2 == cuts.len() { END_HEADERS } else { 0 };
+        frame(kind, end_stream | end_headers, stream, &block[part[0]..part[1]])
+    });
+    frames.flatten().collect()
+}
+
+#[tokio::test]
+async fn an_authority_is_replaced_wherever_its_block_is_split() {
+    let invalid = [&[0x41], &plain(b"a b")[..]].concat();
+    for (field, expected) in
+        [(&[0x81][..], ""), (&[0x01, 0], ""), (&[0x41, 0], ""), (&invalid, "a-b")]
+    {
+        let block = [field, &CALL, b"\0\x01k\x01v"].concat();
+        for cut in 0..=block.len() {
+            let bytes = [connection(&[]), continued(1, &block, vec![cut, cut])].concat();
+            for piece in [1, 11, usize::MAX] {
+                let found: Vec<_> = served(&bytes, piece).await.iter().map(authority).collect();
+                assert_eq!(found, [expected], "{field:x?} cut at {cut}, in pieces of {piece}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_calls_behind_a_huge_block_are_served_with_the_clients_table() {
+    let field = |first: u8, bytes| [&[first, 1, b'v'][..], &filler(bytes)].concat();
+    for (huge, table) in [
+        (field(0, 20 << 20), &["b", "a"][..]),
+        (field(0, 1_000).repeat(6_000), &["b", "a"]),
+        (field(INSERTED, 100_000).repeat(60), &["b"]),
+    ] {
+        let block = [&CALL[..], b"\x40\x01k\x01a", &huge, b"\x40\x01k\x01b"].concat();
+        let cuts = (1..block.len()).step_by(MAX_PAYLOAD_BYTES).collect();
+        let mut bytes = [connection(&[]), continued(1, &block, cuts)].concat();
+        for entry in 0..table.len() {
+            let block = [&CALL[..], &[INDEXED | (NEWEST + entry) as u8]].concat();
+            bytes.extend(continued(3 + 2 * entry as u32, &block, Vec::new()));
+        }
+        let served = served(&bytes, 10_007).await;
+        let size: usize = served[0].headers().values().map(|value| value.len()).sum();
+        assert!(size > MAX_METADATA_BYTES, "the call will be refused");
+        let values: Vec<_> = served[1..].iter().map(|call| call.headers()["k"].clone()).collect();
+        assert_eq!(values, table);
+    }
+}
+
+#[tokio::test]
+async fn a_block_that_is_interrupted_or_has_no_end_closes_the_connection() {
+    let endless = frame(CONTINUATION, 0, 1, &[INDEXED | FROM; MAX_PAYLOAD_BYTES]).repeat(257);
+    for rest in [frame(CONTINUATION, END_HEADERS, 3, &[]), frame(SETTINGS, 0, 0, &[]), endless] {
+        let pieces =
+            Pieces::new(&[connection(&[(0, CALL.to_vec())]), rest].concat(), 10_007, false);
+        let mut connection = h2::server::handshake(AnyAuthority::new(pieces)).await.unwrap();
+        let Poll::Ready(Some(Err(error))) = futures::poll!(std::pin::pin!(connection.accept()))
+        else {
+            panic!("the connection continues")
+        };
+        assert_eq!(error.reason(), Some(h2::Reason::PROTOCOL_ERROR));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_times_out_only_before_it_has_shown_its_protocol() {
+    for (sent, times_out) in
+        [(&b""[..], true), (&PREFACE[..9], true), (PREFACE, false), (b"G", false)]
+    {
+        let (mut stream, mut all) = (AnyAuthority::new(Pieces::new(sent, 1, false)), Vec::new());
+        let ended = tokio::time::timeout(2 * PREFACE_TIMEOUT, stream.read_to_end(&mut all)).await;
+        let error = ended.ok().map(|read| read.unwrap_err().kind());
+        assert_eq!(error, times_out.then_some(io::ErrorKind::TimedOut), "{sent:?}");
+    }
 }
 
 /// A random seed, or `HOLDFAST_FUZZ_SEED`.
@@ -281,26 +376,25 @@ async fn the_dynamic_tables_of_client_and_library_stay_in_sync() {
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
     let mut encoder = Encoder::default();
-    let (mut calls, mut sent) = (Vec::new(), Vec::new());
-    for _ in 0..2_000 {
+    let (mut bytes, mut sent) = (connection(&[]), Vec::new());
+    for number in 0..2_000 {
         let path = format!("/{}", random.random_range(0..20));
         let authority = ["", ENDPOINTS, INITIALLY, "a:1"][random.random_range(0..4)];
         let value = "x".repeat(random.random_range(0..90));
         // Huffman coding does not shorten an empty string, so no client uses it there.
         let is_huffman = !authority.is_empty() && random.random();
-        calls.push((
-            END_HEADERS,
-            [
-                encoder.field(":path", &path, random.random()),
-                encoder.field(":authority", authority, is_huffman),
-                vec![0x83, 0x86],
-                encoder.field("k", &value, random.random()),
-            ]
-            .concat(),
-        ));
+        let block = [
+            encoder.field(":path", &path, random.random()),
+            encoder.field(":authority", authority, is_huffman),
+            vec![0x83, 0x86],
+            encoder.field("k", &value, random.random()),
+        ]
+        .concat();
+        let cuts = (0..random.random_range(0..3)).map(|_| random.random_range(0..=block.len()));
+        bytes.extend(continued(2 * number + 1, &block, cuts.collect()));
         sent.push((path, value));
     }
-    let served = served(&connection(&calls), random.random_range(1..5_000)).await;
+    let served = served(&bytes, random.random_range(1..5_000)).await;
     let received: Vec<_> = served
         .iter()
         .map(|call| {
@@ -315,31 +409,74 @@ async fn the_dynamic_tables_of_client_and_library_stay_in_sync() {
     );
 }
 
+/// What the library receives when `bytes` arrive in pieces of this length.
+async fn passed(bytes: &[u8], piece: usize) -> Vec<u8> {
+    let mut all = Vec::new();
+    AnyAuthority::new(Pieces::new(bytes, piece, true)).read_to_end(&mut all).await.unwrap();
+    all
+}
+
 #[tokio::test]
 async fn unrecognised_bytes_pass_through() {
-    async fn passed(bytes: &[u8], piece: usize) -> Vec<u8> {
-        let mut all = Vec::new();
-        AnyAuthority::new(Pieces::new(bytes, piece, true)).read_to_end(&mut all).await.unwrap();
-        all
-    }
     let http1 = b"GET /health HTTP/1.1\r\nhost: a,b\r\n\r\n";
-    // Cut off in the head of a frame, in a payload, and with a length that the library refuses.
+    // Cut off in the head of a frame, and with a length that the library refuses.
     let cut = connection(&[(END_HEADERS, [&CALL[..], &[0x41], &plain(b"a,b")].concat())]);
     let long =
         [PREFACE, &frame(HEADERS, END_HEADERS, 1, &vec![0x81; MAX_PAYLOAD_BYTES + 1])].concat();
-    for bytes in
-        [&http1[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rx", &cut[..40], &cut[..cut.len() - 1], &long]
-    {
+    for bytes in [&http1[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rx", &cut[..40], &long] {
         for piece in [1, 7, usize::MAX] {
             assert!(passed(bytes, piece).await == bytes, "in pieces of {piece}: {bytes:x?}");
         }
     }
-    let seed = seed();
-    let mut random = StdRng::seed_from_u64(seed);
-    for _ in 0..2_000 {
-        let payload: Vec<u8> = (0..random.random_range(1..60)).map(|_| random.random()).collect();
-        let bytes = connection(&[(random.random(), payload.clone()), (random.random(), payload)]);
-        let piece = random.random_range(1..100);
-        assert_eq!(passed(&bytes, piece).await.len(), bytes.len(), "HOLDFAST_FUZZ_SEED={seed}");
+}
+
+/// Checks the properties of the filter on any bytes behind the preface: its output does not
+/// depend on how they arrive, and it does not change a call that the library serves without it.
+pub(crate) fn check_hpack(frames: &[u8]) {
+    futures::executor::block_on(async {
+        let bytes = [&connection(&[]), frames].concat();
+        let whole = passed(&bytes, usize::MAX).await;
+        assert_eq!(passed(&bytes, 1 + frames.len() % 13).await, whole);
+
+        // The filter may notice a violation of the protocol before the library, which then drops waiting calls.
+        if whole != bytes && whole.windows(HEAD_BYTES).any(|head| head == [0; HEAD_BYTES]) {
+            return;
+        }
+        let pieces = Pieces::new(&bytes, usize::MAX, false);
+        let (unfiltered, filtered) =
+            (served_on(pieces.clone(), &pieces).await, served(&bytes, usize::MAX).await);
+        // After a block that the library refuses, its table may differ with the filter.
+        let pairs = unfiltered.iter().zip(block_ids(frames));
+        let before_a_refusal = pairs.take_while(|(call, id)| call.extensions().get() == Some(id));
+        for (number, (call, _)) in before_a_refusal.enumerate() {
+            let same = filtered.get(number).expect("the call is served with the filter, too");
+            assert_eq!((same.uri(), same.headers()), (call.uri(), call.headers()));
+        }
+    });
+}
+
+/// The stream ids of the HEADERS frames, up to the first id that several frames have.
+fn block_ids(mut frames: &[u8]) -> Vec<u32> {
+    let mut ids = Vec::new();
+    while let Some((&[high, middle, low, kind, _, a, b, c, d], rest)) = frames.split_first_chunk() {
+        ids.extend((kind == HEADERS).then(|| stream_id([a, b, c, d])));
+        frames =
+            rest.get(u32::from_be_bytes([0, high, middle, low]) as usize..).unwrap_or_default();
     }
+    let unique = ids.iter().take_while(|id| ids.iter().filter(|other| other == id).count() == 1);
+    unique.copied().collect()
+}
+
+#[test]
+fn fuzzed_frames_pass_the_filter_without_harm() {
+    let valid = ["", ENDPOINTS, "a:1"].map(|authority| {
+        let mut encoder = Encoder::default();
+        let calls = (0..3).flat_map(|number| {
+            let authority = encoder.field(":authority", authority, !authority.is_empty());
+            let block = [&CALL[..], &authority, &encoder.field("k", "v", false)].concat();
+            continued(2 * number + 1, &block, (0..number as usize).map(|cut| 4 * cut).collect())
+        });
+        calls.collect()
+    });
+    mutants_in(1_000, &valid, |frames, _| check_hpack(frames));
 }
