@@ -5,12 +5,13 @@
 //! | [`lifecycle`] | the order of start, serving and shutdown |
 //! | [`prepare`], [`srv`], [`wal_dir`] | what some flags require before the start |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
-//! | [`transport`], [`peer_routes`] | HTTP/2 on these connections, and the services for other members |
+//! | [`transport`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
 mod error;
 mod incoming;
 mod lifecycle;
 mod listeners;
+mod metrics_ports;
 mod peer_routes;
 mod prepare;
 mod service_manager;
@@ -19,9 +20,11 @@ mod srv;
 mod transport;
 mod wal_dir;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
+use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
@@ -30,8 +33,9 @@ pub use self::lifecycle::{Ports, Server};
 pub use self::settings::settings;
 pub use self::transport::Incoming;
 
-use self::incoming::{AcceptedStream, incoming, max_client_connections};
-use self::listeners::{Listener, Listeners};
+use self::incoming::{AcceptedStream, ConnectionLimit, WhenFull, incoming, max_client_connections};
+use self::listeners::{Listener, Listeners, listen_for_metrics};
+use self::metrics_ports::MetricsPorts;
 use crate::clock::{SystemClock, SystemEntropy};
 use crate::config::Config;
 use crate::metrics::memory_limit_bytes;
@@ -45,33 +49,52 @@ const METRICS_CONNECTIONS: usize = 50;
 
 /// Runs a member until a signal (SIGTERM, SIGINT) or a fault.
 ///
-/// After [`ServerError::Restart`] the caller must start the program again.
+/// After [`ServerError::Restart`] the caller must start the program again. A signal before the data are loaded ends
+/// the process with code 0, without a return.
 pub async fn run(mut config: Config) -> Result<(), ServerError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(ServerError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerError::Signals)?;
-    let limit = max_client_connections()?;
-    tokio::select! {
-        prepared = prepare::prepare(&mut config) => prepared?,
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
-    }
-    let listeners = Listeners::bind(&config).await?;
-    let terminated = async {
+    let mut terminated = pin!(async {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
+    });
+    let limit = max_client_connections()?;
+    let starting = async {
+        let metrics = metrics_ports(&config, listen_for_metrics(&config).await?);
+        let prepare = async move || prepare::prepare(&mut config).await.map(|()| config);
+        let config = on_another_thread(prepare).await?;
+        start(&config, Listeners::bind(&config).await?, limit, metrics).await
     };
-    run_on(&config, listeners, limit, terminated).await
+    let server = tokio::select! {
+        biased;
+        server = starting => server?,
+        () = &mut terminated => {
+            // Loading cannot be interrupted, and the runtime would wait for it. The member has acknowledged
+            // nothing yet, and its data survive an end at any moment.
+            tracing::info!("stopped before the start was complete");
+            std::process::exit(0)
+        }
+    };
+    server.run(terminated).await
 }
 
-/// Runs a member until `terminated` completes or a fault occurs. Serves at most `limit` client connections.
-async fn run_on(
+/// Runs `work`, which blocks on files, while the runtime's only thread answers probes and signals.
+#[allow(clippy::disallowed_methods, reason = "simulations call Server::start")]
+async fn on_another_thread<T: Send + 'static>(work: impl AsyncFnOnce() -> T + Send + 'static) -> T {
+    let runtime = Handle::current();
+    let done = tokio::task::spawn_blocking(move || runtime.block_on(work())).await;
+    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// Starts a member that serves at most `limit` client connections.
+async fn start(
     config: &Config,
     listeners: Listeners,
     limit: usize,
-    terminated: impl Future<Output = ()>,
-) -> Result<(), ServerError> {
+    metrics: MetricsPorts,
+) -> Result<Server<AcceptedStream>, ServerError> {
     let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?;
     let vfs: Arc<dyn Vfs> =
         if config.fsync_enabled { Arc::new(OsVfs) } else { Arc::new(UnsyncedVfs) };
@@ -82,29 +105,39 @@ async fn run_on(
     settings.limits.memory_bytes = limit_bytes.map(data_memory_limit);
     settings.limits.process_bytes = limit_bytes.map(process_memory_limit);
     warn_of_quota(&settings.limits);
-    let server = Server::start(config, &settings, platform, ports(listeners, limit)).await?;
-    server.run(terminated).await
+    let started = on_another_thread(async move || bootstrap::start(&settings, platform).await);
+    Ok(Server::new(config, started.await?, ports(listeners, limit), metrics))
+}
+
+fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {
+    MetricsPorts::serve(config, limited(listeners, METRICS_CONNECTIONS, WhenFull::CloseOldest))
 }
 
 /// Limits the open connections of each group of listeners.
 fn ports(listeners: Listeners, max_client_connections: usize) -> Ports<AcceptedStream> {
-    let limited = |listeners: Vec<Listener>, limit| {
-        let permits = Arc::new(Semaphore::new(limit));
-        let accept = |listener| {
-            let permits = permits.clone();
-            // Lazy, because a TLS listener begins its handshakes as soon as it exists.
-            stream::once(async move { incoming(listener, permits) }).flatten().boxed()
-        };
-        listeners.into_iter().map(accept).collect()
-    };
     let limit =
         if listeners.http.is_empty() { max_client_connections } else { max_client_connections / 2 };
     Ports {
-        clients: limited(listeners.clients, limit),
-        http: limited(listeners.http, limit),
-        peers: limited(listeners.peers, Semaphore::MAX_PERMITS),
-        metrics: limited(listeners.metrics, METRICS_CONNECTIONS),
+        clients: limited(listeners.clients, limit, WhenFull::Wait),
+        http: limited(listeners.http, limit, WhenFull::Wait),
+        peers: limited(listeners.peers, Semaphore::MAX_PERMITS, WhenFull::Wait),
+        // They are served already.
+        metrics: Vec::new(),
     }
+}
+
+fn limited(
+    listeners: Vec<Listener>,
+    connections: usize,
+    when_full: WhenFull,
+) -> Vec<Incoming<AcceptedStream>> {
+    let limit = ConnectionLimit::new(connections, when_full);
+    let accept = |listener| {
+        let limit = limit.clone();
+        // Lazy, because a TLS listener begins its handshakes as soon as it exists.
+        stream::once(async move { incoming(listener, limit) }).flatten().boxed()
+    };
+    listeners.into_iter().map(accept).collect()
 }
 
 fn warn_of_quota(limits: &Limits) {

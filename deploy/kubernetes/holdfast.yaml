@@ -5,7 +5,8 @@
 #
 # Clients inside the cluster use http://holdfast:2379. Replace the image with one from your
 # registry. Without TLS, any process that reaches port 2380 can act as a member: docs/operations.md,
-# "TLS".
+# "TLS". Members accept a certificate for *.holdfast-peers from each other. Many clients refuse a
+# wildcard before a single label, so list holdfast and each POD.holdfast-peers in the one for clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -92,16 +93,21 @@ spec:
                 holdfast-2=http://holdfast-2.holdfast-peers:2380"
             - {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(POD_NAME).holdfast-peers:2380"}
             - {name: ETCD_ADVERTISE_CLIENT_URLS, value: "http://$(POD_NAME).holdfast-peers:2379"}
-            # Answers before there is a leader, so a member that waits for the others is not restarted.
+            # Answers from the start, so a member that loads its data or waits for the others is not restarted.
             - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
             # A subdirectory, because the file system keeps its own files in the root of the volume.
             - {name: ETCD_DATA_DIR, value: /var/lib/holdfast/data}
           readinessProbe:
             httpGet: {path: /readyz, port: client}
             timeoutSeconds: 8
+          # Holds back the other probes until the process listens. It also succeeds while the data load.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
-            initialDelaySeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           resources:

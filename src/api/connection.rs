@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::grant_tracker::GrantTracker;
 
@@ -66,6 +67,7 @@ pub struct Tracked<S = TcpStream> {
     /// Dropped together with the stream.
     _alive: watch::Sender<()>,
     _permit: Option<OwnedSemaphorePermit>,
+    eviction: Option<Arc<CancellationToken>>,
 }
 
 impl Tracked {
@@ -80,7 +82,7 @@ impl<S> Tracked<S> {
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
         let (alive, lifetime) = watch::channel(());
         let connection = Connection { peer, lifetime: Some(lifetime), ..Connection::default() };
-        Tracked { stream, connection, _alive: alive, _permit: None }
+        Tracked { stream, connection, _alive: alive, _permit: None, eviction: None }
     }
 
     /// Marks the connection as encrypted, with the user in the client's certificate.
@@ -104,6 +106,15 @@ impl<S> Tracked<S> {
     /// Holds a permit of the connection limit until the stream is closed.
     pub fn with_permit(self, permit: OwnedSemaphorePermit) -> Tracked<S> {
         Tracked { _permit: Some(permit), ..self }
+    }
+
+    /// Attaches a token that is cancelled when the connection must make room for another.
+    pub(crate) fn with_eviction(self, eviction: Option<Arc<CancellationToken>>) -> Tracked<S> {
+        Tracked { eviction, ..self }
+    }
+
+    pub(crate) fn eviction(&self) -> Option<CancellationToken> {
+        self.eviction.as_deref().cloned()
     }
 
     pub fn connection(&self) -> Connection {

@@ -44,6 +44,20 @@ pub fn probes(node: Arc<Node>) -> Router {
         .with_state(node)
 }
 
+/// The same routes for a member that has not loaded its data yet. It is live, because a restart would only begin
+/// the loading again, and neither ready nor healthy.
+pub(super) fn starting_probes() -> Router {
+    let live = only_get(async || "ok\n");
+    let unavailable = |text| only_get(async move || (StatusCode::SERVICE_UNAVAILABLE, text));
+    let unready = unavailable("[-]start failed: the member is starting\n\n");
+    Router::new()
+        .route("/health", unavailable("{\"health\":\"false\",\"reason\":\"STARTING\"}\n"))
+        .route("/livez", live.clone())
+        .route("/livez/{check}", live)
+        .route("/readyz", unready.clone())
+        .route("/readyz/{check}", unready)
+}
+
 /// The route `/metrics`. As in etcd, any method is accepted.
 pub fn metrics_route(page: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
     let content_type = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
@@ -51,9 +65,10 @@ pub fn metrics_route(page: impl Fn() -> String + Clone + Send + Sync + 'static) 
 }
 
 /// Answers GET with `handler` and rejects all other methods, including HEAD.
-fn only_get<H, T>(handler: H) -> MethodRouter<Arc<Node>>
+fn only_get<H, T, S>(handler: H) -> MethodRouter<S>
 where
-    H: Handler<T, Arc<Node>>,
+    H: Handler<T, S>,
+    S: Clone + Send + Sync + 'static,
     T: 'static,
 {
     async fn refuse() -> Response {

@@ -39,9 +39,21 @@ pub fn page(queues: &Queues, calls: &Calls, timings: &Timings, send_times: &Send
     page.into_text()
 }
 
+/// The metrics of a member that has not loaded its data yet.
+pub(super) fn starting_page() -> String {
+    let mut page = Page::default();
+    has_leader(&mut page, false);
+    process(&mut page, &Process::read());
+    page.into_text()
+}
+
+fn has_leader(page: &mut Page, has_leader: bool) {
+    page.gauge("etcd_server_has_leader", "Whether there is a leader.", u8::from(has_leader));
+}
+
 fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     let meters = node.meters();
-    page.gauge("etcd_server_has_leader", "Whether there is a leader.", u8::from(stats.has_leader));
+    has_leader(page, stats.has_leader);
     page.gauge("etcd_server_is_leader", "Whether this member leads.", u8::from(stats.is_leader));
     let is_learner = u8::from(stats.is_learner);
     page.gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner);

@@ -191,6 +191,12 @@ impl Api {
     }
 }
 
+/// The services of the metrics ports until the member has loaded its data.
+pub(crate) fn starting_router() -> Router {
+    let http = http::starting_probes().merge(http::metrics_route(metrics::starting_page));
+    unread_body::discard(http.fallback(gate::unknown))
+}
+
 // A macro, because the generated servers have no common trait for their limits.
 macro_rules! client_services {
     ($($field:ident: $server:ident<$service:ty> = $make:expr;)*) => {

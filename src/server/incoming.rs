@@ -2,6 +2,7 @@
 
 mod authority;
 mod huffman;
+mod limit;
 mod written;
 
 use std::io;
@@ -16,12 +17,14 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::Instant;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
+pub use self::limit::{ConnectionLimit, WhenFull};
+
 use self::authority::AnyAuthority;
+use self::limit::Place;
 use super::listeners::{Listener, Plain, Protocols, Socket};
 use crate::api::connection::Tracked;
 use crate::tls::Acceptor;
@@ -44,8 +47,6 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// The pause after an accept error that is not specific to one connection, such as running out of
 /// descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The minimum interval between warnings that the connection limit is reached.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// TCP keep-alive settings.
 #[derive(Debug, Clone, Copy)]
@@ -86,21 +87,19 @@ type PlainOrTls = Either<Plain, Box<TlsStream<Plain>>>;
 pub type Connection = Tracked<AcceptedStream>;
 pub type AcceptedStream = AnyAuthority<PlainOrTls>;
 
-/// Accepts connections on `listener`. Each holds a permit of `permits` while it is open. Without a
-/// free permit, new connections wait, unanswered, until another closes. A client whose use of TLS
-/// does not match the listener is rejected.
+/// Accepts connections on `listener` within `limit`. A client whose use of TLS does not match the listener is
+/// rejected.
 pub fn incoming(
     listener: Listener,
-    permits: Arc<Semaphore>,
+    limit: Arc<ConnectionLimit>,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let limited = LimitedListener { socket: listener.socket, permits, warned_at: None };
-    let accepted = stream::unfold(limited, |mut limited| async move {
-        let (stream, permit) = limited.next(KEEP_ALIVE).await;
-        Some(((stream, permit), limited))
+    let accepted = stream::unfold((listener.socket, limit), |(socket, limit)| async move {
+        let admitted = limit.admit(accept(&socket, KEEP_ALIVE)).await;
+        Some((admitted, (socket, limit)))
     });
     match listener.protocols {
         Protocols::Plain => {
-            accepted.map(|(stream, permit)| plain(stream).with_permit(permit)).left_stream()
+            accepted.map(|(stream, place)| place.give_to(plain(stream))).left_stream()
         }
         Protocols::Tls(tls) => accept_tls(accepted, tls, false).right_stream(),
         Protocols::Both(tls) => accept_tls(accepted, tls, true).right_stream(),
@@ -125,23 +124,24 @@ fn peer(stream: &Plain) -> Option<SocketAddr> {
 /// would delay heartbeats.
 #[allow(clippy::disallowed_methods, reason = "simulations have no TLS")]
 fn accept_tls(
-    accepted: impl Stream<Item = (Plain, OwnedSemaphorePermit)> + Send + 'static,
+    accepted: impl Stream<Item = (Plain, Place)> + Send + 'static,
     tls: Arc<Acceptor>,
     allows_plain: bool,
 ) -> impl Stream<Item = Connection> + Send {
     let (sender, mut ready) = mpsc::channel(1);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
-        let all = accepted.for_each_concurrent(MAX_HANDSHAKES, |(stream, permit)| {
+        let all = accepted.for_each_concurrent(MAX_HANDSHAKES, |(stream, place)| {
             let (tls, sender) = (&tls, &sender);
             async move {
                 let peer = peer(&stream);
-                match handshake(stream, tls, allows_plain).await {
+                match place.unless_evicted(handshake(stream, tls, allows_plain)).await {
                     // The send fails when the member stops.
-                    Ok(stream) => _ = sender.send(stream.with_permit(permit)).await,
-                    Err(error) => {
+                    Some(Ok(stream)) => _ = sender.send(place.give_to(stream)).await,
+                    Some(Err(error)) => {
                         tracing::warn!(peer = peer.map(display), %error, "rejected connection");
                     }
+                    None => {}
                 }
             }
         });
@@ -205,53 +205,27 @@ fn peek(socket: SockRef) -> io::Result<u8> {
     }
 }
 
-struct LimitedListener {
-    socket: Socket,
-    permits: Arc<Semaphore>,
-    /// When the last warning about the connection limit was logged.
-    warned_at: Option<Instant>,
-}
-
-impl LimitedListener {
-    async fn next(&mut self, keep_alive: KeepAlive) -> (Plain, OwnedSemaphorePermit) {
-        let permit = match self.permits.clone().try_acquire_owned() {
-            Ok(permit) => permit,
-            Err(_) => {
-                self.warn();
-                self.permits.clone().acquire_owned().await.expect("the semaphore is never closed")
+/// Waits for the next connection. Retries after errors.
+async fn accept(socket: &Socket, keep_alive: KeepAlive) -> Plain {
+    let mut failed = false;
+    loop {
+        let configured = socket.accept().await.and_then(|stream| {
+            // A Unix socket closes with its process, so it needs no keep-alive.
+            if let Either::Left(stream) = &stream {
+                stream.set_nodelay(true)?;
+                keep_alive.apply(stream)?;
             }
-        };
-        let mut failed = false;
-        loop {
-            let accepted = self.socket.accept().await;
-            let configured = accepted.and_then(|stream| {
-                // A Unix socket closes with its process, so it needs no keep-alive.
-                if let Either::Left(stream) = &stream {
-                    stream.set_nodelay(true)?;
-                    keep_alive.apply(stream)?;
+            Ok(stream)
+        });
+        match configured {
+            Ok(stream) => return stream,
+            Err(error) if is_connection_error(&error) => {}
+            Err(error) => {
+                if !std::mem::replace(&mut failed, true) {
+                    tracing::error!(%error, "cannot accept connections; retrying");
                 }
-                Ok(stream)
-            });
-            match configured {
-                Ok(stream) => return (stream, permit),
-                Err(error) if is_connection_error(&error) => {}
-                Err(error) => {
-                    if !std::mem::replace(&mut failed, true) {
-                        tracing::error!(%error, "cannot accept connections; retrying");
-                    }
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                }
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
-        }
-    }
-
-    fn warn(&mut self) {
-        if self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
-            self.warned_at = Some(Instant::now());
-            tracing::warn!(
-                "connection limit reached, no file descriptors to spare: new connections wait until \
-                 one closes; raise the limit (ulimit -n, LimitNOFILE) or find the client that opens so many"
-            );
         }
     }
 }
@@ -314,18 +288,17 @@ mod tests {
         tokio::time::timeout(TEST_TIMEOUT, future).await.expect("too late")
     }
 
-    async fn limited(places: usize) -> (LimitedListener, std::net::SocketAddr) {
+    async fn listening() -> (Socket, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let permits = Arc::new(Semaphore::new(places));
-        (LimitedListener { socket: Socket::Tcp(listener), permits, warned_at: None }, address)
+        (Socket::Tcp(listener), address)
     }
 
     #[tokio::test]
     async fn a_connection_over_the_limit_waits_until_another_closes() {
-        let (LimitedListener { socket, permits, .. }, address) = limited(2).await;
-        let mut incoming =
-            pin!(incoming(Listener { socket, protocols: Protocols::Plain }, permits));
+        let (socket, address) = listening().await;
+        let limit = ConnectionLimit::new(2, WhenFull::Wait);
+        let mut incoming = pin!(incoming(Listener { socket, protocols: Protocols::Plain }, limit));
         let mut clients = Vec::new();
         for _ in 0..3 {
             clients.push(within(TcpStream::connect(address)).await.unwrap());
@@ -348,13 +321,13 @@ mod tests {
     async fn a_dead_client_is_detected_with_or_without_unacknowledged_data() {
         let second = Duration::from_secs(1);
         let keep_alive = KeepAlive { idle: second, probe_interval: second, probes: 2 };
-        let (mut limited, address) = limited(2).await;
+        let (socket, address) = listening().await;
         let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
         let mut gone = Vec::new();
         let mut streams = Vec::new();
         for _ in 0..2 {
             let client = within(TcpStream::connect(address)).await.unwrap();
-            streams.push(within(limited.next(keep_alive)).await.0);
+            streams.push(within(accept(&socket, keep_alive)).await);
             SockRef::from(&client).attach_filter(&drop_all).unwrap();
             gone.push(client);
         }

@@ -1,7 +1,7 @@
 //! The order in which a member starts, serves and stops. The process, the simulation and the tests all run it.
 //!
 //! ```text
-//! start      open the data, serve peers and metrics
+//! start      serve probes and metrics, open the data, serve peers
 //! get ready  apply the log, compare the state with other members, serve clients
 //! run        until a signal, the member's removal, or a fault, which skips the last step
 //! shut down  transfer leadership, dismiss clients, finish background work, stop serving peers, flush
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tonic::service::Routes;
 
 use super::ServerError;
+use super::metrics_ports::MetricsPorts;
 use super::peer_routes::peer_routes;
 use super::service_manager::{self, State};
 use super::settings::api_options;
@@ -58,12 +59,21 @@ impl<S: Stream + 'static> Server<S> {
         config: &Config,
         settings: &Settings,
         platform: Platform,
-        ports: Ports<S>,
+        mut ports: Ports<S>,
     ) -> Result<Server<S>, StartError> {
-        let (member, faults) = bootstrap::start(settings, platform).await?;
+        let metrics = MetricsPorts::serve(config, std::mem::take(&mut ports.metrics));
+        Ok(Server::new(config, bootstrap::start(settings, platform).await?, ports, metrics))
+    }
+
+    /// Serves the peers, metrics and probes of a member that has started.
+    pub(super) fn new(
+        config: &Config,
+        (member, faults): (RunningMember, Faults),
+        ports: Ports<S>,
+        metrics: MetricsPorts,
+    ) -> Server<S> {
         let api = Api::new(member.node.clone(), api_options(config));
-        let mut metrics = Transport::for_clients(config);
-        metrics.serve(ports.metrics, &Routes::from(api.metrics_router()));
+        let metrics = metrics.hand_over(&api);
         let mut peers = Transport::for_peers();
         peers.serve(ports.peers, &peer_routes(&member));
         let clients = ClientSide {
@@ -75,7 +85,7 @@ impl<S: Stream + 'static> Server<S> {
             transport: Transport::for_clients(config),
             is_ready: false,
         };
-        Ok(Server { member, faults, clients, peers, metrics })
+        Server { member, faults, clients, peers, metrics }
     }
 
     /// Serves clients until `terminated` completes or the member is removed, and then shuts down.

@@ -12,7 +12,7 @@ use tokio_util::either::Either;
 
 use super::ServerError;
 use crate::config::{Address, Config, ListenUrl};
-use crate::tls::{Acceptor, ServerTls};
+use crate::tls::{Acceptor, SelfSigned, ServerTls, TlsError};
 
 /// Connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1_024;
@@ -68,7 +68,6 @@ pub struct Listeners {
     pub clients: Vec<Listener>,
     pub http: Vec<Listener>,
     pub peers: Vec<Listener>,
-    pub metrics: Vec<Listener>,
 }
 
 impl Listeners {
@@ -76,9 +75,6 @@ impl Listeners {
     ///
     /// If an address is in use, or a TLS file is invalid.
     pub async fn bind(config: &Config) -> Result<Listeners, ServerError> {
-        let acceptor = |server_tls: &Option<ServerTls>| {
-            server_tls.clone().map(Acceptor::new).transpose().map(|it| it.map(Arc::new))
-        };
         let (client_acceptor, peer_acceptor) =
             (acceptor(&config.tls.clients)?, acceptor(&config.tls.peers)?);
         Ok(Listeners {
@@ -87,10 +83,26 @@ impl Listeners {
             http: listen(&config.listen_client_http, &client_acceptor, "--listen-client-http-urls")
                 .await?,
             peers: listen(&config.listen_peer, &peer_acceptor, "--listen-peer-urls").await?,
-            metrics: listen(&config.listen_metrics, &client_acceptor, "--listen-metrics-urls")
-                .await?,
         })
     }
+}
+
+/// Listens at `--listen-metrics-urls`, before anything else of the start.
+///
+/// # Errors
+///
+/// If an address is in use, or a TLS file is invalid or cannot be generated.
+pub async fn listen_for_metrics(config: &Config) -> Result<Vec<Listener>, ServerError> {
+    let mut tls = None;
+    if config.listen_metrics.iter().any(|url| url.is_secure) {
+        config.tls.self_signed.iter().try_for_each(SelfSigned::ensure)?;
+        tls = acceptor(&config.tls.clients)?;
+    }
+    listen(&config.listen_metrics, &tls, "--listen-metrics-urls").await
+}
+
+fn acceptor(server_tls: &Option<ServerTls>) -> Result<Option<Arc<Acceptor>>, TlsError> {
+    Ok(server_tls.clone().map(Acceptor::new).transpose()?.map(Arc::new))
 }
 
 /// Listens at the URLs of `flag`, with `tls` for those that require it.

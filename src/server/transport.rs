@@ -131,7 +131,14 @@ impl Transport {
                         Ok(stream) => {
                             let (builder, services) = (builder.clone(), services.clone());
                             let closing = closing.child_token();
-                            connections.spawn(serve_connection(builder, stream, services, closing));
+                            let eviction = stream.eviction();
+                            let serving = serve_connection(builder, stream, services, closing);
+                            match eviction {
+                                Some(it) => {
+                                    _ = connections.spawn(it.run_until_cancelled_owned(serving))
+                                }
+                                None => _ = connections.spawn(serving),
+                            }
                         }
                         Err(error) => tracing::debug!(%error, "cannot accept a connection"),
                     }

@@ -21,6 +21,7 @@ mod locks;
 mod maintenance;
 mod members;
 mod overload;
+mod probes;
 mod queues;
 mod reads;
 mod releases;
@@ -197,6 +198,16 @@ async fn launch(
     let mut server = Server::start(&config, &settings(&config), platform, ports).await.unwrap();
     server.clients.wait_until_ready().await.unwrap();
     Running { server, endpoint, _data: data }
+}
+
+/// Runs a member as the process does, until `terminated` completes or a fault occurs.
+async fn run_on(
+    config: &Config,
+    listeners: Listeners,
+    limit: usize,
+    terminated: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
+    start(config, listeners, limit, metrics_ports(config, Vec::new())).await?.run(terminated).await
 }
 
 /// Waits until the cluster has the latest version that this release supports.

@@ -583,7 +583,7 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
 
     let config = founders.config(2);
     let peers = listen(&config.listen_peer, &None, "--listen-peer-urls").await.unwrap();
-    let listeners = Listeners { clients: Vec::new(), http: Vec::new(), peers, metrics: Vec::new() };
+    let listeners = Listeners { clients: Vec::new(), http: Vec::new(), peers };
     let ended = run_on(&config, listeners, 10, std::future::pending());
     let Err(ServerError::Fault(reason)) = within("its end", ended).await else {
         panic!("it serves clients")
@@ -612,8 +612,7 @@ async fn a_member_that_restarts_alone_serves_serializable_reads() {
     let clients = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", clients.local_addr().unwrap());
     let peers = listen(&config.listen_peer, &None, "--listen-peer-urls").await.unwrap();
-    let listeners =
-        Listeners { clients: vec![plain(clients)], http: Vec::new(), peers, metrics: Vec::new() };
+    let listeners = Listeners { clients: vec![plain(clients)], http: Vec::new(), peers };
     let (end, ended) = tokio::sync::oneshot::channel();
     let member = run_on(&config, listeners, 10, async { ended.await.unwrap() });
     let asked = async {

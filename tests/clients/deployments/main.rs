@@ -9,6 +9,7 @@ mod member;
 #[path = "../src/ports.rs"]
 #[allow(dead_code)]
 mod ports;
+mod starting;
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

@@ -166,6 +166,11 @@ impl Member {
         self.terminate();
     }
 
+    /// Sends SIGTERM and does not wait.
+    pub fn signal_termination(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it is ours");
+    }
+
     fn terminate(&mut self) {
         if let Ok(None) = self.child.try_wait() {
             let pid = Pid::from_child(&self.child);

@@ -27,12 +27,7 @@ async fn reason(data: &TempDir) -> String {
     ];
     let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
     let bind = async || vec![plain(TcpListener::bind("127.0.0.1:0").await.unwrap())];
-    let listeners = Listeners {
-        clients: bind().await,
-        http: Vec::new(),
-        peers: bind().await,
-        metrics: Vec::new(),
-    };
+    let listeners = Listeners { clients: bind().await, http: Vec::new(), peers: bind().await };
     let ended = run_on(&config, listeners, 10, std::future::pending());
     within("the end", ended).await.unwrap_err().to_string()
 }
