@@ -22,7 +22,9 @@ pub enum ArchiveError {
     Etcd(#[from] EtcdError),
     #[error("the content does not match the trailing hash: the file is damaged; use another copy")]
     WrongHash,
-    #[error("the hash at the end is missing: the file is truncated; use another copy")]
+    #[error(
+        "the hash at the end is missing: the file is truncated or has extra bytes; use another copy, or restore it unchecked with --skip-hash-check"
+    )]
     MissingHash,
     #[error("a running etcd has this file open: stop it first, or use `etcdctl snapshot save`")]
     InUse,
@@ -84,7 +86,7 @@ impl Archive {
         }
         let file = EtcdFile::open(file, content_bytes)?;
         // Only the db of an etcd member comes without a hash.
-        if check_hash && !has_hash && file.is_from_holdfast() {
+        if check_hash && !has_hash && !file.is_member_db() {
             return Err(ArchiveError::MissingHash);
         }
         Ok(Archive { format: Format::Etcd(Box::new(file)), hash_checked, content_hash })

@@ -1,5 +1,7 @@
 //! Files made, read, and turned into data directories, on a real disk.
 
+mod damage;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
@@ -505,8 +507,8 @@ fn a_cluster_restored_from_etcd_continues_where_etcd_was() {
         matches!(refused, RestoreError::File { source: ArchiveError::WrongHash, .. });
     assert!(is_wrong_hash, "{refused}");
     assert!(!member.data_dir.exists());
-    // A member's db is the same without the hash.
-    let db = scene.file(&ETCD[..ETCD.len() - HASH_BYTES]);
+    // A member's db has no hash, and room to grow.
+    let db = scene.file(&[&ETCD[..ETCD.len() - HASH_BYTES], &[0; 4_096]].concat());
     assert!(!attempt(&db, DEFAULT, &scene.member()).expect("whole").hash_checked);
 }
 

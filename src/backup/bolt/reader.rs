@@ -1,7 +1,7 @@
 //! Reads a file of bbolt.
 //!
 //! The file is untrusted, and pages have no checksum. Each page is read at most once, so a cycle is
-//! detected, and no allocation is larger than the file.
+//! detected. The pairs of a page must fit into it side by side, so no more is read than the file holds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -30,6 +30,7 @@ pub struct Bolt<R> {
     /// The number of pages in the file.
     pages: u64,
     transaction: u64,
+    is_whole_database: bool,
     /// A bitmap of the pages that were read.
     visited: Vec<u64>,
     buckets: BTreeMap<Vec<u8>, Bucket>,
@@ -57,19 +58,28 @@ impl<R: Read + Seek> Bolt<R> {
     ///
     /// If this is not a bbolt file, or its root bucket is damaged.
     pub fn open(mut file: R, bytes: u64) -> Result<Bolt<R>, BoltError> {
-        let meta = newest_meta(&mut file, bytes)?;
+        let (meta, older) = metas(&mut file, bytes)?;
         let page_bytes = u64::from(meta.page_bytes);
         let pages = bytes / page_bytes;
         let words = usize::try_from(pages.div_ceil(64)).map_err(io::Error::other)?;
         let (visited, buckets) = (vec![0; words], BTreeMap::new());
         let transaction = meta.transaction;
-        let mut bolt = Bolt { file, page_bytes, pages, transaction, visited, buckets };
+        // bbolt's copy of a transaction has its meta twice, the second with a lower number, and ends with its
+        // last page. A database that is in use has grown beyond that page, or has changed its root.
+        let is_copy = pages == meta.end
+            && older.is_some_and(|it| it.root == meta.root && it.offset > meta.offset);
+        let is_whole_database = bytes.is_multiple_of(page_bytes) && pages >= meta.end && !is_copy;
+        let mut bolt =
+            Bolt { file, page_bytes, pages, transaction, is_whole_database, visited, buckets };
         let mut buckets = BTreeMap::new();
         bolt.walk_tree(meta.root, &mut |page, element| {
-            if element.is_bucket {
-                buckets.insert(element.key.to_vec(), parse_bucket(page, element.value)?);
+            if !element.is_bucket {
+                return Err(damaged(page, "a pair is outside of all buckets"));
             }
-            Ok::<(), BoltError>(())
+            match buckets.insert(element.key.to_vec(), parse_bucket(page, element.value)?) {
+                Some(_) => Err(damaged(page, "two buckets have the same name")),
+                None => Ok(()),
+            }
         })?;
         bolt.buckets = buckets;
         Ok(bolt)
@@ -78,6 +88,11 @@ impl<R: Read + Seek> Bolt<R> {
     /// How many transactions have written to the file.
     pub fn transaction(&self) -> u64 {
         self.transaction
+    }
+
+    /// Whether this is the file that bbolt works on, with all its pages, rather than a snapshot or a part.
+    pub(in crate::backup) fn is_whole_database(&self) -> bool {
+        self.is_whole_database
     }
 
     pub fn has_bucket(&self, name: &[u8]) -> bool {
@@ -89,15 +104,22 @@ impl<R: Read + Seek> Bolt<R> {
     ///
     /// # Errors
     ///
-    /// If `visit` fails or the file is damaged.
+    /// If `visit` fails or the file is damaged. A bucket within the bucket counts as damage, because etcd has none.
     pub fn read_bucket<E: From<BoltError>>(
         &mut self,
         name: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut visit = |_, element: Element<'_>| match element.is_bucket {
-            true => Ok(()),
-            false => visit(element.key, element.value),
+        let mut last_key: Option<Vec<u8>> = None;
+        let mut visit = |page, Element { is_bucket, key, value }: Element<'_>| {
+            if is_bucket {
+                return Err(damaged(page, "a pair is marked as a bucket").into());
+            }
+            if last_key.as_deref() >= Some(key) {
+                return Err(damaged(page, "its keys are out of order").into());
+            }
+            key.clone_into(last_key.get_or_insert_default());
+            visit(key, value)
         };
         match self.buckets.remove(name) {
             None => Ok(()),
@@ -121,6 +143,9 @@ impl<R: Read + Seek> Bolt<R> {
             let page = self.read_page(number)?;
             match page_flags(&page) {
                 LEAF => read_leaf(number, &page, visit)?,
+                BRANCH if element_count(&page) == 0 => {
+                    return Err(damaged(number, "a branch without children").into());
+                }
                 BRANCH => {
                     let begin = to_read.len();
                     for at in 0..element_count(&page) {
@@ -178,15 +203,19 @@ impl<R: Read + Seek> Bolt<R> {
 }
 
 struct Meta {
+    /// Its position in the file.
+    offset: u64,
     page_bytes: u32,
     root: u64,
+    /// The number of the first page that was never used.
+    end: u64,
     transaction: u64,
 }
 
-/// Returns the newer valid meta page. The offset of the second one is the page size, which is not
+/// Returns the valid meta pages, the newer one first. The offset of the second page is the page size, which is not
 /// known yet, so all sizes are tried.
-fn newest_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, BoltError> {
-    let mut newest: Option<Meta> = None;
+fn metas(file: &mut (impl Read + Seek), bytes: u64) -> Result<(Meta, Option<Meta>), BoltError> {
+    let mut metas = Vec::new();
     let offsets = std::iter::once(0).chain(PAGE_SIZE_EXPONENTS.map(|power| 1_u64 << power));
     for at in offsets {
         let mut page = [0; PAGE_HEADER_BYTES + META_BYTES];
@@ -195,17 +224,14 @@ fn newest_meta(file: &mut (impl Read + Seek), bytes: u64) -> Result<Meta, BoltEr
         }
         file.seek(SeekFrom::Start(at))?;
         file.read_exact(&mut page)?;
-        let Some(meta) = parse_meta(&page) else { continue };
-        let is_at_valid_offset = at == 0 || at == u64::from(meta.page_bytes);
-        let is_newer = newest.as_ref().is_none_or(|it| it.transaction < meta.transaction);
-        if is_at_valid_offset && is_newer {
-            newest = Some(meta);
-        }
+        metas.extend(parse_meta(&page, at));
     }
-    newest.ok_or(BoltError::NotBolt)
+    metas.sort_by_key(|meta| std::cmp::Reverse(meta.transaction));
+    let mut metas = metas.into_iter();
+    Ok((metas.next().ok_or(BoltError::NotBolt)?, metas.next()))
 }
 
-fn parse_meta(page: &[u8]) -> Option<Meta> {
+fn parse_meta(page: &[u8], offset: u64) -> Option<Meta> {
     let meta = &page[PAGE_HEADER_BYTES..];
     let page_bytes = u32_at(meta, 8);
     let is_valid = page_flags(page) & META != 0
@@ -213,8 +239,15 @@ fn parse_meta(page: &[u8]) -> Option<Meta> {
         && u32_at(meta, 4) == VERSION
         && page_bytes.is_power_of_two()
         && PAGE_SIZE_EXPONENTS.contains(&page_bytes.trailing_zeros())
+        && (offset == 0 || offset == u64::from(page_bytes))
         && u64_at(meta, 56) == fnv_64a(&meta[..56]);
-    is_valid.then(|| Meta { page_bytes, root: u64_at(meta, 16), transaction: u64_at(meta, 48) })
+    is_valid.then(|| Meta {
+        offset,
+        page_bytes,
+        root: u64_at(meta, 16),
+        end: u64_at(meta, 40),
+        transaction: u64_at(meta, 48),
+    })
 }
 
 fn parse_bucket(page: u64, value: &[u8]) -> Result<Bucket, BoltError> {
@@ -235,6 +268,7 @@ fn read_leaf<E: From<BoltError>>(
     page: &[u8],
     visit: &mut impl FnMut(u64, Element<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
+    let mut used_bytes = PAGE_HEADER_BYTES;
     for at in 0..element_count(page) {
         let element = element_at(number, page, at)?;
         let is_bucket = u32_at(element, 0) & IS_BUCKET != 0;
@@ -245,6 +279,10 @@ fn read_leaf<E: From<BoltError>>(
         let (Some((key, _)), Some(value)) = (key, value) else {
             return Err(damaged(number, "a pair goes beyond the end of the page").into());
         };
+        used_bytes += ELEMENT_BYTES + key_bytes + value_bytes;
+        if used_bytes > page.len() {
+            return Err(damaged(number, "its pairs overlap").into());
+        }
         visit(number, Element { is_bucket, key, value })?;
     }
     Ok(())

@@ -83,12 +83,12 @@ struct StoredLease {
 /// etcd's `authpb.User`.
 #[derive(Clone, PartialEq, Message)]
 struct StoredUser {
-    #[prost(string, tag = "1")]
-    name: String,
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     password: Vec<u8>,
-    #[prost(string, repeated, tag = "3")]
-    roles: Vec<String>,
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    roles: Vec<Vec<u8>>,
     #[prost(message, optional, tag = "4")]
     options: Option<StoredUserOptions>,
 }
@@ -102,8 +102,8 @@ struct StoredUserOptions {
 /// etcd's `authpb.Role`.
 #[derive(Clone, PartialEq, Message)]
 struct StoredRole {
-    #[prost(string, tag = "1")]
-    name: String,
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     permissions: Vec<StoredPermission>,
 }

@@ -19,6 +19,7 @@ use crate::machine::{
     ClusterVersion, NEVER_COMPACTED, Pair, PasswordHash, Permission, PermissionKind, Record,
     RecordParts, StateMeta, StatePart,
 };
+use crate::types::text::escaped;
 use crate::types::{KeyRange, LeaseId, Revision, Timestamp};
 
 /// The metadata field with the version of the storage, since etcd 3.6.
@@ -34,6 +35,11 @@ pub enum EtcdError {
     Bucket { bucket: &'static str, what: &'static str },
     #[error("not an etcd database: the buckets \"key\" and \"meta\" are missing or empty")]
     NoState,
+    #[error(
+        "the file is sound, but Holdfast cannot name a {kind} \"{name}\": names must be UTF-8 and not empty; \
+         delete that {kind} in etcd, and save a new snapshot"
+    )]
+    Name { kind: &'static str, name: String },
 }
 
 /// An open file. Everything except the records is in memory.
@@ -43,6 +49,7 @@ pub struct EtcdFile<R> {
     header: Header,
     /// Whether Holdfast has written it, and etcd has not changed it since.
     is_from_holdfast: bool,
+    is_member_db: bool,
     /// All pairs except the records.
     tables: Vec<Pair>,
     leases: BTreeSet<LeaseId>,
@@ -60,15 +67,34 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut bolt = Bolt::open(&mut file, bytes)?;
         let is_from_holdfast =
             bolt.transaction() == INITIAL_TRANSACTION_ID && bolt.has_bucket(HOLDFAST.as_bytes());
+        let is_member_db = !is_from_holdfast && bolt.is_whole_database();
         let (tables, orphans, leases) = Default::default();
         if is_from_holdfast {
             let (header, tables) = read_holdfast_tables(&mut bolt)?;
-            return Ok(EtcdFile { file, bytes, header, is_from_holdfast, tables, leases, orphans });
+            return Ok(EtcdFile {
+                file,
+                bytes,
+                header,
+                is_from_holdfast,
+                is_member_db,
+                tables,
+                leases,
+                orphans,
+            });
         }
         let mut found = ImportedTables { header: default_etcd_header(), tables, leases, orphans };
         found.read(&mut bolt)?;
         let ImportedTables { header, tables, leases, orphans } = found;
-        Ok(EtcdFile { file, bytes, header, is_from_holdfast, tables, leases, orphans })
+        Ok(EtcdFile {
+            file,
+            bytes,
+            header,
+            is_from_holdfast,
+            is_member_db,
+            tables,
+            leases,
+            orphans,
+        })
     }
 
     pub fn header(&self) -> &Header {
@@ -77,6 +103,11 @@ impl<R: Read + Seek> EtcdFile<R> {
 
     pub fn is_from_holdfast(&self) -> bool {
         self.is_from_holdfast
+    }
+
+    /// Whether it is the complete `db` of an etcd member, the only kind of file that has no hash.
+    pub(in crate::backup) fn is_member_db(&self) -> bool {
+        self.is_member_db
     }
 
     /// How many keys named a lease that does not exist.
@@ -218,6 +249,9 @@ fn default_etcd_header() -> Header {
 
 impl ImportedTables {
     fn read<R: Read + Seek>(&mut self, bolt: &mut Bolt<R>) -> Result<(), EtcdError> {
+        if !bolt.has_bucket(KEYS.as_bytes()) {
+            return Err(EtcdError::NoState);
+        }
         let (compacted, has_metadata) = self.read_metadata(bolt)?;
         self.read_leases(bolt)?;
         self.read_auth(bolt)?;
@@ -266,7 +300,7 @@ impl ImportedTables {
             } else if key == TERM.as_bytes() {
                 self.header.term = number();
             } else if key == STORAGE_VERSION {
-                self.header.release = format!("etcd {}", String::from_utf8_lossy(value));
+                self.header.release = format!("etcd {}", escaped(value));
             }
             Ok::<(), EtcdError>(())
         })?;
@@ -305,27 +339,38 @@ impl ImportedTables {
         if enabled || revision > 0 {
             self.add(StatePart::AuthMeta { enabled, revision: revision.max(1) });
         }
-        bolt.read_bucket(USERS.as_bytes(), |_, value| {
-            let stored = StoredUser::decode(value).ok().filter(|user| !user.name.is_empty());
+        bolt.read_bucket(USERS.as_bytes(), |key, value| {
+            let stored = StoredUser::decode(value).ok().filter(|user| user.name == key);
             let what = "not a user";
             let StoredUser { name, password, roles, options } =
                 stored.ok_or(EtcdError::Bucket { bucket: USERS, what })?;
+            let name = checked_name("user", name)?;
+            let roles = roles
+                .into_iter()
+                .map(|role| checked_name("role", role))
+                .collect::<Result<_, _>>()?;
             let has_password = !options.is_some_and(|options| options.no_password);
             let hash = String::from_utf8_lossy(&password).into_owned();
             let password_hash = has_password.then_some(PasswordHash(hash));
             self.add(StatePart::User { name, password_hash, roles });
             Ok::<(), EtcdError>(())
         })?;
-        bolt.read_bucket(ROLES.as_bytes(), |_, value| {
-            let stored = StoredRole::decode(value).ok().filter(|role| !role.name.is_empty());
+        bolt.read_bucket(ROLES.as_bytes(), |key, value| {
+            let stored = StoredRole::decode(value).ok().filter(|role| role.name == key);
             let what = "not a role";
             let StoredRole { name, permissions } =
                 stored.ok_or(EtcdError::Bucket { bucket: ROLES, what })?;
             let permissions = permissions.into_iter().map(permission).collect();
-            self.add(StatePart::Role { name, permissions });
+            self.add(StatePart::Role { name: checked_name("role", name)?, permissions });
             Ok::<(), EtcdError>(())
         })
     }
+}
+
+/// etcd does not check the encoding of names.
+fn checked_name(kind: &'static str, name: Vec<u8>) -> Result<String, EtcdError> {
+    let text = str::from_utf8(&name).ok().filter(|text| !text.is_empty());
+    text.map(str::to_owned).ok_or_else(|| EtcdError::Name { kind, name: escaped(&name) })
 }
 
 fn permission(StoredPermission { kind, key, range_end }: StoredPermission) -> Permission {

@@ -199,11 +199,12 @@ impl Encoder {
                 StatePart::User { name, password_hash, roles } => {
                     let options = StoredUserOptions { no_password: password_hash.is_none() };
                     let password = password_hash.map_or_else(Vec::new, |hash| hash.0.into_bytes());
+                    let (name, roles) = (name.into(), roles.into_iter().map(Vec::from).collect());
                     users.push(StoredUser { name, password, roles, options: Some(options) });
                 }
                 StatePart::Role { name, permissions } => {
                     let permissions = permissions.into_iter().map(stored_permission).collect();
-                    roles.push(StoredRole { name, permissions });
+                    roles.push(StoredRole { name: name.into(), permissions });
                 }
                 _ => {}
             }
@@ -213,10 +214,10 @@ impl Encoder {
         self.put(AUTH_REVISION.as_bytes(), &revision.to_be_bytes());
         self.writer.end_bucket(AUTH);
         users.sort_by(|one, other| one.name.cmp(&other.name));
-        users.iter().for_each(|user| self.put(user.name.as_bytes(), &user.encode_to_vec()));
+        users.iter().for_each(|user| self.put(&user.name, &user.encode_to_vec()));
         self.writer.end_bucket(USERS);
         roles.sort_by(|one, other| one.name.cmp(&other.name));
-        roles.iter().for_each(|role| self.put(role.name.as_bytes(), &role.encode_to_vec()));
+        roles.iter().for_each(|role| self.put(&role.name, &role.encode_to_vec()));
         self.writer.end_bucket(ROLES);
         Ok(())
     }
