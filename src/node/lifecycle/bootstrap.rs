@@ -11,7 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::TaskTracker;
 
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, DataDirError};
 use super::observer::observer;
 use super::stores::Stores;
 use super::tasks::Tasks;
@@ -87,13 +87,24 @@ pub async fn start(
 ) -> Result<(Member, Faults), StartError> {
     let stored = DataDir::identity(platform.vfs.as_ref(), &settings.data_dir)?;
     let was_started_before = stored.is_some();
+    // A recreated container has a new name. Only a member that is alone, by its flags and by its data, may change
+    // its name: among several, another name more likely means another member's directory.
+    let owner = stored.clone().filter(|_| settings.initial_members.len() == 1);
     let identity = joining::identity(settings, stored, &platform).await?;
-    let mut data_dir = DataDir::open(platform.vfs.clone(), &settings.data_dir, &identity)?;
+    let owner = owner.unwrap_or_else(|| identity.clone());
+    let mut data_dir = DataDir::open(platform.vfs.clone(), &settings.data_dir, &owner)?;
     let meters = Arc::new(Meters::default());
     let stores = Stores::open(settings, &data_dir, &platform, &meters).await?;
     let has_raft_state = stores.log.has_raft_state().map_err(StartError::Log)?;
     if let Some(bootstrap_error) = settings.bootstrap_error.as_ref().filter(|_| !has_raft_state) {
         return Err(StartError::InvalidInitialCluster(bootstrap_error.clone()));
+    }
+    if owner.name != identity.name {
+        if stores.member_count().await.map_err(StartError::Log)? > 1 {
+            let (path, found, wanted) = (settings.data_dir.clone(), owner.name, identity.name);
+            return Err(DataDirError::OtherName { path, found, wanted }.into());
+        }
+        data_dir.rename_member(&identity.name)?;
     }
     let identity = if was_started_before && !has_raft_state {
         // The member has never voted or acknowledged an entry, and may have been replaced since its last start,

@@ -176,6 +176,21 @@ impl DataDir {
             return Ok(());
         }
         self.file.log_begun = true;
+        self.save()
+    }
+
+    /// Records a new name for the member. Its id stays.
+    pub(super) fn rename_member(&mut self, name: &str) -> Result<(), DataDirError> {
+        let previous = std::mem::replace(&mut self.file.name, name.to_owned());
+        tracing::warn!(
+            previous,
+            name,
+            "--name has changed; the only member of this cluster keeps its data and takes the new name"
+        );
+        self.save()
+    }
+
+    fn save(&mut self) -> Result<(), DataDirError> {
         self.file.checksum = self.file.compute_checksum();
         let written = self.file.write(self.vfs.as_ref(), &self.path);
         written.map_err(|source| DataDirError::Io { path: self.path.clone(), source })
@@ -208,8 +223,7 @@ impl DataDir {
         }
         self.file = MemberFile::new(identity, None, self.file.log_begun);
         self.cluster_id = identity.cluster_id;
-        let written = self.file.write(self.vfs.as_ref(), &self.path);
-        written.map_err(|source| DataDirError::Io { path: self.path.clone(), source })
+        self.save()
     }
 
     /// The actual cluster id. In a restored cluster it differs from the id derived from the flags.

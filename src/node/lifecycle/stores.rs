@@ -1,6 +1,11 @@
 //! Opens a member's log and state.
 
+use std::pin::pin;
 use std::sync::Arc;
+
+use futures::TryStreamExt;
+use openraft::EntryPayload;
+use openraft::storage::RaftLogReader;
 
 use super::data_dir::DataDir;
 use super::settings::{Platform, Settings};
@@ -95,5 +100,19 @@ impl Stores {
             writer.map_err(StartError::Engine)?
         };
         Ok(Stores { home, machine, state, writer: Arc::new(writer), log })
+    }
+
+    /// The number of voters and learners according to the newest membership, committed or not.
+    pub async fn member_count(&self) -> std::io::Result<usize> {
+        let mut count = self.state.membership.nodes().count();
+        let next_index = self.state.applied.map_or(0, |applied| applied.index + 1);
+        let mut log = self.log.clone();
+        let mut entries = pin!(log.entries_stream(next_index..).await);
+        while let Some(entry) = entries.try_next().await? {
+            if let EntryPayload::Membership(membership) = &entry.payload {
+                count = membership.nodes().count();
+            }
+        }
+        Ok(count)
     }
 }

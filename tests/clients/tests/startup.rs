@@ -89,10 +89,10 @@ async fn a_second_process_on_the_same_data_is_refused() {
 
 #[tokio::test]
 async fn data_of_another_member_is_refused() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::start(3).await;
     works(&cluster).await;
     cluster.kill(0);
-    // Everything is as before but the name.
+    // The flags describe a single member, which could change its name. The data have three.
     let initial = format!("stranger=http://127.0.0.1:{}", cluster.peer_port(0));
     let changes = [("--name", "stranger"), ("--initial-cluster", initial.as_str())];
     let second = with(cluster.arguments(0), &changes);
