@@ -292,28 +292,11 @@ struct Rfc3339(u64);
 
 impl fmt::Display for Rfc3339 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Rfc3339(ms) = *self;
-        let (days, ms_of_day) = (ms / 86_400_000, ms % 86_400_000);
-        // Years start in March here. The leap day is then the last day of a year, and the first day of a month
-        // follows from its number alone.
-        let days_since_march_of_year_0 = days + 719_468;
-        let era = days_since_march_of_year_0 / 146_097;
-        let day_of_era = days_since_march_of_year_0 % 146_097;
-        let year_of_era =
-            (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let month_from_march = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-        let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-        let year = era * 400 + year_of_era + u64::from(month <= 2);
-        write!(
-            f,
-            "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:03}Z",
-            ms_of_day / 3_600_000,
-            ms_of_day / 60_000 % 60,
-            ms_of_day / 1_000 % 60,
-            ms_of_day % 1_000
-        )
+        let since_epoch = time::Duration::milliseconds(i64::try_from(self.0).unwrap_or(i64::MAX));
+        let at = time::UtcDateTime::UNIX_EPOCH.saturating_add(since_epoch);
+        // etcd always prints three decimals. The library's own RFC 3339 format omits zeros at the end.
+        let (hour, minute, second, ms) = at.as_hms_milli();
+        write!(f, "{}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", at.date())
     }
 }
 
@@ -516,6 +499,7 @@ mod tests {
             (1_709_251_200_000, "2024-03-01T00:00:00.000Z"),
             (1_767_225_599_999, "2025-12-31T23:59:59.999Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+            (u64::MAX, "9999-12-31T23:59:59.999Z"),
         ] {
             assert_eq!(Rfc3339(ms).to_string(), text);
         }

@@ -3,6 +3,7 @@
 //! The flags and environment variables that identify the member are the server's, so a member is
 //! restored and started with the same ones.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -11,7 +12,7 @@ use clap::Args;
 use super::progress::Progress;
 use crate::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
 use crate::backup::restore::{self as from_file, Restored};
-use crate::config::{ConfigError, MemberArgs, ServerArgs};
+use crate::config::{MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
 use crate::server;
 
@@ -60,10 +61,14 @@ pub struct Options {
 }
 
 impl Options {
-    fn new_member(&self) -> Result<NewMember, ConfigError> {
-        let config = ServerArgs::from(self.member.clone()).check()?;
+    fn new_member(&self) -> Result<NewMember, Box<dyn Error>> {
+        let mut config = ServerArgs::from(self.member.clone()).check()?;
+        if config.unmatched_cluster.is_some() {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(config.match_own_urls(RESOLUTION_WAIT));
+        }
         if let Some(bootstrap_error) = config.bootstrap_error {
-            return Err(bootstrap_error);
+            return Err(bootstrap_error.into());
         }
         let settings = server::settings(&config);
         Ok(NewMember {

@@ -1,5 +1,7 @@
 //! Tables for people.
 
+use unicode_width::UnicodeWidthStr;
+
 use crate::types::text::{MAX_SHOWN_CHARS, printable, shortened};
 
 /// One long cell widens every row. The last column is not padded, so it may have [`MAX_SHOWN_CHARS`].
@@ -17,10 +19,12 @@ pub fn aligned(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let rows = std::iter::once(header).chain(rows);
     let rows: Vec<Vec<String>> =
         rows.map(|row| row.iter().enumerate().map(cell).collect()).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let width = |column: usize| rows.iter().map(|row| row[column].width()).max();
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
     let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}  "));
+        let padded =
+            |(cell, width): (&String, &usize)| cell.clone() + &" ".repeat(width - cell.width() + 2);
+        let cells = row.iter().zip(&widths).map(padded);
         format!("{}\n", cells.collect::<String>().trim_end())
     };
     rows.iter().map(line).collect()
@@ -29,6 +33,12 @@ pub fn aligned(header: &[&str], rows: Vec<Vec<String>>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_and_combining_characters_keep_the_columns_aligned() {
+        let rows = ["鍵", "o\u{308}"].map(|name| vec![name.into(), "1".into()]);
+        assert_eq!(aligned(&["A", "B"], rows.into()), "A   B\n鍵  1\no\u{308}   1\n");
+    }
 
     #[test]
     fn cells_are_shortened_and_printable() {

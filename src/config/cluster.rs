@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 use super::args::flag;
 use super::urls::{advertised_url, split, without_user};
 use super::{ConfigError, InitialClusterState};
+use crate::types::text::escaped;
 use crate::types::{ClusterId, MemberId};
 
 /// The id of the member that initially advertises `peer_urls`, in any order, in a cluster with this token.
@@ -57,7 +58,8 @@ pub(super) fn initial_cluster(
             return Err(if owner == name {
                 ConfigError::RepeatedUrl { flag: flag::INITIAL_CLUSTER, url }
             } else {
-                ConfigError::SharedPeerUrl { url, first: owner, second: name.to_owned() }
+                let [first, second] = [&owner, name].map(|name| escaped(name.as_bytes()));
+                ConfigError::SharedPeerUrl { url, first, second }
             });
         }
         members.entry(name.to_owned()).or_default().push(url);

@@ -23,10 +23,12 @@ pub enum ConfigError {
     NotAChoice { flag: &'static str, value: String, choices: &'static str },
 
     #[error(
-        "--name={0:?} cannot name a member; choose a name without comma, equals sign, slash or \
-         control character"
+        "--name={0:?} cannot name a member; choose a name without comma, equals sign or control \
+         character, and without a space at either end"
     )]
     Name(String),
+    #[error("--name={0:?} has a slash, so it cannot name the data directory; give --data-dir, too")]
+    NameIsPath(String),
     #[error(
         "--election-timeout={election_ms} must be at least 5 times --heartbeat-interval=\
          {heartbeat_ms}; raise it to {} or lower the heartbeat interval", 5 * heartbeat_ms
@@ -94,7 +96,7 @@ pub enum ConfigError {
     NotListed { name: String, listed: String },
     #[error(
         "--initial-cluster has {name} at {in_cluster}, but --initial-advertise-peer-urls is \
-         {advertised}; make them equal as text (localhost is not 127.0.0.1)"
+         {advertised}; make them equal, or use host names that resolve to the same address"
     )]
     PeerUrlsDiffer { name: String, in_cluster: String, advertised: String },
 }

@@ -4,18 +4,20 @@
 //! flags. So the file is read like an environment that contains only its settings, with the same rules and
 //! error messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::Read as _;
-
-use yaml_rust2::{Yaml, YamlLoader};
 
 use super::ConfigError;
 use super::args::{flag, flag_names, variable};
 use super::value::whole_number;
+use super::yaml::{self, Yaml};
+use crate::types::text::escaped;
 
 /// The settings of one member take a few kilobytes.
 const MAX_BYTES: usize = 1 << 20;
+/// The longest flag or variable that Linux passes to a program. Some lists are checked in quadratic time.
+const MAX_VALUE_BYTES: usize = 128 << 10;
 
 /// Sections of etcd's file, and the prefix of the corresponding flags.
 const SECTIONS: [(&str, &str); 7] = [
@@ -54,8 +56,8 @@ const DURATIONS: [&str; 6] = [
 pub(super) struct ParsedFile {
     /// The settings as environment variables.
     pub settings: Vec<(OsString, OsString)>,
-    /// Unknown keys outside the sections about security.
-    pub unknown: Vec<String>,
+    /// The parts of the file that have no effect.
+    pub warnings: Vec<String>,
 }
 
 /// # Errors
@@ -63,15 +65,20 @@ pub(super) struct ParsedFile {
 /// If the file cannot be read or parsed, or if a section has an unknown key. That key may ask for a protection
 /// that would be missing.
 pub(super) fn read(path: &str) -> Result<ParsedFile, ConfigError> {
-    let failed = |problem: String| ConfigError::File { path: path.to_owned(), problem };
+    let failed = |problem: String| ConfigError::File {
+        path: escaped(path.as_bytes()),
+        problem: escaped(problem.as_bytes()),
+    };
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| failed(error.to_string()))?;
     if bytes.len() > MAX_BYTES {
-        return Err(failed(format!("it is larger than {MAX_BYTES} bytes")));
+        return Err(failed(format!(
+            "it is larger than {MAX_BYTES} bytes; keep only the settings in it"
+        )));
     }
-    decode(&bytes).and_then(|text| parse_yaml(&text)).map_err(failed)
+    decode(&bytes).and_then(|text| parse(&text)).map_err(failed)
 }
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark, because editors save both.
@@ -104,39 +111,21 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     text.map_err(|()| "it is damaged UTF-16; save the file in UTF-8".to_owned())
 }
 
-fn parse_yaml(text: &str) -> Result<ParsedFile, String> {
-    let documents = YamlLoader::load_from_str(&normalize_separators(text)).map_err(|error| {
-        let is_tabbed = |line: &str| line.trim_start_matches(' ').starts_with('\t');
-        match text.lines().position(is_tabbed) {
-            Some(line) => format!("line {} is indented with a tab; use spaces", line + 1),
-            None => error.to_string(),
-        }
-    })?;
-    let settings = match documents.as_slice() {
-        [] | [Yaml::Null] => return Ok(ParsedFile::default()),
-        [Yaml::Hash(settings)] => settings,
-        _ => return Err("it is not a list of settings; write each as `name: value`".to_owned()),
-    };
+fn parse(text: &str) -> Result<ParsedFile, String> {
     let mut parser = Parser { known: flag_names(), parsed: ParsedFile::default() };
-    for (key, value) in settings {
-        parser.parse_entry(None, key, value)?;
+    let mut documents = yaml::documents(text)?.into_iter().filter(|document| !document.is_empty());
+    match documents.next() {
+        None => {}
+        Some(Yaml::Map(entries)) => parser.parse_entries(None, &entries)?,
+        Some(_) => {
+            return Err("it is not a list of settings; write each as `name: value`".to_owned());
+        }
+    }
+    if documents.next().is_some() {
+        let warning = "--config-file has several documents, and as in etcd only the first counts; remove the `---` between them";
+        parser.parsed.warnings.push(warning.to_owned());
     }
     Ok(parser.parsed)
-}
-
-/// Replaces a tab or a no-break space between a name and its value by a space, which the parser requires. YAML
-/// allows the tab, and the no-break space comes from copied web pages and looks like a space.
-fn normalize_separators(text: &str) -> String {
-    let is_name = |part: &str| {
-        part.trim_start().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    };
-    let lines = text.split_inclusive('\n').map(|line| match line.split_once(':') {
-        Some((name, value)) if is_name(name) && value.starts_with(['\t', '\u{A0}']) => {
-            format!("{name}: {}", value.trim_start_matches(['\t', '\u{A0}']))
-        }
-        _ => line.to_owned(),
-    });
-    lines.collect()
 }
 
 struct Parser {
@@ -145,15 +134,37 @@ struct Parser {
 }
 
 impl Parser {
+    /// As in etcd, a repeated key replaces the earlier one, also if it is a whole section.
+    fn parse_entries(
+        &mut self,
+        section: Option<&str>,
+        entries: &[(Yaml, Yaml)],
+    ) -> Result<(), String> {
+        let mut last = BTreeMap::new();
+        for (position, (key, value)) in entries.iter().enumerate() {
+            let Yaml::Text(key) = key else {
+                return Err(
+                    "a setting's name is not text; write each setting as `name: value`".into()
+                );
+            };
+            if last.insert(key, (position, value)).is_some() {
+                let warning =
+                    format!("--config-file has {key} more than once; the last one counts");
+                self.parsed.warnings.push(warning);
+            }
+        }
+        // Different keys can name one flag. Then the order decides, too.
+        let mut last = Vec::from_iter(last);
+        last.sort_unstable_by_key(|(_, (position, _))| *position);
+        last.into_iter().try_for_each(|(key, (_, value))| self.parse_entry(section, key, value))
+    }
+
     fn parse_entry(
         &mut self,
         section: Option<&str>,
-        key: &Yaml,
+        given: &str,
         value: &Yaml,
     ) -> Result<(), String> {
-        let given = key
-            .as_str()
-            .ok_or("a setting's name is not text; write each setting as `name: value`")?;
         // etcd's parser ignores case.
         let key = given.trim().to_ascii_lowercase().replace('_', "-");
         let is_nested = section.is_some_and(|section| section.starts_with("discovery-"))
@@ -161,10 +172,8 @@ impl Parser {
         let key = if is_nested { format!("discovery-{key}") } else { key };
         if let Some((section, _)) = SECTIONS.iter().find(|(name, _)| *name == key) {
             return match value {
-                Yaml::Null => Ok(()),
-                Yaml::Hash(inner) => inner
-                    .iter()
-                    .try_for_each(|(key, value)| self.parse_entry(Some(*section), key, value)),
+                Yaml::Map(entries) => self.parse_entries(Some(section), entries),
+                _ if value.is_empty() => Ok(()),
                 _ => Err(format!("{given} is a section; write its settings below it, indented")),
             };
         }
@@ -173,16 +182,19 @@ impl Parser {
         let prefix = SECTIONS.iter().find(|(name, _)| section == Some(*name)).map_or("", |it| it.1);
         let name = special.map_or_else(|| format!("{prefix}{key}"), |it| it.2.to_owned());
         if !self.known.contains(&name) {
-            if let Some(section) = section {
+            if let Some(section) = section.filter(|_| !value.is_empty()) {
                 return Err(format!("{section} has no setting {given:?}; correct or remove it"));
             }
-            self.parsed.unknown.push(given.to_owned());
+            self.parsed.warnings.push(format!("unrecognized setting in --config-file: {given}"));
             return Ok(());
         }
         // A name without a value has no effect. etcd's sample file contains many.
-        if !value.is_null() {
+        if !value.is_empty() {
             let text = flag_value(&name, value)
                 .ok_or_else(|| format!("{given} does not have a plain value"))?;
+            if text.len() > MAX_VALUE_BYTES {
+                return Err(format!("{given} is longer than {MAX_VALUE_BYTES} bytes; shorten it"));
+            }
             self.parsed.settings.push((variable(&name).into(), text.into()));
         }
         Ok(())
@@ -190,23 +202,19 @@ impl Parser {
 }
 
 fn flag_value(name: &str, value: &Yaml) -> Option<String> {
-    if let Yaml::Array(values) = value {
-        let values: Option<Vec<String>> = values.iter().map(scalar).collect();
-        return values.map(|values| values.join(","));
-    }
-    let text = scalar(value)?;
-    let is_duration = DURATIONS.iter().any(|known| name.ends_with(known));
-    Some(match whole_number(&text) {
-        Some(ns) if is_duration => format!("{ns}ns"),
-        _ => text,
-    })
-}
-
-fn scalar(value: &Yaml) -> Option<String> {
     match value {
-        Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
-        Yaml::Integer(number) => Some(number.to_string()),
-        Yaml::Boolean(switch) => Some(switch.to_string()),
-        _ => None,
+        Yaml::Text(text) => {
+            let is_duration = DURATIONS.iter().any(|known| name.ends_with(known));
+            let ns = whole_number(text).filter(|_| is_duration);
+            Some(ns.map_or_else(|| text.clone(), |ns| format!("{ns}ns")))
+        }
+        Yaml::List(items) => {
+            let texts = items.iter().filter(|item| !item.is_empty()).map(|item| match item {
+                Yaml::Text(text) => Some(text.as_str()),
+                _ => None,
+            });
+            Some(texts.collect::<Option<Vec<_>>>()?.join(","))
+        }
+        Yaml::Null | Yaml::Map(_) => None,
     }
 }

@@ -3,7 +3,7 @@
 //! The flags, their defaults and their rules are those of etcd. An error is one line that says what to do. The
 //! checks use neither network nor disk, except for the file in `--config-file`. Errors that need I/O to detect,
 //! such as a port in use or the data directory of another cluster, are reported when the port or the directory is
-//! opened.
+//! opened. [`own_urls`] resolves host names afterwards, if the text of the flags leaves a doubt.
 
 mod args;
 mod auth_token;
@@ -15,11 +15,13 @@ mod error;
 mod etcd_flags;
 mod file;
 mod log;
+mod own_urls;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod urls;
 mod value;
+mod yaml;
 
 use std::ffi::OsString;
 use std::num::NonZeroUsize;
@@ -33,6 +35,7 @@ pub use command_line::{CommandLine, InvokedAs, command_line};
 pub use discovery::{Discovery, Registry, SrvRecords};
 pub use duration::parse as go_duration;
 pub use error::ConfigError;
+pub(crate) use own_urls::{RESOLUTION_WAIT, find_own_urls};
 pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 
@@ -40,6 +43,7 @@ use crate::api::cors::Origins;
 use crate::concurrency::rules::Rules;
 use crate::node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
 use crate::telemetry::LogSettings;
+use crate::types::text::escaped;
 use crate::types::{ClusterId, MemberId};
 use args::flag;
 use value::{bounded_usize, choice, duration, number, switch, whole_number};
@@ -91,6 +95,8 @@ pub struct Config {
     /// contains only this member. The error is deferred until bootstrap, because a member with data does not need
     /// the list.
     pub bootstrap_error: Option<ConfigError>,
+    /// `--initial-cluster`, if only the hosts in this member's URLs are in doubt. They may be names of one address.
+    pub unmatched_cluster: Option<Vec<(String, Vec<String>)>>,
     pub change_rules: ChangeRules,
     /// At most a fifth of the election timeout.
     pub heartbeat_interval: Duration,
@@ -268,10 +274,7 @@ impl ServerArgs {
             self = ServerArgs::default();
             let found = file::read(path)?;
             self.fill_from(found.settings)?;
-            let unknown = found.unknown.into_iter();
-            warnings = unknown
-                .map(|key| format!("unrecognized setting in --config-file: {key}"))
-                .collect();
+            warnings = found.warnings;
         }
         warnings.extend(self.etcd_flags.check()?);
 
@@ -279,6 +282,7 @@ impl ServerArgs {
         check_name(&name)?;
         let data_dir = match self.data_dir {
             Some(path) if !path.is_empty() => PathBuf::from(path),
+            _ if name.contains('/') => return Err(ConfigError::NameIsPath(name)),
             _ => PathBuf::from(format!("{name}.holdfast")),
         };
 
@@ -334,7 +338,7 @@ impl ServerArgs {
             choice(flag::INITIAL_CLUSTER_STATE, self.initial_cluster_state, "new, existing")?;
         let strict = switch(flag::STRICT_RECONFIG_CHECK, self.strict_reconfig_check, true)?;
         // As in etcd, one learner unless configured otherwise.
-        let max_learners = number(flag::MAX_LEARNERS, self.max_learners, 1, 1..=1_000)?;
+        let max_learners = number(flag::MAX_LEARNERS, self.max_learners, 1, 0..=1_000)?;
         let has_initial_cluster =
             self.initial_cluster.as_ref().is_some_and(|list| !list.is_empty());
         let discovery = self.discovery.check(has_initial_cluster)?;
@@ -345,10 +349,14 @@ impl ServerArgs {
         };
         let bootstrap_error =
             check_membership(&name, &initial_advertise_peer_urls, &initial_cluster).err();
+        let mut unmatched_cluster = None;
         if bootstrap_error.is_some() {
-            initial_cluster = single_member();
+            let listed = std::mem::replace(&mut initial_cluster, single_member());
+            unmatched_cluster =
+                own_urls::may_match(&name, &initial_advertise_peer_urls, &listed).then_some(listed);
         }
-        warnings.extend(cluster_size_warning(initial_cluster.len()));
+        let founders = unmatched_cluster.as_ref().unwrap_or(&initial_cluster);
+        warnings.extend(cluster_size_warning(founders.len()));
         let wal_dir = self.wal_dir.filter(|path| !path.is_empty()).map(PathBuf::from);
         let force_new_cluster = switch(flag::FORCE_NEW_CLUSTER, self.force_new_cluster, false)?;
         if force_new_cluster && wal_dir.is_some() {
@@ -363,7 +371,7 @@ impl ServerArgs {
             ));
         }
 
-        let members = initial_cluster.iter().flat_map(|(_, urls)| urls).collect();
+        let members = founders.iter().flat_map(|(_, urls)| urls).collect();
         let advertised = advertise_client_urls.iter().chain(&initial_advertise_peer_urls);
         let tls = self.tls.check(
             &tls::TlsContext {
@@ -457,6 +465,7 @@ impl ServerArgs {
                 .initial_cluster_token
                 .unwrap_or_else(|| "etcd-cluster".to_owned()),
             bootstrap_error,
+            unmatched_cluster,
             change_rules: ChangeRules { strict, max_learners: bounded_usize(max_learners) },
             heartbeat_interval: Duration::from_millis(heartbeat_ms),
             election_timeout: Duration::from_millis(election_ms),
@@ -516,9 +525,9 @@ fn listen(
     urls::listen_urls(flag, given.as_deref().unwrap_or(default), default)
 }
 
-/// The name is used in `--initial-cluster` and, by default, in the path of the data directory.
+/// The name is used in `--initial-cluster`, which is split at commas and equals signs, and trimmed.
 fn check_name(name: &str) -> Result<(), ConfigError> {
-    let is_bad = |character: char| matches!(character, ',' | '=' | '/') || character.is_control();
+    let is_bad = |character: char| matches!(character, ',' | '=') || character.is_control();
     if name.trim().is_empty() || name.trim() != name || name.contains(is_bad) {
         return Err(ConfigError::Name(name.to_owned()));
     }
@@ -573,7 +582,10 @@ fn check_membership(
 ) -> Result<(), ConfigError> {
     let Some((_, in_cluster)) = initial_cluster.iter().find(|(listed, _)| listed == name) else {
         let listed: Vec<&str> = initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
-        return Err(ConfigError::NotListed { name: name.to_owned(), listed: listed.join(",") });
+        return Err(ConfigError::NotListed {
+            name: name.to_owned(),
+            listed: escaped(listed.join(",").as_bytes()),
+        });
     };
     if in_cluster.len() != advertised.len()
         || in_cluster.iter().any(|url| !advertised.contains(url))

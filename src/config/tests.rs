@@ -15,6 +15,7 @@ use crate::tls::AllowedNames;
 mod access;
 mod files;
 mod flags;
+mod templates;
 
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", args_conflicts_with_subcommands = true)]
@@ -82,6 +83,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             initial_cluster_state: InitialClusterState::New,
             initial_cluster_token: "etcd-cluster".into(),
             bootstrap_error: None,
+            unmatched_cluster: None,
             change_rules: ChangeRules { strict: true, max_learners: 1 },
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_millis(1_000),
@@ -282,7 +284,8 @@ fn membership_change_rules_are_configurable() {
     assert!(rules(&["--strict-reconfig-check"]).strict);
     let refusal = |flag| check_in(&[flag], &[]).unwrap_err().to_string();
     assert!(refusal("--strict-reconfig-check=maybe").contains("true, false"));
-    assert!(refusal("--max-learners=0").contains("out of range"));
+    assert_eq!(rules(&["--max-learners=0"]).max_learners, 0);
+    assert!(refusal("--max-learners=1001").contains("out of range"));
 }
 
 #[test]
@@ -355,7 +358,7 @@ fn a_member_must_be_listed_at_the_urls_it_announces() {
     assert_eq!(
         bootstrap_error(&["--name=a", "--initial-cluster", THREE]).unwrap(),
         "--initial-cluster has a at http://a:2380, but --initial-advertise-peer-urls is \
-         http://localhost:2380; make them equal as text (localhost is not 127.0.0.1)"
+         http://localhost:2380; make them equal, or use host names that resolve to the same address"
     );
     let two = "--initial-advertise-peer-urls=http://a:2,http://a:1";
     let listed = ["--name=a", two, "--initial-cluster=a=http://a:1,a=http://a:2"];
@@ -392,12 +395,14 @@ fn an_even_cluster_warns_and_an_odd_one_does_not() {
 fn a_name_that_is_invalid_in_a_member_list_is_refused() {
     assert_eq!(
         refusal(&["--name=a,b"]),
-        "--name=\"a,b\" cannot name a member; choose a name without comma, equals sign, slash or \
-         control character"
+        "--name=\"a,b\" cannot name a member; choose a name without comma, equals sign or control \
+         character, and without a space at either end"
     );
-    for name in ["", " ", " a", "a=b", "../a", "a\nb"] {
+    for name in ["", " ", " a", "a ", "a=b", "a\nb"] {
         assert!(refusal(&["--name", name]).contains("cannot name a member"), "{name:?}");
     }
+    assert!(refusal(&["--name=../a"]).contains("give --data-dir"));
+    assert_eq!(config(&["--name=zone/a", "--data-dir=d"]).name, "zone/a");
 }
 
 #[test]

@@ -222,6 +222,11 @@ pub(super) fn is_unspecified(url: &str) -> bool {
         .is_ok_and(|url| url.port == 0 || matches!(url.host, Host::Ip(ip) if ip.is_unspecified()))
 }
 
+/// Whether two normalised URLs have the same scheme and port.
+pub(super) fn differ_only_in_host(one: &str, other: &str) -> bool {
+    is_secure(one) == is_secure(other) && one.rsplit(':').next() == other.rsplit(':').next()
+}
+
 /// The host name or address in a normalised URL, without brackets. `None` for a socket.
 pub(super) fn host(url: &str) -> Option<String> {
     match parse(url).ok()?.host {

@@ -16,8 +16,8 @@ pub(super) fn normalize_bool(value: &str) -> &str {
     }
 }
 
-/// Parses numbers such as `8589934592`, `8_589_934_592` and `0x200000000`. `None` for other text. A leading
-/// zero does not make a number octal.
+/// Parses numbers such as `8589934592`, `8_589_934_592` and `0x200000000`, and `8.589934592e+09`, which is how
+/// Helm prints it. `None` for other text. A leading zero does not make a number octal.
 pub(super) fn whole_number(text: &str) -> Option<i128> {
     let text = text.trim();
     let is_negative = text.starts_with('-');
@@ -29,11 +29,28 @@ pub(super) fn whole_number(text: &str) -> Option<i128> {
         Some(("0b", rest)) => (2, rest),
         _ => (10, lower.as_str()),
     };
-    if digits.is_empty() || digits.split('_').any(str::is_empty) || digits.contains(['+', '-']) {
+    if digits.split('_').any(str::is_empty) || digits.starts_with(['+', '-']) {
         return None;
     }
-    let number = i128::from_str_radix(&digits.replace('_', ""), base).ok()?;
+    let digits = digits.replace('_', "");
+    let number =
+        if base == 10 { decimal(&digits)? } else { i128::from_str_radix(&digits, base).ok()? };
     Some(if is_negative { -number } else { number })
+}
+
+/// The exact value of digits with an optional fraction and exponent. `None` if it is not whole.
+fn decimal(text: &str) -> Option<i128> {
+    let (mantissa, exponent) = text.split_once('e').unwrap_or((text, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = format!("{whole}{fraction}");
+    let digits: i128 = digits.parse().ok().filter(|_| !digits.starts_with(['+', '-']))?;
+    let exponent = exponent.parse::<i32>().ok()?.checked_sub(fraction.len().try_into().ok()?)?;
+    let scale = 10_i128.checked_pow(exponent.unsigned_abs())?;
+    if exponent >= 0 {
+        digits.checked_mul(scale)
+    } else {
+        (digits % scale == 0).then(|| digits / scale)
+    }
 }
 
 pub(super) fn number(
@@ -81,13 +98,13 @@ pub(super) fn switch(
     }
 }
 
-/// All choices are in lower case. The value may be in any case.
+/// All choices are in lower case. The value may be in any case. An empty one means the default.
 pub(super) fn choice<T: FromStr + Default>(
     flag: &'static str,
     given: Option<String>,
     choices: &'static str,
 ) -> Result<T, ConfigError> {
-    let Some(text) = given else { return Ok(T::default()) };
+    let Some(text) = given.filter(|text| !text.is_empty()) else { return Ok(T::default()) };
     let lower = text.trim().to_ascii_lowercase();
     lower.parse().map_err(|_| ConfigError::NotAChoice { flag, value: text, choices })
 }
@@ -120,10 +137,18 @@ mod tests {
             ("010", 10),
             (" -5 ", -5),
             ("+5", 5),
+            ("4e+09", 4_000_000_000),
+            ("1.572864E+06", 1_572_864),
+            ("9.007199254740993e15", (1 << 53) + 1),
+            ("-1.0", -1),
+            ("100e-2", 1),
         ] {
             assert_eq!(whole_number(text), Some(number), "{text}");
         }
-        for text in ["", "-", "_1", "1__0", "0x", "1e3", "+-1", "--1", "8,589", "2GB"] {
+        for text in ["", "-", "_1", "1__0", "0x", "0x-1", "+-1", "--1", "8,589", "2GB"] {
+            assert_eq!(whole_number(text), None, "{text}");
+        }
+        for text in [".", "e3", "1e", "1.5", "1e-1", "1e99", ".-10", "1.0.0", "1.0e-2147483648"] {
             assert_eq!(whole_number(text), None, "{text}");
         }
     }

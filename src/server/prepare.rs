@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -13,13 +14,16 @@ use super::{ServerError, settings, srv, wal_dir};
 use crate::backup::force_new_cluster as forced;
 use crate::backup::new_cluster::NewMember;
 use crate::cli::registry;
-use crate::config::{Config, Discovery, InitialClusterState};
+use crate::config::{Config, Discovery, InitialClusterState, RESOLUTION_WAIT};
 use crate::node::{DataDir, Settings, StartError};
 use crate::raft::log_store::{LogOptions, LogStore};
 use crate::vfs::OsVfs;
 
 /// Where a member of etcd has its keys, below its data directory.
 const ETCD_FILE: &str = "member/snap/db";
+
+/// A member with data resolves its URLs only to avoid a warning about changed flags, so it does not wait long.
+const RESTART_RESOLUTION_WAIT: Duration = Duration::from_secs(1);
 
 /// Carries out flags that concern the data directory and its surroundings, and adds the members that a discovery
 /// service lists to `config`.
@@ -32,6 +36,12 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
     forced::complete(&config.data_dir)?;
     // A damaged directory is refused with the reason when it is opened.
     let is_new = matches!(DataDir::identity(&OsVfs, &config.data_dir), Ok(None));
+    if config.unmatched_cluster.is_some() {
+        let is_founding = is_new || !has_raft_state(&config.data_dir)?;
+        config
+            .match_own_urls(if is_founding { RESOLUTION_WAIT } else { RESTART_RESOLUTION_WAIT })
+            .await;
+    }
     if is_new {
         if let Some((file, wanted)) = etcd_file(config) {
             return Err(ServerError::EtcdData { file, wanted });
@@ -50,12 +60,14 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
             );
         }
     }
-    if let Some(discovery) = &config.discovery {
+    if let Some(discovery) = config.discovery.clone() {
         if is_new || !has_raft_state(&config.data_dir)? {
-            config.initial_cluster = match discovery {
-                Discovery::Registry(registry) => registry::members(config, registry).await?,
-                Discovery::Srv(records) => srv::members(config, records).await?,
-            };
+            match &discovery {
+                Discovery::Registry(registry) => {
+                    config.initial_cluster = registry::members(config, registry).await?
+                }
+                Discovery::Srv(records) => srv::discover(config, records).await?,
+            }
         } else {
             // The data contains the members, so no list is needed.
             config.initial_cluster_state = InitialClusterState::Existing;

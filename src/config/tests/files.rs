@@ -3,7 +3,7 @@
 use super::*;
 
 /// Checks a file together with flags and a variable that would take effect without it.
-fn check_bytes(bytes: &[u8]) -> Result<Config, ConfigError> {
+pub(super) fn check_bytes(bytes: &[u8]) -> Result<Config, ConfigError> {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("etcd.yaml");
     std::fs::write(&path, bytes).unwrap();
@@ -11,11 +11,11 @@ fn check_bytes(bytes: &[u8]) -> Result<Config, ConfigError> {
     check_in(&flags, &[("ETCD_MAX_TXN_OPS", "9")])
 }
 
-fn check_file(text: &str) -> Result<Config, ConfigError> {
+pub(super) fn check_file(text: &str) -> Result<Config, ConfigError> {
     check_bytes(text.as_bytes())
 }
 
-const SAMPLE: &str = "\
+pub(super) const SAMPLE: &str = "\
 # As in etcd's sample.
 name: 'a'
 data-dir:

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod member;
+mod names;
 #[path = "../src/ports.rs"]
 #[allow(dead_code)]
 mod ports;
