@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
+use base64::engine::{Engine as _, general_purpose::STANDARD};
 use bytes::Bytes;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::machine::{
-    AuthChange, AuthRejection, Command, Permission, PermissionKind, ROOT, Rejection,
+    AuthChange, AuthRejection, Command, PasswordHash, Permission, PermissionKind, ROOT, Rejection,
 };
 use crate::node::{Caller, Node};
 use crate::pb::authpb;
@@ -30,7 +31,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::types::KeyRange;
 
-use super::status::Refusal;
+use super::status::{self, Refusal};
 use super::{callers, header};
 
 pub struct AuthService {
@@ -79,6 +80,12 @@ impl AuthService {
     fn header(&self) -> Option<ResponseHeader> {
         Some(header::current(&self.node))
     }
+}
+
+/// Decodes a bcrypt hash, or none, in base64. Returns `None` for anything else.
+fn given_hash(encoded: &str) -> Option<PasswordHash> {
+    let hash = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
+    (hash.is_empty() || hash.parse::<bcrypt::HashParts>().is_ok()).then_some(PasswordHash(hash))
 }
 
 fn refused(refusal: AuthRejection) -> Status {
@@ -228,8 +235,8 @@ impl Auth for AuthService {
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
-    /// As in etcd, a user with an empty password cannot log in with a password, and a hash in the request is
-    /// ignored.
+    /// As in etcd, a hash in the request counts only without a password. Without either, the user cannot log in
+    /// with a password.
     async fn user_change_password(
         &self,
         request: Request<AuthUserChangePasswordRequest>,
@@ -237,7 +244,7 @@ impl Auth for AuthService {
         let (metadata, _, request) = request.into_parts();
         self.caller(&metadata).await?.check_admin()?;
         let password_hash = match request.password.is_empty() {
-            true => crate::machine::PasswordHash(String::new()),
+            true => given_hash(&request.hashed_password).ok_or_else(status::malformed_hash)?,
             false => self.node.hash_password(request.password).await?,
         };
         let change = AuthChange::UserChangePassword { name: request.name, password_hash };

@@ -585,6 +585,12 @@ pub fn malformed_timeout(text: &HeaderValue) -> Status {
     Status::invalid_argument(format!("invalid grpc-timeout: {text}"))
 }
 
+pub(super) fn malformed_hash() -> Status {
+    Status::invalid_argument(
+        "holdfast: hashedPassword must be a bcrypt hash of 60 bytes, in base64",
+    )
+}
+
 pub(super) fn grpc_without_http2() -> Status {
     Status::internal("holdfast: gRPC requires HTTP/2; over HTTP/1.1, send JSON to /v3/")
 }

@@ -469,3 +469,25 @@ async fn the_log_contains_no_passwords_and_no_tokens() {
         assert!(!holds(b"u's password") && !holds(secret));
     }
 }
+
+#[tokio::test]
+async fn a_password_can_be_changed_to_a_given_bcrypt_hash() {
+    use base64::engine::{Engine as _, general_purpose::STANDARD};
+
+    let cluster = cluster(1, &FLAGS).await;
+    let channel = cluster[0].connect().await;
+    let (root, _) = guard(&channel).await;
+    let change = async |hash: &str| {
+        let (name, hashed_password) = ("u".into(), STANDARD.encode(hash));
+        let change = AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() };
+        outcome(AuthClient::new(channel.clone()).user_change_password(by(&root, change)).await)
+    };
+    let hash = bcrypt::hash("new", 4).unwrap();
+    assert_eq!(change(&hash).await, "ok");
+    for malformed in [format!("{hash}x"), "x".repeat(hash.len())] {
+        assert!(change(&malformed).await.starts_with("InvalidArgument holdfast: hashedPassword"));
+    }
+    token(&channel, "u", "new").await.unwrap();
+    assert_eq!(change("").await, "ok");
+    token(&channel, "u", "new").await.unwrap_err();
+}
