@@ -3,7 +3,6 @@
 //! Dashboards and alerts for etcd work unchanged. Metrics that have no equivalent here are omitted, such as
 //! those of bbolt and the Go runtime.
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use tonic::Status;
@@ -145,10 +144,9 @@ fn store(page: &mut Page, node: &Node, calls: &Calls, stats: &NodeStats) {
     page.gauge(name, "Compressed size of the state on disk.", stats.disk_bytes);
     let help = "1 for each alarm that is raised, with the member it was raised for.";
     let mut family = page.family("holdfast_alarm", Kind::Gauge, help);
-    // Two kinds of alarms have the name CORRUPT, and a series must appear once.
-    let alarms = stats.alarms.iter().map(|it| (convert::alarm_name(it.kind), it.member));
-    for (name, member) in alarms.collect::<BTreeSet<_>>() {
-        family.sample(&[("alarm", name), ("member_id", &hex(member))], 1);
+    for alarm in &stats.alarms {
+        let name = convert::alarm_name(alarm.kind);
+        family.sample(&[("alarm", name), ("member_id", &hex(alarm.member))], 1);
     }
     let name = "holdfast_disk_free_bytes";
     page.gauge(name, "Free space on the data directory's disk.", stats.disk.free_bytes);
