@@ -5,6 +5,10 @@
 //!
 //! `HOLDFAST_FUZZ_RUNS` sets how many mutants each test makes, `HOLDFAST_FUZZ_SEED` the seed of the first one.
 //! A failure prints the mutant's seed and bytes. That seed in `HOLDFAST_FUZZ_SEED` repeats it at once.
+//! `tests/fuzz` runs the same tests with mutants from libFuzzer.
+
+#[cfg(fuzzing)]
+mod guided;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -22,6 +26,8 @@ pub fn mutants(valid: &[Vec<u8>], read: impl FnMut(&[u8], &dyn Entropy)) {
 
 /// As [`mutants`], with `runs` mutants unless the environment sets another number.
 pub fn mutants_in(runs: u64, valid: &[Vec<u8>], mut read: impl FnMut(&[u8], &dyn Entropy)) {
+    #[cfg(fuzzing)]
+    guided::run(valid, &mut read);
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
     let first = number("HOLDFAST_FUZZ_SEED").unwrap_or_else(|| SystemEntropy.random_u64());
     for seed in (0..number("HOLDFAST_FUZZ_RUNS").unwrap_or(runs)).map(|n| first.wrapping_add(n)) {

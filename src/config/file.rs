@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::Read as _;
+use std::sync::LazyLock;
 
 use super::ConfigError;
 use super::args::{flag, flag_names, variable};
@@ -50,6 +51,8 @@ const DURATIONS: [&str; 6] = [
     flag::KEEPALIVE_TIMEOUT,
     flag::WARNING_APPLY_DURATION,
 ];
+
+static FLAG_NAMES: LazyLock<BTreeSet<String>> = LazyLock::new(flag_names);
 
 /// The contents of a file.
 #[derive(Debug, Default)]
@@ -112,28 +115,23 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 }
 
 fn parse(text: &str) -> Result<ParsedFile, String> {
-    let mut parser = Parser { known: flag_names(), parsed: ParsedFile::default() };
+    let mut parsed = ParsedFile::default();
     let mut documents = yaml::documents(text)?.into_iter().filter(|document| !document.is_empty());
     match documents.next() {
         None => {}
-        Some(Yaml::Map(entries)) => parser.parse_entries(None, &entries)?,
+        Some(Yaml::Map(entries)) => parsed.parse_entries(None, &entries)?,
         Some(_) => {
             return Err("it is not a list of settings; write each as `name: value`".to_owned());
         }
     }
     if documents.next().is_some() {
         let warning = "--config-file has several documents, and as in etcd only the first counts; remove the `---` between them";
-        parser.parsed.warnings.push(warning.to_owned());
+        parsed.warnings.push(warning.to_owned());
     }
-    Ok(parser.parsed)
+    Ok(parsed)
 }
 
-struct Parser {
-    known: BTreeSet<String>,
-    parsed: ParsedFile,
-}
-
-impl Parser {
+impl ParsedFile {
     /// As in etcd, a repeated key replaces the earlier one, also if it is a whole section.
     fn parse_entries(
         &mut self,
@@ -150,7 +148,7 @@ impl Parser {
             if last.insert(key, (position, value)).is_some() {
                 let warning =
                     format!("--config-file has {key} more than once; the last one counts");
-                self.parsed.warnings.push(warning);
+                self.warnings.push(warning);
             }
         }
         // Different keys can name one flag. Then the order decides, too.
@@ -181,11 +179,11 @@ impl Parser {
             IRREGULAR_KEYS.iter().find(|(of, name, _)| section == Some(*of) && key == *name);
         let prefix = SECTIONS.iter().find(|(name, _)| section == Some(*name)).map_or("", |it| it.1);
         let name = special.map_or_else(|| format!("{prefix}{key}"), |it| it.2.to_owned());
-        if !self.known.contains(&name) {
+        if !FLAG_NAMES.contains(&name) {
             if let Some(section) = section.filter(|_| !value.is_empty()) {
                 return Err(format!("{section} has no setting {given:?}; correct or remove it"));
             }
-            self.parsed.warnings.push(format!("unrecognized setting in --config-file: {given}"));
+            self.warnings.push(format!("unrecognized setting in --config-file: {given}"));
             return Ok(());
         }
         // A name without a value has no effect. etcd's sample file contains many.
@@ -195,7 +193,7 @@ impl Parser {
             if text.len() > MAX_VALUE_BYTES {
                 return Err(format!("{given} is longer than {MAX_VALUE_BYTES} bytes; shorten it"));
             }
-            self.parsed.settings.push((variable(&name).into(), text.into()));
+            self.settings.push((variable(&name).into(), text.into()));
         }
         Ok(())
     }

@@ -3,11 +3,13 @@
 use super::*;
 use crate::backup::bolt::Writer;
 use crate::backup::summary::Summarizer;
-use crate::fuzz::mutants_in;
+use crate::fuzz::mutants;
 
 const PAGE_BYTES: usize = 4_096;
 /// The first page that a [`Writer`] fills: the leaf of the first bucket.
 const FIRST_LEAF: usize = 3 * PAGE_BYTES;
+/// Revision 2, as etcd stores it.
+const REVISION: &[u8] = b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
 
 /// A file of bbolt in which each of these buckets has one pair.
 fn bolt_file(buckets: &[(&'static str, &[u8], &[u8])]) -> Vec<u8> {
@@ -23,9 +25,8 @@ fn bolt_file(buckets: &[(&'static str, &[u8], &[u8])]) -> Vec<u8> {
 
 /// A file of etcd with one more bucket, whose pair is the only one in [`FIRST_LEAF`].
 fn etcd_file(bucket: &'static str, key: &[u8], value: &[u8]) -> Vec<u8> {
-    let revision = b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
     let put = b"\x0a\x01k\x10\x02\x18\x02\x20\x01\x2a\x01v\x30\x07";
-    bolt_file(&[(bucket, key, value), ("key", revision, put)])
+    bolt_file(&[(bucket, key, value), ("key", REVISION, put)])
 }
 
 fn refusal(file: &[u8]) -> String {
@@ -90,11 +91,20 @@ fn damage_that_would_hide_or_multiply_pairs_is_found() {
 /// An inserted byte would move all later pages. So a mutant is one page, after the numbers of its file and its page.
 #[test]
 fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
+    // These values need overflow pages and a branch.
+    let mut member = with_lock();
+    for key in ["a", "b"] {
+        member.apply(Command::Put(put(key, &"v".repeat(PAGE_BYTES))));
+    }
     let files = [
-        ETCD[..ETCD.len() - HASH_BYTES].to_vec(),
-        in_etcd_format(&with_lock().machine),
+        in_etcd_format(&member.machine),
         etcd_file("lease", b"7", b"\x08\x07\x10\x3c\x18\x05"),
+        etcd_file("meta", b"finishedCompactRev", REVISION),
+        etcd_file("auth", b"authRevision", &[1; 8]),
+        etcd_file("authUsers", b"u", b"\x0a\x01u\x12\x01p\x1a\x01r\x22\x02\x08\x01"),
+        etcd_file("authRoles", b"r", b"\x0a\x01r\x12\x08\x08\x02\x12\x01a\x1a\x01b"),
     ];
+    assert!(files.iter().all(|file| read_etcd(file).is_ok()));
     let mut seeds = Vec::new();
     for (file, bytes) in files.iter().enumerate() {
         for (number, page) in bytes.chunks_exact(PAGE_BYTES).enumerate() {
@@ -102,7 +112,7 @@ fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
             seeds.push([&[file as u8, number as u8], &page[..used]].concat());
         }
     }
-    mutants_in(1_000, &seeds, |bytes, _| {
+    mutants(&seeds, |bytes, _| {
         let [file, number, page @ ..] = bytes else { return };
         let mut bytes = files[usize::from(*file) % files.len()].clone();
         let at = usize::from(*number) % (bytes.len() / PAGE_BYTES) * PAGE_BYTES;

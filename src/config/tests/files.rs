@@ -3,7 +3,7 @@
 use super::*;
 
 /// Checks a file together with flags and a variable that would take effect without it.
-pub(super) fn check_bytes(bytes: &[u8]) -> Result<Config, ConfigError> {
+fn check_bytes(bytes: &[u8]) -> Result<Config, ConfigError> {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("etcd.yaml");
     std::fs::write(&path, bytes).unwrap();

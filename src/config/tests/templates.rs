@@ -1,6 +1,6 @@
 //! Configuration as Helm and other templates write it, and as none should.
 
-use super::files::{SAMPLE, check_bytes, check_file};
+use super::files::{SAMPLE, check_file};
 use super::*;
 use crate::fuzz::mutants_in;
 use crate::types::text::is_unprintable;
@@ -66,8 +66,13 @@ fn a_file_and_a_value_are_refused_just_beyond_their_limits() {
 fn a_mutated_file_is_accepted_or_refused_in_one_line() {
     let cluster = "name: a\ninitial-cluster: \"a=http://localhost:2380,\\n b=https://[::1]:1\"\ncors: >\n  http://a\n";
     let valid = SAME_QUOTA.map(|(text, _)| text).into_iter().chain([SAMPLE, cluster]);
-    mutants_in(500, &Vec::from_iter(valid.map(Vec::from)), |bytes, _| {
-        if let Some(error) = check_bytes(bytes).map_or_else(Some, |config| config.bootstrap_error) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flags = parse(&["--config-file", file.path().to_str().unwrap()]);
+    mutants_in(2_000, &Vec::from_iter(valid.map(Vec::from)), |bytes, _| {
+        std::fs::write(&file, bytes).unwrap();
+        if let Some(error) =
+            flags.clone().check_with([], 2).map_or_else(Some, |config| config.bootstrap_error)
+        {
             assert!(!error.to_string().contains(is_unprintable), "{error:?}");
         }
     });
