@@ -3,20 +3,24 @@
 //! Each value of `holdfast-fence` is `NAME=TOKEN`: the name of a lock and the decimal fencing token of its
 //! holder. The last `=` separates them, so a name may contain others. Names that are not printable ASCII use
 //! `holdfast-fence-bin` with the same format. All fences are checked when the write is applied.
+//!
+//! etcd ignores the metadata, and a proxy may remove it. So the answer says how many fences were checked.
 
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
-use tonic::Status;
 use tonic::metadata::MetadataMap;
+use tonic::{Response, Status};
 
 use crate::machine::{Command, Fence, Fenced, FencedWrite};
 
 use super::status;
 
 /// Metadata keys for text and for binary values.
-const FENCE: &str = "holdfast-fence";
-const FENCE_BINARY: &str = "holdfast-fence-bin";
+pub(super) const FENCE: &str = "holdfast-fence";
+pub(super) const FENCE_BINARY: &str = "holdfast-fence-bin";
+/// The metadata key of an answer for the number of checked fences.
+const FENCE_CHECKED: &str = "holdfast-fence-checked";
 
 /// The encoding of binary metadata, with or without padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -62,6 +66,14 @@ fn parse(value: &[u8]) -> Result<Fence, Status> {
         }
         _ => Err(status::malformed_fence("the token is not a positive decimal integer")),
     }
+}
+
+/// Adds to the answer of a write that its `fences` fences were checked, if it had any.
+pub(super) fn confirm<T>(fences: usize, mut response: Response<T>) -> Response<T> {
+    if fences > 0 {
+        response.metadata_mut().insert(FENCE_CHECKED, fences.into());
+    }
+    response
 }
 
 /// Wraps `write` so that it is only applied if `fences` are valid.

@@ -110,6 +110,7 @@ impl Kv for KvService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let fences = fence::from_metadata(&metadata)?;
+        let fence_count = fences.len();
         let request_bytes = request.encoded_len();
         let put = convert::put(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -118,7 +119,8 @@ impl Kv for KvService {
         else {
             return Err(status::mismatched_reply());
         };
-        Ok(Response::new(convert::put_response(&reply, header::at(&self.node, revision))))
+        let response = convert::put_response(&reply, header::at(&self.node, revision));
+        Ok(fence::confirm(fence_count, Response::new(response)))
     }
 
     async fn delete_range(
@@ -127,6 +129,7 @@ impl Kv for KvService {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let fences = fence::from_metadata(&metadata)?;
+        let fence_count = fences.len();
         let request_bytes = request.encoded_len();
         let delete = convert::delete_range(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -138,12 +141,15 @@ impl Kv for KvService {
         };
         let header = header::at(&self.node, revision);
         let small = large::is_small(&reply.prev);
-        self.pool.respond(small, move || convert::delete_range_response(&reply, header)).await
+        let response =
+            self.pool.respond(small, move || convert::delete_range_response(&reply, header));
+        Ok(fence::confirm(fence_count, response.await?))
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let fences = fence::from_metadata(&metadata)?;
+        let fence_count = fences.len();
         let request_bytes = request.encoded_len();
         let serializable = convert::is_serializable(&request);
         let txn = convert::txn(request, self.node.limits().max_txn_ops)?;
@@ -171,7 +177,7 @@ impl Kv for KvService {
         if let Some(guarded) = guarded {
             guarded.end(!reply.succeeded);
         }
-        self.txn_response(reply, revision).await
+        Ok(fence::confirm(fence_count, self.txn_response(reply, revision).await?))
     }
 
     /// `physical` asks to wait until the disk space is free. This only waits for the compaction itself, after

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::calls::timeout;
+use crate::api::fence::{FENCE, FENCE_BINARY};
 use crate::api::large::BlockingPool;
 use crate::api::status;
 
@@ -104,6 +105,7 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
             // The transport sets these headers itself.
             Some(name) if name.starts_with("grpc-") => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
+            None if name == FENCE || name == FENCE_BINARY => Some(name.clone()),
             None => [AUTHORIZATION, TIMEOUT].into_iter().find(|passed| passed == name),
         };
         if let Some(name) = name {

@@ -27,6 +27,10 @@ fn code_and_message(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
+fn is_confirmed<T>(response: &tonic::Response<T>) -> bool {
+    response.metadata().get("holdfast-fence-checked").is_some_and(|count| count == "1")
+}
+
 const STALE: (Code, &str) = (Code::FailedPrecondition, "holdfast: stale fencing token");
 
 #[tokio::test]
@@ -47,13 +51,15 @@ async fn fenced_writes_succeed_only_while_the_lock_is_held() {
     };
     let delete = || DeleteRangeRequest { key: "k".into(), ..Default::default() };
 
-    kv.put(with(&fences, put())).await.unwrap();
+    assert!(is_confirmed(&kv.put(with(&fences, put())).await.unwrap()));
     let mut binary = Request::new(put());
     let value = tonic::metadata::MetadataValue::from_bytes(fence.as_bytes());
     binary.metadata_mut().insert_bin("holdfast-fence-bin", value);
     kv.put(binary).await.unwrap();
-    assert!(kv.txn(with(&fences, read())).await.unwrap().into_inner().succeeded);
-    assert_eq!(kv.delete_range(with(&fences, delete())).await.unwrap().into_inner().deleted, 1);
+    let found = kv.txn(with(&fences, read())).await.unwrap();
+    assert!(is_confirmed(&found) && found.get_ref().succeeded);
+    let deleted = kv.delete_range(with(&fences, delete())).await.unwrap();
+    assert!(is_confirmed(&deleted) && deleted.get_ref().deleted == 1);
     // A single stale fence is enough for a refusal.
     let both = [fence.as_str(), "other=1"];
     assert_eq!(code_and_message(&kv.put(with(&both, put())).await.unwrap_err()), STALE);
@@ -70,5 +76,5 @@ async fn fenced_writes_succeed_only_while_the_lock_is_held() {
     );
     assert_eq!(code_and_message(&kv.txn(with(&fences, read())).await.unwrap_err()), STALE);
     assert_eq!(cluster[0].node().store().revision(), revision, "nothing was written");
-    kv.put(put()).await.expect("an ordinary write needs no fence");
+    assert!(!is_confirmed(&kv.put(put()).await.expect("an ordinary write needs no fence")));
 }

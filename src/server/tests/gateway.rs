@@ -99,12 +99,19 @@ async fn a_lock_call_returns_a_fencing_token_and_is_cancelled_when_its_client_di
     within("its key is deleted", async { while count().await == 1 {} }).await;
 
     let put = json!({ "key": "aw==" });
-    let write = async |token: &str| {
-        let fence = format!("Grpc-Metadata-Holdfast-Fence: lock={token}\r\n");
-        begin(member, "/v3/kv/put", &fence, &put).await.rest().await["code"].clone()
-    };
-    assert_eq!(write(&token).await, Value::Null);
-    assert_eq!(write("1").await, 9, "a stale token");
+    for header in ["Grpc-Metadata-Holdfast-Fence", "Holdfast-Fence"] {
+        let write = async |token: &str| {
+            begin(member, "/v3/kv/put", &format!("{header}: lock={token}\r\n"), &put).await
+        };
+        let written = write(&token).await;
+        assert!(
+            written.head.contains("grpc-metadata-holdfast-fence-checked: 1\r\n"),
+            "{}",
+            written.head
+        );
+        assert_eq!(written.rest().await["code"], Value::Null);
+        assert_eq!(write("1").await.rest().await["code"], 9, "a stale token in {header}");
+    }
 }
 
 /// The end of the request may arrive much later, or never.
