@@ -154,7 +154,8 @@ fn main() -> ExitCode {
     use_huge_pages(false);
     // SAFETY: no other threads exist yet.
     unsafe { cli::remove_empty_env_vars() }
-    let CommandLine { words, invoked_as } = config::command_line(std::env::args_os());
+    let CommandLine { words, invoked_as } =
+        config::command_line(cli::move_flags_behind_command(std::env::args_os().collect()));
     if invoked_as == InvokedAs::OtherEtcdctl {
         return exit_with_error(
             "when called as etcdctl, this program supports only `endpoint health`; run etcd's own etcdctl \

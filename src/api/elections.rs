@@ -6,7 +6,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use crate::concurrency::client;
+use crate::concurrency::client::{self, HoldfastOptions};
 use crate::concurrency::election::{ElectionState, Observer, is_attached};
 use crate::concurrency::{Queues, locks};
 use crate::machine::{Proclaim, QueueKey, Release, ReleaseFrom};
@@ -25,6 +25,7 @@ use super::locks::{
 };
 use super::poll_on_wake::PollOnWake;
 use super::status::{self, LockRefusal};
+use super::stopping::until_leaderless;
 
 pub struct ElectionsService {
     queues: Queues,
@@ -51,6 +52,7 @@ impl Elections for ElectionsService {
         let until = deadline::wait_until(request.metadata(), request.extensions());
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let options = checked_options(request.owner, request.ttl_seconds)?;
+        let options = HoldfastOptions { keep_place: request.keep_place, ..options };
         let name = checked_name(request.name)?;
         let enter = client::Request {
             caller: authorize_read(&self.queues.node, &metadata, &name).await?,
@@ -179,7 +181,7 @@ impl Elections for ElectionsService {
             Ok(state) => Ok(response(&node, &name, state)),
             Err(failure) => Err(status::holdfast_status(failure)),
         });
-        Ok(Response::new(PollOnWake::new(stream.boxed()).boxed()))
+        Ok(Response::new(PollOnWake::new(until_leaderless(&self.queues.node, stream)).boxed()))
     }
 }
 

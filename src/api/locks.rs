@@ -37,6 +37,7 @@ use super::connection::Connection;
 use super::deadline;
 use super::large::BlockingPool;
 use super::status::{self, LockRefusal};
+use super::stopping::until_leaderless;
 
 use self::convert::{ResponseBuilder, header};
 
@@ -169,6 +170,7 @@ pub(super) fn checked_options(owner: String, ttl_seconds: i64) -> Result<Holdfas
         hold: String::new(),
         only_if_free: false,
         renew: false,
+        keep_place: false,
         joined: None,
     })
 }
@@ -407,7 +409,7 @@ impl Locks for LocksService {
                 Some((message, watch_state))
             }
         });
-        Ok(Response::new(outgoing.boxed()))
+        Ok(Response::new(until_leaderless(&self.queues.node, outgoing)))
     }
 
     async fn request_release(
@@ -531,6 +533,7 @@ async fn read_open(
         owner: checked_text("owner", open.owner)?,
         client,
         wait: parse_wait(open.wait_ms),
+        keep_place: open.keep_place && open.lease != 0,
     })
 }
 

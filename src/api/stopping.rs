@@ -1,13 +1,17 @@
-//! Notifies open streams that their member is stopping.
+//! Notifies open streams that their member is stopping, or is out of the cluster.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
+use tonic::Status;
 
 use super::poll_on_wake::PollOnWake;
+use super::status::LockRefusal;
+use crate::node::Node;
 
 /// Completes when the member begins to stop. Cheap to poll with every message, see [`PollOnWake`].
 pub struct Stopping(PollOnWake<WatchStream<bool>>);
@@ -27,6 +31,19 @@ impl Future for Stopping {
         while ready!(self.0.poll_next_unpin(context)) == Some(false) {}
         Poll::Ready(())
     }
+}
+
+/// Ends a watch of our own API with UNAVAILABLE when the member is leaderless, because it would miss changes.
+/// `responses` must end only after an error.
+pub(super) fn until_leaderless<T: Send + 'static>(
+    node: &Node,
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> BoxStream<'static, Result<T, Status>> {
+    let leaderless = Stopping::new(node.watch_leaderless());
+    responses
+        .take_until(leaderless)
+        .chain(stream::once(async { Err(LockRefusal::NoLeader.into()) }))
+        .boxed()
 }
 
 #[cfg(test)]

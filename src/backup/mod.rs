@@ -20,6 +20,7 @@ pub mod offline;
 pub mod reader;
 pub mod restore;
 pub mod save;
+pub(crate) mod scratch;
 pub mod summary;
 
 #[cfg(test)]

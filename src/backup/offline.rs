@@ -1,19 +1,19 @@
 //! Saves the data of a stopped member as a snapshot file. See [`crate::node::stopped_member`] for
 //! what it includes.
 
-use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::etcd;
 use super::format::{Encoder, Header, SavedMember};
 use super::save::ETCD_FORMAT_SINCE;
+use super::scratch::ScratchDir;
+pub use super::scratch::remove_abandoned;
 use super::summary::StateSummary;
 use crate::machine::{Fault, Image};
 use crate::node::stopped_member::{StoppedMember, StoppedMemberError};
-use crate::vfs::{OsVfs, Vfs};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
@@ -40,13 +40,18 @@ pub struct Saved {
 ///
 /// As [`StoppedMember::read`], or if a disk operation fails. No new `file` exists then.
 pub async fn save(data_dir: &Path, file: &Path) -> Result<Saved, SaveError> {
-    let scratch = ScratchDir::beside(file)?;
-    let member = StoppedMember::read(data_dir, &scratch.path.join(STATE_COPY)).await?;
-    let draft = scratch.path.join(DRAFT);
-    write(&member, &draft).map_err(|source| SaveError::File { path: draft.clone(), source })?;
-    let renamed = fs::rename(&draft, file)
-        .and_then(|()| OsVfs.sync_dir(file.parent().unwrap_or(Path::new(""))));
-    renamed.map_err(|source| SaveError::File { path: file.to_owned(), source })?;
+    let file_error = |source| SaveError::File { path: file.to_owned(), source };
+    let scratch = ScratchDir::beside(file).map_err(file_error)?;
+    let saved = save_draft(data_dir, &scratch).await?;
+    scratch.finish(file).map_err(file_error)?;
+    Ok(saved)
+}
+
+/// As [`save`], into the draft of `scratch`.
+pub(crate) async fn save_draft(data_dir: &Path, scratch: &ScratchDir) -> Result<Saved, SaveError> {
+    let member = StoppedMember::read(data_dir, &scratch.state_copy()).await?;
+    let draft = scratch.draft();
+    write(&member, &draft).map_err(|source| SaveError::File { path: draft, source })?;
     let StoppedMember { machine, index, term, replayed, .. } = &member;
     let summary = StateSummary::from_machine(machine);
     Ok(Saved { summary, index: *index, term: *term, replayed: *replayed })
@@ -92,80 +97,4 @@ fn write_in_etcd_format(image: Image, header: Header, file: &mut impl Write) -> 
         file.write_all(&encoder.take())?;
     }
     Ok(())
-}
-
-/// The names of the entries in a [`ScratchDir`].
-const STATE_COPY: &str = "state";
-const DRAFT: &str = "file";
-
-/// A directory for unfinished output, removed on drop. Only its owner can read it, because it has password hashes.
-struct ScratchDir {
-    path: PathBuf,
-    _lock: File,
-}
-
-impl ScratchDir {
-    fn beside(file: &Path) -> Result<ScratchDir, SaveError> {
-        let mut path = OsString::from(file);
-        path.push(".unfinished");
-        let path = PathBuf::from(path);
-        match ScratchDir::create(&path) {
-            Ok(_lock) => Ok(ScratchDir { path, _lock }),
-            Err(source) => Err(SaveError::File { path, source }),
-        }
-    }
-
-    /// Creates and locks the directory. Replaces one that a killed save has left.
-    fn create(path: &Path) -> io::Result<File> {
-        remove_abandoned(path)?;
-        DirBuilder::new().mode(0o700).create(path)?;
-        let dir = File::open(path)?;
-        match dir.try_lock() {
-            Err(TryLockError::WouldBlock) => {
-                Err(io::Error::other("another save is writing this file"))
-            }
-            // Some network file systems cannot lock a directory. That is safe, because `remove_abandoned` only
-            // removes a directory that it can lock.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
-        }
-    }
-}
-
-/// Removes `path` if it is the directory of a [`save`] that was killed.
-///
-/// # Errors
-///
-/// If a disk operation fails.
-pub fn remove_abandoned(path: &Path) -> io::Result<()> {
-    let is_ours = |name: &String| name == STATE_COPY || name == DRAFT;
-    if !path.is_dir() || !OsVfs.list(path)?.iter().all(is_ours) {
-        return Ok(());
-    }
-    let dir = File::open(path)?;
-    if dir.try_lock().is_ok() { fs::remove_dir_all(path) } else { Ok(()) }
-}
-
-impl Drop for ScratchDir {
-    fn drop(&mut self) {
-        // If this fails, the next save removes the directory.
-        let _ = fs::remove_dir_all(&self.path);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_directory_of_a_killed_save_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, left) = (folder.path().join("saved"), folder.path().join("saved.unfinished"));
-        fs::create_dir_all(left.join(STATE_COPY)).unwrap();
-        let running = ScratchDir::beside(&file).unwrap();
-        assert!(!left.join(STATE_COPY).exists());
-        assert!(ScratchDir::beside(&file).is_err() && left.exists());
-        drop(running);
-        fs::create_dir_all(left.join("foreign")).unwrap();
-        assert!(ScratchDir::beside(&file).is_err() && left.join("foreign").exists());
-    }
 }

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use clap::Args;
 use serde::Serialize;
 
-use super::download::{DownloadError, TempFile, download};
+use super::download::download;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::table::aligned;
 use crate::backup::archive::Archive;
 use crate::backup::compare::{self, Comparison, Counts};
+use crate::backup::scratch::ScratchDir;
 
 /// The command line of `compare`.
 #[derive(Debug, Clone, Args)]
@@ -64,13 +65,13 @@ pub async fn run(options: Options) -> ExitCode {
 }
 
 async fn compare_sides(options: &Options) -> Result<Comparison, String> {
-    let first = open(options, &options.first, "first").await?;
-    let second = open(options, &options.second, "second").await?;
+    let first = open(options, &options.first).await?;
+    let second = open(options, &options.second).await?;
     let files = [first, second];
     compare::compare(files, !options.ignore_revisions).map_err(|error| error.to_string())
 }
 
-async fn open(options: &Options, side: &str, name: &str) -> Result<Archive, String> {
+async fn open(options: &Options, side: &str) -> Result<Archive, String> {
     let open = |path: &Path| {
         // The hash check still accepts the db of an etcd member, which has no hash.
         let checked = Archive::open(path, true);
@@ -87,11 +88,10 @@ async fn open(options: &Options, side: &str, name: &str) -> Result<Archive, Stri
         ));
     }
     let mut endpoints = options.cluster.open_only(&urls).map_err(|error| error.to_string())?;
-    let file = TempFile::temporary(name);
-    let saved = download(&mut endpoints, file.path()).await;
-    saved.map_err(|error: DownloadError| error.to_string())?;
+    let scratch = ScratchDir::temporary().map_err(|error| error.to_string())?;
+    download(&mut endpoints, &scratch.draft()).await.map_err(|error| error.to_string())?;
     // The open file stays readable after its name was removed.
-    open(file.path())
+    open(&scratch.draft())
 }
 
 fn table(options: &Options, comparison: &Comparison) -> String {

@@ -1,21 +1,34 @@
-//! A snapshot of a running cluster, from one of its members.
+//! A current snapshot of a running cluster, from one of its members.
+//!
+//! A member sends what it has applied, also if it is cut off from the others. So a linearizable read comes first:
+//! after it, that member has every write that was acknowledged before.
 
-use std::fs::{self, File};
+use std::cell::Cell;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tonic::Status;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Response, Status};
 
+use super::notice;
 use super::progress::Progress;
 use super::session::SessionError;
-use super::session::endpoints::{Endpoints, is_retryable, within};
-use crate::pb::etcdserverpb::SnapshotRequest;
+use super::session::endpoints::{Endpoints, is_learner_error, is_retryable, with_leader, within};
+use super::session::outage::Outage;
+use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::pb::etcdserverpb::{RangeRequest, SnapshotRequest};
 
 /// The timeout for each chunk. It is long because a member reads its whole state before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often a download may fail after each endpoint was tried once.
+const MAX_EXTRA_FAILURES: usize = 2;
+/// How long to wait while the members send as many snapshots as they can, and the pause between two attempts.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
+const BUSY_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
@@ -23,95 +36,126 @@ pub enum DownloadError {
     Session(#[from] SessionError),
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{address}: the snapshot was cut off {missing} bytes before its end")]
-    Truncated { address: String, missing: u64 },
 }
 
-/// Writes a snapshot to the file `path`, which is replaced if it exists. The file is durable on return.
+/// Writes a snapshot to the file `path`, in a private directory. The file is durable on return. Returns the revision
+/// that the cluster had before.
 ///
 /// # Errors
 ///
-/// If no member sends a complete snapshot. The file may then contain a part of it.
-pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<(), DownloadError> {
-    for _ in 0..endpoints.len() {
-        let failure = match download_from(endpoints, path).await {
-            Err(Failure::Call(status)) if is_retryable(&status) => status,
-            Err(Failure::Call(status)) => return Err(SessionError::Refused(status).into()),
-            Err(Failure::Download(error)) => return Err(error),
-            Ok(()) => return Ok(()),
+/// If no member with a leader sends a complete snapshot. The file may then contain a part of it.
+pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<i64, DownloadError> {
+    let (started_at, mut failures, mut was_busy) = (Instant::now(), 0, false);
+    loop {
+        let revision = catch_up(endpoints).await?;
+        let failure = match download_from(endpoints, path, revision.is_none()).await {
+            Ok(()) => {
+                if revision.is_none() {
+                    let address = endpoints.address();
+                    notice::print(format_args!(
+                        "warning: {address} is a learner, which may lack the latest writes"
+                    ));
+                }
+                return Ok(revision.unwrap_or(0));
+            }
+            Err(Failure::Final(error)) => return Err(error),
+            Err(Failure::Call(status)) if !is_retryable(&status) => {
+                return Err(SessionError::Refused(status).into());
+            }
+            Err(Failure::Call(status)) => Some(status),
+            Err(Failure::Switched) => None,
         };
-        endpoints.record_failure(&failure);
-        endpoints.rotate();
+        if let Some(failure) = &failure {
+            endpoints.record_failure(failure);
+            endpoints.rotate();
+        }
+        if failure.is_some_and(|it| it.code() == Code::ResourceExhausted)
+            && started_at.elapsed() < BUSY_TIMEOUT
+        {
+            if !std::mem::replace(&mut was_busy, true) {
+                notice::print("the member is sending other snapshots; waiting for a turn");
+            }
+            sleep(BUSY_PAUSE).await;
+            continue;
+        }
+        failures += 1;
+        if failures >= endpoints.len() + MAX_EXTRA_FAILURES {
+            return Err(endpoints.unreachable_error().await.into());
+        }
     }
-    Err(endpoints.unreachable_error().await.into())
+}
+
+/// Switches to a member that answers a linearizable read, and returns the revision of that. A learner cannot answer
+/// one; it is chosen only after all other endpoints were tried, and has no revision.
+async fn catch_up(endpoints: &mut Endpoints) -> Result<Option<i64>, SessionError> {
+    let untried = Cell::new(endpoints.len());
+    let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
+        untried.set(untried.get().saturating_sub(1));
+        let accepts_learner = untried.get() == 0;
+        let request =
+            RangeRequest { key: "holdfast".into(), count_only: true, ..RangeRequest::default() };
+        async move {
+            match KvClient::new(channel).range(with_leader(request)).await {
+                Err(status) if accepts_learner && is_learner_error(&status) => {
+                    Ok(Response::new(None))
+                }
+                read => Ok(read?.map(|read| Some(read.header.map_or(0, |header| header.revision)))),
+            }
+        }
+    });
+    read.await
 }
 
 enum Failure {
     Call(Status),
-    Download(DownloadError),
+    /// The member has stopped answering, and another one is the current one now.
+    Switched,
+    Final(DownloadError),
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::Call(status)
-    }
-}
-
-async fn download_from(endpoints: &Endpoints, path: &Path) -> Result<(), Failure> {
-    let file_error =
-        |source| Failure::Download(DownloadError::File { path: path.to_owned(), source });
+async fn download_from(
+    endpoints: &mut Endpoints,
+    path: &Path,
+    is_learner: bool,
+) -> Result<(), Failure> {
+    let file_error = |source| Failure::Final(DownloadError::File { path: path.to_owned(), source });
     let mut client = MaintenanceClient::new(endpoints.channel());
-    let call = client.snapshot(SnapshotRequest {});
-    let mut pieces = within(CHUNK_TIMEOUT, call).await?.into_inner();
-    let mut file = create_private(path).map_err(file_error)?;
+    let request = if is_learner {
+        with_leader(SnapshotRequest {})
+    } else {
+        tonic::Request::new(SnapshotRequest {})
+    };
+    let mut pieces = receive(endpoints, is_learner, client.snapshot(request)).await?.into_inner();
+    // Only this user may read the file, because it has the hashes of passwords.
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let mut file = file.map_err(file_error)?;
     let (mut progress, mut bytes, mut missing) = (None, 0, 0);
-    while let Some(piece) = within(CHUNK_TIMEOUT, pieces.message()).await? {
+    while let Some(piece) = receive(endpoints, is_learner, pieces.message()).await? {
         file.write_all(&piece.blob).map_err(file_error)?;
         (bytes, missing) = (bytes + piece.blob.len() as u64, piece.remaining_bytes);
         let total = bytes + missing;
         progress.get_or_insert_with(|| Progress::new("saving", total)).show(bytes);
     }
     if missing > 0 || bytes == 0 {
-        let address = endpoints.address().to_owned();
-        return Err(Failure::Download(DownloadError::Truncated { address, missing }));
+        let reason = format!("the snapshot was cut off {missing} bytes before its end");
+        return Err(Failure::Call(Status::unavailable(reason)));
     }
     file.sync_all().map_err(file_error)
 }
 
-/// Creates a file that only this user can read, because it has the hashes of passwords. Replaces what is at `path`
-/// without following a link.
-fn create_private(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+/// Waits for the next part of a snapshot, as long as the member answers probes. A learner answers none.
+async fn receive<T>(
+    endpoints: &mut Endpoints,
+    is_learner: bool,
+    part: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Failure> {
+    let part = within(CHUNK_TIMEOUT, part);
+    if is_learner {
+        return part.await.map_err(Failure::Call);
     }
-    File::options().write(true).create_new(true).mode(0o600).open(path)
-}
-
-/// A file path. Dropping it removes the file.
-pub struct TempFile(PathBuf);
-
-impl TempFile {
-    /// A path beside `file`.
-    pub fn beside(file: &Path) -> TempFile {
-        let mut path = file.as_os_str().to_owned();
-        path.push(".unfinished");
-        TempFile(path.into())
-    }
-
-    /// A path in the system's directory for temporary files.
-    pub fn temporary(name: &str) -> TempFile {
-        TempFile(std::env::temp_dir().join(format!("holdfast-{}-{name}", std::process::id())))
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TempFile {
-    fn drop(&mut self) {
-        // Ignore errors: the file may have been renamed or never created, and a leftover file is harmless.
-        let _ = fs::remove_file(&self.0);
-    }
+    let received = Outage::new(Some(endpoints.time_limit()), None).beside(endpoints, part).await;
+    received
+        .map_err(|error| Failure::Final(error.into()))?
+        .ok_or(Failure::Switched)?
+        .map_err(Failure::Call)
 }

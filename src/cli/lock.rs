@@ -1,7 +1,4 @@
 //! `lock` and `elect`: run a command while holding a lock or leading an election.
-//!
-//! If this process is killed with SIGKILL, the command keeps running without supervision, and other clients get
-//! the lock when the lease expires. Fenced writes protect against that.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
@@ -10,15 +7,18 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use tokio::time::timeout;
 
-use super::duration;
+use super::boot_time::BootTime;
+use super::job::{self, Job, OnLost, Outcome, Signals, StopPolicy};
 use super::locks::waiting;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::session::{
-    AcquireResult, HeldPlace, HoldState, PlaceRequest, ReleaseResult, Session, SessionError,
+    AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, ReleaseResult, SessionError, Waiter,
+    fence, login, wait_until,
 };
-use super::supervise::{self, OnLost, RunOutcome, Signals, StopPolicy};
+use super::{duration, notice, run_single_threaded};
 
 /// The lock was lost while the command ran.
 const EXIT_LOST: u8 = 74;
@@ -30,6 +30,9 @@ const EXIT_NOT_RUNNABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
+
+/// How long the check of fences may delay the exit after a short job.
+const FENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The command line of `lock`.
 #[derive(Debug, Clone, Args)]
@@ -57,10 +60,17 @@ const HELP: &str = "\
 Examples:
   holdfast lock deploy -- ./deploy.sh              wait for the lock, then run
   holdfast lock deploy --try -- ./deploy.sh        fail at once if the lock is held
+  holdfast lock daily --try --hold-at-least 5m -- ./report
+                                                   run on only one of the machines with this cron line
   holdfast elect primary 10.0.0.7:5432 -- ./serve  run while leading
 
 The command receives these variables: ETCD_LOCK_KEY, the key; ETCD_LOCK_REV, the revision of the
-grant; HOLDFAST_FENCE, NAME=TOKEN for the metadata holdfast-fence.
+grant; HOLDFAST_FENCE, NAME=TOKEN for the metadata holdfast-fence. ETCDCTL_USER and
+ETCDCTL_PASSWORD are removed, unless --keep-login is given.
+
+Signals are passed on to the command. After SIGTERM or the loss of the lock, every process that it
+has started gets SIGTERM, then SIGKILL after --grace. In a systemd unit set KillMode=mixed, or they
+get SIGTERM from systemd too.
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost, 75 not acquired,
 76 cluster out of reach, 126 and 127 the command cannot be run, 1 refused, 2 wrong usage.";
@@ -88,6 +98,14 @@ struct HoldOptions {
     #[arg(long, default_value = "5s", value_parser = duration::parse)]
     grace: Duration,
 
+    /// Keep the lock for this long after the grant, also if the command has ended earlier
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
+    hold_at_least: Option<Duration>,
+
+    /// Pass ETCDCTL_USER and ETCDCTL_PASSWORD on to the command
+    #[arg(long)]
+    keep_login: bool,
+
     #[command(flatten)]
     cluster: ClusterOptions,
 
@@ -103,14 +121,20 @@ struct HoldOptions {
     command: Vec<OsString>,
 }
 
+impl HoldOptions {
+    fn policy(&self) -> StopPolicy {
+        StopPolicy { on_lost: self.on_lost, grace: self.grace }
+    }
+}
+
 /// Runs the subcommand `lock`.
-pub async fn lock(options: LockOptions) -> ExitCode {
-    run(options.name, None, options.hold_options).await
+pub fn lock(options: LockOptions) -> ExitCode {
+    run(options.name, None, options.hold_options)
 }
 
 /// Runs the subcommand `elect`.
-pub async fn elect(options: ElectOptions) -> ExitCode {
-    run(options.name, Some(options.value), options.hold_options).await
+pub fn elect(options: ElectOptions) -> ExitCode {
+    run(options.name, Some(options.value), options.hold_options)
 }
 
 /// The default name of this client, which others see.
@@ -119,132 +143,167 @@ pub fn default_owner() -> String {
     format!("{}:{}", host.nodename().to_string_lossy(), std::process::id())
 }
 
-async fn run(name: String, value: Option<String>, hold_options: HoldOptions) -> ExitCode {
+fn run(name: String, value: Option<String>, options: HoldOptions) -> ExitCode {
     let place_request = PlaceRequest {
         name,
         value,
-        ttl_seconds: hold_options.ttl,
-        owner: hold_options.owner.clone().unwrap_or_else(default_owner),
-        wait: if hold_options.only_try { Some(Duration::ZERO) } else { hold_options.wait },
-        time_limit: hold_options.cluster.time_limit(),
+        ttl_seconds: options.ttl,
+        owner: options.owner.clone().unwrap_or_else(default_owner),
+        wait: if options.only_try { Some(Duration::ZERO) } else { options.wait },
+        outage_limit: options.cluster.command_timeout,
     };
-    let failed = |error: &dyn std::fmt::Display, code| {
-        eprintln!("holdfast: {error}");
-        ExitCode::from(code)
-    };
-    let mut signals = match Signals::new() {
-        Ok(signals) => signals,
-        Err(error) => return failed(&error, 1),
-    };
+    let job =
+        (!options.command.is_empty()).then(|| Job::prepare(&options.command, options.policy()));
+    run_single_threaded(async {
+        let prepared = job.transpose().and_then(|job| {
+            job.as_ref().map(Job::reaper).transpose()?.map(tokio::spawn);
+            Ok((job, Signals::new()?))
+        });
+        ExitCode::from(match prepared {
+            Ok((job, mut signals)) => {
+                wait_and_hold(place_request, job, &options, &mut signals).await
+            }
+            Err(error) => failed(format_args!("cannot supervise a command: {error}"), 1),
+        })
+    })
+}
+
+fn failed(reason: impl std::fmt::Display, code: u8) -> u8 {
+    notice::print(reason);
+    code
+}
+
+/// Returns the exit code.
+async fn wait_and_hold(
+    place_request: PlaceRequest,
+    job: Option<Job>,
+    options: &HoldOptions,
+    signals: &mut Signals,
+) -> u8 {
     let name = place_request.name.clone();
-    let endpoints = match hold_options.cluster.open() {
+    let endpoints = match options.cluster.open() {
         Ok(endpoints) => endpoints,
-        Err(error) => return failed(&error, 2),
+        Err(error) => return failed(error, 2),
     };
     let progress = waiting::show(endpoints.clone(), name.clone(), place_request.owner.clone());
-    let mut session = Session::new(endpoints, place_request);
+    let mut waiter = Waiter::new(endpoints, place_request);
     let result = tokio::select! {
-        result = session.acquire() => result,
-        never = progress, if io::stderr().is_terminal() => match never {},
-        signal = signals.next() => {
-            session.abandon().await;
-            return ExitCode::from(128 + u8::try_from(signal.as_raw()).unwrap_or(0));
+        biased;
+        signal = signals.next_ending() => {
+            waiter.abandon().await;
+            return 128 + u8::try_from(signal).unwrap_or(0);
         }
+        result = waiter.acquire() => result,
+        never = progress, if io::stderr().is_terminal() => match never {},
     };
     match result {
-        Ok(AcquireResult::Granted(place)) => hold(&name, place, &hold_options, &mut signals).await,
+        Ok(AcquireResult::Granted(place)) => hold(&name, place, job, options, signals).await,
         Ok(AcquireResult::Busy(holder)) => {
-            failed(&format!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
+            failed(format_args!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
         }
-        Err(error @ SessionError::Unreachable(_)) => failed(&error, EXIT_UNREACHABLE),
-        Err(error) => failed(&error, 1),
+        Err(error @ SessionError::Unreachable(_)) => failed(error, EXIT_UNREACHABLE),
+        Err(error @ SessionError::Ended(_)) => failed(error, EXIT_LOST),
+        Err(error) => failed(error, 1),
     }
 }
 
-/// Runs the command while holding the lock, and releases the lock afterwards.
+/// Runs the job while holding the lock, and releases the lock afterwards. Returns the exit code.
 async fn hold(
     name: &str,
-    mut place: HeldPlace,
-    hold_options: &HoldOptions,
+    place: HeldPlace,
+    job: Option<Job>,
+    options: &HoldOptions,
     signals: &mut Signals,
-) -> ExitCode {
-    let policy = StopPolicy { on_lost: hold_options.on_lost, grace: hold_options.grace };
-    let mut early_signal = None;
-    tokio::select! {
-        () = place.wait_until_confirmed() => {}
-        signal = signals.next() => early_signal = Some(signal),
-    }
-    if let Some(signal) = early_signal {
-        place.release().await;
-        return ExitCode::from(128 + u8::try_from(signal.as_raw()).unwrap_or(0));
-    }
-    // If the lock is already lost, do not start the command.
-    let initial_state = place.state.borrow().clone();
-    let outcome = match &initial_state {
-        HoldState::Lost(reason) => {
-            eprintln!("holdfast: the lock is lost: {reason}");
-            Ok(RunOutcome::Lost)
+) -> u8 {
+    let hold_until = options.hold_at_least.map(|length| BootTime::now() + length);
+    let fence_check = tokio::spawn(fence::warn_if_ignored(place.endpoints.clone()));
+    let outcome = match job {
+        Some(job) => {
+            job.run(variables(name, &place.grant, options), place.state.clone(), signals).await
         }
-        HoldState::Held { .. } | HoldState::Unconfirmed => {
-            match start_command(name, &place, hold_options) {
-                Ok(child) => {
-                    supervise::supervise(child, &initial_state, &mut place.state, signals, policy)
-                        .await
+        None => hold_without_job(name, &place, options, signals).await,
+    };
+    let mut code_if_lost = EXIT_LOST;
+    let code = match outcome {
+        Outcome::Exited(status) => {
+            if let Some(hold_until) = hold_until.filter(|_| !signals.has_received_ending()) {
+                // A loss after the job's end does not affect its work.
+                if place.state.borrow().loss.is_none() && !hold_until.remaining().is_zero() {
+                    code_if_lost = job::code(status);
                 }
-                Err(error) => Err(error),
+                let end =
+                    |state: &HoldState| if state.loss.is_some() { state.since } else { hold_until };
+                tokio::select! {
+                    () = wait_until(place.state.clone(), end) => {}
+                    _ = signals.next_ending() => {}
+                }
             }
+            job::code(status)
+        }
+        Outcome::Lost => EXIT_LOST,
+        Outcome::NotStarted { reason, is_missing } => {
+            let program =
+                options.command.first().map_or("standard output".into(), |it| it.to_string_lossy());
+            let code = if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_RUNNABLE };
+            failed(format_args!("{program}: {reason}"), code)
         }
     };
-    let code = match &outcome {
-        Ok(RunOutcome::Exited(status)) => supervise::code(*status),
-        Ok(RunOutcome::Signalled) => 0,
-        Ok(RunOutcome::Lost) => EXIT_LOST,
-        Err(error) => {
-            let program = hold_options.command.first().map(|program| program.to_string_lossy());
-            eprintln!("holdfast: {}: {error}", program.unwrap_or("standard output".into()));
-            if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_RUNNABLE }
-        }
-    };
-    match place.release().await {
-        ReleaseResult::Released => ExitCode::from(code),
-        ReleaseResult::Gone(_) if code == EXIT_LOST => ExitCode::from(EXIT_LOST),
+    // The check prints its result itself.
+    let (released, _) = tokio::join!(place.release(), timeout(FENCE_CHECK_TIMEOUT, fence_check));
+    match released {
+        ReleaseResult::Released => code,
+        ReleaseResult::Gone(_) if code == EXIT_LOST => code,
         ReleaseResult::Gone(reason) => {
-            eprintln!("holdfast: {name} was lost before it was released: {reason}");
-            ExitCode::from(EXIT_LOST)
+            failed(format_args!("{name} was lost before it was released: {reason}"), code_if_lost)
         }
         ReleaseResult::Unknown(reason) => {
-            eprintln!("holdfast: {name} stays locked until its lease expires: {reason}");
-            ExitCode::from(code)
+            failed(format_args!("{name} stays locked until its lease expires: {reason}"), code)
         }
     }
 }
 
-/// Starts the command. Without a command, prints what is held.
-fn start_command(
+/// The variables that the job gains, and those that it loses, which have no value.
+fn variables(name: &str, grant: &Grant, options: &HoldOptions) -> Vec<(String, Option<String>)> {
+    let added = [
+        ("ETCD_LOCK_KEY", Some(String::from_utf8_lossy(&grant.key).into_owned())),
+        ("ETCD_LOCK_REV", Some(grant.revision.to_string())),
+        ("HOLDFAST_FENCE", Some(format!("{name}={}", grant.token))),
+    ];
+    let removed =
+        login::VARIABLES.into_iter().filter(|_| !options.keep_login).map(|name| (name, None));
+    added.into_iter().chain(removed).map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Prints what is held, and waits for a signal or the loss of the lock.
+async fn hold_without_job(
     name: &str,
     place: &HeldPlace,
-    hold_options: &HoldOptions,
-) -> io::Result<Option<tokio::process::Child>> {
-    let fence = format!("{name}={}", place.token);
-    let key = String::from_utf8_lossy(&place.key).into_owned();
-    if hold_options.command.is_empty() {
-        let mut out = io::stdout();
-        let text = match hold_options.output.is_json() {
-            true => json_line(&json!({
-                "name": name, "key": key, "token": place.token, "revision": place.revision, "fence": fence,
-            })),
-            false => format!("{key}\n{fence}\n"),
-        };
-        out.write_all(text.as_bytes())?;
-        out.flush()?;
-        return Ok(None);
+    options: &HoldOptions,
+    signals: &mut Signals,
+) -> Outcome {
+    let Grant { key, token, revision } = &place.grant;
+    let (key, fence) = (String::from_utf8_lossy(key), format!("{name}={token}"));
+    let text = match options.output.is_json() {
+        true => json_line(&json!({
+            "name": name, "key": key, "token": token, "revision": revision, "fence": fence,
+        })),
+        false => format!("{key}\n{fence}\n"),
+    };
+    let mut out = io::stdout();
+    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
     }
-    let environment = [
-        ("ETCD_LOCK_KEY", key),
-        ("ETCD_LOCK_REV", place.revision.to_string()),
-        ("HOLDFAST_FENCE", fence),
-    ];
-    supervise::start(&hold_options.command, &environment).map(Some)
+    let end = |state: &HoldState| match state.loss {
+        Some(_) => state.since,
+        None => options.policy().deadlines(state.since, state.ttl).stop_at,
+    };
+    tokio::select! {
+        () = wait_until(place.state.clone(), end) => {
+            place.state.borrow().print_loss();
+            Outcome::Lost
+        }
+        _ = signals.next_ending() => Outcome::Exited(Default::default()),
+    }
 }
 
 fn ttl_seconds(text: &str) -> Result<i64, String> {

@@ -4,27 +4,32 @@
 //! `restore` only works on files.
 
 mod bench;
+mod boot_time;
 mod compare;
 mod download;
 mod duration;
+mod flags_first;
 mod health;
+mod job;
 mod lock;
 mod locks;
+mod notice;
 mod output;
 mod progress;
 pub(crate) mod registry;
 mod restore;
 mod session;
 mod snapshot;
-mod supervise;
+mod snapshot_target;
 mod table;
-mod terminal;
 mod version;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+
+pub use flags_first::move_flags_behind_command;
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
@@ -70,13 +75,13 @@ pub unsafe fn remove_empty_env_vars() {
 
 /// Runs `command` on its own runtime, and returns the exit code of the process.
 ///
-/// Must not be called from within an async runtime.
+/// Must not be called from within an async runtime, or while other threads run: `lock` and `elect` fork.
 pub fn run(command: Command) -> ExitCode {
     match command {
         Command::Bench(options) => bench::run(&options),
         Command::Health(options) => run_single_threaded(health::run(options)),
-        Command::Lock(options) => run_single_threaded(lock::lock(options)),
-        Command::Elect(options) => run_single_threaded(lock::elect(options)),
+        Command::Lock(options) => lock::lock(options),
+        Command::Elect(options) => lock::elect(options),
         Command::Locks(options) => run_single_threaded(locks::run(options)),
         Command::Elections(options) => run_single_threaded(locks::elections(options)),
         Command::Version(options) => run_single_threaded(version::run(options)),
@@ -90,7 +95,13 @@ pub fn run(command: Command) -> ExitCode {
 /// One thread is enough for a client that waits most of the time.
 fn run_single_threaded(command: impl Future<Output = ExitCode>) -> ExitCode {
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(command),
+        Ok(runtime) => {
+            let code = runtime.block_on(command);
+            notice::flush();
+            // Dropping it would wait for name look-ups, which can hang.
+            runtime.shutdown_background();
+            code
+        }
         Err(error) => {
             eprintln!("holdfast: {error}");
             ExitCode::FAILURE

@@ -3,22 +3,23 @@
 //! Columns and fields are those of `etcdutl snapshot status`. The hash equals the `HashKV` of a
 //! member with the same revision and compacted revision.
 
-use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use time::OffsetDateTime;
 
-use super::download::{TempFile, download};
+use super::download::{DownloadError, download};
+use super::notice;
 use super::output::{OutputOptions, json_line, size};
+use super::session::SessionError;
 use super::session::cluster::ClusterOptions;
+use super::snapshot_target::Target;
 use crate::backup::offline;
 use crate::backup::restore::{Contents, check, inspect};
+use crate::backup::scratch::ScratchDir;
 use crate::backup::summary::StateSummary;
-use crate::vfs::{OsVfs, Vfs};
 
 /// The command line of `snapshot`.
 #[derive(Debug, Clone, Args)]
@@ -45,6 +46,7 @@ const SAVE_HELP: &str = "\
 Examples:
   holdfast snapshot save backup.db
   holdfast snapshot save --keep 14 /var/backups/holdfast/
+  holdfast snapshot save - | gzip > backup.db.gz
   holdfast snapshot save --data-dir /var/lib/holdfast last.db
 
 With authentication, the user needs the role root.";
@@ -55,7 +57,8 @@ struct SaveOptions {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// The file to write, or an existing directory, in which the file gets a timestamped name
+    /// The file or pipe to write, or - for standard output. In a directory the file gets a timestamped name; a path
+    /// that ends with / is created
     file: PathBuf,
 
     /// Keep only this many timestamped files: remove the oldest once the new one is complete
@@ -73,7 +76,7 @@ struct SaveOptions {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct SavedCluster<'a> {
-    file: &'a Path,
+    file: &'a str,
     revision: i64,
     total_key: usize,
     leases: usize,
@@ -83,7 +86,7 @@ struct SavedCluster<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Saved<'a> {
-    file: &'a Path,
+    file: &'a str,
     revision: i64,
     total_key: usize,
     leases: usize,
@@ -108,134 +111,115 @@ struct Status<'a> {
 
 /// Returns exit code 1 on failure, for example if the file or the member's data is damaged.
 pub async fn run(options: Options) -> ExitCode {
-    match options.action {
+    let done = match options.action {
+        Action::Save(options) if options.keep.is_some() && !Target::is_directory(&options.file) => {
+            let file = options.file.display();
+            notice::print(format_args!(
+                "--keep requires a directory, but {file} is not one; {file}/ creates it"
+            ));
+            return ExitCode::from(2);
+        }
         Action::Save(options) => save(&options).await,
         Action::Status { file, output } => print_status(&file, output.is_json()),
-    }
-}
-
-async fn save(options: &SaveOptions) -> ExitCode {
-    let is_dated = options.file.is_dir();
-    let file = if is_dated { options.file.join(dated_name()) } else { options.file.clone() };
-    if options.keep.is_some() && !is_dated {
-        eprintln!("holdfast: --keep requires a directory, but {} is not one", file.display());
-        return ExitCode::from(2);
-    }
-    let is_json = options.output.is_json();
-    let saved = match &options.data_dir {
-        Some(data_dir) => save_stopped(data_dir, &file, is_json).await,
-        None => save_cluster(&options.cluster, &file, is_json).await,
     };
-    let removed = saved.and_then(|()| match options.keep {
-        Some(keep) => remove_old(&options.file, &file, keep.into()).map_err(|error| {
-            format!("{}: old files cannot be removed: {error}", options.file.display())
-        }),
-        None => Ok(()),
-    });
-    match removed {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("holdfast: {error}");
-            ExitCode::FAILURE
+    done.inspect_err(|error| notice::print(error)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// What a draft holds.
+enum Source<'a> {
+    Cluster(StateSummary),
+    StoppedMember(&'a Path, offline::Saved),
+}
+
+async fn save(options: &SaveOptions) -> Result<(), String> {
+    let target_error = |error: io::Error| format!("{}: {error}", options.file.display());
+    let target = Target::open(&options.file).map_err(target_error)?;
+    let scratch = target.scratch_dir().map_err(target_error)?;
+    let source = match &options.data_dir {
+        Some(data_dir) => {
+            let saved = offline::save_draft(data_dir, &scratch).await;
+            Source::StoppedMember(data_dir, saved.map_err(|error| error.to_string())?)
         }
-    }
-}
-
-const DATED_PREFIX: &str = "holdfast-";
-const DATED_SUFFIX: &str = "Z.db";
-
-/// A name that sorts chronologically: `holdfast-20261231T235959Z.db`.
-fn dated_name() -> String {
-    let now = OffsetDateTime::now_utc();
-    let (year, month, day) = now.to_calendar_date();
-    let (hour, minute, second) = now.to_hms();
-    let month = u8::from(month);
-    format!(
-        "{DATED_PREFIX}{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}{DATED_SUFFIX}"
-    )
-}
-
-/// Keeps `keep` of the files in `dir` that [`dated_name`] has named: `saved`, even if the clock was set back, and
-/// the newest others. Also removes the `.unfinished` leftovers of killed saves that are older than `saved`.
-fn remove_old(dir: &Path, saved: &Path, keep: usize) -> io::Result<()> {
-    let is_dated = |name: &str| {
-        let time = name.strip_prefix(DATED_PREFIX).and_then(|it| it.strip_suffix(DATED_SUFFIX));
-        time.is_some_and(|time| {
-            time.len() == 15 && time.bytes().all(|byte| byte.is_ascii_digit() || byte == b'T')
-        })
+        None => Source::Cluster(save_cluster(&options.cluster, &scratch).await?),
     };
-    let mut others = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if is_dated(name) && path != saved {
-            others.push(path);
-        } else if name.strip_suffix(".unfinished").is_some_and(is_dated) && path.as_path() < saved {
-            if path.is_dir() { offline::remove_abandoned(&path)? } else { fs::remove_file(path)? }
-        }
-    }
-    others.sort_unstable();
-    others.iter().rev().skip(keep - 1).try_for_each(fs::remove_file)
+    let is_standard_output = target.is_standard_output();
+    let dated =
+        target.deliver(scratch, options.keep.map(usize::from)).await.map_err(target_error)?;
+    let (file, removed) = dated.unwrap_or((options.file.clone(), Ok(())));
+    let report = report(&source, &file.to_string_lossy(), options.output.is_json());
+    let printed =
+        if is_standard_output { io::stderr().write_all(report.as_bytes()) } else { print(&report) };
+    printed.map_err(|error| {
+        format!("{} is saved, but the report cannot be written: {error}", file.display())
+    })?;
+    removed.map_err(|error| {
+        format!("{}: old files cannot be removed: {error}", options.file.display())
+    })
 }
 
-/// Saves the state that a member of the cluster has applied. The download is verified before it is renamed to
-/// `file`.
-async fn save_cluster(cluster: &ClusterOptions, file: &Path, is_json: bool) -> Result<(), String> {
-    let unfinished = TempFile::beside(file);
+/// Downloads the cluster's current state into the draft of `scratch`, and verifies it.
+async fn save_cluster(
+    cluster: &ClusterOptions,
+    scratch: &ScratchDir,
+) -> Result<StateSummary, String> {
     let mut endpoints = cluster.open().map_err(|error| error.to_string())?;
-    let saved = download(&mut endpoints, unfinished.path()).await;
-    saved.map_err(|error| error.to_string())?;
-    let summary = check(unfinished.path()).map_err(|error| error.to_string())?;
-    let renamed = fs::rename(unfinished.path(), file).and_then(|()| {
-        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-        OsVfs.sync_dir(dir.unwrap_or(Path::new(".")))
-    });
-    renamed.map_err(|error| format!("{}: {error}", file.display()))?;
-    let StateSummary { revision, keys, leases, .. } = summary;
-    if is_json {
-        print!("{}", json_line(&SavedCluster { file, revision, total_key: keys, leases }));
-    } else {
-        println!("saved {}: {keys} keys, {leases} leases, revision {revision}", file.display());
+    let revision =
+        download(&mut endpoints, &scratch.draft()).await.map_err(|error| match error {
+            DownloadError::Session(SessionError::Unreachable(_)) => {
+                format!("{error}; without a majority, stop a member and save with --data-dir")
+            }
+            error => error.to_string(),
+        })?;
+    let summary = check(&scratch.draft()).map_err(|error| error.to_string())?;
+    if summary.revision < revision {
+        return Err(format!(
+            "{} has sent revision {} of a cluster that is at {revision}; if it is a load balancer, name the members \
+             in --endpoints",
+            endpoints.address(),
+            summary.revision
+        ));
     }
-    Ok(())
+    Ok(summary)
 }
 
-async fn save_stopped(data_dir: &Path, file: &Path, is_json: bool) -> Result<(), String> {
-    let saved = offline::save(data_dir, file).await.map_err(|error| error.to_string())?;
-    let offline::Saved { summary, index, term, replayed } = saved;
-    if is_json {
-        let saved = Saved {
-            file,
-            revision: summary.revision,
-            total_key: summary.keys,
-            leases: summary.leases,
-            applied_index: index,
-            term,
-            replayed_entries: replayed,
-        };
-        print!("{}", json_line(&saved));
-        return Ok(());
-    }
-    println!("saved the state in {} as {}", data_dir.display(), file.display());
-    println!(
-        "{} keys, {} leases, revision {}, up to entry {index} of term {term}; the last {replayed} entries \
-         were replayed from the log",
-        summary.keys, summary.leases, summary.revision
-    );
-    Ok(())
-}
-
-fn print_status(file: &Path, is_json: bool) -> ExitCode {
-    let contents = match inspect(file) {
-        Ok(contents) => contents,
-        Err(error) => {
-            eprintln!("holdfast: {error}");
-            return ExitCode::FAILURE;
+fn report(source: &Source, file: &str, is_json: bool) -> String {
+    match *source {
+        Source::Cluster(StateSummary { revision, keys, leases, .. }) => match is_json {
+            true => json_line(&SavedCluster { file, revision, total_key: keys, leases }),
+            false => format!("saved {file}: {keys} keys, {leases} leases, revision {revision}\n"),
+        },
+        Source::StoppedMember(data_dir, offline::Saved { summary, index, term, replayed }) => {
+            let StateSummary { revision, keys, leases, .. } = summary;
+            if is_json {
+                let (total_key, applied_index, replayed_entries) = (keys, index, replayed);
+                return json_line(&Saved {
+                    file,
+                    revision,
+                    total_key,
+                    leases,
+                    applied_index,
+                    term,
+                    replayed_entries,
+                });
+            }
+            format!(
+                "saved the state in {} as {file}\n{keys} keys, {leases} leases, revision {revision}, up to entry \
+                 {index} of term {term}; the last {replayed} entries were replayed from the log\n",
+                data_dir.display()
+            )
         }
-    };
+    }
+}
+
+fn print(text: &str) -> io::Result<()> {
+    let mut out = io::stdout();
+    out.write_all(text.as_bytes()).and_then(|()| out.flush())
+}
+
+fn print_status(file: &Path, is_json: bool) -> Result<(), String> {
+    let contents = inspect(file).map_err(|error| error.to_string())?;
     let text = if is_json { json_line(&status(&contents)) } else { table(&contents) };
-    print!("{text}");
-    ExitCode::SUCCESS
+    print(&text).map_err(|error| format!("standard output: {error}"))
 }
 
 fn status(contents: &Contents) -> Status<'_> {
@@ -269,23 +253,4 @@ fn table(contents: &Contents) -> String {
         })
         .unzip();
     format!("{line}+\n{}|\n{line}+\n{}|\n{line}+\n", titles.concat(), values.concat())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rotation_keeps_the_new_file_and_foreign_ones() {
-        let dir = tempfile::tempdir().unwrap();
-        let dated = |year: u32| format!("holdfast-{year}0101T000000Z.db");
-        let killed = dated(2020) + ".unfinished";
-        for name in [killed, dated(2021), dated(2022), dated(2030), dated(2031), "notes".into()] {
-            fs::write(dir.path().join(name), "").unwrap();
-        }
-        remove_old(dir.path(), &dir.path().join(dated(2022)), 2).unwrap();
-        let mut left = OsVfs.list(dir.path()).unwrap();
-        left.sort();
-        assert_eq!(left, [dated(2022), dated(2031), "notes".into()]);
-    }
 }

@@ -12,6 +12,7 @@
 //! session which holds the lock.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -85,6 +86,8 @@ pub struct HoldfastOptions {
     pub only_if_free: bool,
     /// Whether to renew a client-supplied lease too while the call waits.
     pub renew: bool,
+    /// Whether the place stays however the call ends, if the lease is the client's.
+    pub keep_place: bool,
     /// Receives the place of the call if it has to wait.
     pub joined: Option<oneshot::Sender<JoinInfo>>,
 }
@@ -161,18 +164,40 @@ type ResponseSender =
 
 /// Joins a queue, and returns when the call's key is the first. If the caller drops this future before it
 /// has returned, the call is undone. After that, use the [`GrantUndo`].
+///
+/// A call of our own API fails with [`Failure::NoLeader`] when this member is leaderless, so that its client
+/// continues on another member. A place on the client's own lease then stays.
 pub async fn enter(
     queues: &Queues,
     request: Request,
 ) -> Result<(Granted, GrantUndo), EnterFailure> {
-    let (response, receiver) = oneshot::channel();
+    let (response, mut receiver) = oneshot::channel();
     let Queues { node, server_leases, claims, .. } = queues.clone();
-    let (session, share) = (None, None);
-    let task = Task { node, server_leases, claims, session, session_revealed: false, share };
+    let (session, share, is_sent_away) = (None, None, Arc::<AtomicBool>::default());
+    let task = Task {
+        node,
+        server_leases,
+        claims,
+        session,
+        session_revealed: false,
+        share,
+        is_sent_away: is_sent_away.clone(),
+    };
     let node = &queues.node;
+    let (needs_leader, mut leaderless) = (request.options.is_some(), node.watch_leaderless());
+    if needs_leader && *leaderless.borrow() {
+        return Err(EnterFailure::Failed(Failure::NoLeader));
+    }
     node.background().spawn(task.run(request, response));
     let stopped = |_| Err(EnterFailure::Failed(Failure::Stopping));
-    let (granted, undo, ack) = receiver.await.unwrap_or_else(stopped)?;
+    let (granted, undo, ack) = tokio::select! {
+        biased;
+        entered = &mut receiver => entered.unwrap_or_else(stopped)?,
+        () = until_true(&mut leaderless), if needs_leader => {
+            is_sent_away.store(true, Ordering::Release);
+            return Err(EnterFailure::Failed(Failure::NoLeader));
+        }
+    };
     // The task waits for this, unless the member has stopped.
     let _ = ack.send(());
     Ok((granted, undo))
@@ -188,6 +213,8 @@ struct Task {
     claims: Arc<SharedClaims>,
     /// The claim on the key of this call.
     share: Option<ClaimRef>,
+    /// Set before the call is ended because this member is leaderless.
+    is_sent_away: Arc<AtomicBool>,
 }
 
 impl Task {
@@ -278,6 +305,11 @@ impl Task {
             Ok(queued) => queued,
             Err(failure) => return Some(Err(failure)),
         };
+        // A call that has ended before its entry was applied keeps nothing: its client may be done with the lock.
+        let may_keep_place = self.session.is_none() && !response.is_closed();
+        if may_keep_place && options.as_ref().is_some_and(|options| options.keep_place) {
+            self.keep_place(&place);
+        }
         let granted_on_join = is_first.then_some(joined_revision);
         let mut renewed = self.session;
         if let Some(options) = options.filter(|_| granted_on_join.is_none()) {
@@ -308,7 +340,12 @@ impl Task {
             // First, so that no grant is sent too late.
             () = wait_for_deadline(until) => return Some(Err(EnterFailure::DeadlineNear)),
             granted = granting => granted,
-            () = response.closed() => return None,
+            () = response.closed() => {
+                if may_keep_place && self.is_sent_away.load(Ordering::Acquire) {
+                    self.keep_place(&place);
+                }
+                return None;
+            }
         };
         Some(granted.map(|(revision, confirmed_at)| Granted {
             key: place.key,
@@ -319,6 +356,16 @@ impl Task {
             renewed: self.session.map(|_| confirmed_at),
             lease_ttl_seconds,
         }))
+    }
+
+    /// Makes the claim of this call last like that of a holder, so that no undo withdraws it.
+    fn keep_place(&mut self, place: &Place) {
+        let Some(share) = self.share.take() else { return };
+        let (left, _) = share.grant(place.create_revision);
+        if !left.is_empty() {
+            let node = self.node.clone();
+            self.node.background().spawn(async move { withdraw(&node, left).await });
+        }
     }
 
     /// Checks that a grant is still valid before it is sent. This member, the leader or the connection between them

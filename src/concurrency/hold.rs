@@ -5,9 +5,12 @@
 //! unconfirmed for so long that it may expire. Lease time is measured on this member's clock from before the
 //! renewal was proposed, so a warning errs on the early side.
 //!
-//! If the stream breaks while the call waits, everything it has created is undone. If it breaks later, the
-//! lease is left to expire: the holder may still be working, and may continue with its lease over another
-//! stream.
+//! If the stream breaks while the call waits, everything it has created is undone, unless the client has asked to
+//! keep its place. If it breaks later, the lease is left to expire: the holder may still be working, and may continue
+//! with its lease over another stream.
+//!
+//! A leaderless member ends the streams that wait. Those of holders stay open: the wrapper of release 0.2.0 fails
+//! after some seconds of quick refusals.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -45,6 +48,8 @@ pub struct Open {
     pub owner: String,
     pub client: String,
     pub wait: Wait,
+    /// See [`HoldfastOptions::keep_place`]. The client then renews its lease while it waits.
+    pub keep_place: bool,
 }
 
 /// A message from the client.
@@ -268,11 +273,13 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
     /// Renews the client's own lease before the grant is sent. Returns `None` if the client disconnects, but does
     /// not release the lock, because the client may have held it before this stream.
     async fn confirm(&mut self, granted: &Granted) -> Result<Option<Instant>, EnterFailure> {
+        let mut leaderless = self.node.watch_leaderless();
         loop {
             let started_at = Instant::now();
             let renewed = tokio::select! {
                 renewed = self.node.lease_renew(granted.lease) => renewed,
                 () = self.to_client.closed() => return Ok(None),
+                () = until_true(&mut leaderless) => return Err(EnterFailure::Failed(Failure::NoLeader)),
             };
             match renewed {
                 Ok(Some(_)) => return Ok(Some(started_at)),
@@ -424,7 +431,8 @@ fn request(open: Open, joined: oneshot::Sender<JoinInfo>) -> Request {
             ttl_seconds: open.ttl_seconds,
             hold: String::new(),
             only_if_free: open.wait == Wait::Never,
-            renew: true,
+            renew: !open.keep_place,
+            keep_place: open.keep_place,
             joined: Some(joined),
         }),
     }

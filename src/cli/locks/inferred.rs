@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use super::{LocksError, MAX_CONCURRENT_REQUESTS, MAX_RESPONSE_BYTES, kv_client};
 use crate::cli::session::SessionError;
-use crate::cli::session::endpoints::{Endpoints, reason};
+use crate::cli::session::endpoints::Endpoints;
 use crate::machine::names_lease;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
@@ -24,8 +24,8 @@ use crate::types::LeaseId;
 const PAGE_KEYS: i64 = 1_000;
 
 pub fn print_notice() {
-    eprintln!(
-        "holdfast: the members lack the service holdfast.v1.Locks: locks are inferred from keys, without owners and ages"
+    crate::cli::notice::print(
+        "the members lack the service holdfast.v1.Locks: locks are inferred from keys, without owners and ages",
     );
 }
 
@@ -66,15 +66,14 @@ pub async fn watch(
     });
     let mut responses = opened.await?;
     loop {
-        match responses.message().await {
-            Ok(Some(response)) if response.canceled => {
+        match super::next_message(endpoints, &mut responses).await? {
+            Ok(response) if response.canceled => {
                 let refused = Status::cancelled(response.cancel_reason);
                 return Err(SessionError::Refused(refused).into());
             }
             // The first message only confirms the watch. Print the changes that came before it.
-            Ok(Some(_)) => {}
-            Ok(None) => return Ok("the stream ended".to_owned()),
-            Err(status) => return Ok(reason(&status)),
+            Ok(_) => {}
+            Err(why) => return Ok(why),
         }
         let current = read_lock(endpoints, name).await?;
         if current != last {

@@ -18,10 +18,12 @@ use serde_json::json;
 use tonic::Code;
 
 use super::lock::default_owner;
+use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
-use super::session::endpoints::{Endpoints, reason};
+use super::session::endpoints::{Endpoints, reason, with_leader};
 use super::session::login::Channel;
+use super::session::outage::Outage;
 use super::session::{SessionError, owner_text};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -29,7 +31,7 @@ use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
-use crate::types::text::{escaped, printable};
+use crate::types::text::escaped;
 
 const EXIT_UNREACHABLE: u8 = 76;
 
@@ -162,7 +164,7 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("holdfast: {}", printable(&error.to_string()));
+            notice::print(&error);
             match error {
                 LocksError::Session(SessionError::Unreachable(_)) => {
                     ExitCode::from(EXIT_UNREACHABLE)
@@ -353,33 +355,49 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     loop {
         let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
             let request = WatchRequest { name: name.to_owned().into(), prefix: false };
-            async move { locks_client(channel).watch(request).await }
+            async move { locks_client(channel).watch(with_leader(request)).await }
         });
         let why = match opened.await {
             Err(error) if error.is_unimplemented() => {
                 inferred::print_notice();
                 inferred::watch(&mut endpoints, name, &mut on_change).await?
             }
-            opened => follow(opened?, &mut on_change).await?,
+            opened => follow(&mut endpoints, opened?, &mut on_change).await?,
         };
-        eprintln!("holdfast: {}: reopening the watch: {why}", endpoints.address());
-        endpoints.rotate();
+        notice::print(format_args!("reopening the watch: {why}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Prints all received states until the stream ends. Returns why it ended.
 async fn follow(
+    endpoints: &mut Endpoints,
     mut responses: tonic::Streaming<WatchResponse>,
     on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
     loop {
-        match responses.message().await {
-            Ok(Some(response)) => response.lock.map_or(Ok(()), &mut *on_change)?,
-            Ok(None) => return Ok("the stream ended".to_owned()),
-            Err(status) => return Ok(reason(&status)),
+        match next_message(endpoints, &mut responses).await? {
+            Ok(response) => response.lock.map_or(Ok(()), &mut *on_change)?,
+            Err(why) => return Ok(why),
         }
     }
+}
+
+/// The next message of a watch at the current endpoint, or why there is none. `endpoints` has then switched.
+async fn next_message<T>(
+    endpoints: &mut Endpoints,
+    responses: &mut tonic::Streaming<T>,
+) -> Result<Result<T, String>, SessionError> {
+    let address = endpoints.address().to_owned();
+    let mut outage = Outage::new(Some(endpoints.time_limit()), None);
+    let why = match outage.beside(endpoints, responses.message()).await? {
+        Some(Ok(Some(message))) => return Ok(Ok(message)),
+        Some(Ok(None)) => "the stream ended".to_owned(),
+        Some(Err(status)) => reason(&status),
+        None => return Ok(Err(format!("{address}: it does not answer, or has no leader"))),
+    };
+    endpoints.rotate();
+    Ok(Err(format!("{address}: {why}")))
 }
 
 fn print(

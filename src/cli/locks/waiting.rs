@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use super::{find, table};
+use crate::cli::notice;
 use crate::cli::session::endpoints::Endpoints;
 use crate::cli::session::owner_text;
 use crate::pb::holdfastpb::Lock;
@@ -28,7 +29,7 @@ pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infa
             let state = Some((holder.token, waiters_ahead));
             if last_shown != state && holder.owner != owner {
                 let name = escaped(name.as_bytes());
-                eprintln!("holdfast: waiting for {name}: {}", text(&lock, waiters_ahead));
+                notice::print(format_args!("waiting for {name}: {}", text(&lock, waiters_ahead)));
                 last_shown = state;
             }
         }

@@ -25,7 +25,8 @@ pub struct ClusterOptions {
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s", value_parser = duration::parse)]
     dial_timeout: Duration,
 
-    /// Time without any reachable member after which the command gives up, as in 500ms, 5s [default: 5s]
+    /// Time without any reachable member after which the command gives up, as in 500ms, 5s [default: 5s; none for
+    /// lock and elect once they wait]
     #[arg(long, env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration::parse)]
     pub command_timeout: Option<Duration>,
 

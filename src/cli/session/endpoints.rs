@@ -6,17 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use futures::{FutureExt, TryFutureExt};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use http::{Request, Uri};
 use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::transport::{self, Endpoint};
 use tonic::{Code, Status};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 use tower::{Service, ServiceExt};
 
 use super::login::{Channel, Login};
 use super::tls::TlsOptions;
-use super::{OutageTimer, RETRY_PAUSE, SessionError};
+use super::{RETRY_PAUSE, SessionError};
 use crate::dial::Dial;
 use crate::tls::{ClientTls, Connector};
 
@@ -26,6 +30,12 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The time limit for diagnosing a member.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a healthy member may take to answer a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The head start of each endpoint over the next one when all are probed, so that healthy ones are used in turn.
+const PROBE_STAGGER: Duration = Duration::from_millis(50);
+/// How many calls of [`Endpoints::first_answer`] stay open while no member answers.
+const MAX_OPEN_ATTEMPTS: u32 = 8;
 /// The maximum of bytes to read from `/health`.
 const HEALTH_BYTES: usize = 1 << 10;
 
@@ -49,6 +59,8 @@ pub struct Endpoints {
 struct Member {
     url: Uri,
     channel: transport::Channel,
+    /// Creates another channel, which opens its own connection.
+    connect: Arc<dyn Fn() -> transport::Channel + Send + Sync>,
 }
 
 impl Endpoints {
@@ -69,13 +81,18 @@ impl Endpoints {
             let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| malformed(&error))?;
             let (uri, dialer) = (endpoint.uri().clone(), dialer.clone());
             let connector = move |url: Uri| dialer.dial(&url).map_ok(TokioIo::new);
-            let channel = endpoint
+            let endpoint = endpoint
                 .connect_timeout(dial_timeout)
                 .http2_keep_alive_interval(KEEP_ALIVE)
                 .keep_alive_timeout(KEEP_ALIVE)
-                .keep_alive_while_idle(true)
-                .connect_with_connector_lazy(tower::service_fn(connector));
-            Ok::<_, SessionError>(Member { url: uri, channel })
+                .keep_alive_while_idle(true);
+            let connect =
+                move || endpoint.connect_with_connector_lazy(tower::service_fn(connector.clone()));
+            Ok::<_, SessionError>(Member {
+                url: uri,
+                channel: connect(),
+                connect: Arc::new(connect),
+            })
         });
         let members = members.collect::<Result<_, _>>()?;
         let (time_limit, failures) = (CALL_TIMEOUT, BTreeMap::new());
@@ -111,10 +128,12 @@ impl Endpoints {
     }
 
     /// Switches to the next member after a failure, unless the current one only requires a new login. Returns
-    /// whether it has switched.
+    /// whether it has switched. The failed member gets a new connection when its turn comes again, because a
+    /// connection can stay silent after the network has recovered.
     pub fn rotate(&mut self) -> bool {
         let should_rotate = !self.login.as_ref().is_some_and(|login| login.take_token_rejection());
         if should_rotate {
+            self.members[self.current] = self.members[self.current].reconnected();
             self.current = (self.current + 1) % self.members.len();
         }
         should_rotate
@@ -150,17 +169,62 @@ impl Endpoints {
         diagnosis.unwrap_or_else(|| reason(status))
     }
 
-    /// Returns when the current member has reported twice within a second that it has no leader. An election
-    /// takes less time.
-    pub async fn wait_until_leaderless(&self) -> Status {
-        let mut was_leaderless = false;
-        loop {
-            tokio::time::sleep(DIAGNOSIS_TIMEOUT).await;
-            let is_leaderless = self.members[self.current].is_leaderless().await;
-            if is_leaderless && was_leaderless {
-                return Status::unavailable(NO_LEADER);
+    /// Succeeds if the current member answers on its present connection, and has a leader.
+    pub async fn probe(&self) -> Result<(), Status> {
+        self.members[self.current].probe().await
+    }
+
+    /// Probes all members at once, over new connections, and switches to the next healthy one. Returns whether
+    /// there is one.
+    pub async fn switch_to_healthy(&mut self) -> bool {
+        let order = (1..=self.len()).map(|step| (self.current + step) % self.len());
+        let probes = order.zip(0..).map(|(at, rank)| {
+            let member = self.members[at].reconnected();
+            async move {
+                sleep(PROBE_STAGGER * rank).await;
+                (at, member.probe().await.map(|()| member))
             }
-            was_leaderless = is_leaderless;
+        });
+        let mut probes: FuturesUnordered<_> = probes.collect();
+        while let Some((at, probed)) = probes.next().await {
+            match probed {
+                Ok(member) => {
+                    (self.current, self.members[at]) = (at, member);
+                    return true;
+                }
+                Err(failure) => _ = self.failures.insert(at, reason(&failure)),
+            }
+        }
+        false
+    }
+
+    /// Makes `call` until it succeeds, and stays with the member that has answered. After each `interval` it also
+    /// tries the next endpoint but keeps the earlier calls open, because an overloaded member is slow but alive.
+    pub async fn first_answer<T, F>(&mut self, interval: Duration, call: impl Fn(Channel) -> F) -> T
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let (mut calls, mut latest) = (FuturesUnordered::new(), 0_u64);
+        loop {
+            latest += 1;
+            let attempt = (latest, self.current, self.members[self.current].clone());
+            let limited = within(interval * MAX_OPEN_ATTEMPTS, call(self.channel()));
+            calls.push(limited.map(move |result| (attempt, result)));
+            let mut next_attempt = std::pin::pin!(sleep(interval));
+            loop {
+                tokio::select! {
+                    Some(((number, at, member), result)) = calls.next() => match result {
+                        Ok(answer) => {
+                            (self.current, self.members[at]) = (at, member);
+                            return answer;
+                        }
+                        Err(_) if number == latest => next_attempt.set(sleep(RETRY_PAUSE)),
+                        Err(_) => {}
+                    },
+                    () = &mut next_attempt => break,
+                }
+            }
+            self.rotate();
         }
     }
 
@@ -180,7 +244,7 @@ impl Endpoints {
         C: Fn(Channel) -> F,
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let mut outage = OutageTimer::new(limit);
+        let (started_at, mut failures) = (Instant::now(), 0);
         let mut logged_in_again = false;
         loop {
             match within(CALL_TIMEOUT, call(self.channel())).await {
@@ -192,10 +256,11 @@ impl Endpoints {
             if !self.rotate() && !std::mem::replace(&mut logged_in_again, true) {
                 continue;
             }
-            if outage.expired_after_failure(self.len()) {
+            failures += 1;
+            if failures >= self.len() && started_at.elapsed() >= limit {
                 return Err(self.unreachable_error().await);
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 }
@@ -203,6 +268,22 @@ impl Endpoints {
 impl Member {
     fn address(&self) -> &str {
         self.url.authority().map_or("", |authority| authority.as_str())
+    }
+
+    fn reconnected(&self) -> Member {
+        Member { channel: (self.connect)(), ..self.clone() }
+    }
+
+    /// Succeeds if the member answers and has a leader. This needs no login, and works with etcd too.
+    async fn probe(&self) -> Result<(), Status> {
+        let request = with_leader(HealthCheckRequest::default());
+        match within(PROBE_TIMEOUT, HealthClient::new(self.channel.clone()).check(request)).await {
+            Err(status) if is_retryable(&status) && status.code() != Code::ResourceExhausted => {
+                Err(status)
+            }
+            // A proxy may refuse the probe and still pass calls on.
+            _ => Ok(()),
+        }
     }
 
     /// Looks for the reason why a member does not answer calls.
@@ -249,6 +330,13 @@ impl Member {
     }
 }
 
+/// A request that a member without a leader refuses, instead of waiting for one.
+pub fn with_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().expect("it is text"));
+    request
+}
+
 /// Runs `call` with a timeout, which returns DEADLINE_EXCEEDED.
 pub async fn within<T>(
     limit: Duration,
@@ -275,8 +363,13 @@ pub fn is_retryable(status: &Status) -> bool {
     }
 }
 
+/// Whether an alarm, a full disk or a limit refuses a call. That lasts until an operator acts or load falls.
+pub fn is_refused_for_now(status: &Status) -> bool {
+    matches!(status.code(), Code::ResourceExhausted | Code::DataLoss) && !is_retryable(status)
+}
+
 /// Whether this is the error of a learner for a call that only voters serve.
-fn is_learner_error(status: &Status) -> bool {
+pub fn is_learner_error(status: &Status) -> bool {
     status.message().ends_with("rpc not supported for learner")
 }
 

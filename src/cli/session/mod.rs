@@ -1,32 +1,40 @@
 //! Holds a place in the queue of a lock or an election while a command runs.
 //!
-//! [`hold`] is for locks of Holdfast: one stream serves as session, lock and notification. [`lease`] is for
-//! elections, and for locks of a plain etcd: it uses a lease, a waiting call, and a watch on the key. Both
-//! report through [`HoldState`]. Its times start at the *sending* of the last confirmed renewal, measured with
-//! this machine's monotonic clock. So a confirmed hold ends before the lease does, whatever happens to the
-//! members or the network.
+//! This process owns a [`lease`] and renews it while it waits. If the waiting call fails, it is repeated with the
+//! same lease on a healthy endpoint ([`outage`]), so the place stays the same. [`hold`] is for locks of Holdfast, and
+//! [`unary`] for elections and for locks of a plain etcd.
+//!
+//! Both report through [`HoldState`]. Its time starts at the *sending* of the last confirmed renewal. So a confirmed
+//! hold ends before the lease does, whatever happens to the members or the network. Neither gives up by itself, and
+//! neither ends the lease before [`HeldPlace::release`].
 
 pub mod cluster;
 pub mod endpoints;
+pub mod fence;
 mod hold;
 mod lease;
 pub mod login;
+pub mod outage;
 pub mod tls;
+mod unary;
+mod waiter;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
+use super::boot_time::BootTime;
+use super::notice;
 use crate::pb::holdfastpb::Place;
 use crate::tls::TlsError;
 use crate::types::text::escaped;
 pub use crate::types::text::printable;
 
 use endpoints::Endpoints;
+pub use waiter::Waiter;
 
 /// The time limit for the release at the end. After that the lease expires by itself.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,29 +52,41 @@ pub struct PlaceRequest {
     pub owner: String,
     /// `None`: wait without a limit. Zero: do not wait.
     pub wait: Option<Duration>,
-    /// How long all endpoints may be unreachable before the call fails.
-    pub time_limit: Duration,
+    /// How long all endpoints may be unreachable once this process waits. `None`: without a limit.
+    pub outage_limit: Option<Duration>,
 }
 
-impl PlaceRequest {
-    fn ttl(&self) -> Duration {
-        seconds(self.ttl_seconds)
-    }
-
-    fn outage_timer(&self) -> OutageTimer {
-        OutageTimer::new(self.wait.map_or(self.time_limit, |wait| wait.min(self.time_limit)))
-    }
-}
-
-/// Whether this process still holds its place.
+/// How long this process holds its place.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HoldState {
-    /// Granted, but the remaining time is not known yet.
-    Unconfirmed,
-    /// Held at least until `since + ttl`.
-    Held { since: Instant, ttl: Duration },
-    /// Lost for this reason. This state is final.
-    Lost(String),
+pub struct HoldState {
+    /// The lease lasts at least until `since + ttl`.
+    pub since: BootTime,
+    pub ttl: Duration,
+    /// Why the place is lost. After that the state no longer changes.
+    pub loss: Option<String>,
+}
+
+impl HoldState {
+    /// Informs the user that the lock is lost, or was not confirmed in time.
+    pub fn print_loss(&self) {
+        let reason = self.loss.as_deref().unwrap_or("its lease was not confirmed in time");
+        notice::print(format_args!("the lock is lost: {reason}"));
+    }
+}
+
+/// Waits until the time that `deadline` derives from the latest state.
+pub async fn wait_until(
+    mut state: watch::Receiver<HoldState>,
+    deadline: impl Fn(&HoldState) -> BootTime,
+) {
+    loop {
+        let time = deadline(&state.borrow_and_update());
+        tokio::select! {
+            biased;
+            Ok(()) = state.changed() => {}
+            () = time.reached() => return,
+        }
+    }
 }
 
 /// Why a place was not taken or was lost.
@@ -112,96 +132,55 @@ pub enum ReleaseResult {
     Unknown(String),
 }
 
-/// The first place in a queue. A separate task keeps it until it is released or lost.
-pub struct HeldPlace {
+/// The RPC that waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WaitCall {
+    Hold,
+    Campaign,
+    EtcdLock,
+    EtcdCampaign,
+}
+
+/// The answer to a waiting call. Only Hold has a stream.
+enum WaitResult {
+    Granted(Grant, Option<Box<hold::Stream>>),
+    Busy(String),
+}
+
+/// A key that has become the first in its queue.
+#[derive(Debug, Clone)]
+pub struct Grant {
     pub key: Bytes,
     /// The create revision of the key: the fencing token.
     pub token: i64,
     /// The revision of the grant.
     pub revision: i64,
+}
+
+/// The first place in a queue. A separate task keeps it. If this is dropped, as in a panic, the lease is left to
+/// expire, because the job may still run.
+pub struct HeldPlace {
+    pub grant: Grant,
+    /// The current endpoint has made the grant.
+    pub endpoints: Endpoints,
     pub state: watch::Receiver<HoldState>,
     release: oneshot::Sender<()>,
-    keeper: JoinHandle<ReleaseResult>,
+    keeper: AbortOnDropHandle<ReleaseResult>,
 }
 
 impl HeldPlace {
-    /// Waits until the remaining time is known or the place is lost.
-    pub async fn wait_until_confirmed(&mut self) {
-        // The sender is dropped only after it has published a loss, which also ends this wait.
-        let _ = self.state.wait_for(|state| *state != HoldState::Unconfirmed).await;
-    }
-
-    /// Releases the place. Takes at most about [`RELEASE_TIMEOUT`].
+    /// Releases the place. Takes at most one and a half times [`RELEASE_TIMEOUT`].
     pub async fn release(self) -> ReleaseResult {
-        // If the task has ended, the place was lost, and its result contains the reason.
+        // The task ends earlier only by a panic, which its result reports.
         let _ = self.release.send(());
-        match self.keeper.await {
-            Ok(result) => result,
-            Err(error) => ReleaseResult::Unknown(error.to_string()),
-        }
+        self.keeper.await.unwrap_or_else(|error| ReleaseResult::Unknown(error.to_string()))
     }
 }
 
-/// A request for a place, and the lease that was created for it.
-pub struct Session {
-    endpoints: Endpoints,
-    place_request: PlaceRequest,
-    lease: Option<i64>,
-}
-
-impl Session {
-    pub fn new(endpoints: Endpoints, place_request: PlaceRequest) -> Session {
-        Session { endpoints, place_request, lease: None }
-    }
-
-    /// Takes the place, or waits for it up to the time limit. If the future is dropped before it completes,
-    /// call [`Session::abandon`].
-    pub async fn acquire(&mut self) -> Result<AcquireResult, SessionError> {
-        let mut result = match self.place_request.value {
-            None => Some(hold::acquire(self).await),
-            Some(_) => None,
-        };
-        result = result.filter(|it| !matches!(it, Err(error) if error.is_unimplemented()));
-        let result = match result {
-            Some(result) => result,
-            None => lease::acquire(self).await,
-        };
-        if !matches!(result, Ok(AcquireResult::Granted(_))) {
-            self.abandon().await;
-        }
-        result
-    }
-
-    /// Revokes the lease of an abandoned wait, which removes its place in the queue.
-    pub async fn abandon(&mut self) {
-        if let Some(id) = self.lease.take()
-            && let ReleaseResult::Unknown(why) = lease::revoke(&mut self.endpoints, id).await
-        {
-            eprintln!("holdfast: the place in the queue remains until its lease expires: {why}");
-        }
-    }
-}
-
-/// Measures how long no endpoint has answered.
-struct OutageTimer {
-    since: Instant,
-    failures: usize,
-    limit: Duration,
-}
-
-impl OutageTimer {
-    fn new(limit: Duration) -> OutageTimer {
-        OutageTimer { since: Instant::now(), failures: 0, limit }
-    }
-
-    fn reset(&mut self) {
-        (self.since, self.failures) = (Instant::now(), 0);
-    }
-
-    /// Counts a failure. Returns true if each of `endpoints` was tried and the time limit has passed.
-    fn expired_after_failure(&mut self, endpoints: usize) -> bool {
-        self.failures += 1;
-        self.failures >= endpoints && self.since.elapsed() >= self.limit
+/// Waits for [`HeldPlace::release`].
+async fn released(release: &mut oneshot::Receiver<()>) {
+    if release.await.is_err() {
+        std::future::pending().await
     }
 }
 
@@ -213,21 +192,29 @@ fn renewal_interval(ttl: Duration) -> Duration {
 
 /// How long to wait for the answer to a renewal before trying another endpoint.
 fn response_timeout(ttl: Duration) -> Duration {
-    (ttl / 8).max(Duration::from_millis(200))
+    (ttl / 8).clamp(Duration::from_millis(200), Duration::from_secs(1))
 }
 
 fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// Publishes a new state, unless the place is already lost, because that is final.
-fn publish(publisher: &watch::Sender<HoldState>, new_state: HoldState) {
-    publisher.send_if_modified(|state| {
-        let open = !matches!(state, HoldState::Lost(_));
-        if open {
-            *state = new_state;
+fn publish_renewal(state: &watch::Sender<HoldState>, since: BootTime, ttl: Duration) {
+    publish(state, |state| (state.since, state.ttl) = (since, ttl));
+}
+
+fn publish_loss(state: &watch::Sender<HoldState>, reason: &str) {
+    publish(state, |state| state.loss = Some(reason.to_owned()));
+}
+
+/// Changes the state, unless the place is already lost, because that is final.
+fn publish(state: &watch::Sender<HoldState>, change: impl FnOnce(&mut HoldState)) {
+    state.send_if_modified(|state| {
+        let is_held = state.loss.is_none();
+        if is_held {
+            change(state);
         }
-        open
+        is_held
     });
 }
 
@@ -257,13 +244,16 @@ mod tests {
 
     #[test]
     fn a_lost_place_stays_lost() {
-        let (publisher, state) = watch::channel(HoldState::Unconfirmed);
-        let held = HoldState::Held { since: Instant::now(), ttl: seconds(10) };
-        publish(&publisher, held.clone());
-        assert_eq!(*state.borrow(), held);
-        publish(&publisher, HoldState::Lost("gone".into()));
-        publish(&publisher, held);
-        assert_eq!(*state.borrow(), HoldState::Lost("gone".into()));
+        let (since, ttl) = (BootTime::now(), seconds(10));
+        let state = watch::Sender::new(HoldState { since, ttl, loss: None });
+        publish_renewal(&state, since + ttl, ttl);
+        publish_loss(&state, "gone");
+        publish_renewal(&state, since + 2 * ttl, ttl);
+        publish_loss(&state, "again");
+        assert_eq!(
+            *state.borrow(),
+            HoldState { since: since + ttl, ttl, loss: Some("gone".into()) }
+        );
     }
 
     #[test]
@@ -272,15 +262,6 @@ mod tests {
             let third = renewal_interval(ttl) + 2 * (response_timeout(ttl) + RETRY_PAUSE);
             assert!(third < ttl * 2 / 3, "{ttl:?}");
         }
-    }
-
-    #[test]
-    fn all_endpoints_are_tried_before_the_cluster_counts_as_unreachable() {
-        let mut outage = OutageTimer::new(Duration::ZERO);
-        assert!(!outage.expired_after_failure(2));
-        assert!(outage.expired_after_failure(2));
-        outage.reset();
-        assert!(!outage.expired_after_failure(2));
     }
 
     #[test]

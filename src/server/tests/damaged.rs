@@ -57,6 +57,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         ttl_seconds: 5,
         wait_ms: Some(1),
         lease: 0,
+        keep_place: true,
     };
     let permission = Permission { perm_type: 2, key: name(), range_end: value() };
     vec![
@@ -131,6 +132,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
                 owner: text(),
                 value: value(),
                 wait_ms: Some(1),
+                keep_place: true,
             },
         ),
         to(

@@ -48,7 +48,7 @@ async fn standing(client: &mut Client, name: &'static str, token: i64) -> Standi
 /// A Hold stream.
 pub(super) struct Hold {
     request_sender: mpsc::UnboundedSender<HoldRequest>,
-    responses: Streaming<HoldResponse>,
+    pub responses: Streaming<HoldResponse>,
 }
 
 impl Hold {

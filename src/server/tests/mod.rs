@@ -14,6 +14,7 @@ mod grants;
 mod grpc;
 mod http;
 mod large;
+mod leaderless;
 mod leases;
 mod limits;
 mod lock_lists;

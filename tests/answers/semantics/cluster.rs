@@ -61,6 +61,7 @@ pub struct Cluster {
 
 struct Member {
     name: String,
+    command: Command,
     child: Child,
     channel: Channel,
     log: PathBuf,
@@ -120,7 +121,7 @@ impl Cluster {
                 .unwrap_or_else(|error| panic!("cannot run {}: {error}", path.display()));
             let endpoint = Endpoint::from_shared(client_url).expect("it is a URL");
             let channel = endpoint.connect_timeout(ATTEMPT_LIMIT).connect_lazy();
-            let member = Member { name, child, channel, log, client, _peer: peer };
+            let member = Member { name, command, child, channel, log, client, _peer: peer };
             cluster.members.push(member);
         }
         cluster.wait_until_serving().await;
@@ -149,6 +150,14 @@ impl Cluster {
         let child = &mut self.members[index].child;
         child.kill().expect("the process runs");
         child.wait().expect("it was killed");
+    }
+
+    /// Starts a killed member again, and waits until all serve.
+    #[allow(dead_code)]
+    pub async fn restart(&mut self, index: usize) {
+        let member = &mut self.members[index];
+        member.child = member.command.spawn().expect("the program ran before");
+        self.wait_until_serving().await;
     }
 
     async fn wait_until_serving(&mut self) {

@@ -8,7 +8,10 @@ mod accounts;
 #[allow(dead_code)]
 mod cluster;
 mod conventions;
+mod jobs;
 mod listings;
+mod outages;
+mod saves;
 // Shared with the client tests, so that the two never take each other's ports.
 #[path = "../src/ports.rs"]
 #[allow(dead_code)]
@@ -55,12 +58,27 @@ fn is_etcd() -> bool {
     std::env::var("HOLDFAST_LOCK_CLUSTER").is_ok_and(|program| program == "etcd")
 }
 
+/// The program of this build, or the one that `HOLDFAST_BIN` names.
+fn program() -> std::path::PathBuf {
+    Program::Holdfast.path().expect("it is built")
+}
+
 fn holdfast(endpoints: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    let mut command = Command::new(program());
     let split = arguments.iter().position(|argument| *argument == "--");
     let (own, rest) = arguments.split_at(split.unwrap_or(arguments.len()));
     command.args(own).arg("--endpoints").arg(endpoints).args(rest);
     command.stdin(Stdio::null()).kill_on_drop(true);
+    // The wrapper keeps ignoring what its caller ignores, and the tests may run in the background.
+    // SAFETY: `signal` is allowed between fork and exec.
+    unsafe {
+        command.pre_exec(|| {
+            for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
+                libc::signal(signal, libc::SIG_DFL);
+            }
+            Ok(())
+        });
+    }
     command
 }
 
@@ -83,7 +101,10 @@ struct Running {
 
 impl Running {
     fn spawn(endpoints: &str, arguments: &[&str]) -> Running {
-        let mut command = holdfast(endpoints, arguments);
+        Running::start(&mut holdfast(endpoints, arguments))
+    }
+
+    fn start(command: &mut Command) -> Running {
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the program runs");
         let stdout = child.stdout.take().expect("it is piped");
@@ -376,7 +397,7 @@ async fn a_waiter_keeps_its_place_when_its_member_dies() {
 }
 
 #[tokio::test]
-async fn a_waiter_reports_an_unreachable_cluster() {
+async fn a_waiter_with_a_limit_reports_an_unreachable_cluster() {
     let (cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let mut holding = Running::spawn(&at, &["lock", name, "--", "sh", "-c", WAITS]);
@@ -388,8 +409,9 @@ async fn a_waiter_reports_an_unreachable_cluster() {
         assert_eq!(waiting.code().await, Some(76));
     };
     tokio::join!(
-        ends("a", &["lock", "a", "--ttl", "2s", "--", "true"]),
-        ends("b", &["elect", "b", "v", "--ttl", "2s", "--", "true"]),
+        ends("a", &["lock", "a", "--ttl", "2s", "--command-timeout", "5s", "--", "true"]),
+        ends("b", &["elect", "b", "v", "--ttl", "2s", "--command-timeout", "5s", "--", "true"]),
+        ends("c", &["lock", "c", "--ttl", "2s", "--wait", "10s", "--", "true"]),
     );
 }
 
@@ -454,10 +476,8 @@ async fn a_partitioned_holder_ends_its_command_before_its_lease_expires() {
     );
 }
 
-/// A paused process cannot stop its command; fencing covers that. But it must detect the loss as
-/// soon as it resumes.
 #[tokio::test]
-async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
+async fn a_holder_paused_for_too_long_reports_the_loss_when_it_resumes() {
     let (_cluster, at) = member().await;
     let ends = async |name: &str, arguments: &[&str]| {
         let mut running = Running::spawn(&at, arguments);
@@ -466,10 +486,7 @@ async fn a_holder_paused_for_too_long_ends_its_command_when_it_resumes() {
         let mut next = Running::spawn(&at, &["lock", name, "--", "echo", "mine"]);
         next.expect_line("mine").await;
         signal(&running.child, Signal::CONT);
-        // The command gets SIGTERM if the member's message is read first. If the clock is read
-        // first, no time is left for that, and the command is killed at once.
-        let last = running.line().await;
-        assert!(last.as_deref().is_none_or(|line| line == "TERM"), "{last:?}");
+        running.expect_line("TERM").await;
         assert_eq!(running.code().await, Some(74));
         assert_eq!(next.code().await, Some(0));
     };
@@ -579,6 +596,11 @@ async fn commands_log_in_and_do_not_leak_the_password() {
         assert_eq!(code(&output), Some(0));
         let seen = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(seen.ends_with("done\n") && !seen.contains("alice"), "{seen}");
+
+        let job = ["--keep-login", "--", "sh", "-c", "echo $ETCDCTL_USER $ETCDCTL_PASSWORD"];
+        let mut command = holdfast(&at, &[subcommand, &job].concat());
+        command.env("ETCDCTL_USER", "alice").env("ETCDCTL_PASSWORD", "alice-secret");
+        Running::start(&mut command).expect_line("alice alice-secret").await;
     }
     let user = "--user=alice:alice-secret";
     let bench = ["bench", "put", "--prefix=jobs", "--total=10", "--warmup=0", "--clients=1", user];

@@ -1,6 +1,8 @@
-//! A proxy to a member that can become a black hole: connections stay open and no data passes.
+//! A proxy to a member. It can close its connections, or become a black hole, in which they stay open and no data
+//! passes.
 
 use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -8,7 +10,10 @@ use tokio::sync::watch;
 
 pub struct Proxy {
     address: SocketAddr,
-    silent: watch::Sender<bool>,
+    /// Whether the present connections are silent. Dropping the sender closes them.
+    silent: Arc<Mutex<watch::Sender<bool>>>,
+    /// Keeps connections open that are silent for good.
+    forgotten: Vec<watch::Sender<bool>>,
 }
 
 impl Proxy {
@@ -16,14 +21,15 @@ impl Proxy {
     pub async fn start(target: &str) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("it has an address");
-        let (silent, silenced) = watch::channel(false);
-        let target = target.to_owned();
+        let silent = Arc::new(Mutex::new(watch::Sender::new(false)));
+        let (target, shared) = (target.to_owned(), Arc::downgrade(&silent));
         tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(pass(client, target.clone(), silenced.clone()));
+            while let (Ok((client, _)), Some(silent)) = (listener.accept().await, shared.upgrade())
+            {
+                tokio::spawn(pass(client, target.clone(), silent.lock().unwrap().subscribe()));
             }
         });
-        Proxy { address, silent }
+        Proxy { address, silent, forgotten: Vec::new() }
     }
 
     pub fn address(&self) -> String {
@@ -32,12 +38,23 @@ impl Proxy {
 
     /// From now on no data passes in either direction.
     pub fn silence(&self) {
-        self.silent.send_replace(true);
+        self.silent.lock().unwrap().send_replace(true);
+    }
+
+    /// Passes new connections on again. The silenced ones stay silent, as behind a firewall that has lost its state.
+    pub fn recover(&mut self) {
+        self.forgotten
+            .push(std::mem::replace(&mut self.silent.lock().unwrap(), watch::Sender::new(false)));
+    }
+
+    /// Closes the present connections, as a load balancer does when it reloads.
+    pub fn close_connections(&self) {
+        *self.silent.lock().unwrap() = watch::Sender::new(false);
     }
 }
 
 async fn pass(client: TcpStream, target: String, silent: watch::Receiver<bool>) {
-    let member = TcpStream::connect(&target).await.expect("the member listens");
+    let Ok(member) = TcpStream::connect(&target).await else { return };
     let (from_client, to_client) = client.into_split();
     let (from_member, to_member) = member.into_split();
     let back = tokio::spawn(copy(from_member, to_client, silent.clone()));

@@ -1,20 +1,22 @@
 //! Gives a command that runs under a lock access to the terminal.
 //!
 //! The command has its own process group, and only one group, the foreground, can use a terminal. So the system
-//! stops a command that reads from the terminal, while it holds the lock. [`Terminal::resume_if_stopped`] then
+//! stops a command that reads from the terminal, while it holds the lock. [`Terminal::serve`] then
 //! moves it to the foreground and continues it. A command that does not read stays in the background: Ctrl-C then
 //! reaches both the calling script and this process, which forwards it to the command.
 //!
 //! Ctrl-Z stops neither of them, because a stopped process would not renew the lease, and a stopped command
 //! would hold the lock for nothing.
 
+use std::convert::Infallible;
 use std::fs::File;
+use std::io;
 use std::os::fd::AsRawFd;
 
-use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, getpgrp, kill_current_process_group, kill_process_group,
-    waitid,
-};
+use rustix::process::{Pid, Signal, getpgrp, kill_current_process_group, kill_process_group};
+use tokio::signal::unix::{self, SignalKind};
+
+use super::signals;
 
 /// The signals with which the system stops a process that uses a terminal.
 const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
@@ -22,8 +24,8 @@ const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
 pub struct Terminal {
     /// `None` if this process has no terminal.
     tty: Option<File>,
-    /// The process id of the command and of its group.
-    command: Pid,
+    /// Reports that this process was continued.
+    continued: unix::Signal,
     /// Whether the command is stopped.
     is_stopped: bool,
     /// Whether the command is in the foreground.
@@ -31,35 +33,44 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Call this after the command was started, because it would inherit the ignored signals.
-    pub fn new(command: Pid) -> Terminal {
+    pub fn new() -> io::Result<Terminal> {
         // The system sends SIGTTOU to a background process that takes the terminal back.
         for signal in [libc::SIGTSTP, libc::SIGTTOU] {
-            // SAFETY: ignoring a signal runs no code.
-            unsafe { libc::signal(signal, libc::SIG_IGN) };
+            signals::set_ignored(signal, true);
         }
         let tty = File::options().read(true).write(true).open("/dev/tty").ok();
-        Terminal { tty, command, is_stopped: false, is_in_foreground: false }
+        let continued = unix::signal(SignalKind::from_raw(libc::SIGCONT))?;
+        Ok(Terminal { tty, continued, is_stopped: false, is_in_foreground: false })
     }
 
-    /// Call this whenever a child process has changed its state, or this process was continued.
-    pub fn resume_if_stopped(&mut self) {
-        let stopped =
-            waitid(WaitId::Pid(self.command), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
-        let signal = stopped.ok().flatten().and_then(|status| status.stopping_signal());
+    /// Records that `signal` has stopped the command.
+    pub fn on_stopped(&mut self, signal: i32) {
         // Any other stop signal was sent on purpose.
-        self.is_stopped |= signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal));
+        self.is_stopped |= STOP_SIGNALS.contains(&signal);
+    }
+
+    /// Continues the process group `command` if it is stopped, now or once this process is in the foreground.
+    pub async fn serve(&mut self, command: Option<Pid>) -> Infallible {
+        loop {
+            if let Some(command) = command {
+                self.resume_if_stopped(command);
+            }
+            self.continued.recv().await;
+        }
+    }
+
+    fn resume_if_stopped(&mut self, command: Pid) {
         let Some(tty) = self.tty.as_ref().filter(|_| self.is_stopped) else { return };
         let foreground = foreground(tty);
         if foreground == Some(getpgrp()) {
-            self.is_in_foreground = put_into_foreground(tty, self.command);
-        } else if foreground != Some(self.command) {
+            self.is_in_foreground = put_into_foreground(tty, command);
+        } else if foreground != Some(command) {
             // The shell continues this process when it moves it to the foreground.
             return;
         }
         self.is_stopped = false;
         // This fails only if the group has ended.
-        _ = kill_process_group(self.command, Signal::CONT);
+        _ = kill_process_group(command, Signal::CONT);
     }
 
     /// Takes the terminal back after the command has exited. `signal` is the signal that ended it.

@@ -1,0 +1,261 @@
+//! The guard: the process between the wrapper and the job.
+//!
+//! It starts the command, adopts its orphans, and stops them all as [`Stop`] decides. It needs the wrapper only to
+//! postpone the deadlines. It has its own process group, blocks all signals and writes no output, so what ends or
+//! stalls the wrapper does not affect it.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, Signal, getpid, set_child_subreaper, setpgid};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+use serde::{Deserialize, Serialize};
+
+use super::stop::{Action, Deadlines, Stop, StopPolicy};
+use super::{signals, spawn, tree};
+use crate::cli::boot_time::BootTime;
+
+/// The name in process lists. It does not contain "holdfast", so that `killall holdfast` spares the guard.
+const NAME: &std::ffi::CStr = c"lock-guard";
+
+/// The first and the longest pause between two rounds of KILL. A process may start another one while it is killed.
+pub const KILL_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(1)];
+
+/// A message from the wrapper. Each message, in both directions, is a line of JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Order {
+    /// The first message. A variable without a value is removed.
+    Start {
+        variables: Vec<(String, Option<String>)>,
+        deadlines: Deadlines,
+    },
+    Renewed(Deadlines),
+    Lost,
+    Signal(i32),
+}
+
+/// A message to the wrapper.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Report {
+    /// The command runs with this process id.
+    Started(i32),
+    /// This signal has stopped the command.
+    Stopped(i32),
+    /// The guard stops the job because of a loss or a deadline.
+    Lost,
+    /// This process of the job may not be signalled.
+    Protected(i32),
+    /// The last message: the command could not be started.
+    NotStarted { reason: String, is_missing: bool },
+    /// The last message: the job has ended. The wait status is that of the command, if it was started.
+    Ended(Option<i32>),
+}
+
+pub fn line(message: &impl Serialize) -> Vec<u8> {
+    crate::cli::output::json_line(message).into_bytes()
+}
+
+/// Runs in the new process until the job has ended, or the wrapper has ended without one.
+///
+/// # Errors
+///
+/// If a system call fails. The wrapper then notices the end of the guard, and kills the job.
+pub fn run(wrapper: UnixStream, command: &[OsString], policy: StopPolicy) -> io::Result<()> {
+    let (signals, mask) = block_signals()?;
+    setpgid(None, None)?;
+    set_child_subreaper(Some(getpid()))?;
+    rustix::thread::set_name(NAME)?;
+    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+    let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
+    let Some(Order::Start { variables, deadlines }) = wrapper.receive() else { return Ok(()) };
+    wrapper.socket.get_ref().set_nonblocking(true)?;
+    if BootTime::now() >= deadlines.stop_at {
+        wrapper.send(&Report::Lost);
+        wrapper.send(&Report::Ended(None));
+        return Ok(());
+    }
+    for (name, value) in variables {
+        // SAFETY: this process has one thread.
+        unsafe {
+            match value {
+                Some(value) => std::env::set_var(name, value),
+                None => std::env::remove_var(name),
+            }
+        }
+    }
+    match spawn::spawn(command, mask) {
+        Ok(command) => {
+            wrapper.send(&Report::Started(command.as_raw_pid()));
+            let stop = Stop::new(policy, deadlines);
+            Guard { wrapper, signals, timer, command, stop, has_reported_protected: false }.run()
+        }
+        Err(error) => {
+            let is_missing = error.kind() == io::ErrorKind::NotFound;
+            wrapper.send(&Report::NotStarted { reason: error.to_string(), is_missing });
+            Ok(())
+        }
+    }
+}
+
+struct Guard {
+    wrapper: Wrapper,
+    signals: File,
+    timer: OwnedFd,
+    /// The id of the command and of its process group.
+    command: Pid,
+    stop: Stop,
+    has_reported_protected: bool,
+}
+
+impl Guard {
+    fn run(mut self) -> io::Result<()> {
+        let (mut status, mut has_reported_loss) = (None, false);
+        let [mut kill_pause, longest_kill_pause] = KILL_PAUSES;
+        loop {
+            self.handle_orders();
+            self.handle_signals();
+            let (now, mut ended_by_itself) = (BootTime::now(), false);
+            // Before the command's end is handled: after a deadline it has not ended in time.
+            let due = self.stop.on_time(now);
+            let has_children = tree::reap(|child, changed| match changed.stopping_signal() {
+                // After the command's end, another process may get its id.
+                _ if child != self.command || status.is_some() => {}
+                Some(signal) => self.wrapper.send(&Report::Stopped(signal)),
+                None => {
+                    status = Some(changed.as_raw());
+                    ended_by_itself = self.stop.on_exit(changed.signaled(), now);
+                }
+            });
+            if self.stop.is_lost() && !std::mem::replace(&mut has_reported_loss, true) {
+                self.wrapper.send(&Report::Lost);
+            }
+            if ended_by_itself || !has_children {
+                self.wrapper.send(&Report::Ended(status));
+                return Ok(());
+            }
+            due.into_iter().for_each(|action| self.perform(action));
+            if due == Some(Action::Kill) {
+                self.wait(now + kill_pause)?;
+                kill_pause = longest_kill_pause.min(kill_pause * 2);
+            } else {
+                self.wait(self.stop.next_time())?;
+            }
+        }
+    }
+
+    fn handle_orders(&mut self) {
+        while let Some(order) = self.wrapper.receive() {
+            match order {
+                Order::Renewed(deadlines) => self.stop.deadlines = deadlines,
+                Order::Signal(signal) => self.pass(signal),
+                Order::Lost => self.stop.on_lost(BootTime::now()),
+                Order::Start { .. } => unreachable!("the wrapper starts one job"),
+            }
+        }
+        if self.wrapper.is_gone {
+            self.stop.on_lost(BootTime::now());
+        }
+    }
+
+    /// Passes on what the job sends to its parent. Signals from outside are discarded, because whatever signals the
+    /// guard also signals the wrapper.
+    fn handle_signals(&mut self) {
+        let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
+        while self.signals.read_exact(&mut bytes).is_ok() {
+            // SAFETY: the kernel has written this structure, which consists of integers.
+            let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
+            let (signal, sender) = (info.ssi_signo.cast_signed(), info.ssi_pid.cast_signed());
+            if signals::passed().any(|passed| passed == signal)
+                && tree::descendants(&[]).iter().any(|process| process.as_raw_pid() == sender)
+            {
+                self.pass(signal);
+            }
+        }
+    }
+
+    fn pass(&mut self, signal: i32) {
+        let action = self.stop.on_signal(signal, BootTime::now());
+        self.perform(action);
+    }
+
+    fn perform(&mut self, action: Action) {
+        let signals: &[Signal] = match action {
+            Action::Pass(signal) => {
+                // SAFETY: the call takes only numbers. It fails if the group has ended.
+                unsafe { libc::killpg(self.command.as_raw_pid(), signal) };
+                return;
+            }
+            // A stopped process could not use its grace period.
+            Action::Terminate => &[Signal::TERM, Signal::CONT],
+            Action::Kill => &[Signal::KILL],
+        };
+        if let Some(process) = tree::signal(&tree::descendants(&[]), Some(self.command), signals)
+            && !std::mem::replace(&mut self.has_reported_protected, true)
+        {
+            self.wrapper.send(&Report::Protected(process.as_raw_pid()));
+        }
+    }
+
+    /// Waits for an order, a signal, or `time`. The timer also expires while the machine is suspended.
+    fn wait(&self, time: BootTime) -> io::Result<()> {
+        let once = Itimerspec { it_interval: Timespec::default(), it_value: time.timespec() };
+        timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
+        let mut sources = [
+            PollFd::new(&self.timer, PollFlags::IN),
+            PollFd::new(&self.signals, PollFlags::IN),
+            PollFd::new(self.wrapper.socket.get_ref(), PollFlags::IN),
+        ];
+        // A closed socket is always readable.
+        let sources = &mut sources[..if self.wrapper.is_gone { 2 } else { 3 }];
+        rustix::io::retry_on_intr(|| poll(sources, None))?;
+        Ok(())
+    }
+}
+
+/// The connection to the wrapper.
+struct Wrapper {
+    socket: BufReader<UnixStream>,
+    /// The beginning of a message.
+    line: Vec<u8>,
+    is_gone: bool,
+}
+
+impl Wrapper {
+    /// The next message; `None` if there is none yet, or the wrapper has ended.
+    fn receive(&mut self) -> Option<Order> {
+        let read = self.socket.read_until(b'\n', &mut self.line);
+        if read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return None;
+        }
+        let order = serde_json::from_slice(&std::mem::take(&mut self.line)).ok();
+        self.is_gone |= order.is_none();
+        order
+    }
+
+    /// Never blocks. It fails only if the wrapper has ended or stalls, and the deadlines cover both.
+    fn send(&mut self, report: &Report) {
+        _ = self.socket.get_ref().write_all(&line(report));
+    }
+}
+
+/// Blocks all signals. Returns a file from which they can be read, and the signals that were blocked before.
+fn block_signals() -> io::Result<(File, libc::sigset_t)> {
+    // SAFETY: all zeros are a valid set, and the new descriptor has no other owner.
+    unsafe {
+        let (mut all, mut before) = std::mem::zeroed();
+        libc::sigfillset(&mut all);
+        libc::sigprocmask(libc::SIG_SETMASK, &all, &mut before);
+        match libc::signalfd(-1, &all, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) {
+            -1 => Err(io::Error::last_os_error()),
+            descriptor => Ok((File::from_raw_fd(descriptor), before)),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The signals that the wrapper passes on, and those that it was started to ignore.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+
+use libc::{SIGALRM, SIGHUP, SIGINT, SIGPWR, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
+use tokio::signal::unix::{self, SignalKind};
+
+/// The signals that end a wait, or a hold without a job.
+const ENDING: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
+/// The numbers of all signals on Linux.
+pub const ALL: std::ops::RangeInclusive<i32> = 1..=64;
+
+/// Bit `N - 1` is set if signal `N` was ignored when the process started.
+static IGNORED_AT_START: AtomicU64 = AtomicU64::new(0);
+
+/// Runs before `main`, because Rust's runtime begins by ignoring SIGPIPE.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static RECORD_IGNORED: extern "C" fn() = record_ignored;
+
+extern "C" fn record_ignored() {
+    for signal in ALL {
+        // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only reads.
+        let is_ignored = unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, std::ptr::null(), &mut action) == 0
+                && action.sa_sigaction == libc::SIG_IGN
+        };
+        IGNORED_AT_START.fetch_or(u64::from(is_ignored) << (signal - 1), Ordering::Relaxed);
+    }
+}
+
+/// Whether the caller has started this process with `signal` ignored, as `nohup` does.
+pub fn was_ignored(signal: i32) -> bool {
+    IGNORED_AT_START.load(Ordering::Relaxed) >> (signal - 1) & 1 == 1
+}
+
+/// Makes this process ignore `signal`, or restores its default action. Has no effect on KILL and STOP.
+pub fn set_ignored(signal: i32, is_ignored: bool) {
+    // SAFETY: neither action runs any code.
+    unsafe { libc::signal(signal, if is_ignored { libc::SIG_IGN } else { libc::SIG_DFL }) };
+}
+
+/// The signals that are passed on to the job.
+pub fn passed() -> impl Iterator<Item = i32> {
+    let others = [SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH, SIGPWR];
+    let all = ENDING.into_iter().chain(others).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
+    all.filter(|signal| !was_ignored(*signal))
+}
+
+/// Receives the [`passed`] signals. They no longer end this process by themselves.
+pub struct Signals {
+    streams: Vec<(i32, unix::Signal)>,
+    has_received_ending: bool,
+}
+
+impl Signals {
+    pub fn new() -> io::Result<Signals> {
+        let stream = |signal| Ok((signal, unix::signal(SignalKind::from_raw(signal))?));
+        let streams = passed().map(stream).collect::<io::Result<_>>()?;
+        Ok(Signals { streams, has_received_ending: false })
+    }
+
+    pub async fn next(&mut self) -> i32 {
+        let signal = poll_fn(|context| {
+            let mut streams = self.streams.iter_mut();
+            let received = streams
+                .find_map(|(signal, it)| it.poll_recv(context).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await;
+        self.has_received_ending |= ENDING.contains(&signal);
+        signal
+    }
+
+    /// Waits for a signal that asks this process to end, and discards all others.
+    pub async fn next_ending(&mut self) -> i32 {
+        loop {
+            let signal = self.next().await;
+            if ENDING.contains(&signal) {
+                return signal;
+            }
+        }
+    }
+
+    /// Whether any signal so far has asked this process to end.
+    pub fn has_received_ending(&self) -> bool {
+        self.has_received_ending
+    }
+}

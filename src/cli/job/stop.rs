@@ -1,0 +1,246 @@
+//! Decides when the job gets which signal. This is pure: events and the time go in, actions come out.
+//!
+//! ```text
+//! running --- TERM, a loss, or the command was ended ---> TERM to all --- grace ---> KILL to all
+//!    \--- INT to the command's group --- grace -----------^
+//! ```
+//!
+//! Invariant: whatever else happens, the job is killed at [`Deadlines::kill_at`].
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use crate::cli::boot_time::BootTime;
+
+/// The first signal for the job when the lock is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum OnLost {
+    /// SIGTERM, then SIGKILL after the grace period
+    Term,
+    /// SIGKILL immediately
+    Kill,
+}
+
+/// How to stop the job.
+#[derive(Debug, Clone, Copy)]
+pub struct StopPolicy {
+    pub on_lost: OnLost,
+    pub grace: Duration,
+}
+
+/// When the job must end, unless the lease is renewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deadlines {
+    /// The lock counts as lost from this time on.
+    pub stop_at: BootTime,
+    pub kill_at: BootTime,
+}
+
+impl StopPolicy {
+    /// The deadlines for a lease that lasts at least until `since + ttl`. They leave time for the grace period,
+    /// but the job may use at least two thirds of the TTL.
+    pub fn deadlines(self, since: BootTime, ttl: Duration) -> Deadlines {
+        let lead_time = match self.on_lost {
+            OnLost::Term => self.grace,
+            OnLost::Kill => Duration::ZERO,
+        };
+        Deadlines {
+            stop_at: since + (ttl - lead_time.clamp(ttl / 10, ttl / 3)),
+            kill_at: since + (ttl - ttl / 20),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Send this signal to the command's process group.
+    Pass(i32),
+    /// Send TERM to every process of the job.
+    Terminate,
+    /// Send KILL to every process of the job.
+    Kill,
+}
+
+/// The progress of stopping one job.
+#[derive(Debug)]
+pub struct Stop {
+    policy: StopPolicy,
+    pub deadlines: Deadlines,
+    is_lost: bool,
+    /// Whether the command has received a signal that usually ends a program.
+    was_asked_to_end: bool,
+    /// When TERM is due.
+    terminate_at: Option<BootTime>,
+    /// When TERM was sent.
+    terminated_at: Option<BootTime>,
+}
+
+impl Stop {
+    pub fn new(policy: StopPolicy, deadlines: Deadlines) -> Stop {
+        let (is_lost, was_asked_to_end, terminate_at, terminated_at) = Default::default();
+        Stop { policy, deadlines, is_lost, was_asked_to_end, terminate_at, terminated_at }
+    }
+
+    /// Whether the lock was lost, or not confirmed in time.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    pub fn on_lost(&mut self, now: BootTime) {
+        self.is_lost = true;
+        self.terminate_by(now);
+    }
+
+    /// Handles a signal that the wrapper has received.
+    pub fn on_signal(&mut self, signal: i32, now: BootTime) -> Action {
+        match signal {
+            libc::SIGTERM => {
+                self.terminated_at.get_or_insert(now);
+                return Action::Terminate;
+            }
+            libc::SIGINT => self.terminate_by(now + self.policy.grace),
+            // Many programs reload or report on these, and continue.
+            libc::SIGHUP | libc::SIGQUIT => {}
+            _ => return Action::Pass(signal),
+        }
+        self.was_asked_to_end = true;
+        Action::Pass(signal)
+    }
+
+    /// Handles the end of the command, the job's first process. Returns whether it has ended by itself; other
+    /// processes are then left running.
+    pub fn on_exit(&mut self, was_killed: bool, now: BootTime) -> bool {
+        let is_stopping = self.terminate_at.or(self.terminated_at).is_some();
+        let by_itself = !(was_killed || self.was_asked_to_end || is_stopping);
+        if !by_itself {
+            self.terminate_by(now);
+        }
+        by_itself
+    }
+
+    /// Returns what is due at `now`. [`Action::Kill`] stays due.
+    pub fn on_time(&mut self, now: BootTime) -> Option<Action> {
+        if now >= self.deadlines.stop_at {
+            self.on_lost(now);
+        }
+        if now >= self.kill_at() || self.is_lost && self.policy.on_lost == OnLost::Kill {
+            return Some(Action::Kill);
+        }
+        if self.terminated_at.is_none() && self.terminate_at.is_some_and(|at| now >= at) {
+            self.terminated_at = Some(now);
+            return Some(Action::Terminate);
+        }
+        None
+    }
+
+    /// The next time at which [`Stop::on_time`] must be called.
+    pub fn next_time(&self) -> BootTime {
+        let stop_at = (!self.is_lost).then_some(self.deadlines.stop_at);
+        let terminate_at = self.terminate_at.filter(|_| self.terminated_at.is_none());
+        stop_at.into_iter().chain(terminate_at).fold(self.kill_at(), BootTime::min)
+    }
+
+    fn terminate_by(&mut self, time: BootTime) {
+        self.terminate_at = Some(self.terminate_at.map_or(time, |earlier| earlier.min(time)));
+    }
+
+    /// The lease's deadline also applies after a loss, so that the overlap with the next holder is bounded.
+    fn kill_at(&self) -> BootTime {
+        let grace_end = self.terminated_at.map(|at| at + self.policy.grace);
+        grace_end.map_or(self.deadlines.kill_at, |end| end.min(self.deadlines.kill_at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Action::{Kill, Pass, Terminate};
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A job whose lease of 30 s was confirmed at the returned time.
+    fn job(on_lost: OnLost, grace_seconds: u32) -> (Stop, BootTime) {
+        let (policy, start) =
+            (StopPolicy { on_lost, grace: grace_seconds * SECOND }, BootTime::now());
+        (Stop::new(policy, policy.deadlines(start, 30 * SECOND)), start)
+    }
+
+    /// The actions from `now` on if no event arrives, with their times.
+    fn actions(mut stop: Stop, mut now: BootTime) -> Vec<(BootTime, Action)> {
+        let mut actions = Vec::new();
+        while actions.last().is_none_or(|(_, action)| *action != Kill) {
+            actions.extend(stop.on_time(now).map(|action| (now, action)));
+            now = now.max(stop.next_time());
+        }
+        actions
+    }
+
+    #[test]
+    fn an_unconfirmed_job_gets_its_grace_period_before_the_lease_can_expire() {
+        // The job may always use two thirds of the TTL, and is killed at 95 % in any case.
+        for (grace, term_ms, kill_ms) in
+            [(5, 25_000, 28_500), (60, 20_000, 28_500), (0, 27_000, 27_000)]
+        {
+            let (stop, start) = job(OnLost::Term, grace);
+            let at = |ms| start + Duration::from_millis(ms);
+            assert_eq!(actions(stop, start), [(at(term_ms), Terminate), (at(kill_ms), Kill)]);
+        }
+        let (stop, start) = job(OnLost::Kill, 5);
+        assert_eq!(actions(stop, start), [(start + 27 * SECOND, Kill)]);
+    }
+
+    #[test]
+    fn a_job_that_wakes_after_its_deadline_is_killed_at_once() {
+        let (stop, start) = job(OnLost::Term, 5);
+        let woken = start + 3_600 * SECOND;
+        assert_eq!(actions(stop, woken), [(woken, Kill)]);
+    }
+
+    #[test]
+    fn a_late_renewal_prolongs_the_grace_period_but_does_not_save_the_job() {
+        let (mut stop, start) = job(OnLost::Term, 10);
+        let late = start + 20 * SECOND;
+        assert_eq!(stop.on_time(late), Some(Terminate));
+        stop.deadlines = stop.policy.deadlines(late, 30 * SECOND);
+        assert!(stop.is_lost());
+        assert_eq!(actions(stop, late), [(late + 10 * SECOND, Kill)]);
+    }
+
+    #[test]
+    fn a_job_that_is_already_stopping_gets_no_second_term_when_the_lock_is_lost() {
+        let (mut stop, start) = job(OnLost::Term, 5);
+        assert_eq!(stop.on_signal(libc::SIGTERM, start), Terminate);
+        stop.on_lost(start + SECOND);
+        assert!(!stop.on_exit(false, start + SECOND));
+        assert_eq!(actions(stop, start + SECOND), [(start + 5 * SECOND, Kill)]);
+    }
+
+    #[test]
+    fn a_job_that_survives_an_interrupt_is_terminated_and_then_killed() {
+        let (mut stop, start) = job(OnLost::Kill, 5);
+        assert_eq!(stop.on_signal(libc::SIGINT, start), Pass(libc::SIGINT));
+        assert_eq!(
+            actions(stop, start),
+            [(start + 5 * SECOND, Terminate), (start + 10 * SECOND, Kill)]
+        );
+    }
+
+    #[test]
+    fn other_processes_stay_only_if_the_command_has_ended_by_itself() {
+        for (signal, was_killed, by_itself) in [
+            (libc::SIGUSR1, false, true),
+            (libc::SIGUSR1, true, false),
+            (libc::SIGHUP, false, false),
+            (libc::SIGQUIT, false, false),
+        ] {
+            let (mut stop, start) = job(OnLost::Term, 5);
+            assert_eq!(stop.on_signal(signal, start), Pass(signal));
+            let later = start + 15 * SECOND;
+            assert_eq!(stop.on_time(later), None, "the signal alone stops nothing");
+            assert_eq!(stop.on_exit(was_killed, later), by_itself);
+            assert_eq!(stop.on_time(later), (!by_itself).then_some(Terminate));
+        }
+    }
+}

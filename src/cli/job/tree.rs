@@ -1,0 +1,136 @@
+//! Finds and signals the descendants of this process, whichever process group or session they are in.
+//!
+//! A process that is a *subreaper* adopts the orphans among its descendants, so none of them can leave its tree.
+//!
+//! `/proc` may show the ids of an outer namespace, as after `unshare --pid`. Signalling those would hit other
+//! processes, so they are translated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, Signal, WaitOptions, WaitStatus, kill_process, kill_process_group, wait,
+};
+
+/// Whether descendants can be found. Without `/proc` only the command's process group is signalled.
+pub fn is_visible() -> bool {
+    own_number().is_some()
+}
+
+/// The descendants of this process, without `excluded` and theirs.
+pub fn descendants(excluded: &[Pid]) -> Vec<Pid> {
+    let (Some(own), Ok(entries)) = (own_number(), fs::read_dir("/proc")) else { return Vec::new() };
+    let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
+    for number in entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+        // The process may have ended meanwhile.
+        let stat = fs::read(format!("/proc/{number}/stat")).unwrap_or_default();
+        children.entry(parent(&stat).unwrap_or(0)).or_default().push(number);
+    }
+    let depth = ids_in_namespaces(own).len().saturating_sub(1);
+    let (mut found, mut parents) = (Vec::new(), vec![own]);
+    while let Some(parent) = parents.pop() {
+        for number in children.remove(&parent).unwrap_or_default() {
+            let id = if depth == 0 {
+                Some(number)
+            } else {
+                ids_in_namespaces(number).get(depth).copied()
+            };
+            let pid = id.and_then(Pid::from_raw);
+            if pid.is_none_or(|pid| !excluded.contains(&pid)) {
+                found.extend(pid);
+                parents.push(number);
+            }
+        }
+    }
+    found
+}
+
+/// Sends `signals` once to each of `processes`. `command` is the job's own process group. Returns a process that
+/// may not be signalled, if there is one.
+///
+/// A group that the job has for itself is signalled as a whole, which also reaches a process that is just being
+/// started. Other groups of this session may have processes that do not belong to the job.
+pub fn signal(processes: &[Pid], command: Option<Pid>, signals: &[Signal]) -> Option<Pid> {
+    let (mut groups, mut singles) = (BTreeSet::new(), Vec::new());
+    if !is_visible() {
+        groups.extend(command.map(Pid::as_raw_pid));
+    }
+    let session = session_of(None);
+    for process in processes {
+        match group_of(*process) {
+            Some(group) if Some(group) == command || session_of(Some(*process)) != session => {
+                groups.insert(group.as_raw_pid());
+            }
+            _ => singles.push(*process),
+        }
+    }
+    // A process may have ended meanwhile. Missing permissions are looked for below.
+    for signal in signals {
+        for group in groups.iter().copied().filter_map(Pid::from_raw) {
+            _ = kill_process_group(group, *signal);
+        }
+        for process in &singles {
+            _ = kill_process(*process, *signal);
+        }
+    }
+    let is_protected =
+        |process: &&Pid| rustix::process::test_kill_process(**process) == Err(Errno::PERM);
+    processes.iter().find(is_protected).copied()
+}
+
+/// Collects the children that have ended or stopped, and passes each to `changed`. Returns whether any child is
+/// left.
+pub fn reap(mut changed: impl FnMut(Pid, WaitStatus)) -> bool {
+    loop {
+        match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+            Ok(Some((child, status))) => changed(child, status),
+            Ok(None) => return true,
+            Err(Errno::INTR) => {}
+            Err(_) => return false,
+        }
+    }
+}
+
+/// `None` if the process has ended, or its group began in an outer namespace.
+fn group_of(process: Pid) -> Option<Pid> {
+    // SAFETY: the call takes and returns a number. rustix cannot return 0, which means an outer namespace.
+    Pid::from_raw(unsafe { libc::getpgid(process.as_raw_pid()) }.max(0))
+}
+
+/// As [`group_of`]; `None` means this process.
+fn session_of(process: Option<Pid>) -> Option<Pid> {
+    // SAFETY: as in `group_of`.
+    Pid::from_raw(unsafe { libc::getsid(Pid::as_raw(process)) }.max(0))
+}
+
+/// The number of this process in `/proc`.
+fn own_number() -> Option<i32> {
+    fs::read_link("/proc/self").ok()?.to_str()?.parse().ok()
+}
+
+/// Parses `ID (NAME) STATE PARENT ...`. The name may contain any bytes.
+fn parent(stat: &[u8]) -> Option<i32> {
+    let after_name = stat.rsplit(|byte| *byte == b')').next()?;
+    std::str::from_utf8(after_name).ok()?.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// The ids of a process, from the namespace of `/proc` inwards.
+fn ids_in_namespaces(number: i32) -> Vec<i32> {
+    let status = fs::read(format!("/proc/{number}/status")).unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
+    ids.split_whitespace().filter_map(|id| id.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_cannot_hide_its_parent_by_its_name() {
+        assert_eq!(parent(b"7 (sh) S 5 7 7 0"), Some(5));
+        assert_eq!(parent(b"7 (\xff) S 1 \n() R 5 7 7 0"), Some(5));
+        assert_eq!(parent(b""), None);
+    }
+}

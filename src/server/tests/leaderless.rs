@@ -1,0 +1,65 @@
+//! Long calls of our own API at a member that is out of the cluster.
+
+use tonic::{Code, Status};
+
+use super::locks::{Hold, open};
+use super::*;
+use crate::pb::etcdserverpb::LeaseGrantRequest;
+use crate::pb::etcdserverpb::lease_client::LeaseClient;
+use crate::pb::holdfastpb::elections_client::ElectionsClient;
+use crate::pb::holdfastpb::hold_request::Open;
+use crate::pb::holdfastpb::locks_client::LocksClient;
+use crate::pb::holdfastpb::{AcquireRequest, CampaignRequest, ObserveRequest, WatchRequest};
+
+fn assert_no_leader(status: Status) {
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "holdfast: no leader"));
+}
+
+async fn end_of<T>(stream: &mut tonic::Streaming<T>) -> Status {
+    loop {
+        match within("the end", stream.message()).await {
+            Ok(message) => assert!(message.is_some(), "it ends with an error"),
+            Err(status) => return status,
+        }
+    }
+}
+
+#[tokio::test]
+async fn calls_that_wait_or_watch_end_and_the_stream_of_a_holder_stays_open() {
+    let mut cluster = cluster(2, &["--election-timeout=500", "--heartbeat-interval=50"]).await;
+    let (node, channel) = (cluster[0].node().clone(), cluster[0].connect().await);
+    for id in 1..=3 {
+        LeaseClient::new(channel.clone())
+            .lease_grant(LeaseGrantRequest { id, ttl: 600 })
+            .await
+            .unwrap();
+    }
+    let (mut locks, mut elections) =
+        (LocksClient::new(channel.clone()), ElectionsClient::new(channel));
+    let mut holder = Hold::open(&mut locks, open("m", "holder")).await;
+    holder.granted().await;
+    let mut waiter = Hold::open(&mut locks, Open { lease: 1, ..open("m", "waiter") }).await;
+    let mut watch =
+        locks.watch(WatchRequest { name: "m".into(), prefix: false }).await.unwrap().into_inner();
+    let observe = ObserveRequest { name: "m".into(), ..Default::default() };
+    let mut observer = elections.observe(observe).await.unwrap().into_inner();
+    let acquire = AcquireRequest { name: "m".into(), lease: 2, ..Default::default() };
+    let campaign = CampaignRequest { name: "m".into(), lease: 3, ..Default::default() };
+    let cut_off = async {
+        eventually(&node, "all wait", || (node.queue_front(b"m", 0).length == 4).then_some(()))
+            .await;
+        cluster.pop().unwrap().kill().await;
+    };
+    let calls = async {
+        tokio::join!(locks.acquire(acquire.clone()), elections.campaign(campaign), cut_off)
+    };
+    let (acquired, elected, ()) = within("the calls end", calls).await;
+
+    assert_no_leader(acquired.unwrap_err());
+    assert_no_leader(elected.unwrap_err());
+    assert_no_leader(end_of(&mut waiter.responses).await);
+    assert_no_leader(end_of(&mut watch).await);
+    assert_no_leader(end_of(&mut observer).await);
+    assert_no_leader(within("a new call ends", locks.acquire(acquire)).await.unwrap_err());
+    assert!(futures::poll!(Box::pin(holder.responses.message())).is_pending());
+}

@@ -1,0 +1,349 @@
+//! The job is a whole process tree, and it ends before the next holder's starts, whatever happens to the wrapper.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use holdfast::pb::holdfastpb::RequestReleaseRequest;
+use holdfast::pb::holdfastpb::locks_client::LocksClient;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::proxy::Proxy;
+use crate::{
+    Running, WAITS, code, holdfast, is_etcd, member, program, queued, revoke, run, signal,
+};
+
+/// Prints its key and the id of its parent, and runs the script `$1` in each place that a process can go to: the
+/// command's group, another group, another session, and a session whose parent has ended.
+const TREE: &str = r#"echo $ETCD_LOCK_KEY $PPID
+    sh -c "$1" & timeout 1h sh -c "$1" & setsid sh -c "$1" & (setsid sh -c "$1" &); wait"#;
+const WORKERS: usize = 4;
+
+/// Needs a moment to finish after TERM. Ends by itself if the test does not end it.
+const TIDY: &str = r#"trap 'trap "" TERM; sleep 0.5; echo tidied; exit' TERM; echo $$
+    for i in $(seq 100); do sleep 0.5; done"#;
+/// Only KILL ends it early.
+const STUBBORN: &str = "trap '' TERM INT HUP QUIT USR1; echo $$; exec sleep 50";
+
+/// A wrapper whose job is a [`TREE`].
+struct Holder {
+    wrapper: Running,
+    name: String,
+    key: String,
+    /// The command's parent.
+    parent: Pid,
+    workers: Vec<String>,
+}
+
+fn tree(at: &str, name: &str, flags: &[&str], worker: &str) -> Command {
+    let mut command =
+        holdfast(at, &[&["lock", name], flags, &["--", "sh", "-c", TREE, "tree", worker]].concat());
+    command.process_group(0);
+    command
+}
+
+fn pid(id: &str) -> Pid {
+    Pid::from_raw(id.parse().expect("a number")).expect("a process")
+}
+
+impl Holder {
+    async fn start(name: &str, command: &mut Command) -> Holder {
+        let mut wrapper = Running::start(command);
+        let first = wrapper.line().await.expect("the key");
+        let (key, parent) = first.split_once(' ').expect("and the parent");
+        let mut workers = Vec::new();
+        for _ in 0..WORKERS {
+            workers.push(wrapper.line().await.expect("a worker prints its id"));
+        }
+        Holder { wrapper, name: name.to_owned(), key: key.to_owned(), parent: pid(parent), workers }
+    }
+
+    /// Starts the next holder, whose job prints how many of the workers still exist.
+    fn successor(&self, at: &str) -> Running {
+        let count =
+            "n=0; for id; do if [ -e /proc/$id ]; then n=$((n + 1)); fi; done; echo $n left";
+        let mut command = holdfast(at, &["lock", &self.name, "--", "sh", "-c", count, "count"]);
+        Running::start(command.args(&self.workers))
+    }
+
+    async fn expect_all_tidied(&mut self) {
+        for _ in 0..WORKERS {
+            self.wrapper.expect_line("tidied").await;
+        }
+        assert_eq!(self.wrapper.line().await, None);
+    }
+}
+
+#[tokio::test]
+async fn after_a_signal_to_stop_the_lock_is_released_when_all_processes_have_finished() {
+    let (cluster, at) = member().await;
+    let stops = async |(name, sent): (&str, Signal)| {
+        let mut holder =
+            Holder::start(name, &mut tree(&at, name, &["--ttl=1m", "--grace=20s"], TIDY)).await;
+        let mut next = holder.successor(&at);
+        queued(&cluster.channel(0), name, &[holder.key.clone().into()]).await;
+        signal(&holder.wrapper.child, sent);
+        next.expect_line("0 left").await;
+        holder.expect_all_tidied().await;
+        assert_eq!(holder.wrapper.code().await, Some(128 + sent.as_raw()));
+    };
+    // A shell starts background processes with INT ignored, so they depend on TERM.
+    join_all([("term", Signal::TERM), ("int", Signal::INT)].map(stops)).await;
+}
+
+#[tokio::test]
+async fn after_a_lost_lock_all_processes_get_their_grace_period() {
+    let (cluster, at) = member().await;
+    let mut holder =
+        Holder::start("a", &mut tree(&at, "a", &["--ttl=1m", "--grace=20s"], TIDY)).await;
+    revoke(&cluster.channel(0), &holder.key).await;
+    holder.expect_all_tidied().await;
+    assert_eq!(holder.wrapper.code().await, Some(74));
+}
+
+#[tokio::test]
+async fn a_job_is_gone_before_the_next_one_however_our_processes_end_or_stall() {
+    let (_cluster, at) = member().await;
+    type Fault = fn(Pid, Pid) -> rustix::io::Result<()>;
+    let faults: [(&str, Fault); 8] = [
+        ("kill", |wrapper, _| kill_process(wrapper, Signal::KILL)),
+        ("kill-group", |wrapper, _| kill_process_group(wrapper, Signal::KILL)),
+        ("stop-group", |wrapper, _| kill_process_group(wrapper, Signal::STOP)),
+        ("unhandled", |wrapper, _| kill_process(wrapper, Signal::VTALARM)),
+        ("term", |wrapper, _| kill_process(wrapper, Signal::TERM)),
+        ("usr1", |wrapper, _| kill_process(wrapper, Signal::USR1)),
+        ("kill-guard", |_, guard| kill_process(guard, Signal::KILL)),
+        ("stop-guard", |wrapper, guard| {
+            kill_process(guard, Signal::STOP).and(kill_process(wrapper, Signal::TERM))
+        }),
+    ];
+    let ends = async |(name, fault): (&str, Fault)| {
+        let holder =
+            Holder::start(name, &mut tree(&at, name, &["--ttl=6s", "--grace=1s"], STUBBORN)).await;
+        let mut next = holder.successor(&at);
+        let wrapper = pid(&holder.wrapper.child.id().expect("it runs").to_string());
+        fault(wrapper, holder.parent).expect("the processes are ours");
+        assert_eq!(next.line().await.as_deref(), Some("0 left"), "{name}");
+    };
+    join_all(faults.map(ends)).await;
+}
+
+#[tokio::test]
+async fn a_job_is_renewed_and_stopped_although_standard_error_fails_or_blocks() {
+    let (cluster, at) = member().await;
+    let (_unread, mut full) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&full, true).unwrap();
+    while full.write(b".").is_ok() {}
+    rustix::io::ioctl_fionbio(&full, false).unwrap();
+    let outputs: [(&str, Stdio); 3] = [
+        ("full-disk", File::create("/dev/full").unwrap().into()),
+        ("closed-pipe", std::io::pipe().unwrap().1.into()),
+        ("full-pipe", full.into()),
+    ];
+    let ends = async |(name, output): (&str, Stdio)| {
+        let proxy = Proxy::start(&at).await;
+        let mut command = tree(&proxy.address(), name, &["--ttl=6s", "--grace=1s"], STUBBORN);
+        let holder = Holder::start(name, command.stderr(output)).await;
+        if !is_etcd() {
+            // The wrapper prints this request.
+            let request =
+                RequestReleaseRequest { name: name.to_owned().into(), ..Default::default() };
+            LocksClient::new(cluster.channel(0))
+                .request_release(request)
+                .await
+                .expect("it is held");
+        }
+        // Longer than the lease would last without a renewal.
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        assert_eq!(
+            code(&run(&at, &["lock", name, "--try", "--", "true"]).await),
+            Some(75),
+            "{name}"
+        );
+        let mut next = holder.successor(&at);
+        proxy.silence();
+        assert_eq!(next.line().await.as_deref(), Some("0 left"), "{name}");
+        assert_eq!(holder.wrapper.code().await, Some(74), "{name}");
+    };
+    join_all(outputs.map(ends)).await;
+}
+
+#[tokio::test]
+async fn a_command_that_ends_by_itself_may_leave_a_daemon() {
+    let (_cluster, at) = member().await;
+    let daemon = "exec 3<&0; setsid sh -c 'read -r line; echo survived' <&3 &";
+    let mut running = Running::spawn(&at, &["lock", "a", "--", "sh", "-c", daemon]);
+    let mut input = running.child.stdin.take();
+    assert!(running.child.wait().await.unwrap().success());
+    assert_eq!(code(&run(&at, &["lock", "a", "--try", "--", "true"]).await), Some(0));
+    std::mem::swap(&mut running.child.stdin, &mut input);
+    running.unblock().await;
+    running.expect_line("survived").await;
+}
+
+#[tokio::test]
+async fn a_process_that_the_wrapper_has_inherited_is_not_part_of_the_job() {
+    let (_cluster, at) = member().await;
+    let script = r#"exec 3<&0; (read -r line; echo survived) <&3 &
+        exec "$0" lock a --endpoints "$1" -- sh -c 'kill -KILL $PPID; sleep 50'"#;
+    let mut running =
+        Running::start(Command::new("sh").args(["-c", script]).arg(program()).arg(&at));
+    let input = running.child.stdin.take();
+    assert_eq!(running.child.wait().await.unwrap().code(), Some(128 + libc::SIGKILL));
+    running.child.stdin = input;
+    running.unblock().await;
+    running.expect_line("survived").await;
+}
+
+#[tokio::test]
+async fn each_signal_is_passed_on_once_and_does_not_end_a_job_that_handles_it() {
+    let (cluster, at) = member().await;
+    let script = r#"for name in HUP QUIT USR1 USR2 WINCH ALRM; do trap "echo $name" $name; done
+        trap 'echo TERM; exit 0' TERM; echo $ETCD_LOCK_KEY
+        for i in $(seq 600); do sleep 0.05 & wait; done"#;
+    let mut running = Running::spawn(&at, &["lock", "a", "--grace=0", "--", "sh", "-c", script]);
+    let key = running.line().await.expect("the key");
+    let mut waiting = Running::spawn(&at, &["lock", "a", "--", "echo", "mine"]);
+    queued(&cluster.channel(0), "a", &[key.into()]).await;
+    signal(&waiting.child, Signal::USR1);
+    for (sent, name) in [
+        (Signal::HUP, "HUP"),
+        (Signal::QUIT, "QUIT"),
+        (Signal::USR1, "USR1"),
+        (Signal::USR2, "USR2"),
+        (Signal::WINCH, "WINCH"),
+        (Signal::ALARM, "ALRM"),
+    ] {
+        signal(&running.child, sent);
+        running.expect_line(name).await;
+    }
+    signal(&running.child, Signal::TERM);
+    waiting.expect_line("mine").await;
+}
+
+#[tokio::test]
+async fn ignored_signals_stay_ignored() {
+    let (_cluster, at) = member().await;
+    let job = format!("grep SigIgn /proc/$$/status; {WAITS}");
+    for ignored in ["HUP", "HUP PIPE INT"] {
+        let script = format!(
+            r#"trap '' {ignored}; grep SigIgn /proc/$$/status; exec "$0" lock a --endpoints "$1" -- sh -c "$2""#
+        );
+        let mut command = Command::new("sh");
+        let mut running =
+            Running::start(command.args(["-c", &script]).arg(program()).args([&at, &job]));
+        let callers = running.line().await.expect("the caller's ignored signals");
+        running.expect_line(&callers).await;
+        running.line().await.expect("the key");
+        signal(&running.child, Signal::HUP);
+        running.unblock().await;
+        running.expect_line("done").await;
+        assert_eq!(running.code().await, Some(0));
+    }
+}
+
+/// Without its own `/proc`, the namespace sees the process ids of the outer one.
+#[tokio::test]
+async fn as_process_1_it_collects_orphans_and_stops_the_whole_job() {
+    let apart = ["--pid", "--fork", "--kill-child", "--map-root-user"];
+    if !Command::new("unshare").args(apart).arg("true").status().await.is_ok_and(|it| it.success())
+    {
+        return eprintln!("NOT TESTED: no PID namespace can be made");
+    }
+    let (cluster, at) = member().await;
+    let orphan = r#"orphan=$(sleep 0.1 > /dev/null & echo $!); while kill -0 $orphan 2> /dev/null; do sleep 0.05; done"#;
+    let job = format!("{orphan}; {TREE}");
+    let mut command = Command::new("unshare");
+    command.args(apart).arg(program()).args([
+        "lock",
+        "a",
+        "--ttl=1m",
+        "--grace=20s",
+        "--endpoints",
+        &at,
+    ]);
+    let mut holder =
+        Holder::start("a", command.args(["--", "sh", "-c", &job, "tree", TIDY]).kill_on_drop(true))
+            .await;
+    revoke(&cluster.channel(0), &holder.key).await;
+    holder.expect_all_tidied().await;
+    assert_eq!(holder.wrapper.code().await, Some(74));
+}
+
+#[tokio::test]
+async fn a_script_without_a_first_line_runs_and_a_foreign_binary_does_not() {
+    let (_cluster, at) = member().await;
+    let dir = TempDir::new().unwrap();
+    for (name, content, expected) in
+        [("script", &b"exit $1\n"[..], 7), ("binary", b"\x7fELF\x01\0\nexit 7\n", 126)]
+    {
+        // A shell writes the file: a descriptor of this process could be open in another test's child.
+        let (source, file) = (dir.path().join("source"), dir.path().join(name));
+        fs::write(&source, content).unwrap();
+        assert!(Command::new("cp").args([&source, &file]).status().await.unwrap().success());
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+        for command in [file.to_str().unwrap(), name] {
+            let output = holdfast(&at, &["lock", "a", "--", command, "7"])
+                .env("PATH", dir.path())
+                .output()
+                .await;
+            assert_eq!(code(&output.unwrap()), Some(expected), "{command}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn flags_may_precede_the_command() {
+    let (_cluster, at) = member().await;
+    for rest in [&["lock", "a", "--", "true"][..], &["locks", "show", "a"], &["health"]] {
+        let mut command = Command::new(program());
+        let output =
+            command.args(["--endpoints", &at, "--dial-timeout=3s"]).args(rest).output().await;
+        assert_eq!(code(&output.unwrap()), Some(0), "{rest:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_short_job_keeps_the_lock_for_the_least_time_unless_a_signal_ends_that() {
+    let (_cluster, at) = member().await;
+    let job = |least| {
+        [
+            "lock",
+            "a",
+            "--try",
+            "--ttl=3s",
+            "--hold-at-least",
+            least,
+            "--",
+            "sh",
+            "-c",
+            "echo ran; exit 3",
+        ]
+    };
+    let began = Instant::now();
+    assert_eq!(code(&run(&at, &job("1s")).await), Some(3));
+    assert!(began.elapsed() >= Duration::from_secs(1));
+
+    let mut running = Running::spawn(&at, &job("1h"));
+    running.expect_line("ran").await;
+    // Longer than the TTL.
+    assert_eq!(code(&run(&at, &["lock", "a", "--wait=4s", "--", "true"]).await), Some(75));
+    signal(&running.child, Signal::TERM);
+    assert_eq!(running.code().await, Some(3));
+    let missing =
+        run(&at, &["lock", "a", "--try", "--hold-at-least=1h", "--", "/no/such/program"]).await;
+    assert_eq!(code(&missing), Some(127), "another machine may still run it");
+}
+
+#[tokio::test]
+async fn a_server_that_ignores_fences_is_reported() {
+    let (_cluster, at) = member().await;
+    let output = run(&at, &["lock", "a", "--", "sleep", "1"]).await;
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(warning.contains("ignores the metadata holdfast-fence"), is_etcd(), "{warning}");
+}

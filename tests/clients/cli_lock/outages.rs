@@ -1,0 +1,224 @@
+//! Holders keep their locks and waiters their places through outages, and no command stays at a lost member.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use holdfast::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+
+use crate::cluster::{Cluster, Program};
+use crate::proxy::Proxy;
+use crate::{LIMIT, Running, WAITS, holdfast, is_etcd, member, member_with, queued};
+
+/// Both commands, on the names `a` and `b`.
+const COMMANDS: [&[&str]; 2] = [&["lock", "a"], &["elect", "b", "v"]];
+
+/// A holder and two waiters.
+struct Queue {
+    commands: Vec<Running>,
+    keys: Vec<Bytes>,
+}
+
+impl Queue {
+    async fn start(channel: &Channel, at: [&str; 3], command: &[&str], flags: &[&str]) -> Queue {
+        let mut queue = Queue { commands: Vec::new(), keys: Vec::new() };
+        for at in at {
+            queue
+                .commands
+                .push(Running::spawn(at, &[command, flags, &["--", "sh", "-c", WAITS]].concat()));
+            queue.keys.push(queued(channel, command[1], &queue.keys).await);
+        }
+        queue.commands[0].line().await.expect("the holder prints its key");
+        queue
+    }
+
+    /// The holder still has the lock, and the waiters follow with the keys that they had.
+    async fn expect_turns(self) {
+        for (turn, (mut running, key)) in self.commands.into_iter().zip(self.keys).enumerate() {
+            if turn > 0 {
+                running.expect_line(std::str::from_utf8(&key).unwrap()).await;
+            }
+            running.unblock().await;
+            running.expect_line("done").await;
+            assert_eq!(running.code().await, Some(0));
+        }
+    }
+}
+
+#[tokio::test]
+async fn holders_and_waiters_outlast_a_member_that_is_away_for_a_while() {
+    let (mut cluster, at) = member().await;
+    let channel = cluster.channel(0);
+    let flags = ["--ttl=1m", "--wait=10m"];
+    let queues =
+        join_all(COMMANDS.map(|command| Queue::start(&channel, [&at; 3], command, &flags))).await;
+    cluster.kill(0);
+    // Longer than the default of --command-timeout.
+    sleep(Duration::from_secs(8)).await;
+    cluster.restart(0).await;
+    join_all(queues.into_iter().map(Queue::expect_turns)).await;
+}
+
+#[tokio::test]
+async fn waiters_keep_their_places_through_an_outage_that_is_longer_than_their_ttl() {
+    if is_etcd() {
+        return;
+    }
+    let (mut cluster, at) = member().await;
+    let mut waiters = Vec::new();
+    for command in COMMANDS {
+        let mut holder =
+            Running::spawn(&at, &[command, &["--ttl=1m", "--", "sh", "-c", WAITS]].concat());
+        let first = holder.line().await.expect("the key");
+        let mut waiter = holdfast(&at, &[command, &["--ttl=6s", "--", "sh", "-c", WAITS]].concat());
+        let waiter = Running::start(waiter.stderr(Stdio::piped()));
+        let second = queued(&cluster.channel(0), command[1], &[first.clone().into()]).await;
+        waiters.push(Queue { commands: vec![holder, waiter], keys: vec![first.into(), second] });
+    }
+    cluster.kill(0);
+    for queue in &mut waiters {
+        let mut messages = BufReader::new(queue.commands[1].child.stderr.take().unwrap()).lines();
+        let message =
+            timeout(LIMIT, messages.next_line()).await.expect("a message").unwrap().unwrap();
+        assert!(
+            message.contains("out of reach") && message.ends_with("still waiting"),
+            "{message}"
+        );
+    }
+    sleep(Duration::from_secs(4)).await;
+    cluster.restart(0).await;
+    join_all(waiters.into_iter().map(Queue::expect_turns)).await;
+}
+
+#[tokio::test]
+async fn closed_connections_change_nothing() {
+    // etcd deletes the key of a call whose connection is closed.
+    if is_etcd() {
+        return;
+    }
+    let (cluster, at) = member().await;
+    let keeps = async |command: &[&str]| {
+        let proxy = Proxy::start(&at).await;
+        let through = proxy.address();
+        let queue =
+            Queue::start(&cluster.channel(0), [&through, &through, &at], command, &[]).await;
+        for _ in 0..3 {
+            sleep(Duration::from_millis(500)).await;
+            proxy.close_connections();
+        }
+        queue.expect_turns().await;
+    };
+    join_all(COMMANDS.map(keeps)).await;
+}
+
+#[tokio::test]
+async fn a_holder_replaces_a_connection_that_stays_silent() {
+    let (_cluster, at) = member().await;
+    let keeps = async |command: &[&str]| {
+        let mut proxy = Proxy::start(&at).await;
+        let mut running =
+            Running::spawn(&proxy.address(), &[command, &["--", "sh", "-c", WAITS]].concat());
+        running.line().await.expect("the key");
+        proxy.silence();
+        proxy.recover();
+        // Longer than the job would last without a renewal.
+        sleep(Duration::from_secs(8)).await;
+        running.unblock().await;
+        assert_eq!(running.code().await, Some(0));
+    };
+    join_all(COMMANDS.map(keeps)).await;
+}
+
+/// In a cluster that holds an earlier version, the call is refused, and the holder renews its lease directly.
+#[tokio::test]
+async fn a_full_store_ends_no_hold() {
+    if is_etcd() {
+        return;
+    }
+    let keeps = async |flag: &str| {
+        let (cluster, at) = member_with(&[flag]).await;
+        let (channel, proxy) = (cluster.channel(0), Proxy::start(&at).await);
+        let through = proxy.address();
+        let queues =
+            join_all(COMMANDS.map(|command| Queue::start(&channel, [&through; 3], command, &[])))
+                .await;
+        let alarm = async |action: AlarmAction| {
+            let request = AlarmRequest {
+                action: action.into(),
+                member_id: 1,
+                alarm: AlarmType::Nospace.into(),
+            };
+            MaintenanceClient::new(channel.clone())
+                .alarm(request)
+                .await
+                .expect("the member responds");
+        };
+        alarm(AlarmAction::Activate).await;
+        proxy.close_connections();
+        // Longer than the job would last without a renewal.
+        sleep(Duration::from_secs(8)).await;
+        if flag.ends_with("true") {
+            alarm(AlarmAction::Deactivate).await;
+        }
+        join_all(queues.into_iter().map(Queue::expect_turns)).await;
+    };
+    join_all(["--holdfast-hold-version=false", "--holdfast-hold-version=true"].map(keeps)).await;
+}
+
+#[tokio::test]
+async fn waiters_and_watches_leave_a_member_that_falls_silent() {
+    let (cluster, at) = member().await;
+    let moves = async |command: &[&str]| {
+        let mut holder = Running::spawn(&at, &[command, &["--", "sh", "-c", WAITS]].concat());
+        let key = holder.line().await.expect("the key");
+        let proxy = Proxy::start(&at).await;
+        let endpoints = format!("{},{at}", proxy.address());
+        let mut watch = Running::spawn(&endpoints, &["locks", "watch", command[1], "--json"]);
+        watch.line().await.expect("the present state");
+        // With this TTL only a probe can detect the silence.
+        let mut waiter =
+            Running::spawn(&endpoints, &[command, &["--ttl=1h", "--", "sh", "-c", WAITS]].concat());
+        queued(&cluster.channel(0), command[1], &[key.clone().into()]).await;
+        proxy.silence();
+        holder.unblock().await;
+        let moved = async {
+            waiter.line().await.expect("the standby takes over");
+            while watch.line().await.expect("it follows").contains(&key) {}
+        };
+        // Less than the 20 s after which the connection itself fails.
+        timeout(Duration::from_secs(15), moved).await.expect("both move to the next endpoint");
+    };
+    join_all(COMMANDS.map(moves)).await;
+}
+
+/// The second endpoint is another cluster, which is all that a command can tell from a healthy member.
+#[tokio::test]
+async fn waiters_and_watches_leave_a_member_without_a_leader() {
+    let program = if is_etcd() { Program::Etcd } else { Program::Holdfast };
+    let (mut lost, (_healthy, other)) = (Cluster::start(program, 2, &[]).await, member().await);
+    let at = format!("127.0.0.1:{}", lost.client_port(0));
+    let endpoints = format!("{at},{other}");
+    let mut commands = Vec::new();
+    for command in COMMANDS {
+        let mut holder =
+            Running::spawn(&at, &[command, &["--ttl=1m", "--", "sh", "-c", WAITS]].concat());
+        let key = holder.line().await.expect("the key");
+        let waiter =
+            Running::spawn(&endpoints, &[command, &["--ttl=1h", "--", "echo", "mine"]].concat());
+        queued(&lost.channel(0), command[1], &[key.into()]).await;
+        commands.push((holder, waiter));
+    }
+    let mut watch = Running::spawn(&endpoints, &["locks", "watch", "a", "--json"]);
+    let first = watch.line().await.expect("the present state");
+    lost.kill(1);
+    for (_, waiter) in &mut commands {
+        waiter.expect_line("mine").await;
+    }
+    assert_ne!(watch.line().await.expect("it follows the other endpoint"), first);
+}

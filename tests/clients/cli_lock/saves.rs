@@ -1,0 +1,110 @@
+//! `snapshot save` delivers what it reports: current data, to any kind of target, beside other saves.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Output;
+
+use futures::future::join_all;
+use holdfast::pb::etcdserverpb::PutRequest;
+use holdfast::pb::etcdserverpb::kv_client::KvClient;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::cluster::{Cluster, Program};
+use crate::{LIMIT, code, holdfast, is_etcd, member, program};
+
+/// A member with one key.
+async fn filled() -> (Cluster, String) {
+    let (cluster, at) = member().await;
+    let put = PutRequest { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+    KvClient::new(cluster.channel(0)).put(put).await.expect("a put");
+    (cluster, at)
+}
+
+async fn save(at: &str, dir: &Path, arguments: &[&str]) -> Output {
+    let output =
+        holdfast(at, &[&["snapshot", "save"], arguments].concat()).current_dir(dir).output();
+    tokio::time::timeout(LIMIT, output).await.expect("the process exits").expect("the program runs")
+}
+
+async fn assert_has_the_key(file: &Path) {
+    let status = Command::new(program())
+        .args(["snapshot", "status", "--json"])
+        .arg(file)
+        .output()
+        .await
+        .unwrap();
+    assert_eq!(code(&status), Some(0), "{}", file.display());
+    assert_eq!(serde_json::from_slice::<Value>(&status.stdout).unwrap()["totalKey"], 1);
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect()
+}
+
+#[tokio::test]
+async fn the_bytes_arrive_at_every_kind_of_target() {
+    let (_cluster, at) = filled().await;
+    for script in [
+        "save - > out",
+        "save - | cat > out",
+        "ln -s /proc/self/fd/1 link; save link | cat > out; test -L link",
+        "ln -s /proc/self/fd/3 link; save link 3> out; test -L link",
+        "mkfifo pipe; cat pipe > out & save pipe; wait; test -p pipe",
+        "ln -s out link; save link; test -L link",
+        "save --keep 2 new/folder/; mv new/folder/* out",
+    ] {
+        let dir = TempDir::new().unwrap();
+        let script =
+            format!(r#"set -e; save() {{ "$0" snapshot save --endpoints {at} "$@"; }}; {script}"#);
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]).arg(program()).current_dir(dir.path()).kill_on_drop(true);
+        let output = tokio::time::timeout(LIMIT, command.output()).await.expect(&script).unwrap();
+        assert_eq!(code(&output), Some(0), "{script}");
+        assert_has_the_key(&dir.path().join("out")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_target_that_takes_no_bytes_is_a_failure() {
+    let (_cluster, at) = filled().await;
+    let mut command = holdfast(&at, &["snapshot", "save", "-"]);
+    let dir = TempDir::new().unwrap();
+    let status =
+        command.current_dir(dir.path()).stdout(File::create("/dev/full").unwrap()).status().await;
+    assert_eq!(status.unwrap().code(), Some(1));
+}
+
+#[tokio::test]
+async fn saves_at_the_same_time_all_deliver() {
+    let (_cluster, at) = filled().await;
+    // More than a member sends at a time.
+    const SAVES: usize = 6;
+    for (arguments, files) in [(&["same.db"][..], 1), (&["."], SAVES), (&["--keep=1", "."], 1)] {
+        let dir = TempDir::new().unwrap();
+        for output in join_all((0..SAVES).map(|_| save(&at, dir.path(), arguments))).await {
+            assert_eq!(code(&output), Some(0), "{arguments:?}");
+        }
+        let names = names(dir.path());
+        assert_eq!(names.len(), files, "{arguments:?}: {names:?}");
+        for name in names {
+            assert_has_the_key(&dir.path().join(name)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_member_without_a_majority_is_not_saved() {
+    let program = if is_etcd() { Program::Etcd } else { Program::Holdfast };
+    let (mut lost, (_healthy, other)) = (Cluster::start(program, 2, &[]).await, filled().await);
+    lost.kill(1);
+    let (at, dir) = (format!("127.0.0.1:{}", lost.client_port(0)), TempDir::new().unwrap());
+    assert_eq!(code(&save(&at, dir.path(), &["saved"]).await), Some(1));
+    assert_eq!(names(dir.path()), [""; 0]);
+    assert_eq!(code(&save(&format!("{at},{other}"), dir.path(), &["saved"]).await), Some(0));
+    assert_has_the_key(&dir.path().join("saved")).await;
+}
