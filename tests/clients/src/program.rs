@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The variable that names the released server.
-pub const RELEASED_BIN: &str = "HOLDFAST_RELEASED_BIN";
+/// The variable that names the folder of the released programs.
+pub const RELEASES: &str = "HOLDFAST_RELEASES";
 
 /// The server under test: `HOLDFAST_BIN`, else the newer one of the repository's own builds.
 ///
@@ -32,15 +32,20 @@ pub fn program() -> &'static Path {
     })
 }
 
-/// The released server, whose members, commands and files this build works with:
-/// `HOLDFAST_RELEASED_BIN`.
+/// The released programs, oldest first, whose members, commands and files this build works with. They are in the
+/// folder `HOLDFAST_RELEASES`.
 ///
 /// # Panics
 ///
-/// If it is not set, or names no file.
-pub fn released() -> &'static Path {
-    static RELEASED: OnceLock<PathBuf> = OnceLock::new();
-    RELEASED.get_or_init(|| required(RELEASED_BIN, ".ci/released FILE"))
+/// If it is not set, or lacks one of them.
+pub fn releases() -> [&'static Path; 2] {
+    static FOUND: OnceLock<[PathBuf; 2]> = OnceLock::new();
+    let found = FOUND.get_or_init(|| {
+        let missing = format!("{RELEASES} names no folder that `.ci/released FOLDER` has filled");
+        let folder = PathBuf::from(std::env::var_os(RELEASES).expect(&missing));
+        ["0.1.0", "0.2.0"].map(|release| existing(folder.join(release), &missing))
+    });
+    found.each_ref().map(PathBuf::as_path)
 }
 
 /// The artificial next release, to which this build can be upgraded: `HOLDFAST_NEXT_BIN`.

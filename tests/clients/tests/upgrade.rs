@@ -1,4 +1,4 @@
-//! Rolling upgrades from the released version and back under load, and compatibility of commands and files in both
+//! Rolling upgrades from each released version and back under load, and compatibility of commands and files in both
 //! directions.
 //!
 //! The clients and the checks of what they saw are those of the other tests: `src/load.rs`,
@@ -9,13 +9,13 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use etcd_client::{LockOptions, PutOptions};
+use etcd_client::{GetOptions, LockOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
 use holdfast_client_tests::holders::{HEX_METHODS, LockClients};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
-use holdfast_client_tests::program::{next_release, program, released};
+use holdfast_client_tests::program::{next_release, program, releases};
 use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
@@ -50,10 +50,10 @@ enum Order {
 }
 
 /// A cluster of the released version.
-async fn released_cluster(size: usize) -> Cluster {
+async fn released_cluster(released: &Path, size: usize) -> Cluster {
     let mut cluster = Cluster::prepare(size, &[]);
     for member in 0..size {
-        cluster.set_program(member, released());
+        cluster.set_program(member, released);
     }
     cluster.start_all().await;
     cluster
@@ -206,12 +206,14 @@ async fn writes_and_locks_continue_while_released_members_are_upgraded_and_downg
     if target_is_etcd() {
         return;
     }
-    let mut cluster = released_cluster(3).await;
-    let passes = [
-        Pass { program: program(), order: Order::LeaderFirst, holds: true },
-        Pass { program: released(), order: Order::LeaderLast, holds: true },
-    ];
-    replace_under_load(&mut cluster, released(), &passes).await;
+    for released in releases() {
+        let mut cluster = released_cluster(released, 3).await;
+        let passes = [
+            Pass { program: program(), order: Order::LeaderFirst, holds: true },
+            Pass { program: released, order: Order::LeaderLast, holds: true },
+        ];
+        replace_under_load(&mut cluster, released, &passes).await;
+    }
 }
 
 /// The next release adds a command, a stored kind, a form of a record, a message between members and a rule.
@@ -222,7 +224,7 @@ async fn writes_and_locks_continue_while_members_change_to_the_next_release_and_
         return;
     }
     let mut cluster = Cluster::start(3).await;
-    wait_for_version_above(&cluster, 0.0).await;
+    wait_for_version_above(&cluster, 1.0).await;
     let passes = [
         Pass { program: next_release(), order: Order::LeaderLast, holds: true },
         Pass { program: program(), order: Order::LeaderFirst, holds: true },
@@ -244,22 +246,29 @@ async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
     if target_is_etcd() {
         return;
     }
+    for released in releases() {
+        upgrade_watched_members(released).await;
+    }
+}
+
+async fn upgrade_watched_members(released: &Path) {
     let seed = seed();
     report(&format!("upgrade of watched members: SEED={seed}"));
-    let mut cluster = released_cluster(5).await;
+    let mut cluster = released_cluster(released, 5).await;
     let watchers = Watchers::start(&cluster, seed);
     let mut left: HashSet<usize> = (0..5).collect();
     while !left.is_empty() {
         watchers.wait_for_revisions(REVISIONS).await;
         replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
     }
-    wait_for_version_above(&cluster, 0.0).await;
+    // No release supports more.
+    wait_for_version_above(&cluster, 1.0).await;
     watchers.wait_for_revisions(REVISIONS).await;
     let reported = watchers.stop().await;
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
     report(&format!("{} revisions, {summary:?}", reported.last));
     check_agreement(&mut cluster).await;
-    assert_downgrade_is_refused(&mut cluster, released()).await;
+    assert_downgrade_is_refused(&mut cluster, released).await;
 }
 
 async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
@@ -274,31 +283,77 @@ async fn released_commands_work_with_members_of_this_build() {
     if target_is_etcd() {
         return;
     }
+    for released in releases() {
+        use_commands_of(released).await;
+    }
+}
+
+async fn use_commands_of(released: &Path) {
     let cluster = Cluster::start(1).await;
+    wait_for_version_above(&cluster, 1.0).await;
     let endpoint = cluster.endpoint(0);
     let at = ["--endpoints", &endpoint];
     for what in [&["lock", "jobs"][..], &["elect", "jobs", "me"]] {
         let command = [what, &at, &["--", "sh", "-c", "echo $HOLDFAST_FENCE; exit 7"]].concat();
-        let finished = run(released(), &cluster, &command).await;
+        let finished = run(released, &cluster, &command).await;
         assert_eq!(finished.exit, Exit::Code(7), "{finished:?}");
         assert!(finished.stdout.starts_with("jobs="), "{finished:?}");
     }
-    let mut holder = LockCommand::start(released(), &cluster, &["lock", "held", "--owner", "me"]);
+    let mut holder = LockCommand::start(released, &cluster, &["lock", "held", "--owner", "me"]);
     let (key, token) = block_in_place(|| holder.granted()).expect("the lock");
-    let busy = run(released(), &cluster, &[&["lock", "held", "--try"][..], &at].concat()).await;
+    let busy = run(released, &cluster, &[&["lock", "held", "--try"][..], &at].concat()).await;
     assert_eq!(busy.exit, Exit::Code(75), "{busy:?}");
     for what in [&["locks", "ls"][..], &["locks", "show", "held"]] {
-        let listed = run(released(), &cluster, &[what, &["--json"], &at].concat()).await;
+        let listed = run(released, &cluster, &[what, &["--json"], &at].concat()).await;
         assert_eq!(listed.exit, Exit::Code(0), "{listed:?}");
         assert!(listed.stdout.contains(&token.to_string()), "{key}: {listed:?}");
     }
     let token = token.to_string();
     let taken = ["locks", "release", "held", "--token", &token, "--reason", "a test"];
-    let taken = run(released(), &cluster, &[&taken[..], &at].concat()).await;
+    let taken = run(released, &cluster, &[&taken[..], &at].concat()).await;
     assert_eq!(taken.exit, Exit::Code(0), "{taken:?}");
     assert_eq!(block_in_place(|| holder.release()), Some(74), "it lost the lock");
-    let health = run(released(), &cluster, &[&["health"][..], &at].concat()).await;
+    let health = run(released, &cluster, &[&["health"][..], &at].concat()).await;
     assert_eq!(health.exit, Exit::Code(0), "{health:?}");
+    // The first release has neither of these.
+    if released != releases()[0] {
+        for what in [&["snapshot", "save", "saved"][..], &["version"]] {
+            let finished = run(released, &cluster, &[what, &at].concat()).await;
+            assert_eq!(finished.exit, Exit::Code(0), "{finished:?}");
+        }
+    }
+}
+
+/// The member ends the calls of waiters, which then report that, and leaves the streams of holders open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_holders_keep_their_locks_while_the_majority_is_away() {
+    if target_is_etcd() {
+        return;
+    }
+    let mut cluster = Cluster::start(2).await;
+    cluster.extend_deadline(Duration::from_secs(120));
+    let (at, mut holders, mut waiters) = (cluster.only(&[0]), Vec::new(), Vec::new());
+    for (released, name) in releases().into_iter().zip(["a", "b"]) {
+        let mut holder = LockCommand::start(released, &at, &["lock", name, "--ttl", "60s"]);
+        block_in_place(|| holder.granted()).expect("the lock");
+        holders.push(holder);
+        waiters.push(LockCommand::start(released, &at, &["lock", name]));
+        eventually(SOON, "the waiter is in the queue", || async {
+            let options = GetOptions::new().with_prefix().with_count_only();
+            let queue = at.client(0).await.get(name, Some(options)).await.expect("a range");
+            (queue.count() == 2).then_some(())
+        })
+        .await;
+    }
+    cluster.kill(1);
+    // Longer than the member waits for a leader, plus the quick refusals that a holder of 0.2.0 survives.
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    cluster.restart(1).await;
+    for (holder, mut waiter) in holders.into_iter().zip(waiters) {
+        assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
+        let expected = if block_in_place(|| waiter.granted()).is_some() { 0 } else { 76 };
+        assert_eq!(block_in_place(|| waiter.release()), Some(expected));
+    }
 }
 
 /// Pairs with revisions, versions and leases; leases; users and roles.
@@ -320,7 +375,8 @@ async fn data_and_snapshots_of_either_version_open_in_the_other() {
     if target_is_etcd() {
         return;
     }
-    for (writer, reader) in [(released(), program()), (program(), released())] {
+    for (writer, reader) in releases().into_iter().flat_map(|it| [(it, program()), (program(), it)])
+    {
         let mut cluster = Cluster::prepare(1, &[]);
         hold_version(&mut cluster, true);
         cluster.set_program(0, writer);

@@ -31,6 +31,8 @@ pub enum Workload {
     Election,
     /// Learners that are added, moved, and removed, and lists of the members.
     Member,
+    /// Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed and stopped.
+    Command,
 }
 
 /// What happens to the members.
@@ -154,10 +156,11 @@ impl Fault {
 
 impl Workload {
     /// The minimum of successful operations per second, before any fault, for a valid run. Lease
-    /// clients mostly wait, and most transfers fail their comparison.
+    /// clients mostly wait, most transfers fail their comparison, and each job starts several processes.
     pub fn least_rate(self) -> f64 {
         match self {
             Workload::Lease | Workload::Txn => 200.0,
+            Workload::Command => 3.0,
             _ => 300.0,
         }
     }

@@ -69,7 +69,7 @@ enum Command {
         workload: Workload,
         #[arg(long)]
         fault: Fault,
-        /// Run the released program, HOLDFAST_RELEASED_BIN, on some members, chosen by the seed.
+        /// Run a released program from HOLDFAST_RELEASES on some members. The seed chooses both.
         #[arg(long)]
         mixed: bool,
         /// Where the record goes.
@@ -86,6 +86,9 @@ enum Command {
     Check { dir: PathBuf },
     /// Regenerates the HTML report of a record.
     Report { dir: PathBuf },
+    /// A process of a job in the `command` workload.
+    #[command(hide = true)]
+    Work { notes: PathBuf, millis: u64 },
 }
 
 #[derive(Args, Clone)]
@@ -135,6 +138,10 @@ fn execute(command: Command) -> Result<u8, String> {
         }
         Command::Matrix(matrix) => matrix::run(&matrix),
         Command::Soak(soak) => soak::run(&soak),
+        Command::Work { notes, millis } => {
+            let worked = workloads::command::work(&notes, std::time::Duration::from_millis(millis));
+            worked.map(|()| 0).map_err(|e| format!("{}: {e}", notes.display()))
+        }
         Command::Check { dir } => {
             let judgement = judge(&dir)?;
             print(&judgement);
@@ -161,12 +168,13 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     };
     namespaces::enter(&binary)?;
     timestamp::origin();
+    let seed = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let setup = Setup {
         workload: cell.workload,
         fault: cell.fault,
         seconds: options.seconds,
         members: options.members,
-        seed: options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>())),
+        seed,
         least_rate: options.least_rate.unwrap_or_else(|| cell.workload.least_rate()),
         treat_serializable_as_linearizable: options.treat_serializable_as_linearizable,
         rate: options.rate,
@@ -174,7 +182,7 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
         released: (cell.mixed || cell.fault == Fault::Upgrade)
-            .then(|| program::released().to_string_lossy().into_owned()),
+            .then(|| program::releases()[(seed % 2) as usize].to_string_lossy().into_owned()),
     };
     println!("{} for {} s, seed {}, {}", setup.cell(), setup.seconds, setup.seed, setup.version);
     std::fs::create_dir_all(out).map_err(|e| format!("{}: {e}", out.display()))?;

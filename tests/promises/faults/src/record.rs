@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup};
 use crate::witness::Witnessed;
+use crate::workloads::command::{Disturbance, Job};
 
 pub const HISTORY: &str = "history.jsonl";
 pub const NEMESIS: &str = "nemesis.jsonl";
@@ -42,6 +43,10 @@ pub enum Line {
     Wrote(Span),
     /// The final revision of `watch`, and how soon all watches reached it.
     End { revision: i64, compacted: i64, caught_up_ms: u64 },
+    /// A job of the `command` workload.
+    Job(Job),
+    /// The wrapper of such a job was disturbed.
+    Disturbed(Disturbance),
     /// A client received an unusable response, or timed out on a required one.
     Failed { what: String },
 }
@@ -73,6 +78,12 @@ impl Line {
                 outcome: call.outcome(),
             }),
             Line::Wrote(span) => Some(*span),
+            Line::Job(job) => Some(Span {
+                member: None,
+                began: job.began,
+                ended: job.ended,
+                outcome: Outcome::Done,
+            }),
             _ => None,
         }
     }

@@ -3,7 +3,7 @@
 //! of the released version.
 
 use clap::ValueEnum;
-use holdfast_client_tests::program::RELEASED_BIN;
+use holdfast_client_tests::program::RELEASES;
 
 use crate::cell::{Cell, Fault, Workload};
 use crate::{disks, nemesis, packet_delay};
@@ -36,7 +36,7 @@ fn is_supported(fault: &Fault) -> bool {
 }
 
 fn has_released() -> bool {
-    std::env::var_os(RELEASED_BIN).is_some()
+    std::env::var_os(RELEASES).is_some()
 }
 
 fn cell(faults: &[Fault], index: usize) -> Cell {

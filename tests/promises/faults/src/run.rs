@@ -93,13 +93,14 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
         ));
     }
     let sampler = Sampler::start(dir, &members)?;
-    let history = run_workload(setup, &mut members, &net, &disks, &log).await?;
+    let history = run_workload(setup, dir, &mut members, &net, &disks, &log).await?;
     drop(sampler);
     record::write(&dir.join(HISTORY), &history)
 }
 
 async fn run_workload(
     setup: &Setup,
+    dir: &Path,
     members: &mut Members,
     net: &Net,
     disks: &[Disk],
@@ -109,7 +110,7 @@ async fn run_workload(
     let polling = tokio::spawn(poll_leaders(addresses.clone(), log.clone()));
     // The `watch` workload runs its own witnesses, and compacts only what they have received.
     let witnesses = (setup.workload != Workload::Watch).then(|| Witnesses::start(&addresses));
-    let running = RunningWorkload::start(&addresses, setup).await?;
+    let running = RunningWorkload::start(&addresses, setup, dir).await?;
     let began = Instant::now();
     tokio::time::sleep(WARM_UP).await;
     log.record(EventKind::Baseline);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::cell::{Fault, Setup, Workload};
 use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Usage, growth, usages};
-use crate::workloads::{lease, member, txn};
+use crate::workloads::{command, lease, member, txn};
 
 /// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";
@@ -381,6 +381,35 @@ impl Judge<'_> {
             Workload::Lease => self.check_leases(&calls),
             Workload::Lock | Workload::Election => self.check_locks(calls),
             Workload::Member => self.check_membership(&calls),
+            Workload::Command => self.check_jobs(),
+        }
+    }
+
+    fn check_jobs(&mut self) {
+        let (mut jobs, mut disturbances) = (Vec::new(), BTreeMap::<_, usize>::new());
+        for line in self.lines {
+            match line {
+                Line::Job(job) => jobs.push(job),
+                Line::Disturbed(disturbance) => *disturbances.entry(disturbance).or_default() += 1,
+                _ => {}
+            }
+        }
+        // Availability is checked during each fault that leaves a majority.
+        let has_majority = |from, until| {
+            let mut during = self.events.iter().filter(|event| (from..=until).contains(&event.at));
+            during.any(|event| matches!(event.kind, EventKind::Availability { .. }))
+        };
+        let outages =
+            faults(self.events).into_iter().filter(|(_, from, until)| !has_majority(*from, *until));
+        let outages: Vec<_> =
+            outages.map(|(_, from, until)| (since_origin(from), since_origin(until))).collect();
+        let finished = self.events.iter().find(|event| matches!(event.kind, EventKind::Finished));
+        let end = finished.map(|event| since_origin(event.at)).unwrap_or_default();
+        let (summary, violations) = command::check(jobs, &outages, end);
+        self.violations.extend(violations);
+        self.facts.push(format!("{summary:?}, disturbed: {disturbances:?}"));
+        if disturbances.is_empty() {
+            self.invalid.push("no wrapper was disturbed".to_owned());
         }
     }
 

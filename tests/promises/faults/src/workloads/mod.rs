@@ -2,10 +2,13 @@
 //!
 //! Clients never retry implicitly: a call without a response is recorded as unknown.
 
+pub mod command;
 pub mod lease;
 pub mod member;
 pub mod observers;
 pub mod txn;
+
+use std::path::Path;
 
 use holdfast_client_tests::addresses::Addresses;
 use holdfast_client_tests::holders::{LockClients, Method};
@@ -41,10 +44,15 @@ pub enum RunningWorkload {
     Lock(LockClients),
     Election(LockClients, observers::Observers),
     Member(member::Clients),
+    Command(command::Clients),
 }
 
 impl RunningWorkload {
-    pub async fn start(cluster: &Addresses, setup: &Setup) -> Result<RunningWorkload, String> {
+    pub async fn start(
+        cluster: &Addresses,
+        setup: &Setup,
+        dir: &Path,
+    ) -> Result<RunningWorkload, String> {
         let seed = setup.seed;
         Ok(match setup.workload {
             Workload::Register => {
@@ -70,6 +78,9 @@ impl RunningWorkload {
                 RunningWorkload::Election(lock_clients, observers)
             }
             Workload::Member => RunningWorkload::Member(member::Clients::start(cluster, seed)),
+            Workload::Command => {
+                RunningWorkload::Command(command::Clients::start(cluster, dir, seed)?)
+            }
         })
     }
 
@@ -85,6 +96,7 @@ impl RunningWorkload {
                 (lock_clients.stop().await, Some(observers))
             }
             RunningWorkload::Member(clients) => (clients.stop().await, None),
+            RunningWorkload::Command(clients) => return clients.stop().await,
         };
         let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();
         if let Some(observers) = observers {
