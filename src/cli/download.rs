@@ -16,11 +16,13 @@ use tonic::{Code, Response, Status};
 use super::notice;
 use super::progress::Progress;
 use super::session::SessionError;
-use super::session::endpoints::{Endpoints, is_learner_error, is_retryable, with_leader, within};
+use super::session::endpoints::{
+    Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
+};
 use super::session::outage::Outage;
+use crate::pb::etcdserverpb::SnapshotRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{RangeRequest, SnapshotRequest};
 
 /// The timeout for each chunk. It is long because a member reads its whole state before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -92,10 +94,8 @@ async fn catch_up(endpoints: &mut Endpoints) -> Result<Option<i64>, SessionError
     let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         untried.set(untried.get().saturating_sub(1));
         let accepts_learner = untried.get() == 0;
-        let request =
-            RangeRequest { key: "holdfast".into(), count_only: true, ..RangeRequest::default() };
         async move {
-            match KvClient::new(channel).range(with_leader(request)).await {
+            match KvClient::new(channel).range(smallest_read()).await {
                 Err(status) if accepts_learner && is_learner_error(&status) => {
                     Ok(Response::new(None))
                 }

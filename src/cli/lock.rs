@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use futures::future::OptionFuture;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -192,6 +193,10 @@ async fn wait_and_hold(
         signal = signals.next_ending() => {
             waiter.abandon().await;
             return 128 + u8::try_from(signal).unwrap_or(0);
+        }
+        Some(error) = OptionFuture::from(job.as_ref().map(Job::guard_ended)) => {
+            waiter.abandon().await;
+            return failed(format_args!("cannot supervise a command: {error}"), 1);
         }
         result = waiter.acquire() => result,
         never = progress, if io::stderr().is_terminal() => match never {},

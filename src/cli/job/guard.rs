@@ -19,12 +19,16 @@ use rustix::time::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::sentinel::Sentinel;
 use super::stop::{Action, Deadlines, Stop, StopPolicy};
 use super::{signals, spawn, tree};
 use crate::cli::boot_time::BootTime;
 
 /// The name in process lists. It does not contain "holdfast", so that `killall holdfast` spares the guard.
 const NAME: &std::ffi::CStr = c"lock-guard";
+
+/// The signals with which the system stops a process that uses a terminal. Any other one was sent on purpose.
+const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
 
 /// The first and the longest pause between two rounds of KILL. A process may start another one while it is killed.
 pub const KILL_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(1)];
@@ -47,8 +51,8 @@ pub enum Order {
 pub enum Report {
     /// The command runs with this process id.
     Started(i32),
-    /// This signal has stopped the command.
-    Stopped(i32),
+    /// The system has stopped the command because of the terminal.
+    WantsTerminal,
     /// The guard stops the job because of a loss or a deadline.
     Lost,
     /// This process of the job may not be signalled.
@@ -95,7 +99,20 @@ pub fn run(wrapper: UnixStream, command: &[OsString], policy: StopPolicy) -> io:
         Ok(command) => {
             wrapper.send(&Report::Started(command.as_raw_pid()));
             let stop = Stop::new(policy, deadlines);
-            Guard { wrapper, signals, timer, command, stop, has_reported_protected: false }.run()
+            let (group, (status, sentinel, has_reported_protected)) =
+                (Some(command), Default::default());
+            Guard {
+                wrapper,
+                signals,
+                timer,
+                command,
+                group,
+                status,
+                sentinel,
+                stop,
+                has_reported_protected,
+            }
+            .run()
         }
         Err(error) => {
             let is_missing = error.kind() == io::ErrorKind::NotFound;
@@ -109,36 +126,32 @@ struct Guard {
     wrapper: Wrapper,
     signals: File,
     timer: OwnedFd,
-    /// The id of the command and of its process group.
     command: Pid,
+    /// The command's process group, as long as that exists.
+    group: Option<Pid>,
+    /// The command's wait status, once it has ended.
+    status: Option<i32>,
+    sentinel: Option<Sentinel>,
     stop: Stop,
     has_reported_protected: bool,
 }
 
 impl Guard {
     fn run(mut self) -> io::Result<()> {
-        let (mut status, mut has_reported_loss) = (None, false);
+        let mut has_reported_loss = false;
         let [mut kill_pause, longest_kill_pause] = KILL_PAUSES;
         loop {
             self.handle_orders();
             self.handle_signals();
-            let (now, mut ended_by_itself) = (BootTime::now(), false);
+            let now = BootTime::now();
             // Before the command's end is handled: after a deadline it has not ended in time.
             let due = self.stop.on_time(now);
-            let has_children = tree::reap(|child, changed| match changed.stopping_signal() {
-                // After the command's end, another process may get its id.
-                _ if child != self.command || status.is_some() => {}
-                Some(signal) => self.wrapper.send(&Report::Stopped(signal)),
-                None => {
-                    status = Some(changed.as_raw());
-                    ended_by_itself = self.stop.on_exit(changed.signaled(), now);
-                }
-            });
+            let has_ended = self.handle_children(now)?;
             if self.stop.is_lost() && !std::mem::replace(&mut has_reported_loss, true) {
                 self.wrapper.send(&Report::Lost);
             }
-            if ended_by_itself || !has_children {
-                self.wrapper.send(&Report::Ended(status));
+            if has_ended {
+                self.wrapper.send(&Report::Ended(self.status));
                 return Ok(());
             }
             due.into_iter().for_each(|action| self.perform(action));
@@ -149,6 +162,35 @@ impl Guard {
                 self.wait(self.stop.next_time())?;
             }
         }
+    }
+
+    /// Collects the processes that have ended. Returns whether the job has ended.
+    fn handle_children(&mut self, now: BootTime) -> io::Result<bool> {
+        let mut changes = Vec::new();
+        tree::reap(|child, status| match child {
+            // After the command's end, another process may get its id.
+            _ if child == self.command && self.status.is_none() => changes.push(status),
+            _ => drop(self.sentinel.take_if(|it| it.process() == child && !status.stopped())),
+        });
+        let stop_signal = changes.last().and_then(|status| status.stopping_signal());
+        if let Some(signal) = stop_signal.filter(|signal| STOP_SIGNALS.contains(signal)) {
+            if self.sentinel.is_none() {
+                self.sentinel = self.group.map(Sentinel::start).transpose()?;
+            }
+            self.wrapper.send(&Report::WantsTerminal);
+        }
+        if let Some(status) = changes.pop().filter(|status| !status.stopped()) {
+            self.status = Some(status.as_raw());
+            let was_interrupted = self.sentinel.take().is_some_and(Sentinel::finish);
+            // A script that handles a signal reports it in its exit code.
+            let reports_signal =
+                status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));
+            if self.stop.on_exit(status.signaled() || reports_signal || was_interrupted, now) {
+                return Ok(true);
+            }
+        }
+        self.group = self.group.filter(|group| tree::has_processes(*group));
+        Ok(self.status.is_some() && !tree::reap(|_, _| {}))
     }
 
     fn handle_orders(&mut self) {
@@ -189,15 +231,17 @@ impl Guard {
     fn perform(&mut self, action: Action) {
         let signals: &[Signal] = match action {
             Action::Pass(signal) => {
-                // SAFETY: the call takes only numbers. It fails if the group has ended.
-                unsafe { libc::killpg(self.command.as_raw_pid(), signal) };
+                if let Some(group) = self.group {
+                    // SAFETY: the call takes only numbers. It fails if the group has just ended.
+                    unsafe { libc::killpg(group.as_raw_pid(), signal) };
+                }
                 return;
             }
             // A stopped process could not use its grace period.
             Action::Terminate => &[Signal::TERM, Signal::CONT],
             Action::Kill => &[Signal::KILL],
         };
-        if let Some(process) = tree::signal(&tree::descendants(&[]), Some(self.command), signals)
+        if let Some(process) = tree::signal(&tree::descendants(&[]), self.group, signals)
             && !std::mem::replace(&mut self.has_reported_protected, true)
         {
             self.wrapper.send(&Report::Protected(process.as_raw_pid()));

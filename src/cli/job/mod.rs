@@ -10,6 +10,7 @@
 //! job when the wrapper ends or stalls. The wrapper kills it when the guard ends or misses the last deadline.
 
 mod guard;
+mod sentinel;
 mod signals;
 mod spawn;
 mod stop;
@@ -27,7 +28,7 @@ use std::time::Duration;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
 };
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
 use tokio::signal::unix::{self, SignalKind};
@@ -105,6 +106,13 @@ impl Job {
                 changes.recv().await;
             }
         })
+    }
+
+    /// Waits until the guard has ended, or cannot be observed. The job can then no longer be run.
+    pub async fn guard_ended(&self) -> io::Error {
+        let read = async { UnixStream::from_std(self.socket.try_clone()?)?.read(&mut [0]).await };
+        // The guard sends nothing before the job starts.
+        read.await.err().unwrap_or_else(|| io::Error::other("the process lock-guard has ended"))
     }
 
     /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
@@ -189,7 +197,7 @@ impl Progress {
             };
             match serde_json::from_str(&line).ok()? {
                 Report::Started(id) => self.command = Pid::from_raw(id),
-                Report::Stopped(signal) => self.terminal.on_stopped(signal),
+                Report::WantsTerminal => self.terminal.on_stopped(),
                 Report::Lost => self.report_loss(state),
                 Report::Protected(id) => notice::print(format_args!(
                     "process {id} of the job may not be signalled by this user; waiting until it ends"
@@ -238,12 +246,13 @@ async fn send_orders(
 }
 
 /// Kills the guard and the job, and waits until they are gone.
-async fn kill_all(command: Option<Pid>, inherited: &[Pid]) {
+async fn kill_all(mut command: Option<Pid>, inherited: &[Pid]) {
     let [mut pause, longest_pause] = KILL_PAUSES;
     loop {
         let processes = tree::descendants(inherited);
+        command = command.filter(|group| tree::has_processes(*group));
         tree::signal(&processes, command, &[Signal::KILL]);
-        if processes.is_empty() {
+        if processes.is_empty() && command.is_none() {
             return;
         }
         tokio::time::sleep(pause).await;

@@ -9,7 +9,7 @@ use libc::{SIGALRM, SIGHUP, SIGINT, SIGPWR, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, 
 use tokio::signal::unix::{self, SignalKind};
 
 /// The signals that end a wait, or a hold without a job.
-const ENDING: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
+pub const ENDING: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
 /// The numbers of all signals on Linux.
 pub const ALL: std::ops::RangeInclusive<i32> = 1..=64;
 

@@ -18,9 +18,6 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::signals;
 
-/// The signals with which the system stops a process that uses a terminal.
-const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
-
 pub struct Terminal {
     /// `None` if this process has no terminal.
     tty: Option<File>,
@@ -43,10 +40,9 @@ impl Terminal {
         Ok(Terminal { tty, continued, is_stopped: false, is_in_foreground: false })
     }
 
-    /// Records that `signal` has stopped the command.
-    pub fn on_stopped(&mut self, signal: i32) {
-        // Any other stop signal was sent on purpose.
-        self.is_stopped |= STOP_SIGNALS.contains(&signal);
+    /// Records that the system has stopped the command.
+    pub fn on_stopped(&mut self) {
+        self.is_stopped = true;
     }
 
     /// Continues the process group `command` if it is stopped, now or once this process is in the foreground.

@@ -21,11 +21,20 @@ pub fn is_visible() -> bool {
 /// The descendants of this process, without `excluded` and theirs.
 pub fn descendants(excluded: &[Pid]) -> Vec<Pid> {
     let (Some(own), Ok(entries)) = (own_number(), fs::read_dir("/proc")) else { return Vec::new() };
-    let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
+    let mut children: BTreeMap<i32, BTreeSet<i32>> = BTreeMap::new();
     for number in entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
         // The process may have ended meanwhile.
         let stat = fs::read(format!("/proc/{number}/stat")).unwrap_or_default();
-        children.entry(parent(&stat).unwrap_or(0)).or_default().push(number);
+        children.entry(parent(&stat).unwrap_or(0)).or_default().insert(number);
+    }
+    // With the mount option `hidepid`, some processes are listed only here. Their own children follow when they are
+    // adopted.
+    for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        let listed = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        children
+            .entry(own)
+            .or_default()
+            .extend(listed.split_whitespace().filter_map(|it| it.parse::<i32>().ok()));
     }
     let depth = ids_in_namespaces(own).len().saturating_sub(1);
     let (mut found, mut parents) = (Vec::new(), vec![own]);
@@ -46,16 +55,13 @@ pub fn descendants(excluded: &[Pid]) -> Vec<Pid> {
     found
 }
 
-/// Sends `signals` once to each of `processes`. `command` is the job's own process group. Returns a process that
+/// Sends `signals` once to each of `processes`, and to the job's own process group `command`. Returns a process that
 /// may not be signalled, if there is one.
 ///
 /// A group that the job has for itself is signalled as a whole, which also reaches a process that is just being
 /// started. Other groups of this session may have processes that do not belong to the job.
 pub fn signal(processes: &[Pid], command: Option<Pid>, signals: &[Signal]) -> Option<Pid> {
-    let (mut groups, mut singles) = (BTreeSet::new(), Vec::new());
-    if !is_visible() {
-        groups.extend(command.map(Pid::as_raw_pid));
-    }
+    let (mut groups, mut singles) = (BTreeSet::from_iter(command.map(Pid::as_raw_pid)), Vec::new());
     let session = session_of(None);
     for process in processes {
         match group_of(*process) {
@@ -77,6 +83,11 @@ pub fn signal(processes: &[Pid], command: Option<Pid>, signals: &[Signal]) -> Op
     let is_protected =
         |process: &&Pid| rustix::process::test_kill_process(**process) == Err(Errno::PERM);
     processes.iter().find(is_protected).copied()
+}
+
+/// Whether `group` has any process. Once it has none, another process may get its id.
+pub fn has_processes(group: Pid) -> bool {
+    rustix::process::test_kill_process_group(group) != Err(Errno::SRCH)
 }
 
 /// Collects the children that have ended or stopped, and passes each to `changed`. Returns whether any child is

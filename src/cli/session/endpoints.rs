@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::transport::{self, Endpoint};
 use tonic::{Code, Status};
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_client::HealthClient;
 use tower::{Service, ServiceExt};
 
 use super::login::{Channel, Login};
 use super::tls::TlsOptions;
 use super::{RETRY_PAUSE, SessionError};
 use crate::dial::Dial;
+use crate::pb::etcdserverpb::RangeRequest;
+use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::tls::{ClientTls, Connector};
 
 /// The timeout of a call that does not wait for other clients.
@@ -169,7 +169,7 @@ impl Endpoints {
         diagnosis.unwrap_or_else(|| reason(status))
     }
 
-    /// Succeeds if the current member answers on its present connection, and has a leader.
+    /// Succeeds if the current member answers on its present connection, and reaches its leader.
     pub async fn probe(&self) -> Result<(), Status> {
         self.members[self.current].probe().await
     }
@@ -274,14 +274,15 @@ impl Member {
         Member { channel: (self.connect)(), ..self.clone() }
     }
 
-    /// Succeeds if the member answers and has a leader. This needs no login, and works with etcd too.
+    /// Succeeds if the member reaches its leader. That it has one is not enough: the link may work one way only. A
+    /// member checks the caller after it has asked the leader, so this needs no login.
     async fn probe(&self) -> Result<(), Status> {
-        let request = with_leader(HealthCheckRequest::default());
-        match within(PROBE_TIMEOUT, HealthClient::new(self.channel.clone()).check(request)).await {
+        match within(PROBE_TIMEOUT, KvClient::new(self.channel.clone()).range(smallest_read()))
+            .await
+        {
             Err(status) if is_retryable(&status) && status.code() != Code::ResourceExhausted => {
                 Err(status)
             }
-            // A proxy may refuse the probe and still pass calls on.
             _ => Ok(()),
         }
     }
@@ -335,6 +336,15 @@ pub fn with_leader<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("hasleader", "true".parse().expect("it is text"));
     request
+}
+
+/// A linearizable read that returns no data.
+pub fn smallest_read() -> tonic::Request<RangeRequest> {
+    with_leader(RangeRequest {
+        key: "holdfast".into(),
+        count_only: true,
+        ..RangeRequest::default()
+    })
 }
 
 /// Runs `call` with a timeout, which returns DEADLINE_EXCEEDED.

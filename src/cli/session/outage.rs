@@ -17,6 +17,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter outage, such as an election, is not reported.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
+/// After this many calls in a row have failed at once, members count as unreachable although they answer probes.
+const MAX_QUICK_FAILURES: usize = 10;
+
 /// Tracks how long no endpoint has been healthy.
 pub struct Outage {
     last_contact: Instant,
@@ -26,6 +29,8 @@ pub struct Outage {
     deadline: Option<Instant>,
     /// How many calls have failed since then.
     late_failures: usize,
+    /// How many calls have failed since the last contact.
+    quick_failures: usize,
     is_reported: bool,
     is_silent: bool,
 }
@@ -37,6 +42,7 @@ impl Outage {
             limit,
             deadline,
             late_failures: 0,
+            quick_failures: 0,
             is_reported: false,
             is_silent: false,
         }
@@ -103,10 +109,15 @@ impl Outage {
         if self.late_failures > endpoints.len() {
             return Err(endpoints.unreachable_error().await);
         }
+        self.quick_failures += 1;
+        if self.quick_failures > MAX_QUICK_FAILURES {
+            self.continues(endpoints).await?;
+            sleep(PROBE_INTERVAL).await;
+        }
         loop {
             sleep(RETRY_PAUSE).await;
+            // The outage ends only when the next call lasts.
             if endpoints.switch_to_healthy().await {
-                self.end();
                 return Ok(());
             }
             self.continues(endpoints).await?;
@@ -115,7 +126,7 @@ impl Outage {
 
     /// Records that a member has answered.
     pub fn end(&mut self) {
-        self.last_contact = Instant::now();
+        (self.last_contact, self.quick_failures) = (Instant::now(), 0);
         if std::mem::take(&mut self.is_reported) {
             notice::print("the cluster is reachable again");
         }

@@ -150,6 +150,7 @@ impl Waiter {
                 notice::print(format_args!("{}; still waiting", reason(&failure)));
             }
             sleep(REFUSAL_PAUSE).await;
+            self.outage.end();
         } else if !is_retryable(&failure) {
             return Err(SessionError::Refused(failure));
         }

@@ -347,3 +347,18 @@ async fn a_server_that_ignores_fences_is_reported() {
     let warning = String::from_utf8_lossy(&output.stderr);
     assert_eq!(warning.contains("ignores the metadata holdfast-fence"), is_etcd(), "{warning}");
 }
+
+#[tokio::test]
+async fn a_waiter_whose_guard_was_killed_leaves_the_queue() {
+    let (cluster, at) = member().await;
+    let mut holder = Running::spawn(&at, &["lock", "a", "--", "sh", "-c", WAITS]);
+    let key = holder.line().await.expect("the key");
+    let waiter = Running::spawn(&at, &["lock", "a", "--", "true"]);
+    queued(&cluster.channel(0), "a", &[key.into()]).await;
+    let id = waiter.child.id().expect("it runs");
+    let Ok(guard) = fs::read_to_string(format!("/proc/{id}/task/{id}/children")) else {
+        return eprintln!("NOT TESTED: this kernel does not list children");
+    };
+    kill_process(pid(guard.trim()), Signal::KILL).expect("it is ours");
+    assert_eq!(waiter.code().await, Some(1));
+}

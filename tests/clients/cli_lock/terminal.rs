@@ -130,3 +130,18 @@ async fn a_waiter_prints_the_holder() {
     waiting.shows("mine").await;
     assert_eq!(waiting.code().await, Some(0));
 }
+
+#[tokio::test]
+async fn ctrl_c_stops_the_whole_job_of_a_command_that_handles_it_in_the_foreground() {
+    let (_cluster, at) = member().await;
+    let worker = "trap 'echo terminated; exit' TERM; echo works; sleep 30 & wait";
+    let script = r#"trap 'exit 0' INT; read -r line; sh -c "$0" & read -r line"#;
+    let mut terminal =
+        Terminal::spawn(holdfast(&at, &["lock", "a", "--", "sh", "-c", script, worker]));
+    terminal.type_keys(b"line\n");
+    terminal.shows("works").await;
+    // The second line ends the shell if the signal arrives just before its `read`.
+    terminal.type_keys(b"\x03line\n");
+    terminal.shows("terminated").await;
+    assert_eq!(terminal.code().await, Some(0));
+}
