@@ -173,7 +173,7 @@ impl Guard {
             _ => drop(self.sentinel.take_if(|it| it.process() == child && !status.stopped())),
         });
         let stop_signal = changes.last().and_then(|status| status.stopping_signal());
-        if let Some(signal) = stop_signal.filter(|signal| STOP_SIGNALS.contains(signal)) {
+        if stop_signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal)) {
             if self.sentinel.is_none() {
                 self.sentinel = self.group.map(Sentinel::start).transpose()?;
             }

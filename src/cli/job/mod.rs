@@ -124,10 +124,8 @@ impl Job {
         signals: &mut Signals,
     ) -> Outcome {
         let Job { socket, guard: _guard, policy, inherited } = self;
-        let prepared =
-            UnixStream::from_std(socket).and_then(|socket| Ok((socket, Terminal::new()?)));
-        let (mut socket, terminal) = match prepared {
-            Ok(prepared) => prepared,
+        let mut socket = match UnixStream::from_std(socket) {
+            Ok(socket) => socket,
             Err(error) => {
                 return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
             }
@@ -138,7 +136,7 @@ impl Job {
             );
         }
         let (reports, orders) = socket.split();
-        let mut progress = Progress { terminal, command: None, is_lost: false };
+        let mut progress = Progress { terminal: Terminal::new(), command: None, is_lost: false };
         let reported = tokio::select! {
             biased;
             reported = progress.follow(reports, &state) => reported,

@@ -10,19 +10,20 @@
 
 use std::convert::Infallible;
 use std::fs::File;
-use std::io;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpgrp, kill_current_process_group, kill_process_group};
-use tokio::signal::unix::{self, SignalKind};
 
 use super::signals;
+
+/// How often a wrapper in the background checks whether `fg` has moved it to the foreground. A shell sends no signal
+/// for that to a process that runs.
+const FOREGROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Terminal {
     /// `None` if this process has no terminal.
     tty: Option<File>,
-    /// Reports that this process was continued.
-    continued: unix::Signal,
     /// Whether the command is stopped.
     is_stopped: bool,
     /// Whether the command is in the foreground.
@@ -30,14 +31,13 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    pub fn new() -> io::Result<Terminal> {
+    pub fn new() -> Terminal {
         // The system sends SIGTTOU to a background process that takes the terminal back.
         for signal in [libc::SIGTSTP, libc::SIGTTOU] {
             signals::set_ignored(signal, true);
         }
         let tty = File::options().read(true).write(true).open("/dev/tty").ok();
-        let continued = unix::signal(SignalKind::from_raw(libc::SIGCONT))?;
-        Ok(Terminal { tty, continued, is_stopped: false, is_in_foreground: false })
+        Terminal { tty, is_stopped: false, is_in_foreground: false }
     }
 
     /// Records that the system has stopped the command.
@@ -51,7 +51,10 @@ impl Terminal {
             if let Some(command) = command {
                 self.resume_if_stopped(command);
             }
-            self.continued.recv().await;
+            if !self.is_stopped || self.tty.is_none() {
+                return std::future::pending().await;
+            }
+            tokio::time::sleep(FOREGROUND_INTERVAL).await;
         }
     }
 
@@ -61,7 +64,6 @@ impl Terminal {
         if foreground == Some(getpgrp()) {
             self.is_in_foreground = put_into_foreground(tty, command);
         } else if foreground != Some(command) {
-            // The shell continues this process when it moves it to the foreground.
             return;
         }
         self.is_stopped = false;

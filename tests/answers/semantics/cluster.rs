@@ -79,14 +79,30 @@ impl Cluster {
     /// When the program cannot be run (for etcd: when `ETCD` is not set), a member ends, or it takes
     /// too long.
     pub async fn start(program: Program, members: usize, flags: &[&str]) -> Cluster {
+        Cluster::start_behind(program, members, flags, async |peer| peer).await
+    }
+
+    /// As [`Cluster::start`]. `advertise` gets the peer address of each member in turn, and returns the one that the
+    /// others use.
+    pub async fn start_behind(
+        program: Program,
+        members: usize,
+        flags: &[&str],
+        mut advertise: impl AsyncFnMut(String) -> String,
+    ) -> Cluster {
         let path = program.path().expect("ETCD names the binary");
         let dir = TempDir::with_prefix("holdfast-semantics-").expect("a folder can be made");
         let ports: Vec<(Port, Port)> =
             (0..members).map(|_| (Port::reserve(), Port::reserve())).collect();
-        let initial_cluster: Vec<String> = (1..)
-            .zip(&ports)
-            .map(|(n, (_, peer))| format!("m{n}=http://127.0.0.1:{}", peer.number()))
-            .collect();
+        let mut advertised = Vec::new();
+        for (_, peer) in &ports {
+            advertised.push(format!(
+                "http://{}",
+                advertise(format!("127.0.0.1:{}", peer.number())).await
+            ));
+        }
+        let initial_cluster: Vec<String> =
+            (1..).zip(&advertised).map(|(n, url)| format!("m{n}={url}")).collect();
         let initial_cluster = initial_cluster.join(",");
         let mut cluster = Cluster { members: Vec::new(), _dir: dir };
         for (n, (client, peer)) in (1..).zip(ports) {
@@ -109,7 +125,7 @@ impl Cluster {
                 .arg(format!("--listen-client-urls={client_url}"))
                 .arg(format!("--advertise-client-urls={client_url}"))
                 .arg(format!("--listen-peer-urls={peer_url}"))
-                .arg(format!("--initial-advertise-peer-urls={peer_url}"))
+                .arg(format!("--initial-advertise-peer-urls={}", advertised[n - 1]))
                 .arg(format!("--initial-cluster={initial_cluster}"))
                 .arg(format!("--initial-cluster-token={}", folder.display()))
                 .args(flags)

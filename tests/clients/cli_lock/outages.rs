@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use holdfast::pb::etcdserverpb::alarm_request::AlarmAction;
 use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use holdfast::pb::etcdserverpb::{AlarmRequest, AlarmType, StatusRequest};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -221,4 +221,35 @@ async fn waiters_and_watches_leave_a_member_without_a_leader() {
         waiter.expect_line("mine").await;
     }
     assert_ne!(watch.line().await.expect("it follows the other endpoint"), first);
+}
+
+/// The followers still receive the leader's messages, so they have a leader.
+#[tokio::test]
+async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
+    // etcd's members send over the connections that their peers have opened.
+    if is_etcd() {
+        return;
+    }
+    let mut proxies = Vec::new();
+    let behind_proxy = async |peer: String| {
+        proxies.push(Proxy::start(&peer).await);
+        proxies[proxies.len() - 1].address()
+    };
+    let cluster =
+        Cluster::start_behind(Program::Holdfast, 2, &["--election-timeout=3000"], behind_proxy)
+            .await;
+    let status = MaintenanceClient::new(cluster.channel(0))
+        .status(StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    let leader = usize::from(status.header.unwrap().member_id != status.leader);
+    let [at, follower] =
+        [leader, 1 - leader].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
+    let (both, channel) = (format!("{follower},{at}"), cluster.channel(leader));
+    let queues =
+        COMMANDS.map(|command| Queue::start(&channel, [&at, &both, &at], command, &["--ttl=1m"]));
+    let queues = join_all(queues).await;
+    proxies[leader].silence();
+    join_all(queues.into_iter().map(Queue::expect_turns)).await;
 }

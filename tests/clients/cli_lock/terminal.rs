@@ -145,3 +145,18 @@ async fn ctrl_c_stops_the_whole_job_of_a_command_that_handles_it_in_the_foregrou
     terminal.shows("terminated").await;
     assert_eq!(terminal.code().await, Some(0));
 }
+
+#[tokio::test]
+async fn a_command_that_reads_in_the_background_continues_in_the_foreground() {
+    let (_cluster, at) = member().await;
+    // bash sends no signal for `fg` to a job that is not stopped.
+    let script = r#"set -m; "$0" lock a --endpoints "$1" -- sh -c 'echo asks; read -r name; echo hello $name' &
+        read -r line; sleep 0.5; fg"#;
+    let mut shell = Command::new("bash");
+    shell.args(["-c", script]).arg(crate::program()).arg(&at);
+    let mut terminal = Terminal::spawn(shell);
+    terminal.shows("asks").await;
+    terminal.type_keys(b"\nalice\n");
+    terminal.shows("hello alice").await;
+    assert_eq!(terminal.code().await, Some(0));
+}
