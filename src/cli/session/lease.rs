@@ -1,6 +1,7 @@
 //! The lease of a place: grants, renews and revokes it.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -64,13 +65,19 @@ impl Lease {
 
 /// Revokes a lease, which deletes its key.
 pub async fn revoke(endpoints: &mut Endpoints, id: i64) -> ReleaseResult {
-    let revoked = endpoints.call_with_retry(RELEASE_TIMEOUT / 2, |channel| async move {
-        LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await
+    let attempts = AtomicUsize::new(0);
+    let revoked = endpoints.call_with_retry(RELEASE_TIMEOUT / 2, |channel| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        async move { LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await }
     });
     match timeout(RELEASE_TIMEOUT, revoked).await {
         Ok(Ok(_)) => ReleaseResult::Released,
         Ok(Err(SessionError::Refused(status))) if status.code() == Code::NotFound => {
-            ReleaseResult::Gone("the lease ended".to_owned())
+            match attempts.into_inner() {
+                1 => ReleaseResult::Gone("the lease ended".to_owned()),
+                // An attempt whose answer was lost has probably revoked it.
+                _ => ReleaseResult::Released,
+            }
         }
         Ok(Err(error)) => ReleaseResult::Unknown(error.to_string()),
         Err(_) => ReleaseResult::Unknown("no answer".to_owned()),

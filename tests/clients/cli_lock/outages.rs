@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use crate::cluster::{Cluster, Program};
 use crate::proxy::Proxy;
-use crate::{LIMIT, Running, WAITS, holdfast, is_etcd, member, member_with, queued};
+use crate::{LIMIT, Running, WAITS, holdfast, is_etcd, member, member_with, queued, revoke};
 
 /// Both commands, on the names `a` and `b`.
 const COMMANDS: [&[&str]; 2] = [&["lock", "a"], &["elect", "b", "v"]];
@@ -252,4 +252,20 @@ async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
     let queues = join_all(queues).await;
     proxies[leader].silence();
     join_all(queues.into_iter().map(Queue::expect_turns)).await;
+}
+
+#[tokio::test]
+async fn a_release_whose_answer_is_lost_is_not_reported_as_a_loss() {
+    let (cluster, at) = member().await;
+    let proxy = Proxy::start(&at).await;
+    let endpoints = format!("{},{at}", proxy.address());
+    let mut running =
+        Running::spawn(&endpoints, &["elect", "a", "v", "--ttl=1h", "--", "sh", "-c", WAITS]);
+    let key = running.line().await.expect("the key");
+    proxy.silence();
+    running.unblock().await;
+    running.expect_line("done").await;
+    // The wrapper cannot tell this from its own first attempt.
+    revoke(&cluster.channel(0), &key).await;
+    assert_eq!(running.code().await, Some(0));
 }

@@ -36,7 +36,7 @@ const TTL: Duration = Duration::from_secs(4);
 const IDLE_LIMIT: Duration = TTL.saturating_add(Duration::from_secs(8));
 
 /// One job in this many is disturbed.
-const DISTURBED_EVERY: u32 = 100;
+const DISTURBED_EVERY: u32 = 60;
 /// How long an ordinary job works, and how long a disturbed one would.
 const WORK_MS: [u64; 2] = [20, 15_000];
 const NOTE_INTERVAL: Duration = Duration::from_millis(5);
