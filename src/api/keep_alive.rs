@@ -2,6 +2,10 @@
 //!
 //! A client renews all of its leases on one stream, and a member has thousands of such streams, most of them
 //! with a single pending renewal. So a stream is only a queue, and polls its first renewal.
+//!
+//! etcd's clients count the TTL from the arrival of the answer. So an answer states less than a second more than the
+//! lease has left. A renewal that took a second or longer is repeated. If the repetition is slow too, the answer states
+//! the remaining time, because a cluster that is always slow must still answer.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -10,12 +14,14 @@ use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::stopping::Stopping;
 use super::{callers, header, status};
 use crate::machine::Right;
+use crate::mutant;
 use crate::node::{Failure, Node, Renewal};
 use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader};
 use crate::types::LeaseId;
@@ -49,6 +55,9 @@ struct PendingRenewal {
     /// Created before the renewal, because clients may rely on the lease being alive at its revision.
     header: ResponseHeader,
     renewal: Renewal,
+    /// The TTL counts from this instant at the earliest.
+    started_at: Instant,
+    is_repeated: bool,
 }
 
 impl<S> KeepAlives<S>
@@ -72,7 +81,7 @@ where
         }
         let (node, metadata) = (self.node.clone(), self.metadata.clone());
         KeepAlive::Authenticating(Box::pin(async move {
-            // PendingRenewal a lease preserves its keys, so it needs the caller's permissions.
+            // Renewing a lease preserves its keys, so it needs the caller's permissions.
             let caller = callers::caller(&node, &metadata).await?;
             caller.check_user()?;
             node.check_lease(&caller, Right::Write, id)?;
@@ -82,7 +91,24 @@ where
 }
 
 fn renew(node: &Node, id: LeaseId) -> PendingRenewal {
-    PendingRenewal { id, header: header::current(node), renewal: node.lease_renew(id) }
+    let (header, started_at) = (header::current(node), Instant::now());
+    PendingRenewal { id, header, renewal: node.lease_renew(id), started_at, is_repeated: false }
+}
+
+impl PendingRenewal {
+    /// The whole seconds of the TTL that may have passed.
+    fn lost_seconds(&self) -> i64 {
+        let lost = if mutant::is("late-answer-unchecked") {
+            0
+        } else {
+            self.started_at.elapsed().as_secs()
+        };
+        i64::try_from(lost).unwrap_or(i64::MAX)
+    }
+
+    fn repeat(&mut self, node: &Node) {
+        *self = PendingRenewal { is_repeated: true, ..renew(node, self.id) };
+    }
 }
 
 impl KeepAlive {
@@ -97,15 +123,28 @@ impl KeepAlive {
         false
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<LeaseKeepAliveResponse, Status>> {
+    /// `None` if the renewal took too long, and must be repeated.
+    fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<LeaseKeepAliveResponse, Status>>> {
         match self {
-            KeepAlive::Renewing(PendingRenewal { id, header, renewal }) => {
-                let renewed: Result<Option<i64>, Failure> = ready!(renewal.poll_unpin(context));
-                let ttl = renewed?.unwrap_or(0);
-                Poll::Ready(Ok(LeaseKeepAliveResponse { header: Some(*header), id: id.0, ttl }))
+            KeepAlive::Renewing(pending) => {
+                let ttl =
+                    match (ready!(pending.renewal.poll_unpin(context))?, pending.lost_seconds()) {
+                        (None, _) => 0,
+                        (Some(ttl), 0) => ttl,
+                        (Some(ttl), lost) if pending.is_repeated && lost < ttl => ttl - lost,
+                        (Some(_), _) => return Poll::Ready(None),
+                    };
+                Poll::Ready(Some(Ok(LeaseKeepAliveResponse {
+                    header: Some(pending.header),
+                    id: pending.id.0,
+                    ttl,
+                })))
             }
             KeepAlive::Refused(refusal) => {
-                Poll::Ready(Err(refusal.take().expect("a refusal is polled only once")))
+                Poll::Ready(Some(Err(refusal.take().expect("a refusal is polled only once"))))
             }
             KeepAlive::Authenticating(_) => Poll::Pending,
         }
@@ -148,10 +187,22 @@ where
             let pending = this.in_flight.iter_mut().map(|it| it.poll_authentication(context));
             this.any_authenticating = pending.fold(false, |any, pending| any | pending);
         }
-        let Some(first) = this.in_flight.front_mut() else {
-            return if this.requests.is_none() { Poll::Ready(None) } else { Poll::Pending };
+        let response = loop {
+            let Some(first) = this.in_flight.front_mut() else {
+                return if this.requests.is_none() { Poll::Ready(None) } else { Poll::Pending };
+            };
+            if let Some(response) = ready!(first.poll(context)) {
+                break response;
+            }
+            // Repeat all that are late at once, instead of one per round trip.
+            for keep_alive in &mut this.in_flight {
+                if let KeepAlive::Renewing(pending) = keep_alive
+                    && pending.lost_seconds() > 0
+                {
+                    pending.repeat(&this.node);
+                }
+            }
         };
-        let response = ready!(first.poll(context));
         this.in_flight.pop_front();
         Poll::Ready(Some(response))
     }

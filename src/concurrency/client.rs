@@ -401,7 +401,7 @@ impl Task {
         loop {
             let since = Instant::now();
             let exists = match has_new_lease {
-                true => self.node.lease_renew(lease).await.map(|ttl_seconds| ttl_seconds.is_some()),
+                true => self.node.lease_renew_for(lease, &place.key).await.map(|ttl| ttl.is_some()),
                 false => self.node.read_barrier().await.map(|()| true),
             };
             match exists {

@@ -277,7 +277,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         loop {
             let started_at = Instant::now();
             let renewed = tokio::select! {
-                renewed = self.node.lease_renew(granted.lease) => renewed,
+                renewed = self.node.lease_renew_for(granted.lease, &granted.key) => renewed,
                 () = self.to_client.closed() => return Ok(None),
                 () = until_true(&mut leaderless) => return Err(EnterFailure::Failed(Failure::NoLeader)),
             };
@@ -297,7 +297,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         mut confirmed_at: Instant,
     ) -> Result<(), EnterFailure> {
         let node = self.node.clone();
-        let (lease, ttl) = (granted.lease, seconds(granted.lease_ttl_seconds));
+        let ttl = seconds(granted.lease_ttl_seconds);
         // Subscribe before reading the state, so that no change is missed in between.
         let mut waiter = node.waiters().listen(granted.key.clone());
         let mut stopping = node.stopping();
@@ -331,7 +331,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             if renewal.is_none()
                 && let Some(ping) = next_ping.take()
             {
-                renewal = Some(renew(&node, lease, ping, Duration::ZERO));
+                renewal = Some(renew(&node, &granted, ping, Duration::ZERO));
             }
             let renewal_done = async {
                 match &mut renewal {
@@ -365,7 +365,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
                         }
                         Err(failure) => {
                             tracing::debug!(%failure, "lease of a hold not renewed yet");
-                            renewal = Some(renew(&node, lease, ping, RETRY_DELAY));
+                            renewal = Some(renew(&node, &granted, ping, RETRY_DELAY));
                         }
                     }
                 }
@@ -442,11 +442,11 @@ fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-fn renew(node: &Arc<Node>, lease: LeaseId, ping: u64, pause: Duration) -> PendingRenewal {
-    let node = node.clone();
+fn renew(node: &Arc<Node>, granted: &Granted, ping: u64, pause: Duration) -> PendingRenewal {
+    let (node, lease, key) = (node.clone(), granted.lease, granted.key.clone());
     let result = async move {
         tokio::time::sleep(pause).await;
-        node.lease_renew(lease).await
+        node.lease_renew_for(lease, &key).await
     };
     PendingRenewal { ping, started_at: Instant::now(), result: result.boxed() }
 }

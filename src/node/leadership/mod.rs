@@ -1,10 +1,12 @@
 //! The leader of the cluster, and changes of leadership.
 //!
-//! - [`role`], [`tracking`]: the leader that this member follows, and the clock of a leader;
+//! - [`role`], [`tracking`]: the leader that this member follows;
+//! - [`clock`]: cluster time on the leader;
 //! - [`heartbeats`]: sent by the leader;
 //! - [`failover`]: an election as soon as the leader's process has died;
 //! - [`transfer`]: moves leadership on request, or when this member cannot lead any more.
 
+mod clock;
 pub(super) mod failover;
 mod heartbeats;
 pub(super) mod role;

@@ -1,15 +1,17 @@
-//! The leader that this member follows, and the clock of a leader.
+//! The leader that this member follows.
 //!
 //! A member is *leaderless* when it has had no leader for three election timeouts. As in etcd, streams whose
 //! clients require a leader end then, and not at every change of leader.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::clock::LeaderClock;
 use crate::clock::Clock;
 use crate::mutant;
+use crate::node::locked;
 use crate::types::{MemberId, Timestamp};
 
 /// This member's view of the cluster's leadership.
@@ -22,20 +24,6 @@ pub struct Role {
     pub leading: Option<LeaderClock>,
     /// The highest term of an applied entry.
     pub applied_term: u64,
-}
-
-/// The cluster time during one term. It starts at the timestamp of the last entry applied when the leader took
-/// over, and advances with the leader's monotonic clock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LeaderClock {
-    base: Timestamp,
-    promoted_at: Duration,
-}
-
-impl LeaderClock {
-    pub fn now(&self, clock: &dyn Clock) -> Timestamp {
-        self.base.plus(clock.monotonic().saturating_sub(self.promoted_at))
-    }
 }
 
 /// How often a member checks for a leader within one election timeout.
@@ -66,12 +54,14 @@ pub struct RoleTracker {
     clock: Arc<dyn Clock>,
     role: watch::Sender<Role>,
     leaderless: watch::Sender<bool>,
+    /// The monotonic time until which a leader's clock may run. A quorum can answer before the promotion.
+    clock_runs_until: Mutex<Duration>,
 }
 
 impl RoleTracker {
     pub fn new(me: MemberId, clock: Arc<dyn Clock>) -> RoleTracker {
         let (role, leaderless) = (watch::Sender::default(), watch::Sender::new(false));
-        RoleTracker { me, clock, role, leaderless }
+        RoleTracker { me, clock, role, leaderless, clock_runs_until: Mutex::default() }
     }
 
     pub fn subscribe(&self) -> watch::Receiver<Role> {
@@ -107,6 +97,20 @@ impl RoleTracker {
         });
     }
 
+    /// Records that this member led a working quorum `age` ago. Its clock runs until `grace` after that.
+    pub fn on_quorum(&self, age: Duration, grace: Duration) {
+        // Receivers are not notified, because they read the clock when they need it.
+        self.role.send_if_modified(|role| {
+            let now = self.clock.monotonic();
+            let until = (now + grace).saturating_sub(age);
+            *locked(&self.clock_runs_until) = until;
+            if let Some(leading) = &mut role.leading {
+                leading.extend(now, until, grace);
+            }
+            false
+        });
+    }
+
     /// Records that an entry of `term` with the time `newest` was applied.
     pub fn on_applied(&self, term: u64, newest: Timestamp) {
         if self.role.borrow().applied_term >= term {
@@ -124,7 +128,9 @@ impl RoleTracker {
             role.leading = None;
         } else if role.leading.is_none() && role.applied_term == role.term {
             let base = if mutant::is("lease-anew") { Timestamp(0) } else { newest };
-            role.leading = Some(LeaderClock { base, promoted_at: self.clock.monotonic() });
+            let now = self.clock.monotonic();
+            role.leading =
+                Some(LeaderClock::new(base, now, now.max(*locked(&self.clock_runs_until))));
         }
     }
 }
@@ -141,6 +147,7 @@ mod tests {
         tracker.on_raft(3, Some(MemberId(1)), Timestamp(500));
         assert_eq!(tracker.get().leading, None, "entries of earlier terms may be missing");
         clock.advance(Duration::from_secs(5));
+        tracker.on_quorum(Duration::ZERO, Duration::from_secs(1));
         tracker.on_applied(3, Timestamp(700));
         clock.advance(Duration::from_millis(40));
         let leading = tracker.get().leading.expect("promoted");

@@ -1,4 +1,4 @@
-//! Keeps this member's [`Role`](super::role::Role) up to date with openraft.
+//! Keeps this member's [`Role`] up to date with openraft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use super::role::{CHECKS_PER_ELECTION_TIMEOUT, LeaderAbsence};
+use super::clock::CommitStall;
+use super::role::{CHECKS_PER_ELECTION_TIMEOUT, LeaderAbsence, Role};
 use crate::clock::time_to_aligned_tick;
 use crate::node::Node;
 use crate::raft::peer_service::LeaderContact;
@@ -25,8 +26,15 @@ impl Node {
         self.shared.role.watch_leaderless()
     }
 
-    /// Tracks the leader, and reports in `has_leader` whether a quorum follows it. Runs as long as the
-    /// member.
+    /// Returns when the term or the leader differs from those of `role`.
+    pub(in crate::node) async fn other_leader_than(&self, role: Role) {
+        let is_other = |now: &Role| now.term != role.term || now.leader != role.leader;
+        // The sender lives as long as this node.
+        let _ = self.shared.role.subscribe().wait_for(is_other).await;
+    }
+
+    /// Tracks the leader, and reports in `has_leader` whether a quorum follows it. On the leader it keeps
+    /// cluster time running. Runs as long as the member.
     ///
     /// openraft's election timer ticks 18 times per election timeout, which would cause most wake-ups of an
     /// idle member. So it is enabled only after [`TIMER_OFF_FRACTION`] of the timeout has passed without
@@ -46,6 +54,7 @@ impl Node {
         let mut next_check = tokio::time::Instant::now();
         let (mut absence, mut is_due) = (LeaderAbsence::default(), true);
         let mut was_connected = false;
+        let mut commits = CommitStall::default();
         loop {
             let (term, leader, silence) = {
                 let now = server.borrow_and_update();
@@ -87,6 +96,15 @@ impl Node {
                 // Locked, so that no entry is applied after `now` is read and before the promotion.
                 let machine = self.machine();
                 self.shared.role.on_raft(term, leader, machine.now());
+            }
+            match silence.filter(|_| leader == Some(self.identity.member_id)) {
+                Some(silence) => {
+                    let last_index = metrics.borrow_watched().last_log_index.unwrap_or(0);
+                    let stalled =
+                        commits.observe(self.applied_index(), last_index, self.clock.monotonic());
+                    self.shared.role.on_quorum(silence.max(stalled), timeout);
+                }
+                None => commits = CommitStall::default(),
             }
             has_leader.send_if_modified(|has| std::mem::replace(has, connected) != connected);
             if connected || is_due {

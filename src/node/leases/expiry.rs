@@ -19,7 +19,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The resolution of cluster time.
 const RESOLUTION: Duration = Duration::from_millis(1);
 
-/// The pause after a failed proposal.
+/// The pause after a failed proposal, and the shortest one while the leader's clock is stopped.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 impl Node {
@@ -38,7 +38,12 @@ impl Node {
                     (Some(Command::LeaseExpire { term: now.term, leases }), None)
                 }
                 Due::Tick => (Some(Command::Tick), None),
-                Due::Later(pause) => (None, pause),
+                Due::Later(pause)
+                    if now.leading.is_some_and(|it| it.is_running(self.clock.as_ref())) =>
+                {
+                    (None, pause)
+                }
+                Due::Later(pause) => (None, pause.map(|pause| pause.max(RETRY_PAUSE))),
             };
             if let Some(command) = command {
                 // After a failure, the next iteration proposes the same again.
@@ -125,6 +130,7 @@ mod tests {
         let tracker = RoleTracker::new(MemberId(1), clock.clone());
         tracker.on_raft(1, Some(MemberId(1)), Timestamp(0));
         tracker.on_applied(1, Timestamp(0));
+        tracker.on_quorum(Duration::ZERO, 2 * TTL);
         let leading = tracker.get().leading.expect("promoted");
 
         clock.advance(Duration::from_micros(900));

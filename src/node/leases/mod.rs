@@ -1,5 +1,6 @@
-//! Leases: their [`renewal`], their [`expiry`], and reads of them.
+//! Leases: their [`renewal`] in a [`batch`], their [`expiry`], and reads of them.
 
+mod batch;
 mod expiry;
 pub(super) mod renewal;
 

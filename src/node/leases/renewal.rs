@@ -1,28 +1,51 @@
 //! Renews leases.
 //!
 //! Each keep-alive is replicated as an entry. So its answer proves that the leader still led, and every later leader
-//! has the renewal. All keep-alives that arrive while one such entry is in flight share the next.
+//! has the renewal. All keep-alives that arrive while one batch is in flight share the next, which starts when that one
+//! is answered or overdue. So a slow batch does not keep later renewals out of the log.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use futures::FutureExt;
+use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use serde_bytes::ByteBuf;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
-use crate::machine::{Command, Reply};
+use super::batch::RenewalBatch;
 use crate::mutant;
 use crate::node::{Failure, Node, locked};
 use crate::types::LeaseId;
 
-/// The maximum of renewals in one entry.
-const RENEWALS_PER_ENTRY: usize = 10_000;
+/// The maximum of renewals in one batch, and of the bytes of their keys. Only a single key may be larger.
+const RENEWALS_PER_BATCH: usize = 10_000;
+const KEY_BYTES_PER_BATCH: usize = 1 << 20;
+/// How long renewals wait for the batches in flight. With the call timeout, this limits the number of those.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 type RenewalResult = Result<Option<i64>, Failure>;
 
-type PendingRenewals = Vec<(LeaseId, oneshot::Sender<RenewalResult>)>;
+type PendingRenewals = Vec<PendingRenewal>;
 
-/// Keep-alives that wait for the next entry. Their number is limited by the calls that make them.
+struct PendingRenewal {
+    id: LeaseId,
+    /// See [`Node::lease_renew_for`].
+    key: Option<Bytes>,
+    answer: oneshot::Sender<Result<Renewed, Failure>>,
+}
+
+/// One renewal's part of the answer to its batch.
+struct Renewed {
+    ttl_seconds: Option<i64>,
+    key_revision: Option<i64>,
+    index: u64,
+}
+
+/// Keep-alives that wait for the next batch. Their number is limited by the calls that make them.
 pub struct Renewals {
     /// `None` once the task that proposes them has ended.
     waiting: Mutex<Option<PendingRenewals>>,
@@ -51,68 +74,105 @@ impl Drop for CloseOnDrop<'_> {
 }
 
 /// A renewal in flight. If it is dropped, the lease may still be renewed.
-pub struct Renewal(oneshot::Receiver<RenewalResult>);
+pub struct Renewal(oneshot::Receiver<Result<Renewed, Failure>>);
 
 impl Future for Renewal {
     type Output = RenewalResult;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<RenewalResult> {
-        self.0.poll_unpin(context).map(|renewed| renewed.unwrap_or(Err(Failure::Stopping)))
+        let renewed = self.0.poll_unpin(context);
+        renewed.map(|renewed| Ok(renewed.map_err(|_| Failure::Stopping)??.ttl_seconds))
     }
 }
 
 impl Node {
-    /// Renews lease `id` for its full TTL. Returns the granted TTL in seconds, or `None` if the lease does not exist.
+    /// Renews lease `id` for its full TTL, which counts from this call at the earliest. Returns the granted TTL in
+    /// seconds, or `None` if the lease does not exist. This member may not have applied the renewal yet.
     ///
-    /// Waits for at most one entry of other renewals and then its own, each with the server's call timeout.
+    /// # Errors
+    ///
+    /// [`Failure::TimedOut`] after the server's call timeout. The lease may have been renewed.
     pub fn lease_renew(&self, id: LeaseId) -> Renewal {
-        let (sender, renewal) = oneshot::channel();
-        // If the renewal task has ended, `sender` is dropped and the renewal fails with `Failure::Stopping`.
+        self.queue_renewal(id, None)
+    }
+
+    /// Like [`Node::lease_renew`], for the holder of `key`. On return, this member has applied every change of `key`
+    /// that preceded the renewal. So a lagging member waits only if the key has changed.
+    pub(crate) async fn lease_renew_for(&self, id: LeaseId, key: &Bytes) -> RenewalResult {
+        let Renewal(renewed) = self.queue_renewal(id, Some(key.clone()));
+        let renewed = renewed.await.map_err(|_| Failure::Stopping)??;
+        if renewed.key_revision != self.key_revision(key) && !mutant::is("renewed-overtakes-loss") {
+            self.wait_applied_with_timeout(renewed.index).await?;
+        }
+        Ok(renewed.ttl_seconds)
+    }
+
+    fn queue_renewal(&self, id: LeaseId, key: Option<Bytes>) -> Renewal {
+        let (answer, renewal) = oneshot::channel();
+        // If the renewal task has ended, `answer` is dropped and the renewal fails with `Failure::Stopping`.
         if let Some(waiting) = &mut *locked(&self.renewals.waiting) {
-            waiting.push((id, sender));
+            waiting.push(PendingRenewal { id, key, answer });
             self.renewals.arrived.notify_one();
         }
         Renewal(renewal)
     }
 
-    /// Proposes the waiting renewals, entry by entry. Runs as long as the member.
+    /// Sends the waiting renewals in batches. Runs as long as the member.
     pub(in crate::node) async fn run_lease_renewal(self: Arc<Self>) {
         let _closing = CloseOnDrop(&self.renewals);
+        let mut in_flight = FuturesUnordered::new();
+        let mut overdue_at = Instant::now();
         loop {
-            self.renewals.arrived.notified().await;
+            let is_busy = !in_flight.is_empty();
+            let next_batch = async {
+                if is_busy {
+                    tokio::time::sleep_until(overdue_at).await;
+                }
+                self.renewals.arrived.notified().await;
+            };
+            tokio::select! {
+                biased;
+                Some(()) = in_flight.next() => continue,
+                () = next_batch => overdue_at = Instant::now() + BATCH_INTERVAL,
+            }
             let mut waiting = self.renewals.take();
+            waiting.retain(|renewal| !renewal.answer.is_closed());
             while !waiting.is_empty() {
-                let rest = waiting.split_off(waiting.len().min(RENEWALS_PER_ENTRY));
-                self.renew_batch(waiting).await;
+                let rest = waiting.split_off(batch_length(&waiting));
+                in_flight.push(self.renew_and_answer(waiting));
                 waiting = rest;
             }
         }
     }
 
-    async fn renew_batch(&self, mut waiting: PendingRenewals) {
-        waiting.retain(|(_, sender)| !sender.is_closed());
-        if waiting.is_empty() {
-            return;
-        }
-        waiting.sort_unstable_by_key(|(id, _)| *id);
-        if mutant::is("renewal-unproposed") {
-            waiting.into_iter().for_each(|(_, sender)| _ = sender.send(Ok(Some(1))));
-            return;
-        }
-        let mut ids: Vec<LeaseId> = waiting.iter().map(|(id, _)| *id).collect();
+    async fn renew_and_answer(&self, mut waiting: PendingRenewals) {
+        waiting.sort_unstable_by_key(|renewal| renewal.id);
+        let mut ids: Vec<LeaseId> = waiting.iter().map(|renewal| renewal.id).collect();
         ids.dedup();
-        let result = self
-            .with_timeout(self.propose_untimed(None, Command::LeaseRenew { ids: ids.clone() }))
-            .await
-            .map(|applied| match applied.reply {
-                Reply::LeaseRenewed(granted) => granted,
-                other => unreachable!("a renewal was answered with {other:?}"),
+        let keys = waiting.iter().filter_map(|renewal| renewal.key.as_deref()).map(ByteBuf::from);
+        let batch = RenewalBatch { ids, keys: keys.collect() };
+        let result = self.with_timeout(self.renew_batch(&batch)).await;
+        let (mut lease, mut keys) = (0, 0);
+        for PendingRenewal { id, key, answer } in waiting {
+            lease += usize::from(batch.ids[lease] != id);
+            keys += usize::from(key.is_some());
+            let renewed = result.as_ref().map_err(Clone::clone).map(|renewed| Renewed {
+                ttl_seconds: renewed.ttl_seconds[lease],
+                key_revision: key.and_then(|_| renewed.key_revisions[keys - 1]),
+                index: renewed.index,
             });
-        let mut at = 0;
-        for (id, sender) in waiting {
-            at += usize::from(ids[at] != id);
             // Fails if the caller has stopped waiting.
-            let _ = sender.send(result.as_ref().map(|granted| granted[at]).map_err(Clone::clone));
+            let _ = answer.send(renewed);
         }
     }
+}
+
+/// How many of `waiting` form the next batch. At least one.
+fn batch_length(waiting: &[PendingRenewal]) -> usize {
+    let mut bytes = 0;
+    let fits = |renewal: &&PendingRenewal| {
+        bytes += renewal.key.as_ref().map_or(0, Bytes::len);
+        bytes <= KEY_BYTES_PER_BATCH
+    };
+    waiting.iter().take(RENEWALS_PER_BATCH).take_while(fits).count().max(1)
 }

@@ -110,12 +110,6 @@ impl Node {
                 continue;
             };
             number += 1;
-            let other_leader = async {
-                let mut role = self.shared.role.subscribe();
-                let other = |role: &Role| role.term != now.term || role.leader != now.leader;
-                // The sender lives as long as this node.
-                let _ = role.wait_for(other).await;
-            };
             tokio::select! {
                 broken = self.run_stream(leader, now.term, number) => {
                     tracing::debug!(%leader, reason = %broken, "proposal stream ended");
@@ -127,7 +121,7 @@ impl Node {
                         () = tokio::time::sleep(RETRY_PAUSE) => {}
                     }
                 }
-                () = other_leader => {
+                () = self.other_leader_than(now) => {
                     self.proposals.forwarder.stream.send_replace(None);
                 }
             }
@@ -290,6 +284,13 @@ impl forward_server::Forward for ForwardService {
         let point = self.node.confirm_for_follower(follower, term).await;
         let point = point.map_err(|failure| Status::unavailable(failure.to_string()))?;
         frame::encode(&point).map(Response::new)
+    }
+
+    async fn renew(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        let (term, batch) = frame::decode(request.get_ref())?;
+        let renewed = self.node.renew_for_follower(term, batch).await;
+        let renewed = renewed.map_err(|failure| Status::unavailable(failure.to_string()))?;
+        frame::encode(&renewed).map(Response::new)
     }
 
     async fn room(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {

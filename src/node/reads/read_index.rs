@@ -16,7 +16,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::mutant;
 use crate::node::proposals::forward::ReadPoint;
-use crate::node::{Failure, Node, Role, locked};
+use crate::node::{Failure, Node, locked};
 use crate::raft::confirmations::{Confirmations, RequestNumber};
 use crate::raft::consistency::ConsistencyCheck;
 use crate::raft::types::{Vote, has_majority};
@@ -120,11 +120,9 @@ impl Node {
             self.confirm_leadership().await?
         } else {
             // A dead leader never answers, so stop waiting as soon as leadership changes.
-            let mut changes = self.shared.role.subscribe();
-            let other = |now: &Role| now.term != role.term || now.leader != role.leader;
             tokio::select! {
                 point = self.request_read_point(leader, self.follows_term(leader, role.term)) => point?,
-                _ = changes.wait_for(other) => return Err(Failure::NoLeader),
+                () = self.other_leader_than(role) => return Err(Failure::NoLeader),
             }
         };
         if !mutant::is("read-before-apply") {

@@ -15,7 +15,7 @@ use crate::member::{self, CLIENT_PORT};
 use crate::record::Record;
 
 /// One deadline is shorter than the server's request timeout, the other longer.
-const DEADLINES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(8)];
+pub const DEADLINES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(8)];
 
 pub struct Client {
     pub name: String,
@@ -70,13 +70,17 @@ impl Client {
         tokio::time::sleep(up_to.mul_f64(part)).await;
     }
 
+    pub fn draw_deadline(&mut self) -> Duration {
+        DEADLINES[usize::from(self.rng.random_ratio(1, 3))]
+    }
+
     /// Makes the call and records it. After an error, the next call goes to a random member.
     pub async fn call(
         &mut self,
         request: Request,
         call: impl Future<Output = Result<Reply, Status>>,
     ) -> Response {
-        let deadline = DEADLINES[usize::from(self.rng.random_ratio(1, 3))];
+        let deadline = self.draw_deadline();
         self.call_within(deadline, request, call).await
     }
 

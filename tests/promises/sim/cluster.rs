@@ -27,7 +27,7 @@ use crate::extra_member::ExtraMember;
 use crate::faults::{CrashKind, Fault, TimedFault};
 use crate::member::{self, ClusterSetup, StartConfig};
 use crate::record::Record;
-use crate::timeline::RESPONSE_LIMIT;
+use crate::timeline::{ELECTION_TIMEOUT, RESPONSE_LIMIT};
 use crate::{determinism, workloads};
 
 /// The maximum network latency without faults.
@@ -175,7 +175,16 @@ pub fn simulator(seed: u64, tick: Duration) -> turmoil::Builder {
     builder
 }
 
-pub fn run(seed: u64) -> Outcome {
+/// The clients and faults of a run.
+#[derive(Clone, Copy)]
+pub enum Scenario {
+    /// Any clients, under several faults of any kind.
+    Faults,
+    /// Clients that renew leases through each member, under one fault that is a risk to them.
+    Leases,
+}
+
+pub fn run(seed: u64, scenario: Scenario) -> Outcome {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut sim = simulator(rng.random(), TICK).build();
     let record = Rc::new(Record::default());
@@ -223,7 +232,7 @@ pub fn run(seed: u64) -> Outcome {
     }
     let cluster = Cluster { record, extra, setup, starts };
     let mut run = Run { cluster, rng, clients: 0, last_log_check: Cell::default() };
-    let result = run.execute(&mut sim);
+    let result = run.execute(&mut sim, seed, scenario);
     let mut violations = run.cluster.record.violations.borrow().clone();
     if let Err(error) = result {
         // If the run was aborted, an earlier violation may explain why.
@@ -266,10 +275,27 @@ async fn run_member(
 }
 
 impl Run {
-    fn execute(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
+    fn execute(&mut self, sim: &mut Sim<'_>, seed: u64, scenario: Scenario) -> Result<(), String> {
         self.spawn_client(sim, "observer", track_leader);
         self.spawn_client(sim, "witness", workloads::witness);
         self.wait_until_all_serve(sim, "beginning", STARTUP_TIMEOUT)?;
+        match scenario {
+            Scenario::Faults => self.run_faults(sim)?,
+            Scenario::Leases => self.run_leases(sim, seed)?,
+        }
+        self.cluster.record.faults_over.set(true);
+        self.wait_until_all_serve(sim, "healed", RECOVERY_TIMEOUT)?;
+        self.advance(sim, RESPONSE_LIMIT)?;
+        // All members have served, so all faults are over.
+        let (now, record) = (sim.elapsed(), &self.cluster.record);
+        for (_, recovered) in record.faults.borrow_mut().iter_mut() {
+            *recovered = now.min(*recovered);
+        }
+        record.stopping.set(true);
+        self.finish(sim)
+    }
+
+    fn run_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         for n in 0..3 {
             self.spawn_client(sim, &format!("kv{n}"), workloads::kv);
         }
@@ -313,35 +339,60 @@ impl Run {
                 self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));
             self.advance(sim, quiet_period)?;
             let injected = TimedFault::draw(&mut self.rng, &self.cluster);
-            let (elapsed, record) = (sim.elapsed(), &self.cluster.record);
-            record.log_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.duration));
-            // A jump of the wall clock excuses no delay.
-            if !matches!(injected.fault, Fault::ClockJump { .. }) {
-                let recovered = elapsed + injected.duration + RECOVERY_TIMEOUT;
-                record.faults.borrow_mut().push((elapsed, recovered));
-            }
-            if matches!(injected.fault, Fault::SlowDisk { .. }) {
-                for _ in 0..BULK_CLIENTS {
-                    let (name, until) =
-                        (format!("bulk{}", self.clients), elapsed + injected.duration);
-                    self.spawn_client(sim, &name, move |client| workloads::bulk(client, until));
-                }
-            }
-            injected.begin(sim, &self.cluster);
-            self.advance(sim, injected.duration)?;
-            injected.end(sim, &self.cluster);
-            self.cluster.record.log_at(sim.elapsed(), "healed");
+            self.inject(sim, &injected)?;
         }
-        self.cluster.record.faults_over.set(true);
-        self.wait_until_all_serve(sim, "healed", RECOVERY_TIMEOUT)?;
-        self.advance(sim, RESPONSE_LIMIT)?;
-        // All members have served, so all faults are over.
-        let (now, record) = (sim.elapsed(), &self.cluster.record);
-        for (_, recovered) in record.faults.borrow_mut().iter_mut() {
-            *recovered = now.min(*recovered);
+        Ok(())
+    }
+
+    fn run_leases(&mut self, sim: &mut Sim<'_>, seed: u64) -> Result<(), String> {
+        let members = self.cluster.members();
+        for member in 0..members {
+            self.spawn_client(sim, &format!("renewer{member}"), move |client| {
+                workloads::renew_on_time(client, member)
+            });
+            self.spawn_client(sim, &format!("once{member}"), move |client| {
+                workloads::renew_once(client, member)
+            });
         }
-        record.stopping.set(true);
-        self.finish(sim)
+        let quiet_period = self.rng.random_range(Duration::from_secs(2)..Duration::from_secs(3));
+        self.advance(sim, quiet_period)?;
+        let leader = self.cluster.record.leader.get().ok_or("no member reports a leader")?;
+        let injected = TimedFault::against_leases(seed, &mut self.rng, members, leader);
+        if matches!(injected.fault, Fault::NarrowLink { .. }) {
+            self.cluster
+                .record
+                .reachable
+                .set(Some((sim.elapsed(), sim.elapsed() + injected.duration)));
+        }
+        self.inject(sim, &injected)
+    }
+
+    /// Runs the cluster under one fault, and heals it.
+    fn inject(&mut self, sim: &mut Sim<'_>, injected: &TimedFault) -> Result<(), String> {
+        let (elapsed, record) = (sim.elapsed(), &self.cluster.record);
+        record.log_at(elapsed, &format!("{:?} for {:?}", injected.fault, injected.duration));
+        // A jump of the wall clock excuses no delay.
+        if !matches!(injected.fault, Fault::ClockJump { .. }) {
+            let recovered = elapsed + injected.duration + RECOVERY_TIMEOUT;
+            record.faults.borrow_mut().push((elapsed, recovered));
+        }
+        if injected.is_outage(self.cluster.members()) && injected.duration > ELECTION_TIMEOUT {
+            record
+                .outages
+                .borrow_mut()
+                .push((elapsed + ELECTION_TIMEOUT, elapsed + injected.duration));
+        }
+        if matches!(injected.fault, Fault::SlowDisk { .. } | Fault::NarrowLink { .. }) {
+            for _ in 0..BULK_CLIENTS {
+                let (name, until) = (format!("bulk{}", self.clients), elapsed + injected.duration);
+                self.spawn_client(sim, &name, move |client| workloads::bulk(client, until));
+            }
+        }
+        injected.begin(sim, &self.cluster);
+        self.advance(sim, injected.duration)?;
+        injected.end(sim, &self.cluster);
+        self.cluster.record.log_at(sim.elapsed(), "healed");
+        Ok(())
     }
 
     /// Spawns a client on its own simulated host.

@@ -11,7 +11,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use turmoil::Sim;
 
 use crate::cluster::Cluster;
-use crate::member;
+use crate::{member, throttle};
 
 const MIN_DURATION: Duration = Duration::from_millis(100);
 const MAX_DURATION: Duration = Duration::from_millis(5_000);
@@ -26,6 +26,13 @@ const FREE_BYTES: std::ops::Range<u64> = (4 << 20)..(320 << 20);
 const SLOW_DISK_RATE: std::ops::Range<u64> = (20 << 10)..(60 << 10);
 const SLOW_DISK_DURATION: std::ops::Range<Duration> =
     Duration::from_secs(4)..Duration::from_secs(9);
+/// The bytes per second of a narrow link.
+const NARROW_LINK_RATE: std::ops::Range<u64> = (4 << 10)..(16 << 10);
+/// Longer than the leases of the clients.
+const LONG_FAULT: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(9);
+/// Longer than an answer may be old, but too short to break a connection.
+const ANSWER_DELAY: std::ops::Range<Duration> =
+    Duration::from_millis(2_000)..Duration::from_millis(2_800);
 const JUMP_MS: i64 = 300_000;
 const OPERATIONS: [Operation; 5] =
     [Operation::Write, Operation::Sync, Operation::Resize, Operation::Name, Operation::SyncDir];
@@ -56,6 +63,13 @@ pub enum Fault {
     Hold(Vec<usize>),
     /// Raises the maximum network latency.
     Slow(Duration),
+    /// The link to this follower is slower than the clients' writes, so it lags by more than a TTL.
+    NarrowLink {
+        member: usize,
+        bytes_per_second: u64,
+    },
+    /// The requests of this follower arrive, but their answers are delayed until the fault ends.
+    LateAnswers(usize),
     /// The member's disk is slower than the clients' writes.
     SlowDisk {
         member: usize,
@@ -153,6 +167,35 @@ impl TimedFault {
         TimedFault { fault, duration }
     }
 
+    /// One of four faults, chosen by `kind`, that put leases at risk although their clients are healthy.
+    pub fn against_leases(
+        kind: u64,
+        rng: &mut StdRng,
+        members: usize,
+        leader: usize,
+    ) -> TimedFault {
+        let member = (leader + rng.random_range(1..members)) % members;
+        let majority_without = |survivor: usize, first: usize| {
+            let others = (first..first + members).map(|n| n % members).filter(|n| *n != survivor);
+            Fault::Crash(others.take(members / 2 + 1).collect(), CrashKind::Kill)
+        };
+        let (fault, duration) = match kind % 4 {
+            0 => (
+                Fault::NarrowLink { member, bytes_per_second: rng.random_range(NARROW_LINK_RATE) },
+                LONG_FAULT,
+            ),
+            1 => (Fault::LateAnswers(member), ANSWER_DELAY),
+            2 => (majority_without(leader, member), LONG_FAULT),
+            _ => (majority_without(member, leader), LONG_FAULT),
+        };
+        TimedFault { fault, duration: rng.random_range(duration) }
+    }
+
+    /// Whether a majority is down for the whole duration.
+    pub fn is_outage(&self, members: usize) -> bool {
+        matches!(&self.fault, Fault::Crash(down, CrashKind::Kill | CrashKind::PowerCut(_)) if down.len() > members / 2)
+    }
+
     pub fn begin(&self, sim: &mut Sim<'_>, cluster: &Cluster) {
         match &self.fault {
             Fault::Crash(members, CrashKind::TornWrite { operations, .. }) => {
@@ -187,6 +230,12 @@ impl TimedFault {
                 }
             }
             Fault::Slow(up_to) => set_max_latency(sim, cluster, *up_to),
+            Fault::NarrowLink { member, bytes_per_second } => {
+                throttle::limit_requests_to(Some((member::address(*member), *bytes_per_second)));
+            }
+            Fault::LateAnswers(member) => {
+                throttle::delay_answers_to(member::address(*member), sim.elapsed() + self.duration);
+            }
             Fault::SlowDisk { member, bytes_per_second } => {
                 cluster.disk(*member).limit_rate(Some(*bytes_per_second));
             }
@@ -228,8 +277,9 @@ impl TimedFault {
                 cluster.crash(sim, &[*member], CrashKind::PowerCut(*survival));
                 sim.bounce(member::address(*member));
             }
-            // The clock keeps its offset.
-            Fault::ClockJump { .. } => {}
+            Fault::NarrowLink { .. } => throttle::limit_requests_to(None),
+            // The delay ends by itself, and the clock keeps its offset.
+            Fault::LateAnswers(_) | Fault::ClockJump { .. } => {}
         }
     }
 }

@@ -6,6 +6,7 @@
 //! ```text
 //! cargo test --test sim -- --seed N        runs this one and prints its trace
 //! cargo test --test sim -- --founders N    the same for founders that boot minutes apart (`founders.rs`)
+//! cargo test --test sim -- --leases N      the same for leases on a lagging member, or without a majority
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
@@ -20,6 +21,7 @@ mod faults;
 mod founders;
 mod member;
 mod record;
+mod throttle;
 mod timeline;
 mod workloads;
 
@@ -33,12 +35,16 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::cluster::Scenario;
+
 /// Selects the run of a child process, as `--seed N` or `--founders N`.
 const CHILD_ENV: &str = "HOLDFAST_SIM_CHILD";
 /// Seeds that found defects, one per line with a description.
 const CORPUS: &str = include_str!("corpus");
 /// Seeds that are multiples of this run twice and must produce the same trace.
 const REPLAY_EVERY: u64 = 20;
+/// These of every 20 seeds also run [`Scenario::Leases`], one for each of its faults.
+const LEASE_SEEDS: std::ops::Range<u64> = 2..6;
 
 fn main() -> ExitCode {
     let child = env::var(CHILD_ENV).unwrap_or_default();
@@ -62,6 +68,8 @@ fn main() -> ExitCode {
         corpus_seeds.map(|seed| seed.parse().expect("a line of the corpus begins with a seed"));
     let seeds = first..first + count;
     let runs = corpus_seeds.chain(seeds.clone()).map(Run::Faults);
+    let runs = runs
+        .chain(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
     let runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
     let failed = run_all(&runs);
     println!("{} runs, {} failed: {failed:?}", runs.len(), failed.len());
@@ -73,6 +81,7 @@ fn main() -> ExitCode {
 enum Run {
     Faults(u64),
     Founders(u64),
+    Leases(u64),
 }
 
 impl Run {
@@ -81,14 +90,15 @@ impl Run {
         let scenario = arguments.find_map(|argument| match argument {
             "--seed" => Some(Run::Faults as fn(u64) -> Run),
             "--founders" => Some(Run::Founders as fn(u64) -> Run),
+            "--leases" => Some(Run::Leases as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
-        Some(scenario(seed.expect("--seed and --founders are followed by a number")))
+        Some(scenario(seed.expect("--seed, --founders and --leases are followed by a number")))
     }
 
     fn seed(self) -> u64 {
-        let (Run::Faults(seed) | Run::Founders(seed)) = self;
+        let (Run::Faults(seed) | Run::Founders(seed) | Run::Leases(seed)) = self;
         seed
     }
 }
@@ -98,6 +108,7 @@ impl fmt::Display for Run {
         match self {
             Run::Faults(seed) => write!(f, "--seed {seed}"),
             Run::Founders(seed) => write!(f, "--founders {seed}"),
+            Run::Leases(seed) => write!(f, "--leases {seed}"),
         }
     }
 }
@@ -124,7 +135,8 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         tracing_subscriber::registry().with(targets).with(lines).init();
     }
     let outcome = match run {
-        Run::Faults(seed) => cluster::run(seed),
+        Run::Faults(seed) => cluster::run(seed, Scenario::Faults),
+        Run::Leases(seed) => cluster::run(seed, Scenario::Leases),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -18,6 +18,8 @@ use holdfast::storage::MemoryEngines;
 use holdfast::vfs::MemVfs;
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::throttle::Throttled;
+
 pub const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// The prefix of the reason if a member could not start.
@@ -123,7 +125,9 @@ pub struct SimulatedDial;
 impl Dial for SimulatedDial {
     fn dial(&self, url: &http::Uri) -> DialFuture {
         let url = url.clone();
-        Box::pin(async move { Ok(Box::new(connect(url).await?) as Box<dyn Stream>) })
+        Box::pin(
+            async move { Ok(Box::new(Throttled::new(connect(url).await?)) as Box<dyn Stream>) },
+        )
     }
 }
 

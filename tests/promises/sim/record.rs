@@ -47,6 +47,10 @@ pub struct Record {
     pub terms_seen: RefCell<BTreeMap<u64, Duration>>,
     /// The start of each fault, and the deadline for recovery.
     pub faults: RefCell<Vec<(Duration, Duration)>>,
+    /// When a majority was down, without the election timeout in which a leader cannot notice that.
+    pub outages: RefCell<Vec<(Duration, Duration)>>,
+    /// The time in which every member certainly reached a leader with a quorum.
+    pub reachable: Cell<Option<(Duration, Duration)>>,
     /// When a member's process stopped, or its removal may have begun.
     pub stops: RefCell<Vec<(usize, Duration)>>,
     /// The last observed Raft leader.

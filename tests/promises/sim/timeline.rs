@@ -15,7 +15,7 @@ use holdfast_rules::{Call, Environment, Request, Response, Tolerances};
 
 use crate::record::Record;
 
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit for wake-ups, clean-ups and watch events without faults.
 pub const RESPONSE_LIMIT: Duration = Duration::from_millis(500);
 /// The same after a membership change, which may have removed the leader.
@@ -35,6 +35,9 @@ pub struct Timeline {
     /// When each term acknowledged its first write.
     terms: Vec<Duration>,
     stops: Vec<(usize, Duration)>,
+    faults: Vec<(Duration, Duration)>,
+    outages: Vec<(Duration, Duration)>,
+    reachable: Option<(Duration, Duration)>,
     now: Duration,
 }
 
@@ -68,6 +71,9 @@ impl Timeline {
             disturbances,
             terms: record.terms_seen.borrow().values().copied().collect(),
             stops: record.stops.borrow().clone(),
+            faults: record.faults.borrow().clone(),
+            outages: record.outages.borrow().clone(),
+            reachable: record.reachable.get(),
             now,
         }
     }
@@ -83,6 +89,7 @@ impl Environment for Timeline {
             crossing: Duration::from_millis(10),
             retry: RESPONSE_LIMIT,
             drift: Duration::from_millis(5),
+            delivery: Some(Duration::from_millis(20)),
             retransmits: false,
             ends_with_holders: true,
         }
@@ -109,11 +116,13 @@ impl Environment for Timeline {
         self.deadline(since)
     }
 
-    /// Each new leader may restart the TTL.
+    /// Each new leader may restart the TTL, and the time of a fault may not count.
     fn expiry_deadline(&self, renewed: Duration, ttl: Duration) -> Duration {
         let limit = ttl + EXPIRY_DELAY;
         let mut delays = self.disturbances.clone();
         delays.extend(self.terms.iter().filter(|at| **at >= renewed).map(|at| (*at, *at + limit)));
+        let faults = self.faults.iter().filter(|(_, until)| *until >= renewed);
+        delays.extend(faults.map(|(from, until)| (*from, *until + limit)));
         delays.sort_unstable();
         extend(renewed.saturating_add(limit), &delays)
     }
@@ -128,6 +137,14 @@ impl Environment for Timeline {
 
     fn is_disturbed(&self, from: Duration, to: Duration) -> bool {
         self.disturbances.iter().any(|(began, ended)| *began < to && *ended > from)
+    }
+
+    fn outages(&self) -> &[(Duration, Duration)] {
+        &self.outages
+    }
+
+    fn reaches_leader(&self, call: &Call) -> bool {
+        self.reachable.is_some_and(|(from, to)| from <= call.began && call.ended <= to)
     }
 
     /// The simulated network does not reset the connections of a stopped or removed member.

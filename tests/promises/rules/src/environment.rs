@@ -36,6 +36,12 @@ pub trait Environment {
     /// Whether a fault was active at some time in the interval.
     fn is_disturbed(&self, from: Duration, to: Duration) -> bool;
 
+    /// The intervals in which cluster time certainly stood still for lack of a quorum, in order.
+    fn outages(&self) -> &[(Duration, Duration)];
+
+    /// Whether the member of `call` certainly reached a leader with a quorum during the whole call.
+    fn reaches_leader(&self, call: &Call) -> bool;
+
     /// Whether the member of `call` stopped before `deadline` in a way that its client cannot notice.
     fn excuses_silence(&self, call: &Call, deadline: Duration) -> bool;
 
@@ -53,6 +59,8 @@ pub struct Tolerances {
     pub retry: Duration,
     /// How much earlier a lease may end because the members' clocks run fast.
     pub drift: Duration,
+    /// How long an answer may take from the member to the client. `None` if either can be paused.
+    pub delivery: Option<Duration>,
     /// Whether the network retransmits, so that a message can arrive seconds after a fault has healed.
     pub retransmits: bool,
     /// Whether the run may end while clients still have keys in queues.
@@ -94,6 +102,7 @@ impl Environment for WallClock {
             crossing: Duration::from_millis(100),
             retry: self.limits.clean_up,
             drift: Duration::ZERO,
+            delivery: None,
             retransmits: true,
             ends_with_holders: false,
         }
@@ -130,6 +139,16 @@ impl Environment for WallClock {
 
     fn is_disturbed(&self, from: Duration, to: Duration) -> bool {
         self.faults.iter().any(|(began, ended)| *began < to && *ended > from)
+    }
+
+    /// The record does not show which faults took the quorum.
+    fn outages(&self) -> &[(Duration, Duration)] {
+        &[]
+    }
+
+    /// A busy machine can delay any member.
+    fn reaches_leader(&self, _: &Call) -> bool {
+        false
     }
 
     /// The kernel closes the connections of a dead process.

@@ -3,8 +3,12 @@
 //! A member counts the TTL from the arrival of a renewal, which lies between the start and the end of the call.
 //!
 //! 1. Unless it is revoked, a lease lasts for its TTL from the *start* of every acknowledged grant or renewal.
+//!    Time without a quorum does not count.
 //! 2. Its keys are deleted soon after its TTL from the *end* of the last call that may have renewed it.
 //! 3. Its keys are deleted at one revision, and none exists after an acknowledged revoke.
+//! 4. It also lasts for the TTL in the answer to a keep-alive from the *end* of that call, less a second.
+//! 5. A keep-alive is answered if its member reaches the leader, however far that member lags. With the first rule,
+//!    a lease that is renewed on time never ends.
 //!
 //! Queue keys may also be released earlier; [`crate::locks`] checks that they do not end too soon.
 
@@ -12,6 +16,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use crate::{Call, Environment, Generation, History, Request, Response, Rule, Violation};
+
+/// How much of the TTL in the answer to a keep-alive may have passed when the answer leaves the member.
+const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Summary {
@@ -102,9 +109,22 @@ impl<'a> Leases<'a> {
 
     /// The earliest time at which the lease may expire; `None` if its grant was not recorded.
     pub(crate) fn promised_until(&self, id: i64) -> Option<Duration> {
-        let until =
-            self.calls(id).filter_map(|call| Some(call.began + promised_ttl(call)?)).max()?;
+        let until = self.calls(id).filter_map(|call| self.promised_by(call)).max()?;
         Some(until.saturating_sub(self.environment.tolerances().drift))
+    }
+
+    /// The time until which the answer to `call` promises that the lease lasts.
+    fn promised_by(&self, call: &Call) -> Option<Duration> {
+        let ttl = promised_ttl(call)?;
+        let counts_from = match (&call.request, self.environment.tolerances().delivery) {
+            (Request::KeepAlive { .. }, Some(delivery)) => {
+                call.began.max(call.ended.saturating_sub(MAX_ANSWER_AGE + delivery))
+            }
+            _ => call.began,
+        };
+        Some(self.environment.outages().iter().fold(counts_from + ttl, |until, (from, to)| {
+            if *from < until { until + to.saturating_sub(counts_from.max(*from)) } else { until }
+        }))
     }
 
     fn expiry_deadline(&self, id: i64) -> Option<Duration> {
@@ -115,6 +135,15 @@ impl<'a> Leases<'a> {
     }
 
     fn check_responses(&self, id: i64, violations: &mut Vec<Violation>) {
+        for call in self.calls(id).filter(|call| matches!(call.request, Request::KeepAlive { .. }))
+        {
+            if call.response == Response::Unknown && self.environment.reaches_leader(call) {
+                let details = format!(
+                    "lease {id:x} was not renewed although the leader was reachable: {call}"
+                );
+                violations.push(Rule::Lasting.violated(details));
+            }
+        }
         let Some(promised) = self.promised_until(id) else { return };
         for call in self.calls(id).filter(|call| call.response == Response::LeaseNotFound) {
             if call.ended < promised && !self.may_be_revoked_by(id, call.ended) {

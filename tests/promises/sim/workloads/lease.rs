@@ -10,11 +10,38 @@ use rand::Rng;
 use tonic::Status;
 
 use super::kv::put;
-use crate::client::{Client, now};
+use crate::client::{Client, DEADLINES, now};
 
 const LATE_RENEWAL_TTL_SECONDS: i64 = 2;
 /// The maximum commit latency without faults.
 const LATE_RENEWAL_MARGIN: Duration = Duration::from_millis(60);
+
+/// The TTL of the leases that are renewed through one member.
+const TTL_SECONDS: i64 = 4;
+
+/// Keeps a lease alive through `member`, with three renewals per TTL.
+pub async fn renew_on_time(mut client: Client, member: usize) {
+    client.switch_to(member);
+    let Some(id) = grant(&mut client, TTL_SECONDS).await else { return };
+    attach(&mut client, id).await;
+    while !client.is_stopping() {
+        tokio::time::sleep(Duration::from_secs(TTL_SECONDS.unsigned_abs()) / 3).await;
+        client.switch_to(member);
+        keep_alive(&mut client, id).await;
+    }
+}
+
+/// Renews each lease once through `member`. Its expiry then shows whether the answer was true.
+pub async fn renew_once(mut client: Client, member: usize) {
+    while !client.is_stopping() {
+        client.switch_to(member);
+        if let Some(id) = grant(&mut client, TTL_SECONDS).await {
+            attach(&mut client, id).await;
+            keep_alive_within(&mut client, id, DEADLINES[1]).await;
+        }
+        client.pause(Duration::from_millis(300)).await;
+    }
+}
 
 pub async fn leases(mut client: Client) {
     while !client.is_stopping() {
@@ -70,6 +97,11 @@ async fn attach(client: &mut Client, lease: i64) {
 
 /// Renews once on a new stream, and returns whether the lease exists.
 pub async fn keep_alive(client: &mut Client, lease: i64) -> bool {
+    let deadline = client.draw_deadline();
+    keep_alive_within(client, lease, deadline).await
+}
+
+async fn keep_alive_within(client: &mut Client, lease: i64, deadline: Duration) -> bool {
     let mut leases = LeaseClient::new(client.channel());
     let call = async {
         // Keep the stream open until the response arrives.
@@ -83,6 +115,6 @@ pub async fn keep_alive(client: &mut Client, lease: i64) -> bool {
         };
         Ok((message.header, response))
     };
-    let response = client.call(Request::KeepAlive { lease }, call).await;
+    let response = client.call_within(deadline, Request::KeepAlive { lease }, call).await;
     matches!(response, Response::Lease { .. })
 }

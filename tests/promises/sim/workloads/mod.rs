@@ -13,7 +13,7 @@ mod witness;
 pub use compact::compact;
 pub use election::{candidates, observers, win_free_election};
 pub use kv::{bulk, kv, put, put_request, reads};
-pub use lease::{leases, renew_late};
+pub use lease::{leases, renew_late, renew_on_time, renew_once};
 pub use lock::{locks, take_free_lock};
 pub use membership::{change_members, list_members};
 pub use recipe::recipes;

@@ -1,0 +1,110 @@
+//! Leases and holds on a follower that reaches the leader, but receives no entries.
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::failover::leader_of;
+use super::locks::Hold;
+use super::*;
+use crate::machine::tests::grant;
+use crate::machine::{Command, DeleteRange};
+use crate::pb::holdfastpb::hold_request::{Open, Ping, Request};
+use crate::pb::holdfastpb::hold_response::Response;
+use crate::pb::holdfastpb::locks_client::LocksClient;
+use crate::types::{KeyRange, LeaseId};
+
+/// A cluster with a proxy in front of each peer port.
+struct Proxied {
+    members: Vec<Running>,
+    /// For each member: whether its proxy holds back what is sent to it.
+    held: Vec<watch::Sender<bool>>,
+    leader: usize,
+    follower: usize,
+    _proxies: JoinSet<()>,
+}
+
+impl Proxied {
+    async fn start() -> Proxied {
+        let (mut held, mut proxies) = (Vec::new(), JoinSet::new());
+        // The leader must stay, although this machine may be busy.
+        let members = cluster_of(3, &["--election-timeout=10000"], async |setup| {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            setup.peer_url = format!("http://{}", listener.local_addr().unwrap());
+            let (sender, receiver) = watch::channel(false);
+            held.push(sender);
+            proxies.spawn(proxy(listener, setup.peer, receiver));
+        })
+        .await;
+        let leader = leader_of(&members).await;
+        Proxied { members, held, leader, follower: (leader + 1) % 3, _proxies: proxies }
+    }
+
+    fn set_lagging(&self, is_lagging: bool) {
+        self.held[self.follower].send_replace(is_lagging);
+    }
+}
+
+async fn proxy(listener: TcpListener, target: SocketAddr, held: watch::Receiver<bool>) {
+    let mut connections = JoinSet::new();
+    loop {
+        let (mut from, _) = listener.accept().await.unwrap();
+        let mut held = held.clone();
+        connections.spawn(async move {
+            let Ok(mut to) = TcpStream::connect(target).await else { return };
+            let (mut requests, mut to_caller) = from.split();
+            let (mut answers, mut to_member) = to.split();
+            let forward = async {
+                let mut buffer = vec![0; 64 << 10];
+                while let Ok(count @ 1..) = requests.read(&mut buffer).await
+                    && held.wait_for(|held| !held).await.is_ok()
+                    && to_member.write_all(&buffer[..count]).await.is_ok()
+                {}
+            };
+            tokio::select! {
+                _ = tokio::io::copy(&mut answers, &mut to_caller) => {}
+                () = forward => {}
+            }
+        });
+    }
+}
+
+#[tokio::test]
+async fn a_lagging_follower_renews_a_lease_that_it_has_not_applied() {
+    let cluster = Proxied::start().await;
+    let [leader, follower] = [cluster.leader, cluster.follower].map(|n| cluster.members[n].node());
+    cluster.set_lagging(true);
+    within("a lease", leader.propose(None, grant(7, 600))).await.unwrap();
+    let renewed_at = || leader.inspect().leases().get(LeaseId(7)).unwrap().renewed_at_index;
+    let granted_at = renewed_at();
+    let renewals = [7, 8, 7].map(|id| follower.lease_renew(LeaseId(id)));
+    let renewed = within("the renewals", futures::future::try_join_all(renewals)).await;
+    assert_eq!(renewed.unwrap(), [Some(600), None, Some(600)]);
+    assert!(renewed_at() > granted_at);
+    assert!(!follower.has_lease(LeaseId(7)));
+}
+
+#[tokio::test]
+async fn no_renewal_of_a_hold_overtakes_the_loss_of_its_key() {
+    let cluster = Proxied::start().await;
+    let (leader, follower) =
+        (cluster.members[cluster.leader].node(), &cluster.members[cluster.follower]);
+    let open = Open { name: "m".into(), ttl_seconds: 600, ..Open::default() };
+    let mut hold = Hold::open(&mut LocksClient::new(follower.connect().await), open).await;
+    let granted = hold.granted().await;
+    let lease = LeaseId(granted.lease);
+    cluster.set_lagging(true);
+    hold.send(Request::Ping(Ping { id: 1 }));
+    assert!(matches!(hold.next().await, Response::Renewed(_)), "the key is unchanged");
+
+    let delete = DeleteRange { range: KeyRange::One(granted.key), prev_kv: false };
+    within("the delete", leader.propose(None, Command::DeleteRange(delete))).await.unwrap();
+    let deleted_at = leader.applied_index();
+    hold.send(Request::Ping(Ping { id: 2 }));
+    let is_renewed = || leader.inspect().leases().get(lease).unwrap().renewed_at_index > deleted_at;
+    eventually(leader, "the renewal", || is_renewed().then_some(())).await;
+    // Its answer follows that of the ping's renewal.
+    within("another renewal", follower.node().lease_renew(lease)).await.unwrap();
+    cluster.set_lagging(false);
+    let next = hold.next().await;
+    assert!(matches!(next, Response::Lost(_)), "{next:?}");
+}
