@@ -227,20 +227,29 @@ fn serve(config: Config) -> ExitCode {
     };
     let runtime = match runtime {
         Ok(runtime) => runtime,
-        Err(error) => return exit_with_error(error),
+        Err(error) => return exit_after_log(error),
     };
     match runtime.block_on(server::run(config)) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => {
+            telemetry::drain();
+            ExitCode::SUCCESS
+        }
         Err(ServerError::Restart) => {
+            telemetry::drain();
             let error = re_exec();
             tracing::error!(%error, "automatic restart failed; start this member again");
-            exit_with_error(ServerError::Restart)
+            exit_after_log(ServerError::Restart)
         }
         Err(error) => {
             tracing::error!("{error}");
-            exit_with_error(error)
+            exit_after_log(error)
         }
     }
+}
+
+/// Like [`exit_with_error`]. Prints nothing if the log is blocked, because that could keep the process from ending.
+fn exit_after_log(reason: impl std::fmt::Display) -> ExitCode {
+    if telemetry::drain() { exit_with_error(reason) } else { ExitCode::from(2) }
 }
 
 /// Replaces this process by a new one of the same program, with the same PID, arguments and environment. Returns

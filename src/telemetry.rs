@@ -11,7 +11,7 @@ mod outputs;
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tracing::field::{Field, Visit};
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
@@ -103,6 +103,14 @@ pub struct LogSettings {
     pub rotation: Option<Rotation>,
 }
 
+static OUTPUTS: OnceLock<Outputs> = OnceLock::new();
+
+/// Waits until the lines logged so far are written, which a process must do before it ends. Returns false if an
+/// output is still blocked after a few seconds.
+pub fn drain() -> bool {
+    OUTPUTS.get().is_none_or(Outputs::drain)
+}
+
 /// Starts logging for the rest of the process. `clock` gives the time of a line.
 ///
 /// Events of Holdfast are logged from `level` on, those of libraries only if they are at least warnings.
@@ -114,9 +122,10 @@ pub fn init(settings: &LogSettings, clock: Arc<dyn Clock>) -> Result<(), TryInit
     let LogSettings { level, format, outputs, rotation } = settings;
     let (level, format) = (*level, *format);
     let (outputs, failures) = Outputs::open(outputs, *rotation, &clock);
+    let outputs = OUTPUTS.get_or_init(|| outputs);
     let lines = tracing_subscriber::fmt::layer()
         .event_format(LineFormat { format, clock })
-        .with_writer(outputs);
+        .with_writer(move || outputs);
     tracing_subscriber::registry().with(targets(level)).with(lines).try_init()?;
     for error in failures {
         tracing::warn!(%error, "cannot write to --log-outputs; logging to standard error instead");

@@ -108,6 +108,8 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     let name = "holdfast_leader_gone_total";
     let help = "Leader failures detected before the election timeout.";
     page.counter(name, help, counts.dead_leaders.get());
+    let help = "Log lines that were dropped because their output was blocked or failed.";
+    page.counter("holdfast_log_lines_dropped_total", help, crate::metrics::DROPPED_LOG_LINES.get());
     let id = hex(node.identity().member_id);
     info_gauge(page, "etcd_server_id", "This member's id.", ("server_id", &id));
     let label = ("server_version", ETCD_VERSION);

@@ -21,6 +21,9 @@ pub use memory::{
 pub use page::{CONTENT_TYPE, Kind, Page};
 pub use process::Process;
 
+/// Lines that an output of this process's log has not received.
+pub(crate) static DROPPED_LOG_LINES: Counter = Counter(AtomicU64::new(0));
+
 /// A counter that only increases.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);

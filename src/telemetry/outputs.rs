@@ -1,15 +1,24 @@
 //! The outputs of the log: standard error, standard output and files, which can be rotated.
+//!
+//! An output can block for any time, like a pipe that is not read. So each has a queue and a thread, and a line that
+//! does not fit into the queue is dropped and counted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-
-use tracing_subscriber::fmt::MakeWriter;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
 
 use super::Rfc3339;
 use crate::clock::Clock;
+use crate::metrics::DROPPED_LOG_LINES;
 
+/// Lines are dropped while this many bytes wait for an output.
+const MAX_QUEUED_BYTES: usize = 1 << 20;
+/// How long [`Outputs::drain`] waits for each output.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,67 +41,147 @@ pub struct Rotation {
     pub max_backups: usize,
 }
 
-/// Writes each line to all outputs.
-pub struct Outputs(Vec<Mutex<Output>>);
+/// Passes each line to all outputs. Writing never blocks.
+pub struct Outputs(Vec<Queue>);
 
-enum Output {
-    Stderr,
-    Stdout,
-    File(LogFile),
+struct Queue {
+    messages: mpsc::Sender<Message>,
+    backlog: Arc<Backlog>,
 }
 
+#[derive(Default)]
+struct Backlog {
+    bytes: AtomicUsize,
+    /// The dropped lines that the log does not mention yet.
+    dropped: AtomicU64,
+}
+
+enum Message {
+    Line(Vec<u8>),
+    /// Answered when all earlier lines are written.
+    Drain(mpsc::Sender<()>),
+}
+
+/// Writes one line, and may block.
+type Output = Box<dyn FnMut(&[u8]) -> io::Result<()> + Send>;
+
 impl Outputs {
-    /// Opens all outputs. Standard error replaces a file that cannot be written, and the reason is returned for
-    /// a warning.
+    /// Opens all outputs. Standard error replaces a file that cannot be opened, and the reason is returned for
+    /// a warning. It also receives each line that a file fails to take later.
     pub fn open(
         outputs: &[LogOutput],
         rotation: Option<Rotation>,
         clock: &Arc<dyn Clock>,
     ) -> (Outputs, Vec<io::Error>) {
+        let stderr = || -> Output { Box::new(|line| io::stderr().write_all(line)) };
+        let has_stderr = outputs.contains(&LogOutput::Stderr);
         let mut failures = Vec::new();
         let mut opened = Vec::new();
         for output in outputs {
             match output {
-                LogOutput::Stderr => opened.push(Output::Stderr),
-                LogOutput::Stdout => opened.push(Output::Stdout),
+                LogOutput::Stderr => opened.push(stderr()),
+                LogOutput::Stdout => opened.push(Box::new(|line| {
+                    io::stdout().write_all(line).and_then(|()| io::stdout().flush())
+                })),
                 LogOutput::File(path) => match LogFile::open(path.clone(), rotation, clock.clone())
                 {
-                    Ok(file) => opened.push(Output::File(file)),
+                    Ok(file) => opened.push(with_fallback(file, (!has_stderr).then(stderr))),
                     Err(error) => failures.push(error),
                 },
             }
         }
-        if !failures.is_empty() && !outputs.contains(&LogOutput::Stderr) {
-            opened.push(Output::Stderr);
+        if !failures.is_empty() && !has_stderr {
+            opened.push(stderr());
         }
-        (Outputs(opened.into_iter().map(Mutex::new).collect()), failures)
+        (Outputs(opened.into_iter().map(Queue::start).collect()), failures)
     }
-}
 
-impl<'a> MakeWriter<'a> for Outputs {
-    type Writer = &'a Outputs;
-
-    fn make_writer(&'a self) -> &'a Outputs {
-        self
+    /// Waits until all lines so far are written. Returns false if an output is blocked.
+    pub fn drain(&self) -> bool {
+        let is_blocked = |queue: &&Queue| {
+            let (done, written) = mpsc::channel();
+            queue.messages.send(Message::Drain(done)).is_err()
+                || written.recv_timeout(DRAIN_TIMEOUT).is_err()
+        };
+        self.0.iter().filter(is_blocked).count() == 0
     }
 }
 
 impl Write for &Outputs {
-    /// Writes one line to all outputs, even if one of them fails.
+    /// Queues one line for all outputs.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let written = self.0.iter().map(|output| {
-            match &mut *output.lock().unwrap_or_else(PoisonError::into_inner) {
-                Output::Stderr => io::stderr().write_all(line),
-                Output::Stdout => io::stdout().write_all(line).and_then(|()| io::stdout().flush()),
-                Output::File(file) => file.write_line(line),
-            }
-        });
-        written.fold(Ok(()), Result::and).map(|()| line.len())
+        self.0.iter().for_each(|queue| queue.push(line));
+        Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+impl Queue {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "an output may block, and no result depends on its timing"
+    )]
+    fn start(mut output: Output) -> Queue {
+        let (messages, received) = mpsc::channel();
+        let queue = Queue { messages, backlog: Arc::default() };
+        let backlog = queue.backlog.clone();
+        let write_all = move || {
+            for message in received {
+                match message {
+                    Message::Line(line) => backlog.on_written(line.len(), output(&line).is_ok()),
+                    // Fails if the caller has stopped waiting.
+                    Message::Drain(done) => _ = done.send(()),
+                }
+            }
+        };
+        let spawned = thread::Builder::new().name("log-output".to_owned()).spawn(write_all);
+        spawned.expect("a process that cannot start threads cannot run a member");
+        queue
+    }
+
+    fn push(&self, line: &[u8]) {
+        let queued = self.backlog.bytes.fetch_add(line.len(), Ordering::Relaxed);
+        if queued >= MAX_QUEUED_BYTES || self.messages.send(Message::Line(line.to_vec())).is_err() {
+            self.backlog.bytes.fetch_sub(line.len(), Ordering::Relaxed);
+            self.backlog.count_dropped();
+        }
+    }
+}
+
+impl Backlog {
+    fn count_dropped(&self) {
+        self.dropped.fetch_add(1, Ordering::Relaxed);
+        DROPPED_LOG_LINES.increment();
+    }
+
+    /// Records that a line has left the queue. Reports dropped lines once the output has caught up.
+    fn on_written(&self, bytes: usize, succeeded: bool) {
+        let is_empty = self.bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes;
+        if !succeeded {
+            self.count_dropped();
+        } else if is_empty && let lines @ 1.. = self.dropped.swap(0, Ordering::Relaxed) {
+            tracing::warn!(lines, "log lines were dropped because an output was blocked or failed");
+        }
+    }
+}
+
+/// Writes to `file`, and to `fallback` what the file does not take. Warns once until the file works again.
+fn with_fallback(mut file: LogFile, mut fallback: Option<Output>) -> Output {
+    let mut is_failing = false;
+    Box::new(move |line| {
+        let Err(error) = file.write_line(line) else {
+            is_failing = false;
+            return Ok(());
+        };
+        if !std::mem::replace(&mut is_failing, true) {
+            let file = file.path.display();
+            tracing::warn!(%file, %error, "cannot write to --log-outputs; logging to standard error instead");
+        }
+        fallback.as_mut().map_or(Ok(()), |fallback| fallback(line))
+    })
 }
 
 struct LogFile {
@@ -223,7 +312,8 @@ mod tests {
         assert!(failures.is_empty(), "{failures:?}");
         for line in 1..=5 {
             (&outputs).write_all(format!("line {line}\n").as_bytes()).unwrap();
-            clock.advance(std::time::Duration::from_millis(1));
+            while !outputs.drain() {}
+            clock.advance(Duration::from_millis(1));
         }
         let mut found: Vec<(String, String)> = std::fs::read_dir(folder.path())
             .unwrap()
@@ -271,6 +361,38 @@ mod tests {
         let (outputs, failures) = Outputs::open(&outputs, None, &clock);
         let text = failures[0].to_string();
         assert!(text.contains("/no/such/folder/etcd.log: No such file"), "{text}");
-        assert!(matches!(*outputs.0[0].lock().unwrap(), Output::Stderr));
+        assert_eq!(outputs.0.len(), 1);
+    }
+
+    /// An output that blocks until the test receives the line.
+    fn rendezvous() -> (Output, mpsc::Receiver<Vec<u8>>) {
+        let (sender, lines) = mpsc::sync_channel(0);
+        (Box::new(move |line| sender.send(line.to_vec()).map_err(io::Error::other)), lines)
+    }
+
+    #[test]
+    fn a_blocked_output_drops_and_counts_lines_and_continues_afterwards() {
+        let (output, lines) = rendezvous();
+        let outputs = Outputs(vec![Queue::start(output)]);
+        let before = DROPPED_LOG_LINES.get();
+        for number in 0..7 {
+            (&outputs).write_all(&vec![number; MAX_QUEUED_BYTES / 4]).unwrap();
+        }
+        assert_eq!(DROPPED_LOG_LINES.get() - before, 3);
+        assert!(!outputs.drain());
+        assert!(lines.iter().take(4).map(|line| line[0]).eq(0..4));
+        (&outputs).write_all(b"later").unwrap();
+        assert_eq!(lines.recv().unwrap(), b"later");
+    }
+
+    #[test]
+    fn a_line_for_a_full_disk_goes_to_the_fallback() {
+        let (fallback, lines) = rendezvous();
+        let file =
+            LogFile::open("/dev/full".into(), None, Arc::new(ManualClock::at_wall_ms(0))).unwrap();
+        let outputs = Outputs(vec![Queue::start(with_fallback(file, Some(fallback)))]);
+        (&outputs).write_all(b"line").unwrap();
+        drop(outputs);
+        assert_eq!(lines.recv().unwrap(), b"line");
     }
 }
