@@ -79,8 +79,6 @@ pub enum ConfigError {
     )]
     AdvertiseClientUrlsMissing,
 
-    #[error("--force-new-cluster and --wal-dir exclude each other; start once without --wal-dir")]
-    ForceWithWalDir,
     #[error(
         "--initial-cluster, --discovery-srv and --discovery-endpoints each list the members; give one of them"
     )]

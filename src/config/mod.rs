@@ -359,9 +359,6 @@ impl ServerArgs {
         warnings.extend(cluster_size_warning(founders.len()));
         let wal_dir = self.wal_dir.filter(|path| !path.is_empty()).map(PathBuf::from);
         let force_new_cluster = switch(flag::FORCE_NEW_CLUSTER, self.force_new_cluster, false)?;
-        if force_new_cluster && wal_dir.is_some() {
-            return Err(ConfigError::ForceWithWalDir);
-        }
         let fsync_enabled = !switch(flag::NO_FSYNC, self.unsafe_no_fsync, false)?;
         if !fsync_enabled {
             warnings.push(format!(

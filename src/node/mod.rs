@@ -56,6 +56,7 @@ pub use lifecycle::bootstrap::{
     Faults, Member as RunningMember, Platform, Settings, Sizes, StartError,
 };
 pub use lifecycle::data_dir::{DataDir, Identity};
+pub(crate) use lifecycle::log_dir;
 pub use lifecycle::{bootstrap, restore, stopped_member};
 pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};

@@ -77,7 +77,12 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
         force_new_cluster(config).await?;
     }
     if let Some(wal_dir) = &config.wal_dir {
-        wal_dir::link(&config.data_dir, wal_dir, is_new)?;
+        let origin = match DataDir::is_restored(&OsVfs, &config.data_dir) {
+            true => wal_dir::DataOrigin::Restored,
+            false if is_new => wal_dir::DataOrigin::None,
+            false => wal_dir::DataOrigin::Other,
+        };
+        wal_dir::link(&config.data_dir, wal_dir, origin)?;
     }
     for certificate in &config.tls.self_signed {
         certificate.ensure()?;

@@ -83,7 +83,7 @@ pub struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    /// Checks the file system of `dir` once, and then periodically on a thread.
+    /// Checks the fullest of the file systems of `dirs` once, and then periodically on a thread.
     ///
     /// # Errors
     ///
@@ -92,11 +92,15 @@ impl DiskMonitor {
         clippy::disallowed_methods,
         reason = "reading the free space may block, and no result depends on its timing"
     )]
-    pub fn watch(vfs: Arc<dyn Vfs>, dir: PathBuf) -> io::Result<DiskMonitor> {
-        let first = DiskState::after(DiskSpace::Enough, vfs.free_bytes(&dir)?);
+    pub fn watch(vfs: Arc<dyn Vfs>, dirs: Vec<PathBuf>) -> io::Result<DiskMonitor> {
+        let simulated = vfs.simulated_time().is_some();
+        let least_free = move || {
+            dirs.iter()
+                .try_fold(u64::MAX, |least, dir| vfs.free_bytes(dir).map(|free| least.min(free)))
+        };
+        let first = DiskState::after(DiskSpace::Enough, least_free()?);
         let (sender, state) = watch::channel(first);
         let (stop, stopped) = mpsc::channel();
-        let simulated = vfs.simulated_time().is_some();
         if first.room < DiskSpace::Enough {
             report(first);
         }
@@ -104,7 +108,7 @@ impl DiskMonitor {
         // Returns the time until the next check.
         let check = move || {
             // If this fails, writes fail too, and report the cause.
-            let Ok(free_bytes) = vfs.free_bytes(&dir) else { return CHECK_INTERVAL };
+            let Ok(free_bytes) = least_free() else { return CHECK_INTERVAL };
             let before = sender.borrow().room;
             let now = DiskState::after(before, free_bytes);
             if now.room != before {
@@ -239,7 +243,8 @@ mod tests {
     async fn changes_of_the_free_space_are_detected() {
         let vfs = MemVfs::default();
         vfs.set_capacity(LOW_BYTES + MARGIN_BYTES);
-        let disk = DiskMonitor::watch(Arc::new(vfs.clone()), PathBuf::from("/")).expect("a disk");
+        let disk =
+            DiskMonitor::watch(Arc::new(vfs.clone()), vec![PathBuf::from("/")]).expect("a disk");
         assert_eq!(disk.state().room, DiskSpace::Enough);
         let mut seen = disk.subscribe();
         for (capacity, expected) in

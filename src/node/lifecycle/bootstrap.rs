@@ -115,7 +115,8 @@ pub async fn start(
     };
     data_dir.reconcile_identity(&identity, has_raft_state)?;
     data_dir.mark_log_created()?;
-    let disk = DiskMonitor::watch(platform.vfs.clone(), data_dir.path().to_owned());
+    let disk =
+        DiskMonitor::watch(platform.vfs.clone(), vec![data_dir.path().to_owned(), data_dir.log()]);
     let disk = disk.map_err(StartError::Disk)?;
     let (log, writer) = (stores.log.clone(), stores.writer.clone());
     let identity = Identity { cluster_id: data_dir.cluster_id(), ..identity };

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::log_dir::{self, has_segments};
 use super::new_data_dir::UNFINISHED_FILE;
 use crate::types::{ClusterId, MemberId};
 use crate::vfs::{Lock, REPLACE_MEMBER, Vfs, create_dir_durably, replace_file};
@@ -64,6 +65,7 @@ pub struct DataDir {
     cluster_id: ClusterId,
     /// Unlocked when dropped.
     _lock: Box<dyn Lock>,
+    _log_lock: Option<Box<dyn Lock>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -96,6 +98,10 @@ pub enum DataDirError {
          another volume; otherwise {REPLACE_MEMBER}"
     )]
     LogMissing { path: PathBuf },
+    #[error(
+        "the log in {0} belongs to another data directory: mount this member's own volume at --wal-dir"
+    )]
+    OtherLog(PathBuf),
     #[error(
         "data dir {0} has data but no member.json: if a restore into it was interrupted, run the same restore \
          again; otherwise recover member.json"
@@ -151,7 +157,8 @@ impl DataDir {
             }
             Err(error) => return Err(failed(error)),
         };
-        let dir = DataDir { vfs, path: path.to_owned(), file, cluster_id, _lock: lock };
+        let _log_lock = log_dir::claim(vfs.as_ref(), path)?;
+        let dir = DataDir { vfs, path: path.to_owned(), file, cluster_id, _lock: lock, _log_lock };
         if dir.file.log_begun && !dir.has_log().map_err(failed)? {
             return Err(DataDirError::LogMissing { path: dir.path });
         }
@@ -256,6 +263,13 @@ impl DataDir {
         }))
     }
 
+    /// Whether the member in `path` was made from a saved state. False if `member.json` cannot be read.
+    pub(crate) fn is_restored(vfs: &dyn Vfs, path: &Path) -> bool {
+        let file =
+            vfs.read(&path.join(MEMBER_FILE)).ok().and_then(|bytes| decode(path, &bytes).ok());
+        file.is_some_and(|file| file.described_cluster_id.is_some())
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -271,10 +285,6 @@ impl DataDir {
     fn has_log(&self) -> io::Result<bool> {
         has_segments(self.vfs.as_ref(), &self.log())
     }
-}
-
-fn has_segments(vfs: &dyn Vfs, log: &Path) -> io::Result<bool> {
-    Ok(vfs.exists(log)? && vfs.list(log)?.iter().any(|name| name.ends_with(".log")))
 }
 
 pub(super) fn lock(vfs: &dyn Vfs, path: &Path) -> Result<Box<dyn Lock>, DataDirError> {

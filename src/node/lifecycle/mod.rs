@@ -3,6 +3,7 @@
 //! | module | |
 //! | --- | --- |
 //! | [`data_dir`] | the directory, its lock, and the file that identifies its member |
+//! | [`log_dir`] | checks that a log on another volume belongs to the directory |
 //! | [`bootstrap`] | starts a member from its [`settings`]; reports a [`start_error`] or [`faults`] |
 //! | [`stores`] | opens log and state |
 //! | [`observer`] | passes applied entries to the other parts of the member |
@@ -15,6 +16,7 @@
 pub mod bootstrap;
 pub(super) mod data_dir;
 mod faults;
+pub(crate) mod log_dir;
 mod new_data_dir;
 mod observer;
 mod readiness;

@@ -325,8 +325,17 @@ fn an_unusable_tls_file_is_reported_with_a_remedy() {
 
 #[test]
 fn force_new_cluster_makes_one_cluster_from_the_last_member() {
+    force_new_cluster("");
+}
+
+#[test]
+fn force_new_cluster_works_with_a_wal_dir() {
+    force_new_cluster("--wal-dir DIR/wal");
+}
+
+fn force_new_cluster(flags: &str) {
     let fixture = Fixture::new();
-    let line = format!("--data-dir DIR/data {URLS}");
+    let line = format!("--data-dir DIR/data {flags} {URLS}");
     let member = fixture.start(Path::new(HOLDFAST), &line);
     assert!(fixture.is_served(PLAIN), "{}", member.log());
     let put = fixture.post("/v3/kv/put", "", r#"{"key": "YQ==", "value": "Yg=="}"#);
