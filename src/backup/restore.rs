@@ -130,8 +130,9 @@ fn restore_from(
         }
     })?;
     writer.write()?;
-    let BatchWriter { builder, summarizer, .. } = writer;
+    let BatchWriter { mut builder, summarizer, .. } = writer;
     let summary = summarizer.finish()?;
+    builder.write(rebase.keep_mark(summary.compacted == summary.revision))?;
     let header = archive.header().clone();
     check_revision(&header, summary.revision - rebase.bump_revision)?;
     let restored_member = finish(builder, member, summary, &archive, rebase)?;

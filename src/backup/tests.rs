@@ -268,6 +268,27 @@ fn a_second_cluster_from_a_file_gives_out_no_token_of_the_first() {
 }
 
 #[test]
+fn only_the_option_decides_whether_a_restored_cluster_skips_revisions() {
+    let (mut scene, mut member) = (Fixture::new(), with_lock());
+    let revision = member.machine.store().revision();
+    member.apply(Command::Compact { revision });
+    let file = scene.file(&snapshot_of(&member.machine));
+    for (rebase, skips) in
+        [(UNCHANGED, false), (RestoreRebase { mark_compacted: true, ..UNCHANGED }, true)]
+    {
+        let (_, mut machine) = scene.restored(&file, rebase);
+        let command = Command::name_incarnation(machine.new_incarnation(1_700_000_000_000, 7));
+        let entry =
+            Entry { at: machine.now(), origin: Origin::default(), command, principal: None };
+        machine
+            .apply(Position { term: 1, index: 100 }, &entry, &mut Batch::default())
+            .expect("applied");
+        assert!(machine.incarnation().is_some());
+        assert_eq!(machine.store().revision() > revision, skips);
+    }
+}
+
+#[test]
 fn members_restored_from_one_file_agree_and_from_two_do_not() {
     let mut scene = Fixture::new();
     let mut member = Member::new();

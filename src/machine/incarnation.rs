@@ -5,13 +5,19 @@
 //! cannot be raised yet. So it is stored in a form that every release replicates: as the published name of
 //! member 0, an id that no member has. It is part of snapshots between members. A cluster restored from a
 //! file drops it with all other data about members, and gets its own.
+//!
+//! A restored cluster skips to a revision that follows from the time in its incarnation. A restore that must keep the
+//! revisions leaves a mark in the same form, under another reserved id. The first leader then chooses an incarnation
+//! without a time, so members of every release apply it alike.
 
 use super::apply::Edit;
-use super::{Command, Entry, Machine};
+use super::state::PublishedMember;
+use super::{Command, Entry, Machine, Pair, RestoreRebase, codec, schema};
 use crate::mutant;
 use crate::types::{Incarnation, MemberId};
 
 pub(super) const RESERVED_MEMBER: MemberId = MemberId(0);
+const KEEPS_REVISIONS: MemberId = MemberId(u64::MAX);
 
 /// An upper bound on the revisions that a cluster writes per second.
 const REVISIONS_PER_SECOND: i64 = 1_000_000;
@@ -57,7 +63,23 @@ impl Edit<'_> {
     }
 }
 
+impl RestoreRebase {
+    /// The pair that keeps a restored state from skipping revisions, if it needs one. A state with older history does
+    /// not skip in any case.
+    pub(crate) fn keep_mark(&self, is_all_compacted: bool) -> Option<Pair> {
+        let mark = PublishedMember { name: "keeps revisions".to_owned(), client_urls: Vec::new() };
+        let key = schema::member_key(KEEPS_REVISIONS).into();
+        (is_all_compacted && !self.mark_compacted).then(|| (key, codec::encode_member(&mark)))
+    }
+}
+
 impl Machine {
+    /// The incarnation that the first leader proposes at the time `unix_ms`.
+    pub(crate) fn new_incarnation(&self, unix_ms: u64, random: u64) -> Incarnation {
+        let keeps_revisions = self.members.contains_key(&KEEPS_REVISIONS);
+        Incarnation::new(if keeps_revisions { 0 } else { unix_ms }, random)
+    }
+
     /// `None` before the first election, and while only earlier releases have led the cluster.
     pub fn incarnation(&self) -> Option<Incarnation> {
         Incarnation::from_hex(&self.members.get(&RESERVED_MEMBER)?.name)

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::machine::{Command, Entry, Origin};
 use crate::node::{Failure, Node};
 use crate::raft::types::{OnRefused, Payload, ProposalResponder};
-use crate::types::Incarnation;
 
 /// Ensures that a leader names the incarnation at most once in its term.
 #[derive(Debug, Default)]
@@ -34,7 +33,8 @@ impl Node {
         let Some(leading) = self.role().leading.filter(|_| !is_named) else { return Ok(()) };
 
         let call = self.proposals.next_call();
-        let incarnation = Incarnation::new(self.clock.wall_ms(), self.entropy.random_u64());
+        let incarnation =
+            self.machine().new_incarnation(self.clock.wall_ms(), self.entropy.random_u64());
         self.shared.incarnation.record_logged(incarnation);
         let command = Command::name_incarnation(incarnation);
         let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
