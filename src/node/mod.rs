@@ -33,6 +33,7 @@ mod upgrade;
 mod waiters;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -186,6 +187,8 @@ pub(crate) struct Shared {
     pub hub: Hub,
     /// The index of the newest entry applied here.
     pub applied: watch::Sender<u64>,
+    /// The index of the newest entry of several commands of which any is applied.
+    applying: AtomicU64,
     /// Wakes the router, because openraft has refused a proposal that may be repeated.
     pub refused: Notify,
     /// Wakes the router, because a proposal could not be sent.
@@ -228,6 +231,7 @@ impl Shared {
             calls: calls::Calls::default(),
             hub: Hub::new(machine.store()),
             applied: watch::Sender::new(applied),
+            applying: AtomicU64::new(applied),
             refused: Notify::new(),
             unsent: Notify::new(),
             lessor: Notify::new(),
@@ -249,6 +253,12 @@ impl Shared {
         shared.space.record(machine);
         shared.divergence.record(applied, machine.digest());
         shared
+    }
+
+    /// The index that another member must apply to see all that the locked machine shows. The applier unlocks the
+    /// machine between the commands of an entry, so this can be ahead of the applied index.
+    fn visible_index(&self) -> u64 {
+        self.applying.load(Ordering::Relaxed).max(*self.applied.borrow())
     }
 
     /// Updates the cluster version, which may have risen.

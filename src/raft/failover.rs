@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 
 use super::frame;
 use super::links::{Links, io_error, is_refusal};
-use super::peer_service::{LeaderContact, RaftHandle};
+use super::peer_service::{LeaderContact, RaftHandle, read_raft_state};
 use super::types::{LogId, PeerNode, Raft, Vote, has_majority};
 use super::wire;
 use crate::metrics::Counter;
@@ -407,7 +407,7 @@ impl FastFailover {
     }
 
     async fn raft_view(&self) -> Option<RaftView> {
-        let view = self.raft.with_raft_state(|state| {
+        let view = read_raft_state(&self.raft, |state| {
             let membership = state.membership_state.effective();
             RaftView {
                 vote: *state.vote_ref(),
@@ -418,7 +418,7 @@ impl FastFailover {
             }
         });
         // Fails only while this member stops.
-        view.await.ok()
+        view.await
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -23,7 +23,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError};
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, mpsc, watch};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, mpsc, oneshot, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -41,6 +41,17 @@ use crate::pb::peer::Frame;
 use crate::pb::peer::raft_server;
 
 pub type RaftHandle = openraft::Raft<Raft, Applier>;
+
+/// Reads openraft's state in its own task. `None` if it has stopped. openraft's `with_raft_state` does the same, but
+/// logs an error if the caller has stopped waiting.
+pub(crate) async fn read_raft_state<T: Send + 'static>(
+    raft: &RaftHandle,
+    read: impl FnOnce(&openraft::RaftState<Raft>) -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, value) = oneshot::channel();
+    raft.external_request(|state| _ = sender.send(read(state))).await.ok()?;
+    value.await.ok()
+}
 
 pub struct PeerService {
     pub raft: RaftHandle,

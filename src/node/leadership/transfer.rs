@@ -109,6 +109,11 @@ impl Node {
             self.wait_until_nearly_caught_up(target).await?;
             let current_leader = role.borrow().leader;
             if current_leader == Some(me) {
+                // A transfer to a member that is being removed could never end.
+                let _no_changes = self.lock_membership().await;
+                if !self.other_voters().iter().any(|(id, _)| *id == target.0) {
+                    return Err(MoveFailure::BadTransferee);
+                }
                 let triggered = self.raft.trigger().transfer_leader(target.0).await;
                 triggered.map_err(|_| Failure::Stopping)?;
             }

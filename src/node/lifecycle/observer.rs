@@ -1,6 +1,7 @@
 //! Passes applied entries on: to watchers, waiting calls, the lessor and the metrics.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
@@ -46,6 +47,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                     outcomes.push((entry.origin.call, outcome));
                 }
                 if !is_last {
+                    shared.applying.store(position.index, Ordering::Relaxed);
                     return;
                 }
                 position
@@ -117,6 +119,7 @@ mod tests {
             let outcome = machine.apply(position, &entry, &mut Batch::default()).expect("applied");
             observer(&machine, Applied::Entry { position, entry: &entry, outcome, is_last });
             assert_eq!(*applied.borrow(), if is_last { 7 } else { 0 });
+            assert_eq!(shared.visible_index(), 7, "its first command is visible");
             assert_eq!(answer.try_recv().is_ok(), is_last);
         }
     }

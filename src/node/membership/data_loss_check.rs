@@ -42,7 +42,7 @@ use crate::node::lifecycle::bootstrap::StartError;
 use crate::node::{Failure, Node};
 use crate::raft::frame;
 use crate::raft::links::{Links, io_error, is_other_cluster_error, is_removed_error};
-use crate::raft::peer_service::RaftHandle;
+use crate::raft::peer_service::{RaftHandle, read_raft_state};
 use crate::raft::types::PeerNode;
 use crate::types::MemberId;
 
@@ -402,11 +402,11 @@ impl Node {
         if is_known() {
             return Ok(PeerVerdict::Known);
         }
-        let initialized = self.raft.with_raft_state(|state| {
+        let initialized = read_raft_state(&self.raft, |state| {
             // Entries from before the first election have term 0.
             state.log_ids.last().is_some_and(|last| last.leader_id.term > 0)
         });
-        if !initialized.await.map_err(|_| Status::unavailable("stopping"))? {
+        if !initialized.await.ok_or_else(|| Status::unavailable("stopping"))? {
             return Ok(PeerVerdict::New);
         }
         Ok(match self.propose(None, Command::Tick).await {

@@ -216,10 +216,15 @@ impl Node {
         response.unwrap_or(Verdict::Unknown)
     }
 
+    /// This member changes no members while the guard exists.
+    pub(in crate::node) async fn lock_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.membership.change_lock.lock().await
+    }
+
     /// Makes `change` if this member leads.
     pub(super) async fn change_as_leader(&self, change: &Change) -> Verdict {
         let made = async {
-            let _guard = self.membership.change_lock.lock().await;
+            let _guard = self.lock_membership().await;
             // The rules depend on which members answer now. A member to be removed may have returned since
             // the last ping, and would then count in a quorum.
             let to_remove = match change {
@@ -440,7 +445,7 @@ impl Node {
                 })
             };
             if let Some(id) = caught_up {
-                let _guard = self.membership.change_lock.lock().await;
+                let _guard = self.lock_membership().await;
                 if let Some(before) = self.committed_membership() {
                     let members = Members::from_membership(&before).with_voter(MemberId(id));
                     // If this fails, the next round tries again.

@@ -143,10 +143,11 @@ impl Node {
         };
         let (proposals, queue) = mpsc::channel(PROPOSALS_QUEUED);
         let stream = ProposalStream { term, number, proposals };
+        // Published first, because the barrier ends if its stream is not the open one.
+        self.proposals.forwarder.stream.send_replace(Some(stream.clone()));
         if self.shared.calls.any_sent_before(term, number) {
-            tokio::spawn(self.clone().barrier(stream.clone()));
+            tokio::spawn(self.clone().barrier(stream));
         }
-        self.proposals.forwarder.stream.send_replace(Some(stream));
         tokio::select! {
             broken = send_batches(term, queue, messages) => broken,
             ended = response.message() => match ended {

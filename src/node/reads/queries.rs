@@ -89,7 +89,7 @@ impl Node {
         QueuePosition { first: keys.pop(), ahead, length, now: machine.now(), view: self.view() }
     }
 
-    /// The state of the `key` that was created at `create_revision`, with the present revision and applied index.
+    /// The state of the `key` that was created at `create_revision`, with the present revision and its index in the log.
     pub fn place_state(&self, key: &[u8], create_revision: i64) -> (PlaceState, i64, u64) {
         let machine = self.machine();
         let view = self.view();
@@ -103,7 +103,7 @@ impl Node {
                     && machine.leases().contains(record.lease()),
             },
         };
-        (state, view.revision(), self.applied_index())
+        (state, view.revision(), self.shared.visible_index())
     }
 
     /// Whether `record` is a place in a queue, or was one before it was deleted.

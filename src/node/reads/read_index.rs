@@ -19,6 +19,7 @@ use crate::node::proposals::forward::ReadPoint;
 use crate::node::{Failure, Node, locked};
 use crate::raft::confirmations::{Confirmations, RequestNumber};
 use crate::raft::consistency::ConsistencyCheck;
+use crate::raft::peer_service::read_raft_state;
 use crate::raft::types::{Vote, has_majority};
 use crate::types::{MemberId, Timestamp};
 
@@ -152,7 +153,7 @@ impl Node {
         };
         let (me, now) = (self.identity.member_id.0, leading.now(self.clock.as_ref()));
         // openraft's metrics may lag behind its vote, its membership and its commits.
-        let committed = self.raft.with_raft_state(move |state| {
+        let committed = read_raft_state(&self.raft, move |state| {
             let voters = state.membership_state.effective().membership().get_joint_config();
             let is_confirmed = *state.vote_ref() == Vote::new_committed(term, me)
                 && (has_majority(voters, &[me, follower.0].into())
@@ -162,7 +163,7 @@ impl Node {
             let committed = state.cluster_committed().max(state.local_committed());
             committed.filter(|_| is_confirmed).map(|committed| committed.index)
         });
-        match committed.await.map_err(|_| Failure::Stopping)? {
+        match committed.await.ok_or(Failure::Stopping)? {
             Some(index) => Ok(ReadPoint { index, now }),
             None => self.confirm_leadership().await,
         }
