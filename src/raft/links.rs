@@ -1,8 +1,8 @@
 //! Connections to the other members.
 //!
-//! Each peer has two: one for small and urgent messages (votes, appends, forwarded calls) and one for
-//! snapshots, so that a bulk transfer does not delay a heartbeat. Both connect at first use and again after a
-//! failure. They close when the member is removed.
+//! Each peer has two: one for small and urgent messages (heartbeats, votes, reads, renewals) and one for entries,
+//! proposals and snapshots, so that a large message does not delay a heartbeat. Both connect at first use and again
+//! after a failure. They close when the member is removed.
 //!
 //! When the peer URLs of a member change, new connections use the new ones, even if openraft still passes the
 //! old ones. An open connection stays open, because the member keeps its old address until it restarts.
@@ -330,7 +330,7 @@ impl Peer {
             .max_encoding_message_size(MAX_FRAME_BYTES)
     }
 
-    /// For snapshots.
+    /// For entries and snapshots.
     pub fn raft_bulk(&self) -> RaftClient<PeerChannel> {
         RaftClient::with_interceptor(self.bulk.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
@@ -359,6 +359,12 @@ impl Peer {
     pub fn queue(&self) -> QueueClient<PeerChannel> {
         QueueClient::with_interceptor(self.control.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
+            .max_encoding_message_size(MAX_FRAME_BYTES)
+    }
+
+    /// For proposals.
+    pub(crate) fn forward_bulk(&self) -> ForwardClient<PeerChannel> {
+        ForwardClient::with_interceptor(self.bulk.clone(), self.identity.clone())
             .max_encoding_message_size(MAX_FRAME_BYTES)
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Appends and heartbeats are sent on streams that stay open, one stream for each of openraft's replication
 //! tasks. openraft opens a session for each heartbeat, and a separate RPC for each would cost more than its
-//! content.
+//! content. Heartbeats use another connection than entries ([`super::links`]). A stream is given up only if neither
+//! answers nor [receipts] arrive.
 //!
 //! A commit-only message (a new commit index without entries) is delayed until this member has no other work.
 //! The client's response then goes out first, and the next append often carries the commit index anyway. The
@@ -32,6 +33,7 @@ use super::consistency::ConsistencyCheck;
 use super::frame;
 use super::links::{Links, Peer};
 use super::log_retention::LogRetention;
+use super::receipts;
 use super::snapshot::SnapshotData;
 use super::traffic::PeerTraffic;
 use super::transfer::SnapshotSender;
@@ -46,6 +48,11 @@ const APPENDS_IN_FLIGHT: usize = 64;
 /// The minimum time for a peer to answer an append. openraft's limit is one heartbeat interval, which a disk
 /// under load may exceed.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The deadline grows by the time that the unanswered bytes take at this rate, which is a share of 1 Mbit/s.
+const SLOWEST_BYTES_PER_SECOND: f64 = 16_000.0;
+/// Only this many of those bytes count, because a receipt is due before they have arrived.
+const BYTES_WITHOUT_RECEIPT: usize = 64_000;
 
 /// How often a session checks its deadline while it waits for an answer.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,7 +80,12 @@ impl RaftNetworkFactory<Raft> for NetworkFactory {
             node: node.clone(),
             traffic,
             appends: None,
+            carries_entries: true,
         }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> Network {
+        Network { carries_entries: false, ..self.new_client(target, node).await }
     }
 }
 
@@ -88,6 +100,7 @@ pub struct Network {
     traffic: Arc<PeerTraffic>,
     /// The stream that the last session left in a usable state.
     appends: Option<AppendLink>,
+    carries_entries: bool,
 }
 
 struct AppendLink {
@@ -130,8 +143,8 @@ impl Network {
     async fn open_appends(&self, deadline: Duration) -> Result<AppendLink, RPCError<Raft>> {
         let (requests, outgoing) = mpsc::channel(APPENDS_IN_FLIGHT);
         let peer = self.peer()?;
-        let mut client = peer.raft();
-        let call = client.append(ReceiverStream::new(outgoing));
+        let mut client = if self.carries_entries { peer.raft_bulk() } else { peer.raft() };
+        let call = client.append(receipts::request(ReceiverStream::new(outgoing)));
         let responses = with_deadline(deadline, call).await?.into_inner();
         Ok(AppendLink { requests, responses, closed: peer.closed().clone() })
     }
@@ -190,9 +203,9 @@ struct Session<'s, S> {
     quiet: bool,
     /// The last entry that the peer has. `None` until this session has sent entries.
     peer_last: Option<u64>,
-    /// The longest wait for a response while requests are in flight. Sending more requests does not extend it.
+    /// The longest wait for a response while requests are in flight, without the time for their bytes.
     deadline: Duration,
-    /// When the last answer arrived, or when the oldest unanswered request was sent if that was later.
+    /// When the last answer or receipt arrived, or when the oldest unanswered request was sent if that was later.
     last_progress_at: Instant,
     next_check: Instant,
 }
@@ -200,6 +213,7 @@ struct Session<'s, S> {
 struct SentRequest {
     term: u64,
     number: RequestNumber,
+    bytes: usize,
     /// Set for a heartbeat if no other request was unanswered when it was sent. Its answer then measures the
     /// round trip without any disk access.
     heartbeat_at: Option<Duration>,
@@ -235,6 +249,9 @@ where
                     let request = self.delay_commit_index(request).await;
                     self.send(request).await?;
                 }
+                Step::Response(Ok(Some(frame))) if frame.receipt => {
+                    self.last_progress_at = Instant::now()
+                }
                 Step::Response(Ok(Some(frame))) => {
                     self.last_progress_at = Instant::now();
                     let response: wire::AppendResponse =
@@ -264,12 +281,19 @@ where
                         "the peer was removed or has moved",
                     )));
                 }
-                Step::DeadlineCheck if self.last_progress_at.elapsed() >= self.deadline => {
+                Step::DeadlineCheck if self.is_overdue() => {
                     return Err(rpc_error(Status::unavailable("no answer within the deadline")));
                 }
                 Step::DeadlineCheck => self.next_check = Instant::now() + DEADLINE_CHECK_INTERVAL,
             }
         }
+    }
+
+    fn is_overdue(&self) -> bool {
+        let bytes =
+            self.in_flight.iter().map(|sent| sent.bytes).sum::<usize>().min(BYTES_WITHOUT_RECEIPT);
+        let sending = Duration::from_secs_f64(bytes as f64 / SLOWEST_BYTES_PER_SECOND);
+        self.last_progress_at.elapsed() >= self.deadline + sending
     }
 
     /// Delays a `request` that contains only a commit index until all tasks that are ready have run. Returns
@@ -308,6 +332,7 @@ where
         let sent = SentRequest {
             term,
             number: self.network.confirmations.next(),
+            bytes: frame.body.len(),
             heartbeat_at: is_heartbeat.then(|| self.network.links.now()),
         };
         // Fails if the peer has closed its side. The reason follows among the responses.

@@ -32,6 +32,7 @@ use super::consistency::ConsistencyCheck;
 use super::failover::FastFailover;
 use super::frame;
 use super::incarnation::IncarnationCheck;
+use super::receipts;
 use super::transfer::{self, ResponseSender, SnapshotReceiver};
 use super::types::{Raft, Vote};
 use super::wire;
@@ -81,7 +82,7 @@ impl PeerService {
 /// The maximum bytes of entries to accept while the disk is stalled.
 ///
 /// Below this limit, the member keeps applying committed entries and serving reads. But the leader resends
-/// unacknowledged entries every second, and they pile up in memory while openraft waits for the disk. So above
+/// unacknowledged entries every few seconds, and they pile up in memory while openraft waits for the disk. So above
 /// the limit, entries are refused until the disk makes progress.
 const MAX_STALLED_BYTES: u64 = 64 << 20;
 
@@ -294,6 +295,7 @@ impl raft_server::Raft for PeerService {
         // openraft's input cannot carry an error. A damaged request, or one for which the disk has no room,
         // ends the stream, and the leader opens another.
         let (contact, failover) = (self.contact.clone(), self.failover.clone());
+        let receipts = receipts::for_request(&request);
         let pending_appends = PendingAppends::default();
         let pending_responses = pending_appends.clone();
         let (early_sender, early_responses) = mpsc::unbounded_channel();
@@ -348,7 +350,8 @@ impl raft_server::Raft for PeerService {
                 Err(fatal) => Some(Err(unavailable(fatal))),
             })
         });
-        let early_responses = UnboundedReceiverStream::new(early_responses);
+        let early_responses =
+            futures::stream::select(UnboundedReceiverStream::new(early_responses), receipts);
         Ok(Response::new(futures::stream::select(responses, early_responses).boxed()))
     }
 
@@ -388,6 +391,8 @@ impl raft_server::Raft for PeerService {
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         self.check_participation()?;
         let (responses, outgoing) = mpsc::channel(1);
+        let outgoing =
+            futures::stream::select(ReceiverStream::new(outgoing), receipts::for_request(&request));
         let (raft, snapshot_receiver) = (self.raft.clone(), self.snapshot_receiver.clone());
         let (has_disk_space, snapshot_barrier) =
             (self.admission.has_disk_space.clone(), self.snapshot_barrier.clone());
@@ -406,7 +411,7 @@ impl raft_server::Raft for PeerService {
             // Fails if the leader has closed the stream. It will ask again.
             let _ = responses.send(response).await;
         });
-        Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
+        Ok(Response::new(outgoing.boxed()))
     }
 }
 

@@ -16,6 +16,7 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use super::links;
+use super::receipts::Arrivals;
 use crate::metrics::{Counter, Histogram, ROUND_TRIP_BOUNDS_US};
 use crate::types::MemberId;
 
@@ -76,6 +77,7 @@ struct CountingBody {
     direction: Direction,
     /// Whether this is the answer to one of this member's calls.
     is_outgoing_response: bool,
+    arrivals: Option<Arrivals>,
 }
 
 impl http_body::Body for CountingBody {
@@ -90,10 +92,13 @@ impl http_body::Body for CountingBody {
         let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
         match &frame {
             Some(Ok(frame)) => {
-                let bytes = frame.data_ref().map_or(0, Bytes::len) as u64;
+                let bytes = frame.data_ref().map_or(0, Bytes::len);
+                if let Some(arrivals) = &this.arrivals {
+                    arrivals.on_piece(bytes);
+                }
                 match this.direction {
-                    Direction::Out => this.traffic.sent_bytes.add(bytes),
-                    Direction::In => this.traffic.received_bytes.add(bytes),
+                    Direction::Out => this.traffic.sent_bytes.add(bytes as u64),
+                    Direction::In => this.traffic.received_bytes.add(bytes as u64),
                 }
             }
             Some(Err(_)) if this.is_outgoing_response => this.traffic.sent_failures.increment(),
@@ -146,6 +151,7 @@ where
                 traffic,
                 direction: Direction::Out,
                 is_outgoing_response: false,
+                arrivals: None,
             })
         }));
         call.map(move |answer| match answer {
@@ -155,6 +161,7 @@ where
                     traffic,
                     direction: Direction::In,
                     is_outgoing_response: true,
+                    arrivals: None,
                 })
             })),
             Err(error) => {
@@ -166,7 +173,7 @@ where
     }
 }
 
-/// Counts the calls from peers.
+/// Counts the calls from peers, and reports their progress for [receipts](super::receipts).
 #[derive(Clone)]
 pub struct Incoming<S> {
     service: S,
@@ -197,7 +204,8 @@ where
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let arrivals = Arrivals::watch(&mut request);
         let Some(caller) = caller(request.headers()) else {
             return self.service.call(request).boxed();
         };
@@ -209,6 +217,7 @@ where
                 traffic,
                 direction: Direction::In,
                 is_outgoing_response: false,
+                arrivals,
             })
         }));
         call.map(move |answer| {
@@ -219,6 +228,7 @@ where
                         traffic,
                         direction: Direction::Out,
                         is_outgoing_response: false,
+                        arrivals: None,
                     })
                 })
             })

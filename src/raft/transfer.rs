@@ -34,6 +34,7 @@ use tonic::{Code, Status};
 use super::frame;
 use super::links::PeerChannel;
 use super::log_retention::OutgoingSnapshot;
+use super::receipts;
 use super::snapshot::{SnapshotData, StagedSnapshot, blocking, write};
 use super::types::{LogId, SnapshotMeta, SnapshotOf, Vote};
 use super::wire;
@@ -166,7 +167,7 @@ impl SnapshotSender {
             sent.map_err(|_| Status::unavailable("the peer stopped receiving the snapshot"))
         };
         put(self.begin.clone()).await?;
-        let call = client.install_snapshot(ReceiverStream::new(outgoing));
+        let call = client.install_snapshot(receipts::request(ReceiverStream::new(outgoing)));
         let mut responses = with_deadline(STALL_TIMEOUT, call).await?.into_inner();
         match next(STALL_TIMEOUT, &mut responses).await? {
             SnapshotAck::Has { chunks } => self.resume_from(chunks),
@@ -269,13 +270,14 @@ async fn next<T: serde::de::DeserializeOwned>(
     deadline: Duration,
     messages: &mut (impl Stream<Item = Result<Frame, Status>> + Unpin),
 ) -> Result<T, Status> {
-    let message = async {
-        match messages.next().await {
-            Some(message) => frame::decode(&message?),
-            None => Err(Status::unavailable("the snapshot's connection was closed")),
+    loop {
+        let closed = || Status::unavailable("the snapshot's connection was closed");
+        let frame =
+            with_deadline(deadline, async { messages.next().await.ok_or_else(closed)? }).await?;
+        if !frame.receipt {
+            return frame::decode(&frame);
         }
-    };
-    with_deadline(deadline, message).await
+    }
 }
 
 /// Receives snapshots from other members, one at a time. Keeps a partial snapshot if its connection breaks.

@@ -24,7 +24,7 @@ use crate::machine::{Command, Entry};
 use crate::node::{DiskSpace, Failure, Node, Role, locked};
 use crate::pb::peer::{Frame, forward_server};
 use crate::raft::types::OnRefused;
-use crate::raft::{frame, links};
+use crate::raft::{frame, links, receipts};
 use crate::types::{MemberId, Timestamp};
 
 /// The maximum of proposals in one message, of messages in flight, and of proposals that wait for a message.
@@ -134,8 +134,8 @@ impl Node {
             return Status::unavailable("the leader is not a member");
         };
         let (messages, outgoing) = mpsc::channel(MESSAGES_IN_FLIGHT);
-        let mut client = peer.forward();
-        let open = client.propose(ReceiverStream::new(outgoing));
+        let mut client = peer.forward_bulk();
+        let open = client.propose(receipts::request(ReceiverStream::new(outgoing)));
         let mut response = match tokio::time::timeout(RESPONSE_TIMEOUT, open).await {
             Ok(Ok(accepted)) => accepted.into_inner(),
             Ok(Err(status)) => return status,
@@ -148,12 +148,19 @@ impl Node {
         if self.shared.calls.any_sent_before(term, number) {
             tokio::spawn(self.clone().barrier(stream));
         }
+        let ended = async {
+            loop {
+                match response.message().await {
+                    // Reading it shows the connection to be alive.
+                    Ok(Some(frame)) if frame.receipt => {}
+                    Ok(_) => return Status::unavailable("the leader closed the stream"),
+                    Err(status) => return status,
+                }
+            }
+        };
         tokio::select! {
             broken = send_batches(term, queue, messages) => broken,
-            ended = response.message() => match ended {
-                Err(status) => status,
-                Ok(_) => Status::unavailable("the leader closed the stream"),
-            },
+            ended = ended => ended,
         }
     }
 
@@ -266,12 +273,12 @@ impl forward_server::Forward for ForwardService {
             *newest += 1;
             *newest
         };
-        let node = self.node.clone();
+        let (node, receipts) = (self.node.clone(), receipts::for_request(&request));
         let run = async move {
             let ended = node.append_forwarded(request.into_inner(), newest, number).await;
             Err(ended)
         };
-        Ok(Response::new(futures::stream::once(run).boxed()))
+        Ok(Response::new(futures::stream::select(futures::stream::once(run), receipts).boxed()))
     }
 
     async fn checkpoints(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
