@@ -319,13 +319,18 @@ where
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<Raft>) -> Result<(), RPCError<Raft>> {
+        let term = request.vote.leader_id.term;
+        // openraft checks that this member leads before it reads the commit index (openraft issue 2245). With the index
+        // of a later term, the peer could apply entries of this term that were overwritten since.
+        if request.leader_commit.is_some_and(|commit| commit.leader_id.term > term) {
+            return Err(rpc_error(Status::aborted("the term of this stream has ended")));
+        }
         self.quiet = self.has_sent && request.entries.is_empty();
         self.has_sent = true;
         if !request.entries.is_empty() {
             self.peer_last.get_or_insert(request.prev_log_id.map_or(0, |prev| prev.index));
         }
         let frame = frame::encode(&wire::AppendRequest::from(&request)).map_err(rpc_error)?;
-        let term = request.vote.leader_id.term;
         let confirmed = self.network.confirmations.confirmed(self.network.target, term);
         let frame = Frame { quiet: self.quiet, confirmed, ..frame };
         let is_heartbeat = self.in_flight.is_empty() && request.entries.is_empty();
@@ -680,6 +685,21 @@ mod tests {
         *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 1));
         unary_call(&mut network).await.expect_err("this member has led in term 5");
         assert!(fault.borrow().is_some(), "it must stop");
+    }
+
+    #[tokio::test]
+    async fn the_commit_index_of_a_later_term_is_not_sent() {
+        let follower = Follower::default();
+        let mut network = network(&follower).await;
+        let later = LogId { leader_id: CommittedLeaderIdOf::<Raft>::new(3), index: 2 };
+        let requests = futures::stream::iter([AppendEntriesRequest {
+            leader_commit: Some(later),
+            ..request(1, &[2])
+        }]);
+        let mut responses =
+            network.stream_append(requests, RPCOption::new(Duration::from_secs(5))).await.unwrap();
+        responses.next().await.expect("a result").expect_err("refused");
+        assert!(follower.quiet.lock().unwrap().is_empty());
     }
 
     #[tokio::test]
