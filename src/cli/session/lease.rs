@@ -90,7 +90,8 @@ async fn renew_until_ended(mut endpoints: Endpoints, id: i64, state: watch::Send
         (since + renewal_interval(ttl)).reached().await;
         match endpoints.first_answer(response_timeout(ttl), |channel| renew_once(channel, id)).await
         {
-            (sent_at, ttl @ 1..) => publish_renewal(&state, sent_at, seconds(ttl)),
+            // A late answer states less than the TTL, but that counts from its arrival.
+            (sent_at, 1..) => publish_renewal(&state, sent_at, ttl),
             _ => return publish_loss(&state, "the lease ended"),
         }
     }
