@@ -6,5 +6,6 @@ mod leases;
 mod locks;
 mod membership;
 mod order;
+mod renewals;
 mod scenario;
 mod watches;

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use holdfast_rules::{
-    Call, Change, History, Limits, Request, Response, Rule, Summary, Violation, WallClock,
+    Call, Change, Environment, History, Limits, Request, Response, Rule, Summary, Violation,
+    WallClock,
 };
 
 pub const MS: Duration = Duration::from_millis(1);
@@ -62,6 +63,13 @@ impl Scenario {
     }
 
     fn check(&self) -> (Summary, Vec<Violation>) {
+        self.check_in(|clock| clock)
+    }
+
+    pub fn check_in<E: Environment>(
+        &self,
+        environment: impl FnOnce(WallClock) -> E,
+    ) -> (Summary, Vec<Violation>) {
         let changes = self.witness();
         let clock = WallClock {
             seen: changes.iter().map(|change| (change.revision, at(change.revision))).collect(),
@@ -71,7 +79,7 @@ impl Scenario {
         };
         let history =
             History::new(&self.calls, &changes).with_untracked(|c| c.key.starts_with("h/q/"));
-        holdfast_rules::check(&history, &clock)
+        holdfast_rules::check(&history, &environment(clock))
     }
 
     #[track_caller]
