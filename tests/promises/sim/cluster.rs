@@ -382,11 +382,15 @@ impl Run {
                 .borrow_mut()
                 .push((elapsed + ELECTION_TIMEOUT, elapsed + injected.duration));
         }
-        if matches!(injected.fault, Fault::SlowDisk { .. } | Fault::NarrowLink { .. }) {
-            for _ in 0..BULK_CLIENTS {
-                let (name, until) = (format!("bulk{}", self.clients), elapsed + injected.duration);
-                self.spawn_client(sim, &name, move |client| workloads::bulk(client, until));
-            }
+        let bulk_clients = match injected.fault {
+            Fault::SlowDisk { .. } => BULK_CLIENTS,
+            // One writes several times as much as the link carries, and more data make a run slow.
+            Fault::NarrowLink { .. } => 1,
+            _ => 0,
+        };
+        for _ in 0..bulk_clients {
+            let (name, until) = (format!("bulk{}", self.clients), elapsed + injected.duration);
+            self.spawn_client(sim, &name, move |client| workloads::bulk(client, until));
         }
         injected.begin(sim, &self.cluster);
         self.advance(sim, injected.duration)?;
