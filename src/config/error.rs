@@ -79,6 +79,9 @@ pub enum ConfigError {
     )]
     AdvertiseClientUrlsMissing,
 
+    /// Never returned. It exists for programs that match on it.
+    #[error("--force-new-cluster and --wal-dir exclude each other")]
+    ForceWithWalDir,
     #[error(
         "--initial-cluster, --discovery-srv and --discovery-endpoints each list the members; give one of them"
     )]
