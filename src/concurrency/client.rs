@@ -30,6 +30,7 @@ use crate::machine::{
 use crate::mutant;
 use crate::node::{Caller, Failure, Node, until_true};
 use crate::raft::frame;
+use crate::types::text::escaped;
 use crate::types::{KeyRange, LeaseId};
 
 /// The TTL of a lease that the server creates for a call without one. The same as for sessions in etcd.
@@ -37,9 +38,6 @@ pub const SESSION_TTL_SECONDS: i64 = 60;
 
 /// The interval between two renewals of such a lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(SESSION_TTL_SECONDS as u64 / 3);
-
-/// How much of a key is shown in log lines.
-const MAX_LOGGED_KEY_BYTES: usize = 256;
 
 /// The pause between two attempts to reach a leader, unless leadership changes earlier.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -680,9 +678,8 @@ pub async fn unlock(queues: &Queues, caller: Caller, key: Bytes) -> Result<bool,
     };
     if !released && is_detached(node, &key) {
         // The client still receives OK, as it would for a missing key.
-        let shown = &key[..key.len().min(MAX_LOGGED_KEY_BYTES)];
         tracing::warn!(
-            key = %shown.escape_ascii(),
+            key = escaped(&key),
             "an Unlock freed nothing: an application has put the lock's key again without its lease, \
              which blocks all waiters; delete the key to release the lock"
         );
