@@ -49,6 +49,22 @@ impl Image {
         }
     }
 
+    /// The image for a backup: with the earliest cluster version that has the same stored forms. Earlier releases
+    /// verify a file while they save it, and would refuse a later version. A restored cluster raises it again.
+    pub(crate) fn for_backup(mut self) -> Result<Image, Fault> {
+        let Some((key, value)) = self.tables.first().filter(|(key, _)| *key == schema::META_KEY)
+        else {
+            return Ok(self);
+        };
+        let meta = codec::decode_meta(value)?;
+        let version = meta.version.of_stored_forms();
+        if version != meta.version {
+            let first = (key.clone(), codec::encode_meta(&Meta { version, ..meta }));
+            self.tables = std::iter::once(first).chain(self.tables[1..].iter().cloned()).collect();
+        }
+        Ok(self)
+    }
+
     /// The revision of the state.
     pub fn revision(&self) -> i64 {
         self.last.main

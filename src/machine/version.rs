@@ -61,6 +61,14 @@ impl ClusterVersion {
         ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } }
     };
 
+    /// The earliest version that stores a state as this one does. Version 2 changes only a rule.
+    pub(super) fn of_stored_forms(self) -> ClusterVersion {
+        match self.number {
+            2 => ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } },
+            _ => self,
+        }
+    }
+
     /// # Errors
     ///
     /// [`Fault::LaterVersion`] if this release does not support this version.

@@ -86,6 +86,7 @@ impl Encoder {
     }
 
     fn new(writer: Writer, image: Image, header: Header) -> Result<Encoder, Fault> {
+        let image = image.for_backup()?;
         let mut numbers = None;
         for pair in image.tables().iter().take(1) {
             if let StatePart::Meta(found) = StatePart::decode(pair)? {
