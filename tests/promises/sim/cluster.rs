@@ -35,6 +35,8 @@ pub const LATENCY: Duration = Duration::from_millis(3);
 const TICK: Duration = Duration::from_millis(2);
 /// The maximum time to sync a batch of the log.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(40);
+/// How long members take to replace a connection that has lost a packet: see `timeline.rs`.
+const DEAD_CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 /// All members must serve within this time after the last fault has healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same limit for a new cluster.
@@ -284,10 +286,15 @@ impl Run {
             Scenario::Leases => self.run_leases(sim, seed)?,
         }
         self.cluster.record.faults_over.set(true);
+        let healed = sim.elapsed();
         self.wait_until_all_serve(sim, "healed", RECOVERY_TIMEOUT)?;
         self.advance(sim, RESPONSE_LIMIT)?;
         // All members have served, so all faults are over.
-        let (now, record) = (sim.elapsed(), &self.cluster.record);
+        let (mut now, record) = (sim.elapsed(), &self.cluster.record);
+        if record.terms_seen.borrow().values().any(|began| *began > healed) {
+            // A member may have served under the earlier leader, while its connection to this one is still dead.
+            now = now.max(healed + DEAD_CONNECTION_LIFETIME + RESPONSE_LIMIT);
+        }
         for (_, recovered) in record.faults.borrow_mut().iter_mut() {
             *recovered = now.min(*recovered);
         }
