@@ -442,6 +442,11 @@ pub(crate) fn check_hpack(frames: &[u8]) {
         if whole != bytes && whole.windows(HEAD_BYTES).any(|head| head == [0; HEAD_BYTES]) {
             return;
         }
+        // The library accepts a size update at the start of any CONTINUATION frame, but not in a joined block.
+        let may_resize = |head: &[u8]| head[3] == 9 && head[HEAD_BYTES] & 0xe0 == 0x20;
+        if frames.windows(HEAD_BYTES + 1).any(may_resize) {
+            return;
+        }
         let pieces = Pieces::new(&bytes, usize::MAX, false);
         let (unfiltered, filtered) =
             (served_on(pieces.clone(), &pieces).await, served(&bytes, usize::MAX).await);
@@ -479,4 +484,22 @@ fn fuzzed_frames_pass_the_filter_without_harm() {
         calls.collect()
     });
     mutants_in(1_000, &valid, |frames, _| check_hpack(frames));
+}
+
+/// RFC 7541, section 4.2, allows it only at the beginning.
+#[test]
+fn a_size_update_at_the_end_of_a_continued_block_is_refused() {
+    // Three calls. The last byte of the third is missing.
+    let calls = b"\x00\x00\x16\x01\x05\x00\x00\x00\x01\x83\x86\x84\x40\x88\xb8\x3b\x53\x39\xec\x32\
+        \x7d\x7f\x83\x1d\xc0\xff\x40\x01\x6b\x01\x76\x00\x00\x00\x01\x01\x00\x00\x00\x03\
+        \x00\x00\x05\x09\x04\x00\x00\x00\x03\x83\x86\x84\xbf\xbe\x00\x00\x00\x01\x01\x00\
+        \x00\x00\x05\x00\x00\x04\x09\x00\x00\x00\x00\x05\x83\x86\x84\xbf\x00\x00\x01\x09\
+        \x35\x00\x00\x00\x05";
+    // The refusal ends the connection, and the library drops the calls that still wait.
+    for (last, expected) in [(0xbe, 3), (0x30, 0)] {
+        let frames = [&calls[..], &[last]].concat();
+        check_hpack(&frames);
+        let bytes = [connection(&[]), frames].concat();
+        assert_eq!(futures::executor::block_on(served(&bytes, usize::MAX)).len(), expected);
+    }
 }
