@@ -4,11 +4,15 @@
 #   kubectl create job --from=cronjob/holdfast-backup backup-now
 #
 # With authentication, add ETCDCTL_USER and ETCDCTL_PASSWORD, from a Secret, of a user with the role root.
+#
+# Written by deploy/kubernetes/generate from the chart in deploy/helm/holdfast.
+---
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: holdfast-backup
   labels: {app: holdfast-backup}
+  annotations: {helm.sh/resource-policy: keep}
 spec:
   accessModes: [ReadWriteOnce]
   resources:
@@ -24,7 +28,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 3
+      backoffLimit: 6
       template:
         metadata:
           labels: {app: holdfast-backup}
@@ -40,19 +44,22 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: holdfast-backup
-              image: holdfast
+              image: "holdfast:0.3.0"
+              imagePullPolicy: IfNotPresent
+              # The last line of the log says why the process ended.
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
               command: [/usr/local/bin/holdfast, snapshot, save, --keep, "14", /backup]
               env:
                 - {name: ETCDCTL_ENDPOINTS, value: "http://holdfast:2379"}
               resources:
                 requests: {cpu: 100m, memory: 128Mi}
                 limits: {memory: 512Mi}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
           volumes:
             - name: backup
-              persistentVolumeClaim: {claimName: holdfast-backup}
+              persistentVolumeClaim: {claimName: "holdfast-backup"}

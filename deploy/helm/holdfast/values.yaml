@@ -1,0 +1,100 @@
+# helm install holdfast deploy/helm/holdfast --set image.repository=REGISTRY/holdfast
+#
+# Objects are named after the release: NAME below is the release's name if that contains "holdfast", otherwise
+# RELEASE-holdfast. Sizes are whole numbers of Mi, Gi or Ti.
+
+image:
+  repository: holdfast
+  # By default the release of Holdfast that the chart belongs to.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# 1, 3, 5 or 7. Fixed at installation.
+members: 3
+
+# The limit for keys, values and their history. Members keep all of it in memory.
+quota: 2Gi
+
+# What each member requests. There is no limit, because a throttled member misses heartbeats.
+cpu: 500m
+
+memory:
+  # By default what a full store needs: the quota, a quarter of it, and 256Mi.
+  request: ""
+  # By default three times the quota, and at least twice the request.
+  limit: ""
+
+# The volume of each member. Fixed at installation, and kept by `helm uninstall`.
+storage:
+  # At least twice the quota, and 1280Mi for the log and the reserve.
+  size: 10Gi
+  # By default the default class. The latency of its disks decides that of writes.
+  className: ""
+
+tls:
+  # Members encrypt their connections and admit only each other. Fixed at installation.
+  peers:
+    enabled: true
+    # A Secret with tls.crt, tls.key and ca.crt, as cert-manager makes it. The certificate must be valid for
+    # *.NAME-peers, as server and as client, and its CA must sign for members only.
+    #
+    # By default the chart makes the Secret NAME-peers, valid for ten years, and upgrades keep it. To renew it,
+    # delete it and upgrade. Tools that run `helm template`, such as Argo CD, cannot read it and would replace it
+    # each time: use a Secret of your own with them.
+    secretName: ""
+  clients:
+    # Turns on TLS for clients. A Secret with tls.crt, tls.key and ca.crt. The certificate must be valid for NAME,
+    # *.NAME-peers.NAMESPACE.svc and any other name that clients use.
+    secretName: ""
+    # Clients need a certificate from ca.crt. Backups and commands in the Pods present tls.crt, so it must allow
+    # use as a client.
+    requireCertificate: false
+
+# Only members reach the peer port, if the network plugin enforces policies.
+networkPolicy:
+  enabled: true
+  # Who else reaches the other ports, as the `from` of a NetworkPolicy: [{podSelector: {matchLabels: {app: web}}}].
+  # Empty admits everything.
+  clientsFrom: []
+  metricsFrom: []
+
+# The Service NAME-metrics lists every member. Alerts and a dashboard are in deploy/monitoring.
+serviceMonitor:
+  # Needs the Prometheus operator.
+  enabled: false
+  labels: {}
+
+# Saves and verifies a snapshot on a schedule, and once when its volume is made. `helm uninstall` keeps the volume.
+backup:
+  enabled: true
+  schedule: "17 3 * * *"
+  keep: 14
+  storage:
+    size: 40Gi
+    className: ""
+  # A PersistentVolumeClaim of your own, instead of `storage`.
+  claimName: ""
+  # With authentication: a Secret with the `username` and `password` of a user with the role root.
+  userSecretName: ""
+
+# Each Pod that starts waits for a snapshot, and begins a new cluster from it: docs/recovery.md#kubernetes.
+restore:
+  enabled: false
+  # For `holdfast restore`, such as --forget-leases or --keep-revisions.
+  flags: []
+  # Receives the file. It needs sh and tar.
+  image: busybox:1.37
+
+# Further settings of the members, by variable: {ETCD_AUTO_COMPACTION_RETENTION: 1h}.
+env: {}
+
+podAnnotations: {}
+podLabels: {}
+priorityClassName: ""
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+# By default members prefer different nodes.
+affinity: {}
