@@ -1,0 +1,65 @@
+# promtool test rules deploy/monitoring/alerts.test.yml
+#
+# The alerts that the staged night does not fire, and their real waiting periods. The series have one sample a minute.
+rule_files: [alerts.yml]
+tests:
+  - name: nothing is scraped
+    interval: 1m
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="HoldfastNotScraped"}', value: 1}]
+
+  - name: each fault is reported for its member or cluster alone
+    interval: 1m
+    input_series:
+      - {series: 'up{job="holdfast", instance="a"}', values: 1x70}
+      - {series: 'up{job="holdfast", instance="b"}', values: 1x70}
+      - {series: 'up{job="holdfast", namespace="dark", instance="a"}', values: 0x70}
+      - {series: 'etcd_network_active_peers{job="holdfast", instance="a", Remote="c"}', values: 0x70}
+      - {series: 'etcd_network_active_peers{job="holdfast", instance="a", Remote="b"}', values: 1x70}
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="a"}', values: 1x70}
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="b"}', values: 0x70}
+      - {series: 'etcd_server_has_leader{job="etcd", instance="e"}', values: 0x70}
+      - {series: 'holdfast_lock_oldest_wait_seconds{job="holdfast", instance="a"}', values: 0x70}
+      - {series: 'holdfast_lock_oldest_wait_seconds{job="holdfast", instance="b"}', values: 5000x70}
+      - {series: 'etcd_server_proposals_applied_total{job="holdfast", instance="a"}', values: 0+1000x70}
+      - {series: 'etcd_server_proposals_applied_total{job="holdfast", instance="b"}', values: 0x70}
+      - {series: 'etcd_server_leader_changes_seen_total{job="holdfast", instance="a"}', values: 0+1x70}
+      - {series: 'holdfast_writes_rejected_total{job="holdfast", instance="a"}', values: 0+1x70}
+      - {series: 'holdfast_writes_waiting{job="holdfast", instance="b"}', values: 7x70}
+      - {series: 'holdfast_alarm{job="holdfast", instance="a", alarm="CORRUPT", member_id="c"}', values: 1x70}
+      - {series: 'holdfast_locks_lost_total{job="holdfast", instance="a", cause="forced"}', values: 0+1x70}
+      - {series: 'holdfast_fences_refused_total{job="holdfast", instance="a"}', values: 0+1x70}
+      - {series: 'holdfast_disk_free_bytes{job="holdfast", instance="a"}', values: 500000000x70}
+      - {series: 'holdfast_disk_free_bytes{job="holdfast", instance="b"}', values: 1000x70}
+      - {series: 'holdfast_disk_low{job="holdfast", instance="b"}', values: 1x70}
+      - {series: 'holdfast_disk_stalls_total{job="holdfast", instance="a"}', values: 0+1x70}
+      - {series: 'holdfast_disk_stalled{job="holdfast", instance="b"}', values: 1x70}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="0.128"}', values: 0+90x70}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="+Inf"}', values: 0+99x70}
+      - {series: 'holdfast_backup_age_seconds{job="holdfast", instance="a"}', values: 100000x70}
+      - {series: 'holdfast_certificate_expiry_timestamp_seconds{job="holdfast", instance="a"}', values: 86400x70}
+      - {series: 'holdfast_certificate_expires_soon{job="holdfast", instance="a"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname, namespace, instance, Remote) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {value: 1, labels: '{alertname="HoldfastMemberDown", Remote="c"}'}
+          - {value: 1, labels: '{alertname="HoldfastMemberDown", namespace="dark", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastNoQuorum", namespace="dark"}'}
+          - {value: 1, labels: '{alertname="HoldfastMemberCutOff", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastMemberBehind", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastLeaderChangesOften"}'}
+          - {value: 1, labels: '{alertname="HoldfastOverloaded", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastOverloaded", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastMembersDiverged"}'}
+          - {value: 1, labels: '{alertname="HoldfastStaleWriter"}'}
+          - {value: 1, labels: '{alertname="HoldfastDiskNearlyFull", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastDiskFull", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastDiskStalls", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastDiskStalls", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastDiskSlow", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastNoRecentBackup"}'}
+          - {value: 1, labels: '{alertname="HoldfastCertificateExpiresSoon", instance="a"}'}

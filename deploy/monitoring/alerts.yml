@@ -1,0 +1,193 @@
+# Alerts for Prometheus. List this file in `rule_files`, or make it the `spec` of a PrometheusRule.
+#
+# Scrape every member, in a job whose name contains "holdfast". Clusters differ by `job` or `namespace`.
+# `critical` means that clients are refused. `runbook` is the section of the manual that says what to do.
+groups:
+  - name: holdfast-members
+    rules:
+      - alert: HoldfastNotScraped
+        expr: absent(up{job=~".*holdfast.*"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus scrapes no job whose name contains "holdfast", so it cannot report a failure.
+          runbook: docs/recovery.md#a-member-is-down
+
+      # A Pod that cannot be scheduled is no target at all, so the other members report it.
+      - alert: HoldfastMemberDown
+        expr: |
+          up{job=~".*holdfast.*"} == 0
+          or (
+            max by (job, namespace, Remote) (etcd_network_active_peers{job=~".*holdfast.*"}) == 0
+            unless on (job, namespace) up == 0
+          )
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ or $labels.instance $labels.Remote }} of {{ $labels.job }} does not answer.
+          runbook: docs/recovery.md#a-member-is-down
+
+      - alert: HoldfastNoQuorum
+        expr: |
+          max by (job, namespace) (etcd_server_has_leader{job=~".*holdfast.*"}) == 0
+          or max by (job, namespace) (up{job=~".*holdfast.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No member of {{ $labels.job }} has a leader. No lock can be taken and no write succeeds.
+          runbook: docs/recovery.md#no-quorum
+
+      - alert: HoldfastMemberCutOff
+        expr: |
+          etcd_server_has_leader{job=~".*holdfast.*"} == 0
+          and on (job, namespace) etcd_server_has_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} has no leader, although other members have one.
+          runbook: docs/recovery.md#no-quorum
+
+      - alert: HoldfastMemberBehind
+        expr: |
+          etcd_server_proposals_applied_total{job=~".*holdfast.*"}
+          < on (job, namespace) group_left
+          max by (job, namespace) (etcd_server_proposals_applied_total offset 5m)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} lacks entries that others applied more than 5 minutes ago.
+          runbook: docs/recovery.md#a-member-far-behind
+
+      # An upgrade of five members can move the leadership five times.
+      - alert: HoldfastLeaderChangesOften
+        expr: max by (job, namespace) (increase(etcd_server_leader_changes_seen_total{job=~".*holdfast.*"}[15m])) > 6
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader of {{ $labels.job }} changed {{ printf "%.0f" $value }} times in 15 minutes.
+          runbook: docs/recovery.md#overload
+
+      - alert: HoldfastOverloaded
+        expr: increase(holdfast_writes_rejected_total[5m]) > 0 or min_over_time(holdfast_writes_waiting[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients write more through {{ $labels.instance }} than the cluster can serve.
+          runbook: docs/recovery.md#overload
+
+      - alert: HoldfastMembersDiverged
+        expr: max by (job, namespace, member_id) (holdfast_alarm{alarm="CORRUPT"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The alarm CORRUPT is raised for member {{ $labels.member_id }} of {{ $labels.job }}.
+          runbook: docs/recovery.md#diverged-members
+
+  - name: holdfast-locks
+    rules:
+      # A release by force is an operator's decision.
+      - alert: HoldfastLockLost
+        expr: sum by (job, namespace, prefix, cause) (increase(holdfast_locks_lost_total{cause!="forced"}[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A holder lost its lock ({{ $labels.cause }}). The log of {{ $labels.job }} names both.
+          runbook: docs/recovery.md#lost-and-stuck-locks
+
+      # Standbys of an election wait without end. List the prefix of their names in
+      # --holdfast-metrics-lock-prefixes, and exclude it here with {prefix!="..."}.
+      - alert: HoldfastLockStuck
+        expr: |
+          max by (job, namespace, prefix) (
+            holdfast_lock_oldest_wait_seconds and on (job, namespace, instance) etcd_server_has_leader == 1
+          ) > 900
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A client of {{ $labels.job }} has waited {{ humanizeDuration $value }} for a lock. Its holder may hang,
+            unless the client is the standby of an election.
+          runbook: docs/recovery.md#lost-and-stuck-locks
+
+      - alert: HoldfastStaleWriter
+        expr: sum by (job, namespace) (increase(holdfast_fences_refused_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A client of {{ $labels.job }} tried to write after it had lost its lock, and was refused.
+          runbook: docs/recovery.md#lost-and-stuck-locks
+
+  - name: holdfast-storage
+    rules:
+      # History that the cluster compacts by itself does not count.
+      - alert: HoldfastStoreNearlyFull
+        expr: max by (job, namespace) (holdfast_store_needed_bytes / holdfast_store_limit_bytes) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The data of {{ $labels.job }} need {{ humanizePercentage $value }} of their limit.
+          runbook: docs/recovery.md#full-store
+
+      - alert: HoldfastStoreFull
+        expr: max by (job, namespace) (holdfast_alarm{alarm="NOSPACE"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The alarm NOSPACE is raised in {{ $labels.job }}. No lock can be taken and no key written.
+          runbook: docs/recovery.md#full-store
+
+      - alert: HoldfastDiskNearlyFull
+        expr: holdfast_disk_free_bytes < 1024 * 1024 * 1024 unless holdfast_disk_low == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} has {{ humanize1024 $value }}B left on its disk.
+          runbook: docs/recovery.md#full-disk
+
+      - alert: HoldfastDiskFull
+        expr: holdfast_disk_low == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Member {{ $labels.instance }} refuses writes, because its disk is nearly full.
+          runbook: docs/recovery.md#full-disk
+
+      - alert: HoldfastDiskStalls
+        expr: holdfast_disk_stalled == 1 or increase(holdfast_disk_stalls_total[30m]) > 2
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of member {{ $labels.instance }} hangs, or did so repeatedly.
+          runbook: docs/recovery.md#stalled-disk
+
+      - alert: HoldfastDiskSlow
+        expr: |
+          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*holdfast.*"}[5m])) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: One in a hundred syncs of member {{ $labels.instance }} takes {{ humanizeDuration $value }} or more.
+          runbook: docs/recovery.md#stalled-disk
+
+      # The age is infinite if there has never been a backup. The newest may be recorded by a member that is down.
+      - alert: HoldfastNoRecentBackup
+        expr: min by (job, namespace) (holdfast_backup_age_seconds) > 25 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: No snapshot of {{ $labels.job }} was saved in the last 25 hours.
+          runbook: docs/recovery.md#missing-backups
+
+  - name: holdfast-certificates
+    rules:
+      - alert: HoldfastCertificateExpiresSoon
+        expr: holdfast_certificate_expiry_timestamp_seconds - time() > 0 and holdfast_certificate_expires_soon == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} of member {{ $labels.instance }} expires in {{ humanizeDuration $value }}."
+          runbook: docs/recovery.md#expired-certificates
+
+      - alert: HoldfastCertificateExpired
+        expr: holdfast_certificate_expiry_timestamp_seconds < time()
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.file }} of member {{ $labels.instance }} has expired. New connections fail."
+          runbook: docs/recovery.md#expired-certificates
