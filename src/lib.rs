@@ -4,7 +4,9 @@
 
 pub mod api;
 pub mod backup;
+mod blocking;
 pub mod cli;
+mod client;
 pub mod clock;
 mod codec;
 pub mod concurrency;
@@ -12,7 +14,6 @@ pub mod config;
 pub mod dial;
 #[cfg(test)]
 mod fuzz;
-mod gather;
 pub mod machine;
 pub mod metrics;
 pub(crate) mod mutant;

@@ -1,51 +1,21 @@
 //! The API for clients: etcd's gRPC services, Holdfast's own services, and plain HTTP on the same port.
 //!
-//! Each service converts protobuf messages into checked commands ([`convert`]), calls the [`Node`], and
-//! converts its reply. Other layers see neither the protobuf types of the public API, nor gRPC codes and etcd's
-//! error texts ([`status`]).
+//! | module | |
+//! | --- | --- |
+//! | [`etcd`] | etcd's services |
+//! | [`holdfast`] | the services of `holdfast.v1` |
+//! | [`grpc`] | what all gRPC calls share: dispatch, limits, callers, deadlines, and the texts of errors |
+//! | [`http`] | plain HTTP: probes, and the services as JSON |
+//! | [`metrics`] | the page `/metrics`, and what the services count for it |
+//!
+//! Each service converts protobuf messages into checked commands, calls the [`Node`], and converts its reply. Other
+//! layers see neither the protobuf types of the public API, nor gRPC codes and etcd's error texts.
 
-pub mod auth;
-mod call_turns;
-mod callers;
-pub mod calls;
-mod client_versions;
-pub mod cluster;
-pub mod connection;
-mod contention;
-pub mod convert;
-pub mod cors;
-mod deadline;
-pub mod dispatch;
-pub mod election;
-pub mod elections;
-pub mod fence;
-pub mod gate;
-mod gateway;
-pub mod grant_tracker;
-pub mod header;
-pub mod health;
-mod hosts;
+pub mod etcd;
+pub mod grpc;
+pub mod holdfast;
 pub mod http;
-mod keep_alive;
-pub mod kv;
-mod large;
-pub mod lease;
-pub mod lock;
-pub mod locks;
-pub mod maintenance;
 pub mod metrics;
-mod packed_events;
-mod poll_on_wake;
-pub mod range_stream;
-mod recipes;
-pub(crate) mod request_head;
-mod send_times;
-pub mod status;
-mod stopping;
-mod timings;
-mod unread_body;
-pub mod upgrade;
-pub mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +29,7 @@ use tonic::server::NamedService;
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
-use crate::concurrency::Queues;
+use crate::concurrency::QueueServices;
 use crate::concurrency::rules::Rules;
 use crate::machine::Right;
 use crate::node::Node;
@@ -75,15 +45,20 @@ use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
 use crate::pb::v3electionpb::election_server::ElectionServer;
 use crate::pb::v3lockpb::lock_server::LockServer;
 
-use self::call_turns::CallTurns;
-use self::calls::Calls;
-pub use self::calls::grpc_timeout;
-use self::cors::Origins;
-use self::dispatch::{Dispatch, GatedCall, Services};
-use self::gate::{Gate, GateState};
-use self::gateway::Gateway;
-use self::send_times::SendTimes;
-use self::timings::Timings;
+use self::etcd::{auth, cluster, election, header, kv, lease, lock, maintenance, watch};
+use self::grpc::call_turns::CallTurns;
+use self::grpc::dispatch::{Dispatch, GatedCall, Services};
+use self::grpc::gate::{Gate, GateState};
+use self::grpc::{callers, gate, health};
+use self::holdfast::{elections, locks, upgrade};
+use self::http::cors::{self, Origins};
+use self::http::gateway::Gateway;
+use self::http::{hosts, routes, unread_body};
+use self::metrics::calls::CallMetrics;
+pub use self::metrics::calls::grpc_timeout;
+use self::metrics::page;
+use self::metrics::send_times::SendTimes;
+use self::metrics::timings::Timings;
 
 /// The etcd release whose API this implements. Clients use it to determine the available features.
 pub const ETCD_VERSION: &str = "3.7.0";
@@ -118,18 +93,18 @@ pub struct Options {
 /// All services of a member, with their metrics.
 pub struct Api {
     node: Arc<Node>,
-    calls: Arc<Calls>,
+    calls: Arc<CallMetrics>,
     timings: Arc<Timings>,
     send_times: Arc<SendTimes>,
-    queues: Queues,
+    queues: QueueServices,
     options: Options,
 }
 
 impl Api {
     pub fn new(node: Arc<Node>, options: Options) -> Api {
-        let calls = Arc::new(Calls::new(node.clock().clone(), options.extensive_metrics));
+        let calls = Arc::new(CallMetrics::new(node.clock().clone(), options.extensive_metrics));
         let timings = Arc::new(Timings::new(node.clock().clone()));
-        let queues = Queues::new(node.clone(), options.lock_rules);
+        let queues = QueueServices::new(node.clone(), options.lock_rules);
         Api { node, calls, timings, send_times: Arc::default(), queues, options }
     }
 
@@ -149,7 +124,7 @@ impl Api {
     }
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {
-        let mut http = http::routes(self.node.clone()).merge(self.metrics());
+        let mut http = routes::routes(self.node.clone()).merge(self.metrics());
         if self.options.json {
             let (node, services) = (self.node.clone(), services.clone());
             http = http.merge(Gateway::new(node, services, self.receive_bytes()).routes());
@@ -164,7 +139,7 @@ impl Api {
 
     /// The services of the metrics ports: metrics and probes.
     pub fn metrics_router(&self) -> Router {
-        let http = http::probes(self.node.clone()).merge(self.metrics());
+        let http = routes::probes(self.node.clone()).merge(self.metrics());
         unread_body::discard(http.fallback(gate::unknown))
     }
 
@@ -187,13 +162,13 @@ impl Api {
     fn metrics(&self) -> Router {
         let (queues, calls) = (self.queues.clone(), self.calls.clone());
         let (timings, send_times) = (self.timings.clone(), self.send_times.clone());
-        http::metrics_route(move || metrics::page(&queues, &calls, &timings, &send_times))
+        routes::metrics_route(move || page::page(&queues, &calls, &timings, &send_times))
     }
 }
 
 /// The services of the metrics ports until the member has loaded its data.
 pub(crate) fn starting_router() -> Router {
-    let http = http::starting_probes().merge(http::metrics_route(metrics::starting_page));
+    let http = routes::starting_probes().merge(routes::metrics_route(page::starting_page));
     unread_body::discard(http.fallback(gate::unknown))
 }
 
@@ -278,6 +253,3 @@ fn watch_service(api: &Api) -> watch::WatchService {
         send_times: api.send_times.clone(),
     }
 }
-
-#[cfg(test)]
-mod fuzz_tests;

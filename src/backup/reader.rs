@@ -222,7 +222,7 @@ mod tests {
 
     use super::super::format::tests::{encode, example};
     use super::*;
-    use crate::fuzz::mutants;
+    use crate::fuzz::mutations;
 
     fn read(file: &[u8], check_hash: bool) -> Result<(Header, Vec<Vec<Pair>>), ReadError> {
         let mut reader = Reader::new(Cursor::new(file), check_hash)?;
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn mutants_of_files_and_of_blocks_are_refused_or_read() {
+    fn mutations_of_files_and_of_blocks_are_refused_or_read() {
         let (header, blocks) = example();
         let file = encode(&header, &blocks);
         let payload_at = HEAD_BYTES + u32_at(&file, 12) as usize + BLOCK_HEADER_BYTES;
@@ -305,7 +305,7 @@ mod tests {
         let payload = file[payload_at..payload_at + payload_bytes].to_vec();
         assert!(decode_pairs(&payload).is_some(), "a whole block");
         let mut split = 0;
-        mutants(&[file, payload], |bytes, _| {
+        mutations(&[file, payload], |bytes, _| {
             // Reading may fail, but must not panic.
             let _ = read(bytes, false);
             if let Some(pairs) = decode_pairs(bytes) {

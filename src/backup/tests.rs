@@ -17,7 +17,7 @@ use super::restore::{RestoreError, Restored, check, inspect, restore};
 use super::summary::StateSummary;
 use crate::machine::tests::{Member, Random, everything, grant, key, put, put_on, random_command};
 use crate::machine::{
-    ClusterVersion, Command, Enqueue, Entry, Join, Machine, Origin, Position, Range, Record,
+    ClusterVersion, Command, CommandEntry, Enqueue, Join, Machine, Origin, Position, Range, Record,
     Rejection, RestoreRebase, StatePart,
 };
 use crate::node::Identity;
@@ -251,7 +251,7 @@ fn a_second_cluster_from_a_file_gives_out_no_token_of_the_first() {
         let mut apply = |machine: &mut Machine, command| {
             index += 1;
             let (at, origin) = (machine.now(), Origin::default());
-            let entry = Entry { at, origin, command, principal: None };
+            let entry = CommandEntry { at, origin, command, principal: None };
             let position = Position { term: 1, index };
             machine.apply(position, &entry, &mut Batch::default()).expect("applied")
         };
@@ -279,7 +279,7 @@ fn only_the_option_decides_whether_a_restored_cluster_skips_revisions() {
         let (_, mut machine) = scene.restored(&file, rebase);
         let command = Command::name_incarnation(machine.new_incarnation(1_700_000_000_000, 7));
         let entry =
-            Entry { at: machine.now(), origin: Origin::default(), command, principal: None };
+            CommandEntry { at: machine.now(), origin: Origin::default(), command, principal: None };
         machine
             .apply(Position { term: 1, index: 100 }, &entry, &mut Batch::default())
             .expect("applied");

@@ -15,11 +15,11 @@ use tonic::{Code, Response, Status};
 
 use super::notice;
 use super::progress::Progress;
-use super::session::SessionError;
-use super::session::endpoints::{
+use super::session::outage::Outage;
+use crate::client::ClientError;
+use crate::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
 };
-use super::session::outage::Outage;
 use crate::pb::etcdserverpb::SnapshotRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -35,7 +35,7 @@ const BUSY_PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
     #[error(transparent)]
-    Session(#[from] SessionError),
+    Session(#[from] ClientError),
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
 }
@@ -62,7 +62,7 @@ pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<i64, Dow
             }
             Err(Failure::Final(error)) => return Err(error),
             Err(Failure::Call(status)) if !is_retryable(&status) => {
-                return Err(SessionError::Refused(status).into());
+                return Err(ClientError::Refused(status).into());
             }
             Err(Failure::Call(status)) => Some(status),
             Err(Failure::Switched) => None,
@@ -89,7 +89,7 @@ pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<i64, Dow
 
 /// Switches to a member that answers a linearizable read, and returns the revision of that. A learner cannot answer
 /// one; it is chosen only after all other endpoints were tried, and has no revision.
-async fn catch_up(endpoints: &mut Endpoints) -> Result<Option<i64>, SessionError> {
+async fn catch_up(endpoints: &mut Endpoints) -> Result<Option<i64>, ClientError> {
     let untried = Cell::new(endpoints.len());
     let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         untried.set(untried.get().saturating_sub(1));

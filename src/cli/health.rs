@@ -15,10 +15,10 @@ use tonic::{Code, Status};
 
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::SessionError;
 use super::session::cluster::ClusterOptions;
-use super::session::endpoints::{Endpoints, NO_USER, within};
 use super::table::aligned;
+use crate::client::ClientError;
+use crate::client::endpoints::{Endpoints, NO_USER, within};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::types::text::printable;
@@ -59,7 +59,7 @@ pub async fn run(options: Options) -> ExitCode {
         Ok((endpoint, member))
     };
     let members =
-        match cluster.endpoints().into_iter().map(open).collect::<Result<Vec<_>, SessionError>>() {
+        match cluster.endpoints().into_iter().map(open).collect::<Result<Vec<_>, ClientError>>() {
             Ok(members) => members,
             Err(error) => {
                 eprintln!("holdfast: {error}");

@@ -16,10 +16,12 @@ use super::locks::waiting;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::session::{
-    AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, ReleaseResult, SessionError, Waiter,
-    fence, login, wait_until,
+    AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, ReleaseResult, Waiter, fence,
+    wait_until,
 };
 use super::{duration, notice, run_single_threaded};
+use crate::client::ClientError;
+use crate::client::login;
 
 /// The lock was lost while the command ran.
 const EXIT_LOST: u8 = 74;
@@ -206,8 +208,8 @@ async fn wait_and_hold(
         Ok(AcquireResult::Busy(holder)) => {
             failed(format_args!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
         }
-        Err(error @ SessionError::Unreachable(_)) => failed(error, EXIT_UNREACHABLE),
-        Err(error @ SessionError::Ended(_)) => failed(error, EXIT_LOST),
+        Err(error @ ClientError::Unreachable(_)) => failed(error, EXIT_UNREACHABLE),
+        Err(error @ ClientError::Ended(_)) => failed(error, EXIT_LOST),
         Err(error) => failed(error, 1),
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! Most subcommands are clients that use the public API over the network, and no server code in this process.
 //! `restore` only works on files.
+//!
+//! Each variant of [`Command`] has the module of its name. `lock` and `elect` keep their place with [`session`] and run
+//! their command with [`job`]. The other modules parse arguments and format output.
 
 mod bench;
 mod boot_time;
@@ -16,7 +19,6 @@ mod locks;
 mod notice;
 mod output;
 mod progress;
-pub(crate) mod registry;
 mod restore;
 mod session;
 mod snapshot;

@@ -13,13 +13,13 @@ use serde::Serialize;
 use super::download::{DownloadError, download};
 use super::notice;
 use super::output::{OutputOptions, json_line, size};
-use super::session::SessionError;
 use super::session::cluster::ClusterOptions;
 use super::snapshot_target::Target;
 use crate::backup::offline;
 use crate::backup::restore::{Contents, check, inspect};
 use crate::backup::scratch::ScratchDir;
 use crate::backup::summary::StateSummary;
+use crate::client::ClientError;
 
 /// The command line of `snapshot`.
 #[derive(Debug, Clone, Args)]
@@ -165,7 +165,7 @@ async fn save_cluster(
     let mut endpoints = cluster.open().map_err(|error| error.to_string())?;
     let revision =
         download(&mut endpoints, &scratch.draft()).await.map_err(|error| match error {
-            DownloadError::Session(SessionError::Unreachable(_)) => {
+            DownloadError::Session(ClientError::Unreachable(_)) => {
                 format!("{error}; without a majority, stop a member and save with --data-dir")
             }
             error => error.to_string(),

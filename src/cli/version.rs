@@ -17,10 +17,10 @@ use tonic::Code;
 
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::SessionError;
 use super::session::cluster::ClusterOptions;
-use super::session::endpoints::{Endpoints, within};
 use super::table::aligned;
+use crate::client::ClientError;
+use crate::client::endpoints::{Endpoints, within};
 use crate::machine::ClusterVersion;
 use crate::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -92,7 +92,7 @@ pub async fn run(options: Options) -> ExitCode {
         let member = cluster.open_only(std::slice::from_ref(&endpoint))?;
         Ok((endpoint, member))
     });
-    let members = match opened.collect::<Result<Vec<_>, SessionError>>() {
+    let members = match opened.collect::<Result<Vec<_>, ClientError>>() {
         Ok(members) => members,
         Err(error) => {
             eprintln!("holdfast: {error}");

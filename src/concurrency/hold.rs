@@ -21,8 +21,8 @@ use futures::{FutureExt, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Queues;
-use super::client::{
+use super::QueueServices;
+use super::call::{
     self, EnterFailure, Granted, HoldfastOptions, JoinInfo, Request, wait_for_deadline,
 };
 use super::locks::{self, NotGranted, Wait};
@@ -105,7 +105,7 @@ impl Cause {
 
 /// Serves one stream until its last message is sent or the client disconnects.
 pub async fn run<A>(
-    queues: Queues,
+    queues: QueueServices,
     open: Open,
     from_client: A,
     to_client: mpsc::Sender<ToClient>,
@@ -171,7 +171,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
     /// stream has ended.
     async fn wait(
         &mut self,
-        queues: &Queues,
+        queues: &QueueServices,
         open: Open,
     ) -> Result<Option<(Granted, Instant)>, EnterFailure> {
         let opened = Instant::now();
@@ -186,7 +186,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             Wait::For(timeout) => opened.checked_add(timeout),
             Wait::Never | Wait::Unbounded => None,
         };
-        let mut entering = pin!(client::enter(queues, request(open, joined)));
+        let mut entering = pin!(call::enter(queues, request(open, joined)));
         let mut stopping = self.node.stopping();
         let mut position_timer = tokio::time::interval(POSITION_INTERVAL);
         position_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::Queues;
-use super::client::{self, EnterFailure, GrantUndo, Granted, JoinInfo, Request};
+use super::QueueServices;
+use super::call::{self, EnterFailure, GrantUndo, Granted, JoinInfo, Request};
 use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     names_lease, queue_key, queue_name, queue_range,
@@ -141,7 +141,7 @@ type AcquireResult = Result<(Granted, GrantUndo), NotGranted>;
 
 /// Acquires a lock for a call of our own API, or returns the current holder.
 pub async fn acquire(
-    queues: &Queues,
+    queues: &QueueServices,
     mut request: Request,
     wait: Wait,
 ) -> Result<AcquireResult, EnterFailure> {
@@ -156,7 +156,7 @@ pub async fn acquire(
         options.only_if_free = wait == Wait::Never;
         options.joined = Some(joined);
     }
-    let mut entering = pin!(client::enter(queues, request));
+    let mut entering = pin!(call::enter(queues, request));
     let entered = match wait {
         Wait::For(timeout) => match tokio::time::timeout(timeout, &mut entering).await {
             Ok(entered) => entered,

@@ -5,9 +5,9 @@
 //! makes its key the first. When the leader applies that entry, its waiters (`node/waiters.rs`) are
 //! notified, and only this call wakes.
 //!
-//! - [`client`]: the call on the member that received it. It joins the queue, waits on the leader, asks the
+//! - [`call`]: the call on the member that received it. It joins the queue, waits on the leader, asks the
 //!   next leader when leadership changes, and cleans up when the client disconnects;
-//! - [`server`]: the wait on the leader;
+//! - [`leader`]: the wait on the leader;
 //! - [`peer_service`]: the connection between the two;
 //! - [`shared_claims`]: which calls of this member depend on the same key;
 //! - [`locks`]: the operations of our own Locks API;
@@ -15,13 +15,13 @@
 //! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
 //! - [`election`]: reads and observes the leader of an election.
 
-pub mod client;
+pub mod call;
 pub mod election;
 pub mod hold;
+pub mod leader;
 pub mod locks;
 pub mod peer_service;
 pub mod rules;
-pub mod server;
 mod shared_claims;
 
 use std::sync::Arc;
@@ -32,15 +32,15 @@ use shared_claims::SharedClaims;
 
 /// The shared state of the services for locks and elections. Clones share everything.
 #[derive(Clone)]
-pub struct Queues {
+pub struct QueueServices {
     pub node: Arc<Node>,
     pub rules: Rules,
     pub server_leases: Arc<ServerLeases>,
     claims: Arc<SharedClaims>,
 }
 
-impl Queues {
-    pub fn new(node: Arc<Node>, rules: Rules) -> Queues {
-        Queues { node, rules, server_leases: Arc::default(), claims: Arc::default() }
+impl QueueServices {
+    pub fn new(node: Arc<Node>, rules: Rules) -> QueueServices {
+        QueueServices { node, rules, server_leases: Arc::default(), claims: Arc::default() }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::server::{self, Place};
+use super::leader::{self, QueuedKey};
 use crate::node::Node;
 use crate::pb::peer::{Frame, queue_server};
 use crate::raft::frame;
@@ -16,7 +16,7 @@ pub struct QueueService {
 #[tonic::async_trait]
 impl queue_server::Queue for QueueService {
     async fn wait(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let place: Place = frame::decode(request.get_ref())?;
-        frame::encode(&server::wait(&self.node, &place).await).map(Response::new)
+        let place: QueuedKey = frame::decode(request.get_ref())?;
+        frame::encode(&leader::wait(&self.node, &place).await).map(Response::new)
     }
 }

@@ -39,7 +39,7 @@ pub(crate) use own_urls::{RESOLUTION_WAIT, find_own_urls};
 pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 
-use crate::api::cors::Origins;
+use crate::api::http::cors::Origins;
 use crate::concurrency::rules::Rules;
 use crate::node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
 use crate::telemetry::LogSettings;

@@ -8,7 +8,7 @@ use clap::{CommandFactory, Parser};
 use super::args::variable;
 use super::*;
 use crate::concurrency::rules::{Lease0, UnlockRule};
-use crate::fuzz::{mutants, pick};
+use crate::fuzz::{mutations, pick};
 use crate::telemetry::{LogFormat, LogLevel, LogOutput, Rotation};
 use crate::tls::AllowedNames;
 
@@ -540,7 +540,7 @@ fn mutated_flags_are_accepted_or_refused_in_one_line() {
         .filter(|long| !["--help", "--version"].contains(&long.as_str()))
         .collect();
     let mut understood = 0;
-    mutants(&valid.map(|text| text.as_bytes().to_vec()), |bytes, rng| {
+    mutations(&valid.map(|text| text.as_bytes().to_vec()), |bytes, rng| {
         let value = String::from_utf8_lossy(bytes).into_owned();
         let flag = format!("{}={value}", pick(&names, rng));
         // Two flags together also test the rules between them.

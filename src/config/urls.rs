@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use url::Url;
 
 use super::ConfigError;
-use crate::api::cors::Origins;
+use crate::api::http::cors::Origins;
 
 /// An address to listen on, with or without TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

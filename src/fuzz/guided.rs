@@ -1,4 +1,4 @@
-//! Lets libFuzzer make the mutants of a test, guided by the code that they reach. `tests/fuzz` builds and runs this.
+//! Lets libFuzzer make the mutations of a test, guided by the code that they reach. `tests/fuzz` builds and runs this.
 
 use std::cell::Cell;
 use std::ffi::{CString, c_char, c_int};

@@ -13,10 +13,10 @@ use super::mvcc::Writer;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
 use super::{
-    ClusterVersion, Command, DeleteRange, DeleteReply, Digest, Effect, Entry, Event, ExpiredLease,
-    Fault, Fenced, FencedWrite, LeaseTable, Machine, Outcome, Position, Put, PutReply, Record,
-    Rejection, Reply, Txn, TxnOp, TxnOpReply, TxnReply, WriteFrom, codec, digest, incarnation,
-    schema,
+    ClusterVersion, Command, CommandEntry, DeleteRange, DeleteReply, Digest, Effect, Event,
+    ExpiredLease, Fault, Fenced, KvWrite, LeaseTable, Machine, Outcome, Position, Put, PutReply,
+    Record, Rejection, Reply, Txn, TxnOp, TxnOpReply, TxnReply, WriteFrom, codec, digest,
+    incarnation, schema,
 };
 use crate::mutant;
 use crate::storage::Batch;
@@ -34,7 +34,7 @@ impl Machine {
     pub fn apply(
         &mut self,
         position: Position,
-        entry: &Entry,
+        entry: &CommandEntry,
         batch: &mut Batch,
     ) -> Result<Outcome, Fault> {
         if let Command::RaiseVersion(version) = &entry.command {
@@ -203,9 +203,9 @@ impl<'m> Edit<'m> {
             return Err(Rejection::StaleFence { token: stale.token });
         }
         match &fenced.write {
-            FencedWrite::Put(put) => self.checked_put(put),
-            FencedWrite::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
-            FencedWrite::Txn(txn) => self.txn(txn).map(Reply::Txn),
+            KvWrite::Put(put) => self.checked_put(put),
+            KvWrite::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
+            KvWrite::Txn(txn) => self.txn(txn).map(Reply::Txn),
         }
     }
 

@@ -17,8 +17,8 @@ use super::locks::{ForcedRelease, PlaceInfo};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
-    Claim, ClusterVersion, DIGEST_VERSION, Digest, Entry, Fault, Principal, Record, RecordParts,
-    Txn, schema,
+    Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, Principal, Record,
+    RecordParts, Txn, schema,
 };
 use crate::types::{LeaseId, Revision, Timestamp};
 
@@ -54,7 +54,7 @@ fn config()
     bincode::config::standard().with_limit()
 }
 
-impl Entry {
+impl CommandEntry {
     /// The entry as it is sent and stored, in a buffer of exactly its size.
     pub fn encode(&self) -> Bytes {
         match &self.principal {
@@ -66,14 +66,14 @@ impl Entry {
         }
     }
 
-    /// Whether [`Entry::decode`] accepts `bytes`, the result of [`Entry::encode`]. An entry with very many
+    /// Whether [`CommandEntry::decode`] accepts `bytes`, the result of [`CommandEntry::encode`]. An entry with very many
     /// integers can exceed the decoder's limit although its encoding is far smaller (see `NUMBER_BYTES`).
     /// Entries too small for that are accepted without decoding.
     pub fn is_decodable(bytes: &[u8]) -> bool {
-        bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES || Entry::decode(0, bytes).is_ok()
+        bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES || CommandEntry::decode(0, bytes).is_ok()
     }
 
-    /// The inverse of [`Entry::encode`]. The result shares no memory with `bytes`. `index` is the log index
+    /// The inverse of [`CommandEntry::encode`]. The result shares no memory with `bytes`. `index` is the log index
     /// of the entry, for the fault.
     ///
     /// # Errors
@@ -81,17 +81,18 @@ impl Entry {
     /// [`Fault::LaterEntry`] for an entry that only a later release can have written;
     /// [`Fault::Undecodable`] for everything else that `encode` does not produce, and for transactions
     /// nested deeper than [`MAX_TXN_DEPTH`].
-    pub fn decode(index: u64, bytes: &[u8]) -> Result<Entry, Fault> {
+    pub fn decode(index: u64, bytes: &[u8]) -> Result<CommandEntry, Fault> {
         let is_versioned = bytes.first().is_some_and(|format| *format >= FORMAT_VERSIONED_COMMAND);
         let decoded = match bytes.first() {
             Some(&FORMAT_WITH_PRINCIPAL) => {
-                let decoded = decode_as::<(Entry, Principal)>(FORMAT_WITH_PRINCIPAL, bytes);
-                decoded.map(|(entry, principal)| Entry { principal: Some(principal), ..entry })
+                let decoded = decode_as::<(CommandEntry, Principal)>(FORMAT_WITH_PRINCIPAL, bytes);
+                decoded
+                    .map(|(entry, principal)| CommandEntry { principal: Some(principal), ..entry })
             }
             Some(_) if is_versioned => {
                 let decoded =
-                    decode_as::<(Entry, Option<Principal>)>(FORMAT_VERSIONED_COMMAND, bytes);
-                decoded.map(|(entry, principal)| Entry { principal, ..entry })
+                    decode_as::<(CommandEntry, Option<Principal>)>(FORMAT_VERSIONED_COMMAND, bytes);
+                decoded.map(|(entry, principal)| CommandEntry { principal, ..entry })
             }
             _ => decode(bytes),
         };
@@ -353,8 +354,8 @@ mod tests {
     use crate::machine::{Command, Origin, Range, TxnOp};
     use crate::types::{KeyRange, Release};
 
-    fn entry(command: Command) -> Entry {
-        Entry { at: Timestamp(5), origin: Origin::default(), command, principal: None }
+    fn entry(command: Command) -> CommandEntry {
+        CommandEntry { at: Timestamp(5), origin: Origin::default(), command, principal: None }
     }
 
     #[test]
@@ -363,7 +364,7 @@ mod tests {
         for _ in 0..2000 {
             let entry = random_entry(&mut random);
             let bytes = entry.encode();
-            assert_eq!(Entry::decode(1, &bytes).unwrap(), entry);
+            assert_eq!(CommandEntry::decode(1, &bytes).unwrap(), entry);
         }
     }
 
@@ -377,7 +378,7 @@ mod tests {
                 bytes[at] = random.next() as u8;
             }
             bytes.truncate(random.below(bytes.len() as u64 + 1) as usize);
-            let _ = Entry::decode(1, &bytes);
+            let _ = CommandEntry::decode(1, &bytes);
             let _ = decode_record(Revision::new(2, 0), &bytes);
             let _ = decode_lease(&schema::lease_key(LeaseId(1)), &bytes);
             let _ = decode_meta(&bytes);
@@ -390,7 +391,7 @@ mod tests {
             let length = random.below(64) as usize;
             let mut bytes: Vec<u8> = (0..length).map(|_| random.next() as u8).collect();
             bytes.insert(0, FORMAT);
-            let _ = Entry::decode(1, &bytes);
+            let _ = CommandEntry::decode(1, &bytes);
         }
     }
 
@@ -434,15 +435,18 @@ mod tests {
     fn an_entry_of_a_later_release_is_distinguished_from_a_damaged_one() {
         let raise = entry(Command::RaiseVersion(ClusterVersion::SUPPORTED));
         let mut bytes = raise.encode().to_vec();
-        assert_eq!(Entry::decode(1, &bytes).unwrap(), raise);
+        assert_eq!(CommandEntry::decode(1, &bytes).unwrap(), raise);
         assert_eq!(bytes[0], FORMAT_VERSIONED_COMMAND, "earlier releases refuse it");
         // The number of the command, after time and origin.
         assert_eq!(std::mem::replace(&mut bytes[11], 250), 24);
-        assert!(matches!(Entry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
+        assert!(matches!(CommandEntry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
         bytes[0] = FORMAT_VERSIONED_COMMAND + 1;
-        assert!(matches!(Entry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
+        assert!(matches!(CommandEntry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
         bytes[0] = FORMAT;
-        assert!(matches!(Entry::decode(1, &bytes), Err(Fault::Undecodable { index: 1, .. })));
+        assert!(matches!(
+            CommandEntry::decode(1, &bytes),
+            Err(Fault::Undecodable { index: 1, .. })
+        ));
     }
 
     #[test]
@@ -450,8 +454,11 @@ mod tests {
         let entry = entry(Command::Tick);
         let mut bytes = entry.encode().to_vec();
         bytes.push(0);
-        assert!(matches!(Entry::decode(9, &bytes), Err(Fault::Undecodable { index: 9, .. })));
-        assert!(Entry::decode(9, &[]).is_err());
+        assert!(matches!(
+            CommandEntry::decode(9, &bytes),
+            Err(Fault::Undecodable { index: 9, .. })
+        ));
+        assert!(CommandEntry::decode(9, &[]).is_err());
     }
 
     #[test]
@@ -464,10 +471,10 @@ mod tests {
             }
             entry(Command::Txn(txn)).encode()
         };
-        Entry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
-        Entry::decode(1, &nested(MAX_TXN_DEPTH + 1)).unwrap_err();
+        CommandEntry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
+        CommandEntry::decode(1, &nested(MAX_TXN_DEPTH + 1)).unwrap_err();
         // The depth starts at 1 again after the failure.
-        Entry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
+        CommandEntry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
 
         let mut hostile = nested(2).to_vec();
         let level = hostile.len();
@@ -476,7 +483,7 @@ mod tests {
         for _ in 0..100_000 {
             hostile.extend_from_slice(&step);
         }
-        Entry::decode(1, &hostile).unwrap_err();
+        CommandEntry::decode(1, &hostile).unwrap_err();
     }
 
     #[test]
@@ -490,8 +497,8 @@ mod tests {
         for (count, decodable) in [(700_000, true), (1_000_000, false)] {
             let bytes = ranges(count);
             assert!((MAX_VALUE_BYTES / NUMBER_BYTES..MAX_VALUE_BYTES).contains(&bytes.len()));
-            assert_eq!(Entry::is_decodable(&bytes), decodable, "{count}");
-            assert_eq!(Entry::decode(1, &bytes).is_ok(), decodable, "{count}");
+            assert_eq!(CommandEntry::is_decodable(&bytes), decodable, "{count}");
+            assert_eq!(CommandEntry::decode(1, &bytes).is_ok(), decodable, "{count}");
         }
     }
 

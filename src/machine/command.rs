@@ -1,7 +1,7 @@
 //! Commands: what a client asks to replicate.
 //!
 //! A [`Command`] has passed every check that does not depend on the state, and contains everything that its
-//! effect depends on: ids are chosen, and the time is in the [`Entry`]. So applying it gives the same
+//! effect depends on: ids are chosen, and the time is in the [`CommandEntry`]. So applying it gives the same
 //! answer on every member.
 //!
 //! The order of enum variants is part of the stored format (`docs/formats.md`): append variants, never
@@ -15,9 +15,10 @@ use super::{
 };
 use crate::types::{KeyRange, LeaseId, MemberId, Timestamp};
 
-/// One command in the log. Its index and term are passed to the machine separately.
+/// One command with its time and origin. An entry of the log holds one or several of these; its index and term are
+/// passed to the machine separately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct CommandEntry {
     /// Cluster time, set by the leader that appended the entry. Always encoded in eight bytes, so that the
     /// leader can set it in an entry that another member has encoded.
     #[serde(with = "eight_bytes")]
@@ -31,7 +32,7 @@ pub struct Entry {
     pub principal: Option<Principal>,
 }
 
-impl Entry {
+impl CommandEntry {
     /// The authenticated user that the entry was proposed for; empty without one.
     pub fn user(&self) -> &str {
         match &self.principal {
@@ -242,7 +243,7 @@ pub struct RequestRelease {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fenced {
     pub fences: Vec<Fence>,
-    pub write: FencedWrite,
+    pub write: KvWrite,
 }
 
 /// A write with the address of its client, which is stored if the write creates a place in a queue.
@@ -258,7 +259,7 @@ impl WriteFrom {
 
     /// Whether it is equivalent to a plain [`Command::Put`].
     pub fn is_put(&self) -> bool {
-        self.write.fences.is_empty() && matches!(self.write.write, FencedWrite::Put(_))
+        self.write.fences.is_empty() && matches!(self.write.write, KvWrite::Put(_))
     }
 }
 
@@ -270,7 +271,7 @@ pub struct Fence {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FencedWrite {
+pub enum KvWrite {
     Put(Put),
     DeleteRange(DeleteRange),
     Txn(Txn),
@@ -412,12 +413,12 @@ mod tests {
     fn a_stamp_changes_the_time_of_an_encoded_entry_and_nothing_else() {
         let origin = Origin { member: MemberId(7), call: u64::MAX };
         let command = Command::Compact { revision: 300 };
-        let entry = Entry { at: Timestamp(0), origin, command, principal: None };
+        let entry = CommandEntry { at: Timestamp(0), origin, command, principal: None };
         for at in [0, 1, 251, 70_000, u64::MAX].map(Timestamp) {
-            let stamped = Entry::stamp(&entry.encode(), at).expect("long enough");
-            let decoded = Entry::decode(1, &stamped).expect("still an entry");
-            assert_eq!(decoded, Entry { at, ..entry.clone() });
+            let stamped = CommandEntry::stamp(&entry.encode(), at).expect("long enough");
+            let decoded = CommandEntry::decode(1, &stamped).expect("still an entry");
+            assert_eq!(decoded, CommandEntry { at, ..entry.clone() });
         }
-        assert_eq!(Entry::stamp(&[1; 8], Timestamp(1)), None);
+        assert_eq!(CommandEntry::stamp(&[1; 8], Timestamp(1)), None);
     }
 }

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::mvcc::Hasher;
 use super::{
-    Command, Effect, Entry, Outcome, Position, Record, Rejection, Reply, TxnOpReply, TxnReply,
-    schema,
+    Command, CommandEntry, Effect, Outcome, Position, Record, Rejection, Reply, TxnOpReply,
+    TxnReply, schema,
 };
 use crate::types::Timestamp;
 
@@ -63,7 +63,7 @@ impl Digest {
 }
 
 /// Whether the digest restarts after `entry`.
-pub(super) fn restarts_after(entry: &Entry) -> bool {
+pub(super) fn restarts_after(entry: &CommandEntry) -> bool {
     matches!(entry.command, Command::Alarm(super::AlarmAction::BeginDigest))
 }
 

@@ -1,6 +1,6 @@
 //! Several commands in one entry of the log, because consensus costs the same for one command as for many.
 //!
-//! Each command is encoded as an [`Entry`] of its own, with its own time, origin and user. It is applied as
+//! Each command is encoded as a [`CommandEntry`] of its own, with its own time, origin and user. It is applied as
 //! if it had its own entry in the log: it has its own revision and answer.
 //!
 //! ```text
@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use super::{Entry, Fault};
+use super::{CommandEntry, Fault};
 
 /// The first cluster version in which all members can read a group.
 pub const GROUPS_SINCE: u32 = 1;
@@ -20,7 +20,7 @@ pub const GROUPS_SINCE: u32 = 1;
 const FORMAT: u8 = 4;
 const LENGTH_BYTES: usize = 4;
 
-impl Entry {
+impl CommandEntry {
     /// Combines encoded entries. A single entry is returned unchanged.
     pub fn group(entries: &[Bytes]) -> Bytes {
         if let [entry] = entries {
@@ -36,14 +36,14 @@ impl Entry {
         group.into()
     }
 
-    /// Decodes an entry of the log: a single [`Entry`], or those of a group.
+    /// Decodes an entry of the log: a single [`CommandEntry`], or those of a group.
     ///
     /// # Errors
     ///
-    /// As [`Entry::decode`].
-    pub fn decode_all(index: u64, bytes: &[u8]) -> Result<Vec<Entry>, Fault> {
+    /// As [`CommandEntry::decode`].
+    pub fn decode_all(index: u64, bytes: &[u8]) -> Result<Vec<CommandEntry>, Fault> {
         let Some((&FORMAT, mut rest)) = bytes.split_first() else {
-            return Ok(vec![Entry::decode(index, bytes)?]);
+            return Ok(vec![CommandEntry::decode(index, bytes)?]);
         };
         let mut entries = Vec::new();
         while !rest.is_empty() {
@@ -54,7 +54,7 @@ impl Entry {
                 index,
                 reason: "a group ends within an entry".to_owned(),
             })?;
-            entries.push(Entry::decode(index, entry)?);
+            entries.push(CommandEntry::decode(index, entry)?);
             rest = tail;
         }
         Ok(entries)
@@ -67,28 +67,28 @@ mod tests {
     use crate::machine::{Command, Origin};
     use crate::types::{MemberId, Timestamp};
 
-    fn entry(call: u64) -> Entry {
+    fn entry(call: u64) -> CommandEntry {
         let origin = Origin { member: MemberId(3), call };
-        Entry { at: Timestamp(7), origin, command: Command::Tick, principal: None }
+        CommandEntry { at: Timestamp(7), origin, command: Command::Tick, principal: None }
     }
 
     #[test]
     fn a_group_round_trips_and_its_format_is_stable() {
         let entries = [1, 2, 300].map(entry);
-        let encoded = entries.each_ref().map(Entry::encode);
-        let group = Entry::group(&encoded);
+        let encoded = entries.each_ref().map(CommandEntry::encode);
+        let group = CommandEntry::group(&encoded);
         let expected = b"\x04\x0c\0\0\0\x01\x07\0\0\0\0\0\0\0\x03\x01\x08\
             \x0c\0\0\0\x01\x07\0\0\0\0\0\0\0\x03\x02\x08\
             \x0e\0\0\0\x01\x07\0\0\0\0\0\0\0\x03\xfb\x2c\x01\x08";
         assert_eq!(group, expected.as_slice());
-        assert_eq!(Entry::decode_all(1, &group).expect("a group"), entries);
-        assert_eq!(Entry::group(&encoded[..1]), encoded[0], "a single entry is not a group");
-        assert_eq!(Entry::decode_all(1, &encoded[0]).expect("an entry"), entries[..1]);
+        assert_eq!(CommandEntry::decode_all(1, &group).expect("a group"), entries);
+        assert_eq!(CommandEntry::group(&encoded[..1]), encoded[0], "a single entry is not a group");
+        assert_eq!(CommandEntry::decode_all(1, &encoded[0]).expect("an entry"), entries[..1]);
         for length in 2..group.len() {
             let is_whole = [17, 33].contains(&length);
-            assert_eq!(Entry::decode_all(1, &group[..length]).is_ok(), is_whole, "{length}");
+            assert_eq!(CommandEntry::decode_all(1, &group[..length]).is_ok(), is_whole, "{length}");
         }
-        let refused = Entry::decode(1, &group).expect_err("no entry").to_string();
+        let refused = CommandEntry::decode(1, &group).expect_err("no entry").to_string();
         assert!(refused.contains("later release"), "{refused}");
     }
 }

@@ -12,7 +12,7 @@
 
 use super::apply::Edit;
 use super::state::PublishedMember;
-use super::{Command, Entry, Machine, Pair, RestoreRebase, codec, schema};
+use super::{Command, CommandEntry, Machine, Pair, RestoreRebase, codec, schema};
 use crate::mutant;
 use crate::types::{Incarnation, MemberId};
 
@@ -33,13 +33,13 @@ impl Command {
     }
 }
 
-impl Entry {
+impl CommandEntry {
     /// The incarnation that an encoded entry sets, if any.
     pub fn incarnation_in(encoded: &[u8]) -> Option<Incarnation> {
         if encoded.len() > MAX_ENTRY_BYTES {
             return None;
         }
-        match Entry::decode(0, encoded).ok()?.command {
+        match CommandEntry::decode(0, encoded).ok()?.command {
             Command::PublishMember { id: RESERVED_MEMBER, name, .. } => {
                 Incarnation::from_hex(&name)
             }
@@ -97,10 +97,11 @@ mod tests {
     fn the_incarnation_is_found_in_the_log_and_in_the_state() {
         let incarnation = Incarnation(u64::MAX);
         let origin = Origin { member: MemberId(u64::MAX), call: u64::MAX };
-        let entry = |command| Entry { at: Timestamp(u64::MAX), origin, command, principal: None };
+        let entry =
+            |command| CommandEntry { at: Timestamp(u64::MAX), origin, command, principal: None };
         let names = entry(Command::name_incarnation(incarnation));
-        assert_eq!(Entry::incarnation_in(&names.encode()), Some(incarnation));
-        assert_eq!(Entry::incarnation_in(&entry(Command::Tick).encode()), None);
+        assert_eq!(CommandEntry::incarnation_in(&names.encode()), Some(incarnation));
+        assert_eq!(CommandEntry::incarnation_in(&entry(Command::Tick).encode()), None);
 
         let (mut machine, mut batch, mut engine) =
             (Machine::new(), Batch::default(), Memory::new());

@@ -6,10 +6,18 @@
 //! [`Store`] at the same time.
 //!
 //! ```text
-//! Entry ──> Machine::apply ──> Outcome   the answer, the events, the effects
-//!                │    └──────> Batch     for the engine
-//!                └───────────> Store     for readers: a published revision
+//! CommandEntry ──> Machine::apply ──> Outcome   the answer, the events, the effects
+//!                       │    └──────> Batch     for the engine
+//!                       └───────────> Store     for readers: a published revision
 //! ```
+//!
+//! | modules | |
+//! | --- | --- |
+//! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
+//! | [`state`], [`apply`], [`txn`] | the machine, and the rules of each command |
+//! | [`mvcc`], [`record`], [`lease`], [`locks`], [`auth`], [`alarm`] | the parts of the state |
+//! | [`codec`], [`schema`], [`state_part`], [`snapshot`] | how they are stored and copied |
+//! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
 
 mod command;
 mod outcome;

@@ -4,14 +4,14 @@
 //! is in a cache, and waiting for one after the other is most of the cost of applying it. If the processor
 //! receives the addresses in time, it loads the memory for many puts at once.
 
-use super::{Command, Entry, FencedWrite, Machine, Txn, TxnOp, WriteFrom};
+use super::{Command, CommandEntry, KvWrite, Machine, Txn, TxnOp, WriteFrom};
 
 /// With more keys, the first ones would be evicted from the cache again.
 const MAX_PREFETCHED_KEYS: usize = 128;
 
 impl Machine {
     /// Prefetches the memory that these entries need. They should be applied next. Affects only the speed.
-    pub fn prefetch<'e>(&self, entries: impl Iterator<Item = &'e Entry>) {
+    pub fn prefetch<'e>(&self, entries: impl Iterator<Item = &'e CommandEntry>) {
         let mut keys = Vec::new();
         entries.for_each(|entry| add_keys(&entry.command, &mut keys));
         self.keys.prefetch(keys.into_iter().take(MAX_PREFETCHED_KEYS));
@@ -25,9 +25,9 @@ fn add_keys<'e>(command: &'e Command, keys: &mut Vec<&'e [u8]>) {
         Command::Txn(txn) => add_txn_keys(txn, keys),
         Command::Fenced(fenced) | Command::WriteFrom(WriteFrom { write: fenced, .. }) => {
             match &fenced.write {
-                FencedWrite::Put(put) => keys.push(&put.key),
-                FencedWrite::Txn(txn) => add_txn_keys(txn, keys),
-                FencedWrite::DeleteRange(_) => {}
+                KvWrite::Put(put) => keys.push(&put.key),
+                KvWrite::Txn(txn) => add_txn_keys(txn, keys),
+                KvWrite::DeleteRange(_) => {}
             }
         }
         Command::Unlock { key } | Command::Leave { key, .. } => keys.push(key),

@@ -6,8 +6,8 @@
 use super::alarm::ROW_BYTES;
 use super::mvcc::RECORD_OVERHEAD_BYTES;
 use super::{
-    AlarmAction, AlarmKind, Command, Enqueue, Fenced, FencedWrite, Join, Proclaim, Put,
-    ReleaseFrom, Txn, TxnOp, WriteFrom,
+    AlarmAction, AlarmKind, Command, Enqueue, Fenced, Join, KvWrite, Proclaim, Put, ReleaseFrom,
+    Txn, TxnOp, WriteFrom,
 };
 
 /// The operation of etcd that a command corresponds to. etcd's lock and election services use transactions.
@@ -117,9 +117,9 @@ impl Command {
 
 fn fenced_growth(fenced: &Fenced) -> u64 {
     match &fenced.write {
-        FencedWrite::Put(put) => put_growth(put),
-        FencedWrite::DeleteRange(_) => 0,
-        FencedWrite::Txn(txn) => txn_growth(txn),
+        KvWrite::Put(put) => put_growth(put),
+        KvWrite::DeleteRange(_) => 0,
+        KvWrite::Txn(txn) => txn_growth(txn),
     }
 }
 

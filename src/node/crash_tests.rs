@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::lifecycle::data_dir::DataDir;
 use super::*;
 use crate::clock::ManualClock;
-use crate::machine::{Command, Entry, Origin, Position, Put};
+use crate::machine::{Command, CommandEntry, Origin, Position, Put};
 use crate::metrics::Gauge;
 use crate::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, ScrubProgress};
 use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
@@ -52,7 +52,7 @@ fn command(index: u64) -> Command {
 /// The committed entry at `index`, with the term of its leader.
 fn entry(index: u64) -> LogEntry {
     let term = if index < 10 { 1 } else { 3 };
-    let entry = Entry {
+    let entry = CommandEntry {
         at: Timestamp(index),
         origin: Origin::default(),
         command: command(index),
@@ -81,7 +81,7 @@ fn reference() -> Vec<u64> {
     let mut machine = Machine::load(&Memory::new()).expect("an empty state");
     let mut hashes = vec![machine.hash()];
     for index in 1..=ENTRIES {
-        let entry = Entry {
+        let entry = CommandEntry {
             at: Timestamp(index),
             origin: Origin::default(),
             command: command(index),
@@ -149,8 +149,8 @@ impl OpenMember {
             times: Arc::default(),
             installing: installing.clone(),
         };
-        let observer = Box::new(move |_: &Machine, applied: applier::Applied<'_>| {
-            let is_installed = matches!(applied, applier::Applied::Installed { .. });
+        let observer = Box::new(move |_: &Machine, applied: applier::Observed<'_>| {
+            let is_installed = matches!(applied, applier::Observed::Installed { .. });
             assert_eq!(installing.get(), u64::from(is_installed), "the value in `/metrics`");
         });
         let mut applier = Applier::new(machine.clone(), state, writer, home, observer, timing);

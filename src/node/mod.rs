@@ -5,6 +5,7 @@
 //! | module | |
 //! | --- | --- |
 //! | [`proposals`] | commands on their way into the log, and their outcomes |
+//! | [`observer`] | passes applied entries to the other parts, and to the calls that wait for them |
 //! | [`reads`] | linearizable reads, and reads of queues and alarms |
 //! | [`leases`] | keep-alives and expiry of leases |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
@@ -27,6 +28,7 @@ mod leadership;
 mod leases;
 mod lifecycle;
 mod membership;
+mod observer;
 mod proposals;
 mod reads;
 mod upgrade;

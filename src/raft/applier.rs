@@ -15,11 +15,12 @@ use tokio::sync::watch;
 
 use super::apply_times::ApplyTimes;
 use super::log_retention::LogRetention;
-use super::snapshot::{RaftState, SnapshotData, blocking, stage};
+use super::snapshot::{RaftState, SnapshotData, stage};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
 use super::wire;
+use crate::blocking::blocking;
 use crate::clock::Clock;
-use crate::machine::{Entry, Fault, Machine, Outcome, Position};
+use crate::machine::{CommandEntry, Fault, Machine, Outcome, Position};
 use crate::metrics::{Counter, Gauge};
 use crate::mutant;
 use crate::storage::{Batch, Engine, StateDir, StateWriter};
@@ -35,10 +36,10 @@ const COMMANDS_PER_YIELD: usize = 256;
 const PREFETCH_ENTRIES: usize = 8;
 
 /// What the observer receives for each applied entry.
-pub enum Applied<'a> {
+pub enum Observed<'a> {
     Entry {
         position: Position,
-        entry: &'a Entry,
+        entry: &'a CommandEntry,
         outcome: Outcome,
         /// False while more commands of the same log entry follow.
         is_last: bool,
@@ -51,7 +52,7 @@ pub enum Applied<'a> {
 
 /// Called in log order, on the task that applies entries, so it must neither block nor await. The machine is
 /// in the state after the entry.
-pub type Observer = Box<dyn FnMut(&Machine, Applied<'_>) + Send + Sync>;
+pub type Observer = Box<dyn FnMut(&Machine, Observed<'_>) + Send + Sync>;
 
 /// The machine, shared between the applier and readers of its small tables.
 pub type SharedMachine = Arc<Mutex<Machine>>;
@@ -142,7 +143,7 @@ impl Applier {
     ///
     /// A decoding error is returned for its entry only, because applying an earlier entry may reveal the
     /// cause.
-    fn decode(&self, entries: &[PendingEntry]) -> Vec<Result<Vec<Entry>, Fault>> {
+    fn decode(&self, entries: &[PendingEntry]) -> Vec<Result<Vec<CommandEntry>, Fault>> {
         let commands: Vec<_> = entries.iter().map(|(entry, _)| decode(entry)).collect();
         let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
         machine.prefetch(commands.iter().flatten().flatten());
@@ -153,7 +154,7 @@ impl Applier {
     fn apply_one(
         &mut self,
         entry: &LogEntry,
-        commands: &[Entry],
+        commands: &[CommandEntry],
         batch: &mut Batch,
     ) -> Result<(), Fault> {
         let position = position(entry.log_id);
@@ -163,7 +164,7 @@ impl Applier {
         if commands.is_empty() {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let membership = apply_membership(&mut machine, &mut self.state, entry, batch);
-            (self.observer)(&machine, Applied::Other { position, membership });
+            (self.observer)(&machine, Observed::Other { position, membership });
         }
         self.state.applied = Some(entry.log_id);
         Ok(())
@@ -173,7 +174,7 @@ impl Applier {
     fn apply_timed(
         &mut self,
         position: Position,
-        entry: &Entry,
+        entry: &CommandEntry,
         is_last: bool,
         batch: &mut Batch,
     ) -> Result<(), Fault> {
@@ -182,7 +183,7 @@ impl Applier {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let outcome = machine.apply(position, entry, batch)?;
             let succeeded = outcome.reply.is_ok();
-            (self.observer)(&machine, Applied::Entry { position, entry, outcome, is_last });
+            (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
             succeeded
         };
         let took = self.timing.clock.monotonic().saturating_sub(started_at);
@@ -255,9 +256,9 @@ fn apply_membership(
 }
 
 /// The commands of an entry. Empty for entries that raft makes for itself.
-fn decode(entry: &LogEntry) -> Result<Vec<Entry>, Fault> {
+fn decode(entry: &LogEntry) -> Result<Vec<CommandEntry>, Fault> {
     match &entry.payload {
-        EntryPayload::Normal(payload) => Entry::decode_all(entry.log_id.index, &payload.0),
+        EntryPayload::Normal(payload) => CommandEntry::decode_all(entry.log_id.index, &payload.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Vec::new()),
     }
 }
@@ -377,8 +378,7 @@ impl RaftStateMachine<Raft> for Applier {
             let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
             Ok(Some((home.activate(staged)?, machine)))
         })
-        .await
-        .map_err(io::Error::other)?;
+        .await?;
         let Some((engine, machine)) = loaded else {
             // Stop here, because openraft would continue with a state that this process does not have.
             if let Some(memory_limit) = &self.memory_limit {
@@ -393,8 +393,7 @@ impl RaftStateMachine<Raft> for Applier {
             drop(old);
             home.sweep()
         })
-        .await
-        .map_err(io::Error::other)?;
+        .await?;
 
         self.state = state;
         let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
@@ -402,7 +401,7 @@ impl RaftStateMachine<Raft> for Applier {
         if let Some(applied) = self.state.applied {
             let membership = self.state.membership.clone();
             let position = position(applied);
-            (self.observer)(&shared, Applied::Installed { position, membership });
+            (self.observer)(&shared, Observed::Installed { position, membership });
         }
         Ok(())
     }

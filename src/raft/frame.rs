@@ -67,7 +67,7 @@ pub(crate) fn golden_line<T: Serialize + DeserializeOwned>(
 pub fn fuzz_decode<T: Serialize + DeserializeOwned>(valid: &[T]) {
     let body = |message: &T| encode(message).expect("small").body.to_vec();
     let valid: Vec<Vec<u8>> = valid.iter().map(body).collect();
-    crate::fuzz::mutants(&valid, |bytes, _| {
+    crate::fuzz::mutations(&valid, |bytes, _| {
         let body = Bytes::copy_from_slice(bytes);
         let _ = decode::<T>(&Frame { checksum: crc32fast::hash(&body), body, ..Frame::default() });
     });

@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 
 use super::log_store::LogStore;
 use super::types::LogEntry;
-use crate::machine::Entry;
+use crate::machine::CommandEntry;
 use crate::mutant;
 use crate::types::Incarnation;
 
@@ -90,7 +90,7 @@ impl IncarnationCheck {
         }
         for entry in entries {
             if let EntryPayload::Normal(payload) = &entry.payload
-                && let Some(incarnation) = Entry::incarnation_in(&payload.0)
+                && let Some(incarnation) = CommandEntry::incarnation_in(&payload.0)
             {
                 self.record_logged(incarnation);
             }

@@ -88,18 +88,13 @@ pub struct RaftState {
     pub membership: Membership,
 }
 
-/// Runs `work`, which blocks on the disk, on a blocking thread. If `simulated`, runs it directly.
-#[allow(clippy::disallowed_methods, reason = "an install blocks on the disk for seconds")]
+/// Runs a step of a transfer that blocks on the disk, and returns its error as the status for the other member.
 pub async fn blocking<T: Send + 'static>(
     simulated: bool,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    let done = if simulated { Ok(work()) } else { tokio::task::spawn_blocking(work).await };
-    match done {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(Status::internal(format!("snapshot: {error}"))),
-        Err(error) => Err(Status::internal(format!("snapshot: {error}"))),
-    }
+    let done = crate::blocking::blocking(simulated, work).await;
+    done.map_err(|error| Status::internal(format!("snapshot: {error}")))
 }
 
 #[cfg(test)]

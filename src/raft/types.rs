@@ -47,7 +47,7 @@ pub type Membership = openraft::alias::StoredMembershipOf<Raft>;
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<Raft>;
 pub type SnapshotOf = openraft::alias::SnapshotOf<Raft, super::snapshot::SnapshotData>;
 
-/// An encoded [`crate::machine::Entry`]. It is encoded once, by the member that proposes it. The log, the
+/// An encoded [`crate::machine::CommandEntry`]. It is encoded once, by the member that proposes it. The log, the
 /// network and all copies share the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payload(pub Bytes);

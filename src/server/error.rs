@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use super::incoming::TooFewFiles;
 use super::{srv, wal_dir};
 use crate::backup::force_new_cluster::ForceError;
-use crate::cli::registry::RegistryError;
 use crate::config::{Address, ConfigError};
 use crate::node::{JwtError, bootstrap};
+use crate::server::discovery::RegistryError;
 use crate::tls::TlsError;
 
 #[derive(Debug, thiserror::Error)]

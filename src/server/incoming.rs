@@ -1,6 +1,7 @@
 //! Accepts connections: limits their number, performs TLS handshakes, and detects dead peers.
 
 mod authority;
+mod frames;
 mod huffman;
 mod limit;
 mod written;
@@ -23,10 +24,10 @@ use tokio_util::either::Either;
 
 pub use self::limit::{ConnectionLimit, WhenFull};
 
-use self::authority::AnyAuthority;
-use self::limit::Place;
+use self::frames::FrameFilter;
+use self::limit::Permit;
 use super::listeners::{Listener, Plain, Protocols, Socket};
-use crate::api::connection::Tracked;
+use crate::api::grpc::connection::Tracked;
 use crate::tls::Acceptor;
 
 /// File descriptors that a member reserves for its log, its state (twice while that is replaced),
@@ -85,7 +86,7 @@ type PlainOrTls = Either<Plain, Box<TlsStream<Plain>>>;
 
 /// An accepted connection.
 pub type Connection = Tracked<AcceptedStream>;
-pub type AcceptedStream = AnyAuthority<PlainOrTls>;
+pub type AcceptedStream = FrameFilter<PlainOrTls>;
 
 /// Accepts connections on `listener` within `limit`. A client whose use of TLS does not match the listener is
 /// rejected.
@@ -124,7 +125,7 @@ fn peer(stream: &Plain) -> Option<SocketAddr> {
 /// would delay heartbeats.
 #[allow(clippy::disallowed_methods, reason = "simulations have no TLS")]
 fn accept_tls(
-    accepted: impl Stream<Item = (Plain, Place)> + Send + 'static,
+    accepted: impl Stream<Item = (Plain, Permit)> + Send + 'static,
     tls: Arc<Acceptor>,
     allows_plain: bool,
 ) -> impl Stream<Item = Connection> + Send {
@@ -171,7 +172,7 @@ async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Res
 }
 
 fn tracked(wire: PlainOrTls, peer: Option<SocketAddr>) -> Connection {
-    let stream = AnyAuthority::new(wire);
+    let stream = FrameFilter::new(wire);
     let (round_trip, grant_tracker) = (stream.round_trip(), stream.grant_tracker());
     Tracked::from_peer(stream, peer).with_filter_state(round_trip, grant_tracker)
 }

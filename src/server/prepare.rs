@@ -13,10 +13,10 @@ use rustix::process::getuid;
 use super::{ServerError, settings, srv, wal_dir};
 use crate::backup::force_new_cluster as forced;
 use crate::backup::new_cluster::NewMember;
-use crate::cli::registry;
 use crate::config::{Config, Discovery, InitialClusterState, RESOLUTION_WAIT};
 use crate::node::{DataDir, Settings, StartError};
 use crate::raft::log_store::{LogOptions, LogStore};
+use crate::server::discovery;
 use crate::vfs::OsVfs;
 
 /// Where a member of etcd has its keys, below its data directory.
@@ -64,7 +64,7 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
         if is_new || !has_raft_state(&config.data_dir)? {
             match &discovery {
                 Discovery::Registry(registry) => {
-                    config.initial_cluster = registry::members(config, registry).await?
+                    config.initial_cluster = discovery::members(config, registry).await?
                 }
                 Discovery::Srv(records) => srv::discover(config, records).await?,
             }

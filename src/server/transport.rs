@@ -22,11 +22,12 @@ use tonic::body::Body;
 use tonic::codegen::StdError;
 use tower::Service;
 
-use crate::api::connection::Tracked;
-use crate::api::{grpc_timeout, request_head};
+use crate::api::grpc::connection::Tracked;
+use crate::api::grpc::request_head;
+use crate::api::grpc_timeout;
 use crate::config::Config;
 use crate::dial::Stream;
-use crate::gather::CoalescedWrites;
+use crate::server::coalesce::CoalescedWrites;
 
 /// Concurrent calls from one member to another.
 const PEER_STREAMS: u32 = 100_000;

@@ -4,6 +4,13 @@
 //! later and in order, and each contains the applied index together with the changes. So every prefix of the
 //! batches that an engine has made durable is a former state of the machine, and replaying the log restores the
 //! rest.
+//!
+//! | modules | |
+//! | --- | --- |
+//! | [`writer`] | passes batches to the engine on a thread of its own |
+//! | [`home`], [`migration`] | the directories of the state, and their replacement |
+//! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
+//! | [`sled`], [`sled_files`], [`flushed`], [`memory`] | the engine on disk, the checks of its files, and one for tests |
 
 mod blocks;
 mod flushed;

@@ -8,7 +8,8 @@ use futures::FutureExt;
 
 use super::{Delivery, Hub, WatchStream};
 use crate::machine::{
-    Command, DeleteRange, Entry, Event, Machine, Origin, Outcome, Position, Put, Store, Txn, TxnOp,
+    Command, CommandEntry, DeleteRange, Event, Machine, Origin, Outcome, Position, Put, Store, Txn,
+    TxnOp,
 };
 use crate::storage::Batch;
 use crate::types::{KeyRange, LeaseId, Timestamp};
@@ -33,7 +34,8 @@ impl Fixture {
     pub fn apply(&mut self, command: Command) -> Outcome {
         self.index += 1;
         let position = Position { term: 1, index: self.index };
-        let entry = Entry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
+        let entry =
+            CommandEntry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
         let outcome = self.machine.apply(position, &entry, &mut Batch::default()).unwrap();
         self.history.extend_from_slice(&outcome.events);
         outcome

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use holdfast::concurrency::server::{Place, WaitResult};
 use holdfast::machine::{
-    Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, Compare,
-    CompareResult, CompareTarget, DeleteRange, Enqueue, Entry, ExpiredLease, Fence, Fenced,
-    FencedWrite, Force, Join, JoinKind, JoinWithClaim, Machine, Origin, PasswordHash, Permission,
+    Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
+    Compare, CompareResult, CompareTarget, DeleteRange, Enqueue, ExpiredLease, Fence, Fenced,
+    Force, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Origin, PasswordHash, Permission,
     PermissionKind, Position, Principal, Proclaim, Put, Range, Release, ReleaseFrom, ReleaseHold,
     RequestRelease, Txn, TxnOp, WriteFrom,
 };
@@ -130,7 +130,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "14-fenced",
             Command::Fenced(Fenced {
                 fences: vec![Fence { name: bytes("lock"), token: 9 }],
-                write: FencedWrite::DeleteRange(delete()),
+                write: KvWrite::DeleteRange(delete()),
             }),
         ),
         ("15-join", Command::Join(join)),
@@ -148,9 +148,9 @@ fn alarm() -> Alarm {
     Alarm { member: MemberId(0x1122), kind: AlarmKind::NoSpace }
 }
 
-fn entry_of(command: Command) -> Entry {
+fn entry_of(command: Command) -> CommandEntry {
     let origin = Origin { member: MemberId(0x1122_3344_5566_7788), call: 99 };
-    Entry { at: Timestamp(1_000_000), origin, command, principal: None }
+    CommandEntry { at: Timestamp(1_000_000), origin, command, principal: None }
 }
 
 /// One of each, in the order of their numbers.
@@ -214,7 +214,7 @@ fn later_commands() -> Vec<(&'static str, Command)> {
         number: 1,
         release: holdfast::types::Release { major: 0, minor: 2, patch: 0 },
     };
-    let write = Fenced { fences: Vec::new(), write: FencedWrite::Put(put()) };
+    let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put()) };
     let write_from = WriteFrom { client: client.clone(), write };
     let given_up = Release { name: bytes("lock"), token: 9, forced: None };
     let release_from = ReleaseFrom { release: given_up, lease: LeaseId(7), client: client.clone() };
@@ -233,13 +233,13 @@ fn later_commands() -> Vec<(&'static str, Command)> {
 }
 
 /// All commands, and one in the name of each kind of principal.
-fn entries() -> Vec<(&'static str, Entry)> {
+fn entries() -> Vec<(&'static str, CommandEntry)> {
     let changes = auth_changes().into_iter().map(|(name, it)| (name, Command::Auth(it)));
     let commands = commands().into_iter().chain(changes).chain(later_commands());
     let mut entries: Vec<_> = commands.map(|(name, command)| (name, entry_of(command))).collect();
     let put = entry_of(Command::Put(put()));
     let user = Principal::User { name: "alice".to_owned(), auth_revision: 300 };
-    let by = |principal| Entry { principal: Some(principal), ..put.clone() };
+    let by = |principal| CommandEntry { principal: Some(principal), ..put.clone() };
     entries.push(("0-put-by-server", by(Principal::Server)));
     entries.push(("0-put-by-user", by(user)));
     entries
@@ -247,12 +247,12 @@ fn entries() -> Vec<(&'static str, Entry)> {
 
 #[test]
 fn entries_of_each_command() {
-    let encoded = |(name, entry): (&str, Entry)| (name.to_owned(), entry.encode().to_vec());
+    let encoded = |(name, entry): (&str, CommandEntry)| (name.to_owned(), entry.encode().to_vec());
     compare("entries.txt", &entries().into_iter().map(encoded).collect());
     for ((name, entry), (_, bytes)) in entries().into_iter().zip(golden("entries.txt")) {
-        assert_eq!(Entry::decode(1, &bytes).expect(name), entry, "{name}");
+        assert_eq!(CommandEntry::decode(1, &bytes).expect(name), entry, "{name}");
         let later = [&[4], &bytes[1..]].concat();
-        let refused = Entry::decode(1, &later).expect_err("a later format").to_string();
+        let refused = CommandEntry::decode(1, &later).expect_err("a later format").to_string();
         assert!(refused.contains("format"), "{refused}");
     }
 }
@@ -366,7 +366,7 @@ fn stored_pairs_of_each_table() {
     ];
     for (command, index) in steps.into_iter().zip(1..) {
         let mut batch = Batch::default();
-        let entry = Entry { at: Timestamp(index * 1_000), ..entry_of(command) };
+        let entry = CommandEntry { at: Timestamp(index * 1_000), ..entry_of(command) };
         let outcome = machine.apply(Position { term: 1, index }, &entry, &mut batch);
         let outcome = outcome.expect("applied");
         assert!(outcome.reply.is_ok(), "{outcome:?}");
@@ -407,7 +407,7 @@ fn metadata_of_queue_keys() {
     let named = |name| later_commands().into_iter().find(|(known, _)| *known == name);
     let of = |name| named(name).expect("a command of that name").1;
     let put = Put { key: bytes("lock/7"), lease: Some(LeaseId(7)), prev_kv: false, ..put() };
-    let write = Fenced { fences: Vec::new(), write: FencedWrite::Put(put) };
+    let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put) };
     let steps = [
         of("24-raise-version"),
         Command::LeaseGrant { id: LeaseId(7), ttl_seconds: 60 },
@@ -420,7 +420,7 @@ fn metadata_of_queue_keys() {
     for (command, index) in steps.into_iter().chain([release]).zip(1..) {
         let mut batch = Batch::default();
         let principal = Some(Principal::User { name: "alice".to_owned(), auth_revision: 1 });
-        let entry = Entry { at: Timestamp(index * 1_000), principal, ..entry_of(command) };
+        let entry = CommandEntry { at: Timestamp(index * 1_000), principal, ..entry_of(command) };
         let outcome = machine.apply(Position { term: 1, index }, &entry, &mut batch);
         outcome.expect("applied").reply.expect("not refused");
         engine.apply(batch).expect("stored");

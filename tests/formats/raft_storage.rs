@@ -26,7 +26,7 @@ impl StoreBuilder<Raft, LogStore, Applier, TempDir> for Builder {
         let (machine, state) = Applier::load(engine.as_ref()).expect("an empty state loads");
         let writer =
             StateWriter::start(engine, 0, WriterOptions::default()).expect("a thread starts");
-        let observer = Box::new(|_: &_, _: holdfast::raft::applier::Applied<'_>| {});
+        let observer = Box::new(|_: &_, _: holdfast::raft::applier::Observed<'_>| {});
         let applier = Applier::new(
             Arc::new(Mutex::new(machine)),
             state,

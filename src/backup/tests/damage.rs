@@ -3,7 +3,7 @@
 use super::*;
 use crate::backup::bolt::Writer;
 use crate::backup::summary::Summarizer;
-use crate::fuzz::mutants;
+use crate::fuzz::mutations;
 
 const PAGE_BYTES: usize = 4_096;
 /// The first page that a [`Writer`] fills: the leaf of the first bucket.
@@ -88,7 +88,7 @@ fn damage_that_would_hide_or_multiply_pairs_is_found() {
     }
 }
 
-/// An inserted byte would move all later pages. So a mutant is one page, after the numbers of its file and its page.
+/// An inserted byte would move all later pages. So a mutation is one page, after the numbers of its file and its page.
 #[test]
 fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
     // These values need overflow pages and a branch.
@@ -112,7 +112,7 @@ fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
             seeds.push([&[file as u8, number as u8], &page[..used]].concat());
         }
     }
-    mutants(&seeds, |bytes, _| {
+    mutations(&seeds, |bytes, _| {
         let [file, number, page @ ..] = bytes else { return };
         let mut bytes = files[usize::from(*file) % files.len()].clone();
         let at = usize::from(*number) % (bytes.len() / PAGE_BYTES) * PAGE_BYTES;

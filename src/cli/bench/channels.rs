@@ -4,8 +4,8 @@ use http::HeaderValue;
 
 use super::connection::Connection;
 use super::{BenchError, Options};
-use crate::cli::session::endpoints::CALL_TIMEOUT;
-use crate::cli::session::tls::TlsOptions;
+use crate::client::endpoints::CALL_TIMEOUT;
+use crate::client::tls::TlsOptions;
 use crate::pb::etcdserverpb::StatusRequest;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 

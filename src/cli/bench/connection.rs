@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::body::Body;
 use tower::Service;
 
-use crate::cli::session::login::TOKEN;
+use crate::client::login::TOKEN;
 use crate::dial::Dial;
 use crate::tls::Dialer;
 

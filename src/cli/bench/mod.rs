@@ -38,9 +38,9 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::SessionError;
 use super::session::cluster::ClusterOptions;
-use super::session::endpoints::{reason, root_cause};
+use crate::client::ClientError;
+use crate::client::endpoints::{reason, root_cause};
 use channels::Channels;
 use cpu::CpuMeter;
 use load::Plan;
@@ -195,7 +195,7 @@ impl Options {
 #[derive(Debug, thiserror::Error)]
 enum BenchError {
     #[error(transparent)]
-    Session(#[from] SessionError),
+    Session(#[from] ClientError),
     #[error("endpoint {url}: {}", root_cause(source))]
     Connect { url: String, source: std::io::Error },
     #[error("{what}: {}", reason(source))]

@@ -7,8 +7,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use super::{LocksError, MAX_CONCURRENT_REQUESTS, MAX_RESPONSE_BYTES, kv_client};
-use crate::cli::session::SessionError;
-use crate::cli::session::endpoints::Endpoints;
+use crate::client::ClientError;
+use crate::client::endpoints::Endpoints;
 use crate::machine::names_lease;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
@@ -29,12 +29,12 @@ pub fn print_notice() {
     );
 }
 
-pub async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
+pub async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, ClientError> {
     let lock = read_lock(endpoints, name).await?;
     with_remaining_ttls(endpoints, lock).await
 }
 
-pub async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
+pub async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, ClientError> {
     let mut locks = group_into_locks(read(endpoints, prefix).await?);
     locks.retain(|lock| lock.name.starts_with(prefix.as_bytes()));
     fetch_remaining_ttls(endpoints, locks.iter_mut().filter_map(|lock| lock.holder.as_mut()))
@@ -69,7 +69,7 @@ pub async fn watch(
         match super::next_message(endpoints, &mut responses).await? {
             Ok(response) if response.canceled => {
                 let refused = Status::cancelled(response.cancel_reason);
-                return Err(SessionError::Refused(refused).into());
+                return Err(ClientError::Refused(refused).into());
             }
             // The first message only confirms the watch. Print the changes that came before it.
             Ok(_) => {}
@@ -84,14 +84,14 @@ pub async fn watch(
 }
 
 /// Reads the lock from its keys.
-async fn read_lock(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
+async fn read_lock(endpoints: &mut Endpoints, name: &str) -> Result<Lock, ClientError> {
     let locks = group_into_locks(read(endpoints, &format!("{name}/")).await?);
     let found = locks.into_iter().find(|lock| lock.name == name);
     Ok(found.unwrap_or_else(|| Lock { name: name.to_owned().into(), ..Lock::default() }))
 }
 
 /// Fills in the remaining lease time of the holder and of each waiter.
-async fn with_remaining_ttls(endpoints: &Endpoints, mut lock: Lock) -> Result<Lock, SessionError> {
+async fn with_remaining_ttls(endpoints: &Endpoints, mut lock: Lock) -> Result<Lock, ClientError> {
     fetch_remaining_ttls(endpoints, lock.holder.iter_mut().chain(&mut lock.waiters)).await?;
     Ok(lock)
 }
@@ -100,7 +100,7 @@ async fn with_remaining_ttls(endpoints: &Endpoints, mut lock: Lock) -> Result<Lo
 async fn fetch_remaining_ttls<'a>(
     endpoints: &Endpoints,
     places: impl Iterator<Item = &'a mut Place>,
-) -> Result<(), SessionError> {
+) -> Result<(), ClientError> {
     let each = stream::iter(places.map(Ok));
     let requests = each.try_for_each_concurrent(MAX_CONCURRENT_REQUESTS, |place| {
         let mut endpoints = endpoints.clone();
@@ -116,7 +116,7 @@ async fn fetch_remaining_ttls<'a>(
                     place.left_ms = left.ttl.max(0).saturating_mul(1_000);
                 }
                 // A user who may read the lock may not be allowed to read all keys of its lease.
-                Err(SessionError::Refused(status)) if status.code() == Code::PermissionDenied => {}
+                Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {}
                 Err(error) => return Err(error),
             }
             Ok(())
@@ -126,7 +126,7 @@ async fn fetch_remaining_ttls<'a>(
 }
 
 /// Reads the queue keys that begin with `prefix`, page by page.
-async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, SessionError> {
+async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, ClientError> {
     let mut key =
         if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.to_owned().into() };
     let range_end = prefix_end(prefix.as_bytes());

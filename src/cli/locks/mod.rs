@@ -21,10 +21,11 @@ use super::lock::default_owner;
 use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
-use super::session::endpoints::{Endpoints, reason, with_leader};
-use super::session::login::Channel;
 use super::session::outage::Outage;
-use super::session::{SessionError, owner_text};
+use super::session::owner_text;
+use crate::client::ClientError;
+use crate::client::endpoints::{Endpoints, reason, with_leader};
+use crate::client::login::Channel;
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::holdfastpb::locks_client::LocksClient;
@@ -134,7 +135,7 @@ struct CommonOptions {
 #[derive(Debug, thiserror::Error)]
 enum LocksError {
     #[error(transparent)]
-    Session(#[from] SessionError),
+    Session(#[from] ClientError),
     #[error("release is not available: the members lack the service holdfast.v1.Locks")]
     NotAvailable,
     #[error("stale token {token}: {now}")]
@@ -166,7 +167,7 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
         Err(error) => {
             notice::print(&error);
             match error {
-                LocksError::Session(SessionError::Unreachable(_)) => {
+                LocksError::Session(ClientError::Unreachable(_)) => {
                     ExitCode::from(EXIT_UNREACHABLE)
                 }
                 _ => ExitCode::FAILURE,
@@ -214,14 +215,14 @@ fn kv_client(channel: Channel) -> KvClient<Channel> {
 }
 
 /// Returns the lock `name`, and whether it was inferred from its keys because the server lacks our lock service.
-async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), SessionError> {
+async fn find(endpoints: &mut Endpoints, name: &str) -> Result<(Lock, bool), ClientError> {
     match get(endpoints, name).await {
         Err(error) if error.is_unimplemented() => Ok((inferred::get(endpoints, name).await?, true)),
         found => Ok((found?, false)),
     }
 }
 
-async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, SessionError> {
+async fn get(endpoints: &mut Endpoints, name: &str) -> Result<Lock, ClientError> {
     let found = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         let request = GetRequest { name: name.to_owned().into() };
         async move { locks_client(channel).get(request).await }
@@ -238,7 +239,7 @@ async fn release(
     by: &str,
     common: &CommonOptions,
 ) -> Result<(), LocksError> {
-    let not_available = |error: SessionError| match error.is_unimplemented() {
+    let not_available = |error: ClientError| match error.is_unimplemented() {
         true => LocksError::NotAvailable,
         false => error.into(),
     };
@@ -253,7 +254,7 @@ async fn release(
         async move { locks_client(channel).force_release(request).await }
     });
     match released.await {
-        Err(SessionError::Refused(status)) if status.code() == Code::FailedPrecondition => {
+        Err(ClientError::Refused(status)) if status.code() == Code::FailedPrecondition => {
             let holder = get(endpoints, name).await?.holder;
             let name = escaped(name.as_bytes());
             let now = match holder {
@@ -290,7 +291,7 @@ type LockWithValue = (Lock, Bytes);
 async fn with_values(
     endpoints: &Endpoints,
     locks: Vec<Lock>,
-) -> Result<Vec<LockWithValue>, SessionError> {
+) -> Result<Vec<LockWithValue>, ClientError> {
     let each = stream::iter(locks).map(|lock| {
         let mut endpoints = endpoints.clone();
         async move {
@@ -301,7 +302,7 @@ async fn with_values(
             });
             let value = match read.await {
                 Ok(found) => found.kvs.into_iter().next().map_or_else(Bytes::new, |kv| kv.value),
-                Err(SessionError::Refused(status)) if status.code() == Code::PermissionDenied => {
+                Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
                     Bytes::new()
                 }
                 Err(error) => return Err(error),
@@ -313,7 +314,7 @@ async fn with_values(
 }
 
 /// Lists the locks whose names begin with `prefix`. Prints a note if they were inferred from their keys.
-async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
+async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, ClientError> {
     match list_pages(endpoints, prefix).await {
         Err(error) if error.is_unimplemented() => {
             inferred::print_notice();
@@ -323,7 +324,7 @@ async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, Sess
     }
 }
 
-async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, SessionError> {
+async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, ClientError> {
     let (mut locks, mut after) = (Vec::new(), Bytes::new());
     loop {
         let page = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
@@ -387,7 +388,7 @@ async fn follow(
 async fn next_message<T>(
     endpoints: &mut Endpoints,
     responses: &mut tonic::Streaming<T>,
-) -> Result<Result<T, String>, SessionError> {
+) -> Result<Result<T, String>, ClientError> {
     let address = endpoints.address().to_owned();
     let mut outage = Outage::new(Some(endpoints.time_limit()), None);
     let why = match outage.beside(endpoints, responses.message()).await? {

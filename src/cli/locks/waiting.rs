@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{find, table};
 use crate::cli::notice;
-use crate::cli::session::endpoints::Endpoints;
 use crate::cli::session::owner_text;
+use crate::client::endpoints::Endpoints;
 use crate::pb::holdfastpb::Lock;
 use crate::types::text::escaped;
 

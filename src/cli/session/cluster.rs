@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::SessionError;
-use super::endpoints::Endpoints;
-use super::login::LoginOptions;
 use crate::cli::duration;
+use crate::client::ClientError;
+use crate::client::endpoints::Endpoints;
+use crate::client::login::LoginOptions;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default of etcdctl.
@@ -52,17 +52,17 @@ impl ClusterOptions {
     /// # Errors
     ///
     /// As [`Endpoints::new`] and [`LoginOptions::login`].
-    pub fn open(&self) -> Result<Endpoints, SessionError> {
+    pub fn open(&self) -> Result<Endpoints, ClientError> {
         self.open_only(&self.endpoints())
     }
 
     /// As [`ClusterOptions::open`], for some of the endpoints.
-    pub fn open_only(&self, endpoints: &[String]) -> Result<Endpoints, SessionError> {
+    pub fn open_only(&self, endpoints: &[String]) -> Result<Endpoints, ClientError> {
         Ok(self.open_without_login(endpoints)?.with_login(self.login.login()?))
     }
 
     /// As [`ClusterOptions::open_only`], without a login.
-    pub fn open_without_login(&self, endpoints: &[String]) -> Result<Endpoints, SessionError> {
+    pub fn open_without_login(&self, endpoints: &[String]) -> Result<Endpoints, ClientError> {
         let opened = Endpoints::new(endpoints, &self.login.tls, self.dial_timeout)?;
         Ok(opened.with_timeout(self.time_limit()))
     }

@@ -1,7 +1,7 @@
 //! Finds out whether an endpoint checks fences. etcd ignores the metadata, and some proxies remove it.
 
-use super::endpoints::{CALL_TIMEOUT, Endpoints, within};
 use crate::cli::notice;
+use crate::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
 use crate::pb::etcdserverpb::TxnRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 

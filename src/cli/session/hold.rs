@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::endpoints::{Endpoints, is_refused_for_now, is_session_ended, reason, within};
 use super::lease::{self, Lease};
-use super::login::Channel;
 use super::{
     Grant, HoldState, PlaceRequest, RELEASE_TIMEOUT, ReleaseResult, WaitResult, holder_text,
     publish_loss, publish_renewal, released, renewal_interval, response_timeout, seconds, unary,
 };
 use crate::cli::boot_time::BootTime;
 use crate::cli::notice;
+use crate::client::endpoints::{Endpoints, is_refused_for_now, is_session_ended, reason, within};
+use crate::client::login::Channel;
 use crate::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request};
 use crate::pb::holdfastpb::hold_response::{Lost, Released, Renewed, Response};
 use crate::pb::holdfastpb::locks_client::LocksClient;
@@ -223,7 +223,7 @@ impl HoldKeeper {
             (self.endpoints.clone(), response_timeout(self.state.borrow().ttl));
         let mut reopening = pin!(async move {
             // Without a pause, a member that accepts streams and ends them at once would be flooded.
-            tokio::time::sleep(super::RETRY_PAUSE).await;
+            tokio::time::sleep(crate::client::RETRY_PAUSE).await;
             endpoints.rotate();
             let reopened =
                 endpoints.first_answer(interval, |channel| reopen(channel, open.clone(), token));

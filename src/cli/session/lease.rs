@@ -9,13 +9,14 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::endpoints::Endpoints;
-use super::login::Channel;
 use super::{
-    HoldState, RELEASE_TIMEOUT, ReleaseResult, SessionError, publish_loss, publish_renewal,
-    renewal_interval, response_timeout, seconds,
+    HoldState, RELEASE_TIMEOUT, ReleaseResult, publish_loss, publish_renewal, renewal_interval,
+    response_timeout, seconds,
 };
 use crate::cli::boot_time::BootTime;
+use crate::client::ClientError;
+use crate::client::endpoints::Endpoints;
+use crate::client::login::Channel;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
 
@@ -35,7 +36,7 @@ impl Lease {
         endpoints: &mut Endpoints,
         ttl: i64,
         limit: Duration,
-    ) -> Result<Lease, SessionError> {
+    ) -> Result<Lease, ClientError> {
         let sent_at = Cell::new(BootTime::now());
         let granted =
             endpoints.call_with_retry(limit, |channel| {
@@ -72,7 +73,7 @@ pub async fn revoke(endpoints: &mut Endpoints, id: i64) -> ReleaseResult {
     });
     match timeout(RELEASE_TIMEOUT, revoked).await {
         Ok(Ok(_)) => ReleaseResult::Released,
-        Ok(Err(SessionError::Refused(status))) if status.code() == Code::NotFound => {
+        Ok(Err(ClientError::Refused(status))) if status.code() == Code::NotFound => {
             match attempts.into_inner() {
                 1 => ReleaseResult::Gone("the lease ended".to_owned()),
                 // An attempt whose answer was lost has probably revoked it.

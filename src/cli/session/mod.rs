@@ -9,13 +9,10 @@
 //! neither ends the lease before [`HeldPlace::release`].
 
 pub mod cluster;
-pub mod endpoints;
 pub mod fence;
 mod hold;
 mod lease;
-pub mod login;
 pub mod outage;
-pub mod tls;
 mod unary;
 mod waiter;
 
@@ -24,22 +21,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 
 use super::boot_time::BootTime;
 use super::notice;
+use crate::client::endpoints::Endpoints;
 use crate::pb::holdfastpb::Place;
-use crate::tls::TlsError;
 use crate::types::text::escaped;
 pub use crate::types::text::printable;
 
-use endpoints::Endpoints;
 pub use waiter::Waiter;
 
 /// The time limit for the release at the end. After that the lease expires by itself.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two attempts.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The requested lock or election, from the command line.
 #[derive(Debug, Clone)]
@@ -86,32 +79,6 @@ pub async fn wait_until(
             Ok(()) = state.changed() => {}
             () = time.reached() => return,
         }
-    }
-}
-
-/// Why a place was not taken or was lost.
-#[derive(Debug, thiserror::Error)]
-pub enum SessionError {
-    #[error("endpoint {0}: write http:// or https://")]
-    Scheme(String),
-    #[error("endpoint {url}: {reason}")]
-    Endpoint { url: String, reason: String },
-    #[error("TLS: {0}")]
-    Tls(#[from] TlsError),
-    #[error("no password for user {0}: give --password, or set ETCDCTL_PASSWORD")]
-    NoPassword(String),
-    #[error("the place in the queue was lost: {0}")]
-    Ended(String),
-    #[error("the cluster is out of reach: {0}")]
-    Unreachable(String),
-    #[error("{}", endpoints::rejection_message(.0))]
-    Refused(Status),
-}
-
-impl SessionError {
-    /// Whether the members do not provide the service.
-    pub fn is_unimplemented(&self) -> bool {
-        matches!(self, SessionError::Refused(status) if status.code() == tonic::Code::Unimplemented)
     }
 }
 
@@ -241,6 +208,7 @@ fn holder_text(holder: Option<&Place>, position: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::RETRY_PAUSE;
 
     #[test]
     fn a_lost_place_stays_lost() {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::endpoints::Endpoints;
-use super::{RETRY_PAUSE, SessionError};
 use crate::cli::notice;
+use crate::client::endpoints::Endpoints;
+use crate::client::{ClientError, RETRY_PAUSE};
 
 /// The pause between two probes of the member that has the call.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,8 +58,8 @@ impl Outage {
     ///
     /// # Errors
     ///
-    /// [`SessionError::Unreachable`] if no endpoint is healthy at the limit or the deadline.
-    async fn watch(&mut self, endpoints: &mut Endpoints) -> Result<(), SessionError> {
+    /// [`ClientError::Unreachable`] if no endpoint is healthy at the limit or the deadline.
+    async fn watch(&mut self, endpoints: &mut Endpoints) -> Result<(), ClientError> {
         loop {
             sleep(PROBE_INTERVAL).await;
             if endpoints.probe().await.is_ok() {
@@ -85,7 +85,7 @@ impl Outage {
         &mut self,
         endpoints: &mut Endpoints,
         call: impl Future<Output = T>,
-    ) -> Result<Option<T>, SessionError> {
+    ) -> Result<Option<T>, ClientError> {
         tokio::select! {
             biased;
             result = call => Ok(Some(result)),
@@ -102,7 +102,7 @@ impl Outage {
         &mut self,
         endpoints: &mut Endpoints,
         failure: &Status,
-    ) -> Result<(), SessionError> {
+    ) -> Result<(), ClientError> {
         endpoints.record_failure(failure);
         self.late_failures += usize::from(self.is_after_deadline());
         // One more than the endpoints, because a login may have expired.
@@ -137,7 +137,7 @@ impl Outage {
     }
 
     /// Records that no endpoint is healthy.
-    async fn continues(&mut self, endpoints: &Endpoints) -> Result<(), SessionError> {
+    async fn continues(&mut self, endpoints: &Endpoints) -> Result<(), ClientError> {
         let length = self.last_contact.elapsed();
         if self.is_after_deadline() || self.limit.is_some_and(|limit| length >= limit) {
             return Err(endpoints.unreachable_error().await);

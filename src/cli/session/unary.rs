@@ -8,14 +8,14 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::endpoints::{CALL_TIMEOUT, Endpoints, within};
 use super::lease::{self, Lease};
-use super::login::Channel;
 use super::outage::Outage;
 use super::{
-    Grant, PlaceRequest, RETRY_PAUSE, ReleaseResult, WaitCall, WaitResult, holder_text,
-    publish_loss, released,
+    Grant, PlaceRequest, ReleaseResult, WaitCall, WaitResult, holder_text, publish_loss, released,
 };
+use crate::client::RETRY_PAUSE;
+use crate::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
+use crate::client::login::Channel;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::watch_client::WatchClient;
@@ -150,7 +150,7 @@ async fn read_key(
 }
 
 /// The granted place.
-struct Place {
+struct GrantedKey {
     key: Bytes,
     token: i64,
     lease: i64,
@@ -163,7 +163,7 @@ pub async fn keep(
     grant: Grant,
     mut release: oneshot::Receiver<()>,
 ) -> ReleaseResult {
-    let place = Place { key: grant.key, token: grant.token, lease: lease.id };
+    let place = GrantedKey { key: grant.key, token: grant.token, lease: lease.id };
     let loss = tokio::select! {
         biased;
         () = released(&mut release) => None,
@@ -181,7 +181,7 @@ pub async fn keep(
 }
 
 /// Waits until the key was deleted or replaced, and returns the reason.
-async fn wait_until_key_lost(mut endpoints: Endpoints, place: &Place) -> String {
+async fn wait_until_key_lost(mut endpoints: Endpoints, place: &GrantedKey) -> String {
     let mut outage = Outage::silent();
     loop {
         // Ignore all errors: while the key cannot be watched, the lease alone determines how long the place is
@@ -196,7 +196,7 @@ async fn wait_until_key_lost(mut endpoints: Endpoints, place: &Place) -> String 
     }
 }
 
-async fn watch_key(channel: Channel, place: &Place) -> Result<String, Status> {
+async fn watch_key(channel: Channel, place: &GrantedKey) -> Result<String, Status> {
     let found =
         within(CALL_TIMEOUT, read_key(channel.clone(), place.key.clone())).await?.into_inner();
     if let Some(reason) = loss_reason(found.kvs.first(), place) {
@@ -231,7 +231,7 @@ async fn watch_key(channel: Channel, place: &Place) -> Result<String, Status> {
 }
 
 /// Returns why `place` is lost, given the current state of its key. `None` if it is still held.
-fn loss_reason(found: Option<&KeyValue>, place: &Place) -> Option<String> {
+fn loss_reason(found: Option<&KeyValue>, place: &GrantedKey) -> Option<String> {
     match found {
         Some(found) if found.create_revision != place.token => Some("the key was deleted"),
         Some(found) if found.lease != place.lease => Some("the key was taken from its lease"),
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_key_must_stay_the_same_with_the_same_lease() {
-        let place = Place { key: "a/1".into(), token: 5, lease: 1 };
+        let place = GrantedKey { key: "a/1".into(), token: 5, lease: 1 };
         let found = KeyValue { create_revision: 5, lease: 1, ..KeyValue::default() };
         assert_eq!(loss_reason(Some(&found), &place), None);
         assert!(loss_reason(None, &place).is_some());

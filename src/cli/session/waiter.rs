@@ -7,14 +7,17 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::endpoints::{Endpoints, is_refused_for_now, is_retryable, is_session_ended, reason};
 use super::lease::{self, Lease};
 use super::outage::Outage;
 use super::{
-    AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, RETRY_PAUSE, ReleaseResult,
-    SessionError, WaitCall, WaitResult, hold, unary,
+    AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, ReleaseResult, WaitCall, WaitResult,
+    hold, unary,
 };
 use crate::cli::notice;
+use crate::client::endpoints::{
+    Endpoints, is_refused_for_now, is_retryable, is_session_ended, reason,
+};
+use crate::client::{ClientError, RETRY_PAUSE};
 
 /// The pause after a refusal that lasts until an operator acts.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
@@ -52,7 +55,7 @@ impl Waiter {
 
     /// Takes the place, or waits for it up to the time limit. If the future is dropped before it completes, call
     /// [`Waiter::abandon`].
-    pub async fn acquire(&mut self) -> Result<AcquireResult, SessionError> {
+    pub async fn acquire(&mut self) -> Result<AcquireResult, ClientError> {
         // A cluster that was never reached is more likely a mistake than an outage.
         let limit = self.endpoints.time_limit().min(self.request.wait.unwrap_or(Duration::MAX));
         let mut lease = Lease::grant(&mut self.endpoints, self.request.ttl_seconds, limit).await?;
@@ -66,7 +69,7 @@ impl Waiter {
             }
             match result {
                 // Queue again with a new lease.
-                Err(SessionError::Ended(_)) if !is_last_attempt => self.has_waited = true,
+                Err(ClientError::Ended(_)) if !is_last_attempt => self.has_waited = true,
                 result => return result,
             }
             lease = self.replace_lease().await?;
@@ -84,25 +87,23 @@ impl Waiter {
         self.lease = None;
     }
 
-    async fn replace_lease(&mut self) -> Result<Lease, SessionError> {
+    async fn replace_lease(&mut self) -> Result<Lease, ClientError> {
         loop {
             sleep(RETRY_PAUSE).await;
             let failure =
                 match Lease::grant(&mut self.endpoints, self.request.ttl_seconds, Duration::ZERO)
                     .await
                 {
-                    Err(SessionError::Refused(status)) => status,
-                    Err(SessionError::Unreachable(_)) => {
-                        Status::unavailable("no lease was granted")
-                    }
+                    Err(ClientError::Refused(status)) => status,
+                    Err(ClientError::Unreachable(_)) => Status::unavailable("no lease was granted"),
                     result => return result,
                 };
             self.recover(failure).await?;
         }
     }
 
-    /// Repeats the waiting call until it is answered, or fails with [`SessionError::Ended`] if the place is gone.
-    async fn wait_with(&mut self, lease: Lease) -> Result<AcquireResult, SessionError> {
+    /// Repeats the waiting call until it is answered, or fails with [`ClientError::Ended`] if the place is gone.
+    async fn wait_with(&mut self, lease: Lease) -> Result<AcquireResult, ClientError> {
         loop {
             let (channel, call, request) = (self.endpoints.channel(), self.call, &self.request);
             let wait =
@@ -115,14 +116,14 @@ impl Waiter {
             };
             let result = tokio::select! {
                 biased;
-                reason = lease.ended() => return Err(SessionError::Ended(reason)),
+                reason = lease.ended() => return Err(ClientError::Ended(reason)),
                 result = self.outage.beside(&mut self.endpoints, waiting) => result?,
             };
             let Some(result) = result else {
                 self.has_waited = true;
                 // etcd deletes the key of a cancelled call, possibly after the next call was granted that key.
                 if matches!(call, WaitCall::EtcdLock | WaitCall::EtcdCampaign) {
-                    return Err(SessionError::Ended("its member has left the cluster".to_owned()));
+                    return Err(ClientError::Ended("its member has left the cluster".to_owned()));
                 }
                 continue;
             };
@@ -135,7 +136,7 @@ impl Waiter {
                     (Code::Unimplemented, WaitCall::Hold) => self.call = WaitCall::EtcdLock,
                     (Code::Unimplemented, WaitCall::Campaign) => self.call = WaitCall::EtcdCampaign,
                     _ if is_session_ended(&status) => {
-                        return Err(SessionError::Ended(reason(&status)));
+                        return Err(ClientError::Ended(reason(&status)));
                     }
                     _ => self.recover(status).await?,
                 },
@@ -144,7 +145,7 @@ impl Waiter {
     }
 
     /// Prepares the next attempt after `failure`, or returns the error that ends the wait.
-    async fn recover(&mut self, failure: Status) -> Result<(), SessionError> {
+    async fn recover(&mut self, failure: Status) -> Result<(), ClientError> {
         if self.has_waited && is_refused_for_now(&failure) && !self.outage.is_after_deadline() {
             if !std::mem::replace(&mut self.has_reported_refusal, true) {
                 notice::print(format_args!("{}; still waiting", reason(&failure)));
@@ -152,7 +153,7 @@ impl Waiter {
             sleep(REFUSAL_PAUSE).await;
             self.outage.end();
         } else if !is_retryable(&failure) {
-            return Err(SessionError::Refused(failure));
+            return Err(ClientError::Refused(failure));
         }
         self.has_waited = true;
         self.outage.recover(&mut self.endpoints, &failure).await
@@ -165,7 +166,7 @@ impl Waiter {
         lease: Lease,
         grant: Grant,
         stream: Option<Box<hold::Stream>>,
-    ) -> Result<AcquireResult, SessionError> {
+    ) -> Result<AcquireResult, ClientError> {
         let (endpoints, mut state) = (self.endpoints.clone(), lease.state.subscribe());
         let (release, released) = oneshot::channel();
         let keeper = AbortOnDropHandle::new(match stream {
@@ -190,7 +191,7 @@ impl Waiter {
             _ => Some("its lease was not confirmed in time".to_owned()),
         };
         if let Some(reason) = loss {
-            return Err(SessionError::Ended(reason));
+            return Err(ClientError::Ended(reason));
         }
         Ok(AcquireResult::Granted(HeldPlace { grant, endpoints, state, release, keeper }))
     }

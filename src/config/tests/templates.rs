@@ -2,7 +2,7 @@
 
 use super::files::{SAMPLE, check_file};
 use super::*;
-use crate::fuzz::mutants_in;
+use crate::fuzz::mutations_in;
 use crate::types::text::is_unprintable;
 
 const QUOTA: &str = "quota-backend-bytes: 4000000000\n";
@@ -68,7 +68,7 @@ fn a_mutated_file_is_accepted_or_refused_in_one_line() {
     let valid = SAME_QUOTA.map(|(text, _)| text).into_iter().chain([SAMPLE, cluster]);
     let file = tempfile::NamedTempFile::new().unwrap();
     let flags = parse(&["--config-file", file.path().to_str().unwrap()]);
-    mutants_in(2_000, &Vec::from_iter(valid.map(Vec::from)), |bytes, _| {
+    mutations_in(2_000, &Vec::from_iter(valid.map(Vec::from)), |bytes, _| {
         std::fs::write(&file, bytes).unwrap();
         if let Some(error) =
             flags.clone().check_with([], 2).map_or_else(Some, |config| config.bootstrap_error)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::single_key;
 use super::{Auth, AuthChange, AuthRejection, Permission, PermissionKind, Principal, ROOT, Role};
 use crate::machine::{
-    AlarmAction, Command, DeleteRange, Enqueue, Entry, Fence, FencedWrite, Join, LeaseTable,
+    AlarmAction, Command, CommandEntry, DeleteRange, Enqueue, Fence, Join, KvWrite, LeaseTable,
     Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease, Txn, TxnOp,
     WriteFrom, queue_key, queue_range,
 };
@@ -192,12 +192,12 @@ impl Access<'_> {
         })
     }
 
-    fn fenced(&self, fences: &[Fence], write: &FencedWrite, leases: &LeaseTable) -> CheckResult {
+    fn fenced(&self, fences: &[Fence], write: &KvWrite, leases: &LeaseTable) -> CheckResult {
         fences.iter().try_for_each(|fence| self.queue(Right::Read, &fence.name))?;
         match write {
-            FencedWrite::Put(put) => self.put(put, leases),
-            FencedWrite::DeleteRange(delete) => self.delete(delete),
-            FencedWrite::Txn(txn) => self.txn(txn, leases),
+            KvWrite::Put(put) => self.put(put, leases),
+            KvWrite::DeleteRange(delete) => self.delete(delete),
+            KvWrite::Txn(txn) => self.txn(txn, leases),
         }
     }
 
@@ -256,13 +256,13 @@ impl Auth {
     /// Returns the rejection for `entry` if its principal is not authorized.
     pub(in crate::machine) fn refusal(
         &self,
-        entry: &Entry,
+        entry: &CommandEntry,
         leases: &LeaseTable,
     ) -> Option<Rejection> {
         if self.enabled { self.check(entry, leases).err() } else { None }
     }
 
-    fn check(&self, entry: &Entry, leases: &LeaseTable) -> CheckResult {
+    fn check(&self, entry: &CommandEntry, leases: &LeaseTable) -> CheckResult {
         let principal = entry.principal.as_ref();
         let access = || self.access(principal);
         match &entry.command {

@@ -45,8 +45,8 @@ fn growing() -> Vec<Command> {
         // The branch is not taken, but this is not known before.
         Command::Txn(txn(vec![], vec![], puts())),
         Command::Txn(nested.clone()),
-        fenced(FencedWrite::Put(put("k", "w"))),
-        fenced(FencedWrite::Txn(nested)),
+        fenced(KvWrite::Put(put("k", "w"))),
+        fenced(KvWrite::Txn(nested)),
         grant(3, 10),
         // Also if the key exists already: etcd checks the request, not the queue.
         Command::Enqueue(enqueue("m", 1)),

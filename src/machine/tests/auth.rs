@@ -60,7 +60,7 @@ fn user(member: &Member, name: &str) -> Option<Principal> {
 
 fn apply_as(member: &mut Member, principal: Option<Principal>, command: Command) -> Outcome {
     let at = Timestamp(member.at);
-    member.apply_entry(&Entry { at, origin: Origin::default(), command, principal })
+    member.apply_entry(&CommandEntry { at, origin: Origin::default(), command, principal })
 }
 
 /// Why `command` by `name` is refused, tested on a copy of the member.
@@ -253,7 +253,7 @@ fn a_user_may_do_what_its_roles_allow() {
         ("unlock elsewhere", false, Command::Unlock { key: key("rd/1") }),
         ("release", true, release("rw")),
         ("release elsewhere", false, release("rd")),
-        ("write behind a fence elsewhere", false, fenced("xx", FencedWrite::Put(put("wr1", "v")))),
+        ("write behind a fence elsewhere", false, fenced("xx", KvWrite::Put(put("wr1", "v")))),
         ("add a user", false, add_user("v")),
         ("enable", false, change(AuthChange::Enable)),
         ("disable", false, change(AuthChange::Disable)),
@@ -274,7 +274,7 @@ fn a_user_may_do_what_its_roles_allow() {
         assert_eq!(gone.err(), denied.clone(), "deleted user: {what}");
     }
     // A fence that does not hold is not a missing permission.
-    let stale = rejection_for(&mut member, "u", fenced("rw", FencedWrite::Put(put("wr1", "v"))));
+    let stale = rejection_for(&mut member, "u", fenced("rw", KvWrite::Put(put("wr1", "v"))));
     assert_eq!(stale, Some(Rejection::StaleFence { token: 5 }));
 }
 

@@ -1,7 +1,7 @@
 //! Damaged entries and stores are refused or decoded as something else, without a panic.
 
 use super::*;
-use crate::fuzz::{below, mutants, pick};
+use crate::fuzz::{below, mutations, pick};
 
 /// A member that has applied some random entries.
 fn member(seed: u64) -> Member {
@@ -9,7 +9,7 @@ fn member(seed: u64) -> Member {
     let mut member = Member::new();
     for _ in 0..150 {
         let at = Timestamp(member.at + random.below(800));
-        member.apply_entry(&Entry { at, ..random_entry(&mut random) });
+        member.apply_entry(&CommandEntry { at, ..random_entry(&mut random) });
     }
     member
 }
@@ -21,9 +21,9 @@ fn a_damaged_entry_is_refused_or_applied() {
         (0..400).map(|_| random_entry(&mut random).encode().to_vec()).collect();
     let mut applied = member(2);
     let mut understood = 0;
-    mutants(&valid, |bytes, _| {
-        let Ok(entry) = Entry::decode(1, bytes) else { return };
-        assert_eq!(Entry::decode(1, &entry.encode()).unwrap(), entry);
+    mutations(&valid, |bytes, _| {
+        let Ok(entry) = CommandEntry::decode(1, bytes) else { return };
+        assert_eq!(CommandEntry::decode(1, &entry.encode()).unwrap(), entry);
         understood += 1;
         // In production, a checksum protects the entry, and its command was checked before the proposal. So
         // a fault is acceptable here, and the machine is not used afterwards.
@@ -47,7 +47,7 @@ fn a_damaged_store_is_refused_or_loaded() {
         pairs.extend(chunk);
     }
     let valid: Vec<Vec<u8>> = pairs.iter().map(|(_, value)| value.clone()).collect();
-    mutants(&valid, |bytes, rng| {
+    mutations(&valid, |bytes, rng| {
         let mut engine = Memory::new();
         let mut batch = Batch::default();
         let damaged = below(pairs.len(), rng);

@@ -61,7 +61,7 @@ impl Member {
         Member { machine: Machine::new(), engine: Memory::new(), index: 0, at: 0 }
     }
 
-    pub fn apply_entry(&mut self, entry: &Entry) -> Outcome {
+    pub fn apply_entry(&mut self, entry: &CommandEntry) -> Outcome {
         self.index += 1;
         self.at = self.at.max(entry.at.0);
         let mut batch = Batch::default();
@@ -74,7 +74,7 @@ impl Member {
 
     /// Applies `command` at the time of the previous entry.
     pub fn apply(&mut self, command: Command) -> Outcome {
-        self.apply_entry(&Entry {
+        self.apply_entry(&CommandEntry {
             at: Timestamp(self.at),
             origin: Origin::default(),
             command,
@@ -83,7 +83,7 @@ impl Member {
     }
 
     pub fn apply_at(&mut self, at: u64, command: Command) -> Outcome {
-        self.apply_entry(&Entry {
+        self.apply_entry(&CommandEntry {
             at: Timestamp(at),
             origin: Origin::default(),
             command,
@@ -410,9 +410,9 @@ pub fn random_command(random: &mut Random) -> Command {
                 .map(|_| Fence { name: key(random.pick(&["n", "n/x", ""])), token: 2 })
                 .collect(),
             write: match random.below(3) {
-                0 => FencedWrite::Put(random_put(random)),
-                1 => FencedWrite::DeleteRange(delete(random_range(random))),
-                _ => FencedWrite::Txn(random_txn(random, 1)),
+                0 => KvWrite::Put(random_put(random)),
+                1 => KvWrite::DeleteRange(delete(random_range(random))),
+                _ => KvWrite::Txn(random_txn(random, 1)),
             },
         }),
         _ => Command::PublishMember {
@@ -475,8 +475,8 @@ pub fn random_principal(random: &mut Random) -> Option<Principal> {
     }
 }
 
-pub fn random_entry(random: &mut Random) -> Entry {
-    Entry {
+pub fn random_entry(random: &mut Random) -> CommandEntry {
+    CommandEntry {
         at: Timestamp(random.below(30_000)),
         origin: Origin { member: MemberId(random.next()), call: random.next() },
         command: match random.one_in(6) {

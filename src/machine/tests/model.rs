@@ -413,7 +413,7 @@ impl Model {
         })
     }
 
-    fn apply(&mut self, entry: &Entry) -> Outcome {
+    fn apply(&mut self, entry: &CommandEntry) -> Outcome {
         self.index += 1;
         self.now = self.now.max(entry.at.0);
         let mut work = Work {
@@ -593,8 +593,12 @@ fn random_entries_match_the_model() {
             at += random.below(800);
             let mut command = random_command(&mut random);
             bias_to_edge_cases(&mut random, &mut command, &member.machine);
-            let entry =
-                Entry { at: Timestamp(at), origin: Origin::default(), command, principal: None };
+            let entry = CommandEntry {
+                at: Timestamp(at),
+                origin: Origin::default(),
+                command,
+                principal: None,
+            };
             let expected = model.apply(&entry);
             let outcome = member.apply_entry(&entry);
             let context = format!("seed {seed}, step {step}: {:?}", entry.command);

@@ -30,7 +30,7 @@ fn lock(member: &mut Member, name: &str, lease: i64) -> bool {
 }
 
 /// A write of a recipe.
-fn write_from(client: &str, write: FencedWrite) -> Command {
+fn write_from(client: &str, write: KvWrite) -> Command {
     let write = Fenced { fences: Vec::new(), write };
     Command::WriteFrom(WriteFrom { client: client.to_owned(), write })
 }
@@ -153,7 +153,7 @@ fn a_place_that_gets_its_lease_back_holds_its_lock_again() {
 fn of_places_with_one_token_only_the_first_can_use_it() {
     let fenced = |token| {
         let fences = vec![Fence { name: key("n"), token }];
-        Command::Fenced(Fenced { fences, write: FencedWrite::Put(put("x", "1")) })
+        Command::Fenced(Fenced { fences, write: KvWrite::Put(put("x", "1")) })
     };
     for order in [["n/1", "n/2", "n/3"], ["n/3", "n/1", "n/2"], ["n/2", "n/3", "n/1"]] {
         let mut member = latest();
@@ -184,10 +184,10 @@ fn the_place_of_a_recipe_has_address_user_and_times() {
     member.ok(grant(2, 60));
     let make = |name, lease| TxnOp::Put(put_on(name, "", lease));
     let both = txn(vec![], vec![make("n/1", 1), make("m/2", 2)], vec![]);
-    let entry = Entry {
+    let entry = CommandEntry {
         at: Timestamp(500),
         origin: Origin::default(),
-        command: write_from("10.0.0.7:1", FencedWrite::Txn(both)),
+        command: write_from("10.0.0.7:1", KvWrite::Txn(both)),
         principal: Some(Principal::User { name: "alice".to_owned(), auth_revision: 1 }),
     };
     member.apply_entry(&entry).reply.unwrap();
@@ -227,7 +227,7 @@ fn a_release_by_another_client_is_recorded() {
     assert!(lock(&mut member, "n", 1));
     let command = release_from(1, "10.0.0.1:5", token(&member));
     let principal = Some(Principal::User { name: "bob".to_owned(), auth_revision: 1 });
-    let entry = Entry { at: Timestamp(0), origin: Origin::default(), command, principal };
+    let entry = CommandEntry { at: Timestamp(0), origin: Origin::default(), command, principal };
     assert_eq!(member.apply_entry(&entry).reply, Ok(Reply::ReleasedByOther));
     for _ in 0..2 {
         let mut forced = member.machine.forced_releases();

@@ -37,7 +37,7 @@ fn replicas_agree_after_restarts_images_and_scrubs() {
             let mut entry = random_entry(&mut random);
             entry.at = Timestamp(at);
             bias_to_edge_cases(&mut random, &mut entry.command, &members[0].machine);
-            let entry = Entry::decode(step, &entry.encode()).unwrap();
+            let entry = CommandEntry::decode(step, &entry.encode()).unwrap();
             let outcomes: Vec<_> =
                 members.iter_mut().map(|it| format!("{:?}", it.apply_entry(&entry))).collect();
             assert!(

@@ -618,7 +618,7 @@ fn a_fenced_write_happens_only_while_all_its_locks_are_held() {
     member.ok(enqueue("a=b", 2, "", false));
     let fence = |name: &str, token| Fence { name: key(name), token };
     let fenced = |fences: &[Fence], write| Command::Fenced(Fenced { fences: fences.into(), write });
-    let write = || FencedWrite::Put(put("x", "1"));
+    let write = || KvWrite::Put(put("x", "1"));
     let stale = |token| Rejection::StaleFence { token };
 
     assert_eq!(member.apply(fenced(&[fence("n", 2)], write())).revision, 5);
@@ -629,13 +629,13 @@ fn a_fenced_write_happens_only_while_all_its_locks_are_held() {
     let one_of_two = [fence("a=b", 4), fence("n", 7)];
     assert_eq!(member.rejected(fenced(&one_of_two, write())), stale(7));
     // The check precedes the write, also if the write releases the lock.
-    let release = FencedWrite::DeleteRange(delete(one("n/1")));
+    let release = KvWrite::DeleteRange(delete(one("n/1")));
     assert_eq!(member.apply(fenced(&[fence("n", 2)], release)).revision, 7);
-    let next = FencedWrite::Txn(txn(vec![], vec![TxnOp::Put(put("x", "2"))], vec![]));
+    let next = KvWrite::Txn(txn(vec![], vec![TxnOp::Put(put("x", "2"))], vec![]));
     assert_eq!(member.rejected(fenced(&[fence("n", 2)], next.clone())), stale(2));
     assert_eq!(member.apply(fenced(&[fence("n", 3)], next)).revision, 8);
     // A read is refused as well. If it is accepted, it creates no revision.
-    let read = FencedWrite::Txn(txn(vec![], vec![TxnOp::Range(Range::all(one("x")))], vec![]));
+    let read = KvWrite::Txn(txn(vec![], vec![TxnOp::Range(Range::all(one("x")))], vec![]));
     assert_eq!(member.rejected(fenced(&[fence("n", 2)], read.clone())), stale(2));
     assert_eq!(member.apply(fenced(&[fence("n", 3)], read)).revision, 8);
     // A key that has lost its lease holds nothing.
@@ -651,7 +651,7 @@ fn a_renewal_stores_the_lease_and_the_time_and_nothing_else() {
         member.ok(Command::Put(put_on(name, "value", 1)));
     }
     let mut batch = Batch::default();
-    let entry = Entry {
+    let entry = CommandEntry {
         at: Timestamp(5_000),
         origin: Origin::default(),
         command: Command::LeaseRenew { ids: vec![LeaseId(1)] },
@@ -667,7 +667,7 @@ fn an_entry_without_changes_only_stores_that_it_was_applied() {
     let mut member = Member::new();
     member.ok(put_command("a", ""));
     let mut batch = Batch::default();
-    let entry = Entry {
+    let entry = CommandEntry {
         at: Timestamp(0),
         origin: Origin::default(),
         command: Command::Tick,

@@ -23,12 +23,12 @@ use tokio::sync::Semaphore;
 
 use self::jwt::{Bearer, Jwt};
 use super::{Applied, Failure, Node, locked};
+use crate::blocking::blocking;
 use crate::clock::{Clock, Entropy};
 use crate::machine::{
     Access, Auth, AuthChange, AuthRejection, Command, Machine, PasswordHash, Principal, Rejection,
     Right, Txn,
 };
-use crate::raft::snapshot::blocking;
 use crate::types::LeaseId;
 
 /// The maximum number of tokens per member. Beyond that, a new token replaces the one that would expire

@@ -12,7 +12,6 @@ use tokio::sync::{Notify, watch};
 use tokio_util::task::TaskTracker;
 
 use super::data_dir::{DataDir, DataDirError};
-use super::observer::observer;
 use super::stores::Stores;
 use super::tasks::Tasks;
 use crate::node::health::HealthState;
@@ -23,6 +22,7 @@ use crate::node::leadership::LeadershipState;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
 use crate::node::membership::{MembershipState, joining};
+use crate::node::observer::observer;
 use crate::node::proposals::ProposalState;
 use crate::node::reads::read_index::Reader;
 use crate::node::{Identity, Meters, Node, Shared, calls};

@@ -6,7 +6,6 @@
 //! | [`log_dir`] | checks that a log on another volume belongs to the directory |
 //! | [`bootstrap`] | starts a member from its [`settings`]; reports a [`start_error`] or [`faults`] |
 //! | [`stores`] | opens log and state |
-//! | [`observer`] | passes applied entries to the other parts of the member |
 //! | [`tasks`] | the background tasks |
 //! | [`readiness`] | when the member may serve clients |
 //! | [`shutdown`] | stops a member |
@@ -18,7 +17,6 @@ pub(super) mod data_dir;
 mod faults;
 pub(crate) mod log_dir;
 mod new_data_dir;
-mod observer;
 mod readiness;
 pub mod restore;
 mod settings;

@@ -10,12 +10,13 @@ use openraft::storage::RaftLogReader;
 use super::data_dir::DataDir;
 use super::settings::{Platform, Settings};
 use super::start_error::StartError;
+use crate::blocking::blocking;
 use crate::machine::Machine;
 use crate::node::Meters;
 use crate::node::health::memory::prepare_for_load;
 use crate::raft::applier::Applier;
 use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
-use crate::raft::snapshot::{RaftState, blocking};
+use crate::raft::snapshot::RaftState;
 use crate::storage::{StateDir, StateWriter, WriterOptions};
 
 /// The longest disk operation of the log, as a fraction of the election timeout.
@@ -81,8 +82,7 @@ impl Stores {
             });
             (log, opened.await)
         };
-        let failed = |status: tonic::Status| std::io::Error::other(status.message().to_owned());
-        let (engine, loaded) = opened.map_err(|status| StartError::Engine(failed(status)))?;
+        let (engine, loaded) = opened.map_err(StartError::Engine)?;
         let (machine, state) = loaded?;
         log.reconcile(state.applied).await.map_err(StartError::Log)?;
         let applied_index = state.applied.map_or(0, |applied| applied.index);

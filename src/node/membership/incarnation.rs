@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::machine::{Command, Entry, Origin};
+use crate::machine::{Command, CommandEntry, Origin};
 use crate::node::{Failure, Node};
 use crate::raft::types::{OnRefused, Payload, ProposalResponder};
 
@@ -38,7 +38,7 @@ impl Node {
         self.shared.incarnation.record_logged(incarnation);
         let command = Command::name_incarnation(incarnation);
         let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
-        let entry = Entry { at, origin: Origin { member, call }, command, principal: None };
+        let entry = CommandEntry { at, origin: Origin { member, call }, command, principal: None };
         self.membership.incarnation_proposal.term.store(term, Ordering::Relaxed);
         let named_in = self.membership.incarnation_proposal.term.clone();
         let on_refused: OnRefused = Arc::new(move |_, _| named_in.store(0, Ordering::Relaxed));

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use crate::machine::{Entry, GROUPS_SINCE};
+use crate::machine::{CommandEntry, GROUPS_SINCE};
 use crate::node::{Failure, Node, locked};
 use crate::raft::types::{OnRefused, Payload, ProposalResponder};
 
@@ -45,7 +45,7 @@ impl Node {
     pub(in crate::node) fn stamp(&self, term: u64, payload: &[u8]) -> Option<Bytes> {
         let role = self.shared.role.get();
         let leading = role.leading.filter(|_| role.term == term)?;
-        Entry::stamp(payload, leading.now(self.clock.as_ref()))
+        CommandEntry::stamp(payload, leading.now(self.clock.as_ref()))
     }
 
     /// Queues the entry of call `id`, to be appended in `term` only. The call ends when its entry is applied. If
@@ -106,7 +106,7 @@ impl Node {
                 }
             };
             let responder = ProposalResponder::new(calls[0], term, on_refused);
-            let payload = Payload(Entry::group(&payloads));
+            let payload = Payload(CommandEntry::group(&payloads));
             let write = self.raft.write(payload).with_leader(term).responder(responder);
             write.await.map_err(|_| Failure::Stopping)?;
         }

@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::calls::Sent;
-use crate::machine::{Command, Entry};
+use crate::machine::{Command, CommandEntry};
 use crate::node::{DiskSpace, Failure, Node, Role, locked};
 use crate::pb::peer::{Frame, forward_server};
 use crate::raft::types::OnRefused;
@@ -349,7 +349,7 @@ impl Node {
             let term = proposals.term;
             let mut payloads = Vec::with_capacity(proposals.payloads.len());
             for payload in &proposals.payloads {
-                if let Err(fault) = Entry::decode(0, payload) {
+                if let Err(fault) = CommandEntry::decode(0, payload) {
                     tracing::error!(
                         %fault,
                         "cannot decode a proposal from another member; dropping it, because in the log it would stop \

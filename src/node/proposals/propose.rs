@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::calls::{Answer, AnswerReceiver, Sent};
-use crate::machine::{Command, Entry, Origin, Principal};
+use crate::machine::{Command, CommandEntry, Origin, Principal};
 use crate::mutant;
 use crate::node::{Applied, DiskSpace, Failure, Node};
 use crate::types::Timestamp;
@@ -121,8 +121,8 @@ impl Node {
     ) -> Result<(OpenCall<'_>, Bytes), Failure> {
         let id = self.proposals.next_call();
         let origin = Origin { member: self.identity.member_id, call: id };
-        let payload = Entry { at, origin, command, principal }.encode();
-        if !Entry::is_decodable(&payload) {
+        let payload = CommandEntry { at, origin, command, principal }.encode();
+        if !CommandEntry::is_decodable(&payload) {
             // If committed, this entry would stop every member, and stop it again on every restart.
             return Err(Failure::RequestTooLarge);
         }

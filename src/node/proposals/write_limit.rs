@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::machine::{
-    Command, DeleteRange, Enqueue, Fenced, FencedWrite, Join, Txn, TxnOp, View, WriteFrom,
+    Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Txn, TxnOp, View, WriteFrom,
 };
 use crate::mutant;
 use crate::node::{Failure, Node, locked};
@@ -198,9 +198,9 @@ fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
     };
     let Fenced { write, .. } = write;
     match write {
-        FencedWrite::Put(_) => true,
-        FencedWrite::DeleteRange(delete) => !deletes_one(delete, &has_lease),
-        FencedWrite::Txn(txn) => !releases(txn, &has_lease),
+        KvWrite::Put(_) => true,
+        KvWrite::DeleteRange(delete) => !deletes_one(delete, &has_lease),
+        KvWrite::Txn(txn) => !releases(txn, &has_lease),
     }
 }
 

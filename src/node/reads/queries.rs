@@ -4,12 +4,12 @@
 //! read would delay applies, with or without the lock. Each query here copies a bounded amount under the lock.
 //! What one query returns belongs to one state of the machine.
 
+use crate::blocking::blocking;
 use crate::machine::{
     Alarm, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest, View, names_lease,
     queue_name,
 };
 use crate::node::{Failure, Node};
-use crate::raft::snapshot::blocking;
 use crate::types::{LeaseId, Timestamp};
 
 /// The beginning of a queue.

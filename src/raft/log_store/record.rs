@@ -366,7 +366,7 @@ mod tests {
     use openraft::Membership;
 
     use super::*;
-    use crate::fuzz::mutants;
+    use crate::fuzz::mutations;
     use crate::raft::types::PeerNode;
 
     const PLACE: RecordPosition = RecordPosition { segment: 3, offset: 4096 };
@@ -446,7 +446,7 @@ mod tests {
         let payload = |record: &Record| encode(record).split_off(HEADER_BYTES);
         let valid: Vec<Vec<u8>> = records().iter().map(payload).collect();
         let mut understood = 0;
-        mutants(&valid, |payload, _| {
+        mutations(&valid, |payload, _| {
             for kind in Kind::ALL {
                 let record = EncodedRecord { kind, head: payload.to_vec(), tail: &[] };
                 let mut bytes = Vec::new();

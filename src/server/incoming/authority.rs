@@ -2,389 +2,32 @@
 //!
 //! gRPC's C core with several endpoints sends `A:2379,B:2379`, etcd's Go client 3.5.0 `#initially=[...]`,
 //! others a path, a URL or an empty text. The HTTP/2 library resets a call whose `:authority` is not the host
-//! and port of a URL, before any code of ours sees it. No service looks at the value, so this filter between
-//! the connection and the library replaces one that the library refuses.
-//!
-//! ```text
-//! connection -> [ preface | frame head | payload | frame head | payload ... ] -> HTTP/2 library
-//!                                        ^ of HEADERS: the value of `:authority` is replaced in place
-//! ```
+//! and port of a URL, before any code of ours sees it. No service looks at the value, so a value that the library
+//! refuses is replaced in the header block.
 //!
 //! Invariants:
 //!
-//! - Only a header block is ever held back, until it is whole ([`held`]). Its HEADERS frame keeps its length.
 //! - A field that enters the HPACK dynamic table (RFC 7541) still enters it, in the same order, and
 //!   takes no more space there than in the client's table. So every entry that the client refers to
 //!   later exists, with the replaced value.
-//! - Fields that the filter cannot parse pass unchanged. The library validates them.
-//!
-//! The filter also measures the round-trip time: from the first read until the client acknowledges
-//! the server's SETTINGS, the first frame that the library sends. And it reports which calls the
-//! client cancels and which responses were sent, so that a grant can be undone if its client did not
-//! wait for it ([`GrantTracker`]). A connection that does not even show its protocol ends with an error.
-
-mod held;
+//! - Fields that cannot be parsed pass unchanged. The library validates them.
 
 use std::borrow::Cow;
-use std::io;
 use std::ops::Range;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
 use http::uri;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep};
 
-use self::held::{End, HeldBlock};
 use super::huffman;
-use super::written::OutboundParser;
-use crate::api::connection::RoundTrip;
-use crate::api::grant_tracker::GrantTracker;
-
-/// How long a new connection may take to send the preface, or the first bytes of HTTP/1. The HTTP library would
-/// wait for ever, and silent connections would use up the limit of connections.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The HTTP/2 client connection preface.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
-pub(super) const HEAD_BYTES: usize = 9;
-pub(super) const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-pub(super) const SETTINGS: u8 = 4;
-const ACK: u8 = 0x1;
-const END_HEADERS: u8 = 0x4;
-const PADDED: u8 = 0x8;
-const PRIORITY: u8 = 0x20;
-/// The RST_STREAM error code of a call that the client cancels, also at its deadline.
-const CANCEL: u32 = 8;
-
-/// The largest payload that is buffered: HTTP/2's default maximum frame size, which the server does not raise. The
-/// library closes a connection that sends a larger frame.
-const MAX_PAYLOAD_BYTES: usize = 16 << 10;
-
-/// Wraps a stream so that every HTTP/2 request read from it has a valid `:authority` or none. Writes pass
-/// unchanged.
-pub struct AnyAuthority<S> {
-    stream: S,
-    frames: InboundParser,
-    outbound: OutboundParser,
-    grant_tracker: GrantTracker,
-    held: Option<HeldBlock>,
-    /// Filtered bytes that the library has not read yet.
-    output: Bytes,
-    /// Set if a read had to wait for the preface.
-    preface_deadline: Option<Pin<Box<Sleep>>>,
-    /// The time of the first read.
-    first_read_at: Option<Instant>,
-    round_trip: RoundTrip,
-}
-
-impl<S> AnyAuthority<S> {
-    pub fn new(stream: S) -> AnyAuthority<S> {
-        AnyAuthority {
-            stream,
-            frames: InboundParser::default(),
-            outbound: OutboundParser::default(),
-            grant_tracker: GrantTracker::default(),
-            held: None,
-            output: Bytes::new(),
-            preface_deadline: None,
-            first_read_at: None,
-            round_trip: RoundTrip::default(),
-        }
-    }
-
-    pub fn grant_tracker(&self) -> GrantTracker {
-        self.grant_tracker.clone()
-    }
-
-    pub fn round_trip(&self) -> RoundTrip {
-        self.round_trip.clone()
-    }
-
-    /// Returns how many of the bytes that have `arrived` can be delivered in place. The others are held, or wait in
-    /// `output`.
-    fn filter(&mut self, arrived: &mut [u8]) -> usize {
-        let passed = if self.held.is_none() { self.parse(arrived) } else { 0 };
-        let (mut at, mut output) = (passed, Vec::new());
-        while let Some(mut held) = self.held.take() {
-            let mut rest = &arrived[at..];
-            let Some(end) = held.take(&mut rest) else {
-                self.held = Some(held);
-                break;
-            };
-            at = arrived.len() - rest.len();
-            held.finish(&end, &mut self.frames.table, &mut output);
-            if let End::Invalid = end {
-                self.frames.next = ParseState::Passthrough;
-            }
-            let parsed = self.parse(&mut arrived[at..]);
-            output.extend_from_slice(&arrived[at..][..parsed]);
-            at += parsed;
-        }
-        self.output = output.into();
-        passed
-    }
-
-    /// Parses `bytes` up to a block that must be held. Returns how far.
-    fn parse(&mut self, bytes: &mut [u8]) -> usize {
-        let Some((parsed, held)) = self.frames.process(bytes) else { return bytes.len() };
-        self.held = Some(held);
-        parsed
-    }
-
-    fn poll_preface_deadline(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !matches!(self.frames.next, ParseState::Preface(_)) {
-            self.preface_deadline = None;
-            return Poll::Pending;
-        }
-        let deadline =
-            self.preface_deadline.get_or_insert_with(|| Box::pin(sleep(PREFACE_TIMEOUT)));
-        deadline.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    }
-
-    fn measure(&mut self) {
-        if let Some(first_read_at) = self.first_read_at
-            && self.frames.is_acknowledged
-            && self.round_trip.measured().is_none()
-        {
-            self.round_trip.record(first_read_at.elapsed());
-        }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        this.first_read_at.get_or_insert_with(Instant::now);
-        while this.output.is_empty() {
-            let before = buffer.filled().len();
-            if Pin::new(&mut this.stream).poll_read(context, buffer)?.is_pending() {
-                return this.poll_preface_deadline(context);
-            }
-            let arrived = &mut buffer.filled_mut()[before..];
-            let is_end = arrived.is_empty();
-            let passed = this.filter(arrived);
-            buffer.set_filled(before + passed);
-            this.measure();
-            for stream in this.frames.cancelled.drain(..) {
-                this.grant_tracker.on_cancelled(stream, context.waker());
-            }
-            if passed > 0 || is_end {
-                return Poll::Ready(Ok(()));
-            }
-        }
-        let fitting = this.output.len().min(buffer.remaining());
-        buffer.put_slice(&this.output[..fitting]);
-        this.output.advance(fitting);
-        if this.output.is_empty() {
-            // Frees the buffer.
-            this.output = Bytes::new();
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let count = ready!(Pin::new(&mut this.stream).poll_write(context, bytes))?;
-        this.outbound.process(&bytes[..count], &this.grant_tracker);
-        Poll::Ready(Ok(count))
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffers: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let count = ready!(Pin::new(&mut this.stream).poll_write_vectored(context, buffers))?;
-        let mut left = count;
-        for buffer in buffers {
-            let part = left.min(buffer.len());
-            this.outbound.process(&buffer[..part], &this.grant_tracker);
-            left -= part;
-        }
-        Poll::Ready(Ok(count))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    /// The library flushes only when it has written all of its buffer.
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        ready!(Pin::new(&mut this.stream).poll_flush(context))?;
-        if this.grant_tracker.has_queued_marks() {
-            this.grant_tracker.on_flush();
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(context)
-    }
-}
-
-/// The parser's state: what the client's next byte belongs to.
-#[derive(Clone, Copy)]
-enum ParseState {
-    /// The preface, with the number of bytes received.
-    Preface(usize),
-    /// A frame header, with the number of bytes received.
-    Head([u8; HEAD_BYTES], usize),
-    /// The payload of a frame without fields, with the number of bytes remaining.
-    Payload(usize),
-    /// The payload of a HEADERS frame on this stream, of this length and with these flags.
-    Fields(u32, usize, u8),
-    /// An RST_STREAM payload: the stream, the error code, and the number of bytes received.
-    Reset(u32, [u8; 4], usize),
-    /// Not HTTP/2.
-    Passthrough,
-}
-
-const NEXT_HEAD: ParseState = ParseState::Head([0; HEAD_BYTES], 0);
-
-/// Parses the frames that a client sends.
-struct InboundParser {
-    next: ParseState,
-    table: Table,
-    /// Whether the client has acknowledged the server's settings.
-    is_acknowledged: bool,
-    /// Streams of calls that the client has cancelled since this was last emptied.
-    cancelled: Vec<u32>,
-}
-
-impl Default for InboundParser {
-    fn default() -> InboundParser {
-        let (table, is_acknowledged, cancelled) = Default::default();
-        InboundParser { next: ParseState::Preface(0), table, is_acknowledged, cancelled }
-    }
-}
-
-impl InboundParser {
-    /// Parses the next `bytes`, and replaces invalid authorities in place.
-    ///
-    /// Returns `None` if all bytes can be delivered. Stops at a header block that is not whole in one frame of
-    /// `bytes`, and returns its offset. The next call must pass what follows that block.
-    fn process(&mut self, bytes: &mut [u8]) -> Option<(usize, HeldBlock)> {
-        let mut at = 0;
-        while at < bytes.len() {
-            let rest = &mut bytes[at..];
-            match &mut self.next {
-                ParseState::Preface(arrived) => {
-                    let expected = &PREFACE[*arrived..];
-                    let common = expected.len().min(rest.len());
-                    if rest[..common] != expected[..common] {
-                        self.next = ParseState::Passthrough;
-                        return None;
-                    }
-                    *arrived += common;
-                    at += common;
-                    if *arrived == PREFACE.len() {
-                        self.next = NEXT_HEAD;
-                    }
-                }
-                ParseState::Head(head, arrived) => {
-                    let part = (HEAD_BYTES - *arrived).min(rest.len());
-                    head[*arrived..][..part].copy_from_slice(&rest[..part]);
-                    *arrived += part;
-                    at += part;
-                    if *arrived == HEAD_BYTES {
-                        self.is_acknowledged |= head[3] == SETTINGS && head[4] & ACK != 0;
-                        self.next = ParseState::payload_of(head);
-                    }
-                }
-                ParseState::Payload(left) => {
-                    let part = rest.len().min(*left);
-                    *left -= part;
-                    at += part;
-                    if *left == 0 {
-                        self.next = NEXT_HEAD;
-                    }
-                }
-                ParseState::Reset(stream, code, arrived) => {
-                    let part = (code.len() - *arrived).min(rest.len());
-                    code[*arrived..][..part].copy_from_slice(&rest[..part]);
-                    *arrived += part;
-                    at += part;
-                    if *arrived == code.len() {
-                        if u32::from_be_bytes(*code) == CANCEL {
-                            self.cancelled.push(*stream);
-                        }
-                        self.next = NEXT_HEAD;
-                    }
-                }
-                &mut ParseState::Fields(stream, length, flags) => {
-                    self.next = NEXT_HEAD;
-                    let block = rest.get(..length).and_then(|payload| fields(payload, flags));
-                    let Some(block) = block.filter(|_| flags & END_HEADERS != 0) else {
-                        return Some((at, HeldBlock::new(stream, length, flags)));
-                    };
-                    self.table.process(&mut rest[block]);
-                    at += length;
-                }
-                ParseState::Passthrough => return None,
-            }
-        }
-        None
-    }
-}
-
-impl ParseState {
-    fn payload_of(head: &[u8; HEAD_BYTES]) -> ParseState {
-        let [high, middle, low, kind, flags, stream @ ..] = *head;
-        match u32::from_be_bytes([0, high, middle, low]) as usize {
-            length if kind == HEADERS && length <= MAX_PAYLOAD_BYTES => {
-                ParseState::Fields(stream_id(stream), length, flags)
-            }
-            0 => NEXT_HEAD,
-            4 if kind == RST_STREAM => ParseState::Reset(stream_id(stream), [0; 4], 0),
-            length => ParseState::Payload(length),
-        }
-    }
-}
-
-/// The stream id in a frame header, without the reserved bit.
-pub(super) fn stream_id(bytes: [u8; 4]) -> u32 {
-    u32::from_be_bytes(bytes) & (u32::MAX >> 1)
-}
-
-/// The position of the fields in the payload of a HEADERS frame; `None` if it is malformed.
-fn fields(payload: &[u8], flags: u8) -> Option<Range<usize>> {
-    let (mut start, mut end) = (0, payload.len());
-    if flags & PADDED != 0 {
-        start += 1;
-        end = end.checked_sub(usize::from(*payload.first()?))?;
-    }
-    if flags & PRIORITY != 0 {
-        start += 5;
-    }
-    (start <= end).then_some(start..end)
-}
 
 /// The index of the newest field in HPACK's dynamic table. Smaller indexes belong to the static table.
-const NEWEST: usize = 62;
+pub const NEWEST: usize = 62;
 /// The static table index of an empty `from` header. Services ignore it, so it serves as filler.
-const FROM: u8 = 37;
+pub const FROM: u8 = 37;
 
 // The prefixes of field representations, in descending order. Lower first bytes start literals that
 // do not enter the table.
-const INDEXED: u8 = 0x80;
-const INSERTED: u8 = 0x40;
+pub const INDEXED: u8 = 0x80;
+pub const INSERTED: u8 = 0x40;
 const TABLE_SIZE: u8 = 0x20;
 
 /// Indexed fields of one byte, except for the empty `:authority`.
@@ -392,14 +35,14 @@ const ONE_BYTE: Range<u8> = 0x82..0xff;
 
 /// What the filter tracks of the dynamic table.
 #[derive(Default)]
-struct Table {
+pub struct Table {
     /// The index of an empty `:authority` in the client's table. The library's table has a `from` at that index.
     empty_authority: Option<usize>,
 }
 
 impl Table {
     /// Replaces the `:authority` in `block`.
-    fn process(&mut self, block: &mut [u8]) {
+    pub fn process(&mut self, block: &mut [u8]) {
         if self.scan(block).is_none() {
             // Unparsed fields may have entered the table and shifted the index.
             self.empty_authority = None;
@@ -495,14 +138,14 @@ fn replace(block: &mut [u8], value: &StringLiteral) {
 }
 
 /// One field of a header block, or a dynamic table size update.
-pub(super) struct Field {
-    pub(super) end: usize,
+pub struct Field {
+    pub end: usize,
     name: Name,
     /// The table index of an indexed field.
     index: Option<usize>,
-    pub(super) value: Option<StringLiteral>,
+    pub value: Option<StringLiteral>,
     /// Whether it enters the dynamic table.
-    is_inserted: bool,
+    pub is_inserted: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -518,12 +161,12 @@ enum Name {
 
 impl Field {
     /// Parses the field at offset `at`. `None` if it is malformed or incomplete.
-    pub(super) fn read(block: &[u8], at: usize) -> Option<Field> {
+    pub fn read(block: &[u8], at: usize) -> Option<Field> {
         Field::begin(block, at).filter(|field| field.end <= block.len())
     }
 
     /// As [`Field::read`], but the value may continue behind the end of `block`.
-    fn begin(block: &[u8], mut at: usize) -> Option<Field> {
+    pub fn begin(block: &[u8], mut at: usize) -> Option<Field> {
         let first = *block.get(at)?;
         if first >= INDEXED {
             let index = number(block, &mut at, 7)?;
@@ -577,25 +220,25 @@ impl Name {
 const MAX_PSEUDO_NAME_BYTES: usize = 16;
 
 /// Set in the first byte of a Huffman-coded string.
-const HUFFMAN: u8 = 0x80;
+pub const HUFFMAN: u8 = 0x80;
 
 /// The position of a string literal in a block.
-pub(super) struct StringLiteral {
+pub struct StringLiteral {
     /// The offset of its length prefix.
-    start: usize,
-    bytes: Range<usize>,
-    is_huffman: bool,
+    pub start: usize,
+    pub bytes: Range<usize>,
+    pub is_huffman: bool,
 }
 
 impl StringLiteral {
     /// The decoded string, or the raw bytes if decoding fails.
-    pub(super) fn plain<'a>(&self, block: &'a [u8]) -> Cow<'a, [u8]> {
+    pub fn plain<'a>(&self, block: &'a [u8]) -> Cow<'a, [u8]> {
         let bytes = &block[self.bytes.clone()];
         let plain = if self.is_huffman { huffman::decode(bytes) } else { None };
         plain.map_or(Cow::Borrowed(bytes), Cow::Owned)
     }
 
-    pub(super) fn read(block: &[u8], at: &mut usize) -> Option<StringLiteral> {
+    pub fn read(block: &[u8], at: &mut usize) -> Option<StringLiteral> {
         StringLiteral::begin(block, at).filter(|string| string.bytes.end <= block.len())
     }
 
@@ -631,6 +274,3 @@ fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     }
     None
 }
-
-#[cfg(test)]
-mod tests;

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::connection::Tracked;
+use crate::api::grpc::connection::Tracked;
 
 /// The minimum interval between warnings that the limit is reached.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ struct State {
 }
 
 /// Counts a connection against the limit until it is dropped.
-pub struct Place {
+pub struct Permit {
     permit: OwnedSemaphorePermit,
     /// Cancelled when the connection must make room.
     eviction: Option<Arc<CancellationToken>>,
@@ -48,10 +48,10 @@ impl ConnectionLimit {
     }
 
     /// Runs `accept` and finds a place for its connection.
-    pub async fn admit<S>(&self, accept: impl Future<Output = S>) -> (S, Place) {
+    pub async fn admit<S>(&self, accept: impl Future<Output = S>) -> (S, Permit) {
         if self.when_full == WhenFull::Wait {
             let permit = self.permit().await;
-            return (accept.await, Place { permit, eviction: None });
+            return (accept.await, Permit { permit, eviction: None });
         }
         let stream = accept.await;
         let permit = self.permit().await;
@@ -59,7 +59,7 @@ impl ConnectionLimit {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.evictable.retain(|open| open.strong_count() > 0);
         state.evictable.push_back(Arc::downgrade(&eviction));
-        (stream, Place { permit, eviction: Some(eviction) })
+        (stream, Permit { permit, eviction: Some(eviction) })
     }
 
     async fn permit(&self) -> OwnedSemaphorePermit {
@@ -93,7 +93,7 @@ impl ConnectionLimit {
     }
 }
 
-impl Place {
+impl Permit {
     /// Runs `work`. Returns `None` if the connection must make room before it completes.
     pub async fn unless_evicted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         match &self.eviction {

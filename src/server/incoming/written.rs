@@ -4,8 +4,9 @@
 
 use std::str;
 
-use super::authority::{Field, HEAD_BYTES, HEADERS, SETTINGS, StringLiteral, stream_id};
-use crate::api::grant_tracker::{GrantTracker, MARK_HEADER};
+use super::authority::{Field, StringLiteral};
+use super::frames::{HEAD_BYTES, HEADERS, SETTINGS, stream_id};
+use crate::api::grpc::grant_tracker::{GrantTracker, MARK_HEADER};
 
 /// The first byte of an HPACK "never indexed" field with a literal name.
 const NEVER_INDEXED: u8 = 0x10;

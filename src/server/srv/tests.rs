@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::message::{ResponseError, question, targets};
 use super::*;
-use crate::fuzz::mutants;
+use crate::fuzz::mutations;
 
 const PLAIN: &str = "_etcd-server._tcp.example.test";
 
@@ -200,7 +200,7 @@ fn a_cut_response_and_a_loop_of_pointers_are_refused() {
 fn a_mutated_response_gives_only_targets_that_fit_into_a_url() {
     let asked = question(7, PLAIN).unwrap();
     let valid = [&["a.*", "B.other.test", "."][..], &["a-1._b"], &[]];
-    mutants(&valid.map(|hosts| response(&asked, FOUND, hosts)), |bytes, _| {
+    mutations(&valid.map(|hosts| response(&asked, FOUND, hosts)), |bytes, _| {
         match targets(&asked, bytes) {
             Ok(found) => {
                 for target in found {

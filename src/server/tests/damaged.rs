@@ -10,9 +10,9 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::*;
-use crate::api::dispatch::Dispatch;
+use crate::api::grpc::dispatch::Dispatch;
 use crate::api::{self, Api};
-use crate::fuzz::mutants_in;
+use crate::fuzz::mutations_in;
 use crate::pb::authpb::Permission;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::*;
@@ -21,7 +21,7 @@ use crate::pb::{v3electionpb as election, v3lockpb as lock};
 use crate::server::settings::api_options;
 
 /// The number of mutated requests per method, unless the environment sets another.
-const MUTANTS: u64 = 25;
+const MUTATIONS: u64 = 25;
 
 /// A call that is still waiting is cancelled after this time.
 const CALL_TIMEOUT: Duration = Duration::from_millis(10);
@@ -251,7 +251,7 @@ fn a_damaged_request_to_any_method_is_refused_or_answered() {
         };
         let unknown = tonic::Code::Unimplemented as i32;
         assert_ne!(call(&valid), Ok(Some(unknown.to_string())), "{path} does not exist");
-        mutants_in(MUTANTS, &[valid], |message, _| {
+        mutations_in(MUTATIONS, &[valid], |message, _| {
             // Cancels calls that are waiting, as clients do.
             let _ = call(message);
         });

@@ -7,6 +7,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 
 use super::*;
+use crate::blocking::blocking;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::response_op::Response;
@@ -14,7 +15,6 @@ use crate::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use crate::pb::mvccpb::KeyValue;
-use crate::raft::snapshot::blocking;
 
 const KEYS: usize = 3_000;
 const GONE_KEYS: usize = 8_000;

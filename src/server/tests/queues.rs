@@ -7,7 +7,7 @@ use tonic::{Code, Response};
 
 use super::http::ask_at;
 use super::*;
-use crate::concurrency::server::{self, WaitResult};
+use crate::concurrency::leader::{self, WaitResult};
 use crate::machine::{Command, Enqueue, Reply};
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
@@ -118,8 +118,9 @@ async fn a_call_whose_key_was_replaced_ends() {
     }
     let (first, _) = join(1).await;
     let (key, create_revision) = join(2).await;
-    let place = server::Place { key: key.clone(), create_revision, index: node.applied_index() };
-    let mut waits = pin!(server::wait(node, &place));
+    let place =
+        leader::QueuedKey { key: key.clone(), create_revision, index: node.applied_index() };
+    let mut waits = pin!(leader::wait(node, &place));
     assert!(futures::poll!(&mut waits).is_pending());
     propose(Command::Unlock { key }).await;
     assert_ne!(join(2).await.1, create_revision);

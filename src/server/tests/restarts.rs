@@ -11,14 +11,16 @@ use super::http::ask_at;
 use super::*;
 use crate::backup::new_cluster::NewMember;
 use crate::backup::{offline, restore};
+use crate::blocking::blocking;
 use crate::config::Config;
-use crate::machine::{Alarm, AlarmKind, Command, Enqueue, Entry, Origin, Put, RestoreRebase};
+use crate::machine::{
+    Alarm, AlarmKind, Command, CommandEntry, Enqueue, Origin, Put, RestoreRebase,
+};
 use crate::node::Sizes;
 use crate::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::{MemberListRequest, RangeRequest};
 use crate::raft::log_store::{LogOptions, LogStore};
-use crate::raft::snapshot::blocking;
 use crate::raft::types::{LogEntry, LogId, Payload};
 use crate::storage::MemoryEngines;
 use crate::types::{LeaseId, Timestamp};
@@ -396,7 +398,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 async fn append_uncommitted(log: PathBuf, command: Command) {
     let mut log = LogStore::open(platform().vfs, log, LogOptions::default()).unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
-    let entry = Entry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
+    let entry =
+        CommandEntry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
     let log_id = LogId { index: last.index + 1, ..last };
     let payload = EntryPayload::Normal(Payload(entry.encode()));
     log.blocking_append([LogEntry { log_id, payload }]).await.unwrap();

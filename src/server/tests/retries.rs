@@ -11,7 +11,7 @@ use super::leases::Woken;
 use super::locks::{Hold, open};
 use super::*;
 use crate::concurrency::rules::Rules;
-use crate::concurrency::{Queues, client};
+use crate::concurrency::{QueueServices, call};
 use crate::node::Caller;
 use crate::pb::etcdserverpb::LeaseGrantRequest;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
@@ -187,8 +187,8 @@ async fn a_release_before_the_grant_is_known_frees_the_lock() {
 async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();
-    let queues = Queues::new(node.clone(), Rules::default());
-    let request = client::Request {
+    let queues = QueueServices::new(node.clone(), Rules::default());
+    let request = call::Request {
         caller: Caller::default(),
         name: "m".into(),
         lease: LeaseId(scene.lease),
@@ -199,7 +199,7 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
         renew_while: None,
         options: None,
     };
-    let mut entering = Box::pin(client::enter(&queues, request));
+    let mut entering = Box::pin(call::enter(&queues, request));
     let woken = Woken::on(node);
     let waker = Waker::from(woken.clone());
     assert!(entering.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());

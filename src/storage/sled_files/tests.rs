@@ -7,7 +7,7 @@ use rand::{RngCore, SeedableRng};
 use super::leaf::slot_bytes;
 use super::metadata::split_frame;
 use super::*;
-use crate::fuzz::mutants_in;
+use crate::fuzz::mutations_in;
 use crate::storage::{Batch, Engine, Sled};
 use crate::vfs::{MemVfs, OsVfs};
 
@@ -111,7 +111,7 @@ fn malformed_content_is_refused_without_a_panic() {
     let leaf = leaf::content(slot.expect("a slot")).expect("a leaf");
     let valid = [unpack(frame), unpack(leaf)];
     let mut refused = 0;
-    mutants_in(2_000, &valid, |bytes, _| {
+    mutations_in(2_000, &valid, |bytes, _| {
         let packed = zstd::encode_all(bytes, 1).expect("packed");
         refused += usize::from(Leaf::decode(&packed).is_err());
         refused += usize::from(metadata::Leaves::default().replay_frame(&packed).is_err());

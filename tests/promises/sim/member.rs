@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures::{StreamExt, stream};
-use holdfast::api::connection::Tracked;
+use holdfast::api::grpc::connection::Tracked;
 use holdfast::clock::{Clock, SeededEntropy};
 use holdfast::config::ServerArgs;
 use holdfast::dial::{Dial, DialFuture, Stream};

@@ -43,9 +43,9 @@ kinds!(command, COMMANDS: Command {
     Command::Unlock { .. } => "command Unlock",
     Command::PublishMember { .. } => "command PublishMember",
     Command::Proclaim(_) => "command Proclaim",
-    Command::Fenced(Fenced { write: FencedWrite::Put(_), .. }) => "command Fenced Put",
-    Command::Fenced(Fenced { write: FencedWrite::DeleteRange(_), .. }) => "command Fenced DeleteRange",
-    Command::Fenced(Fenced { write: FencedWrite::Txn(_), .. }) => "command Fenced Txn",
+    Command::Fenced(Fenced { write: KvWrite::Put(_), .. }) => "command Fenced Put",
+    Command::Fenced(Fenced { write: KvWrite::DeleteRange(_), .. }) => "command Fenced DeleteRange",
+    Command::Fenced(Fenced { write: KvWrite::Txn(_), .. }) => "command Fenced Txn",
     Command::Join(_) => "command Join",
     Command::Release(Release { forced: None, .. }) => "command Release",
     Command::Release(Release { forced: Some(_), .. }) => "command Release by force",
@@ -188,11 +188,11 @@ pub fn all() -> impl Iterator<Item = &'static str> {
 }
 
 /// Adds the variants in an entry and its outcome.
-pub fn collect(entry: &Entry, outcome: &Outcome, seen: &mut BTreeSet<&'static str>) {
+pub fn collect(entry: &CommandEntry, outcome: &Outcome, seen: &mut BTreeSet<&'static str>) {
     seen.insert(command(&entry.command));
     seen.insert(principal(&entry.principal));
     match &entry.command {
-        Command::Txn(txn) | Command::Fenced(Fenced { write: FencedWrite::Txn(txn), .. }) => {
+        Command::Txn(txn) | Command::Fenced(Fenced { write: KvWrite::Txn(txn), .. }) => {
             collect_txn(txn, seen);
         }
         _ => {}

@@ -41,7 +41,7 @@ impl Recorder {
         applied.outcome
     }
 
-    pub fn entry(&mut self, entry: &Entry) -> Result<Reply, Rejection> {
+    pub fn entry(&mut self, entry: &CommandEntry) -> Result<Reply, Rejection> {
         self.index += 1;
         let step = Step::Apply { term: self.term, index: self.index, entry: entry.encode() };
         self.run(step).expect("an entry has an outcome").reply
@@ -50,7 +50,7 @@ impl Recorder {
     /// Applies `command` at the time of the previous entry.
     pub fn apply(&mut self, command: Command) -> Result<Reply, Rejection> {
         let (at, origin) = (Timestamp(self.at), Origin { member: MemberId(1), call: 7 });
-        self.entry(&Entry { at, origin, command, principal: self.by.clone() })
+        self.entry(&CommandEntry { at, origin, command, principal: self.by.clone() })
     }
 
     pub fn ok(&mut self, command: Command) -> Reply {
@@ -375,15 +375,15 @@ fn commands(machine: &Machine) -> Vec<Command> {
     all
 }
 
-fn without_fences(write: FencedWrite) -> Command {
+fn without_fences(write: KvWrite) -> Command {
     match write {
-        FencedWrite::Put(put) => Command::Put(put),
-        FencedWrite::DeleteRange(delete) => Command::DeleteRange(delete),
-        FencedWrite::Txn(txn) => Command::Txn(txn),
+        KvWrite::Put(put) => Command::Put(put),
+        KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
+        KvWrite::Txn(txn) => Command::Txn(txn),
     }
 }
 
-fn writes() -> Vec<FencedWrite> {
+fn writes() -> Vec<KvWrite> {
     let and_previous = |put: Put| Put { prev_kv: true, ..put };
     let puts = [
         put("k", "new"),
@@ -418,9 +418,9 @@ fn writes() -> Vec<FencedWrite> {
         txn(vec![], vec![TxnOp::Put(put_on("k", "new", 9))], vec![]),
         txn(vec![], vec![], vec![]),
     ];
-    let puts = puts.into_iter().map(FencedWrite::Put);
-    let deletes = deletes.map(FencedWrite::DeleteRange);
-    puts.chain(deletes).chain(txns.map(FencedWrite::Txn)).collect()
+    let puts = puts.into_iter().map(KvWrite::Put);
+    let deletes = deletes.map(KvWrite::DeleteRange);
+    puts.chain(deletes).chain(txns.map(KvWrite::Txn)).collect()
 }
 
 fn auth_changes(auth_revision: u64) -> Vec<AuthChange> {

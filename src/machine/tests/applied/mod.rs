@@ -57,7 +57,7 @@ struct Replica {
 
 /// The effect of a step.
 struct Applied {
-    entry: Option<Entry>,
+    entry: Option<CommandEntry>,
     outcome: Option<Outcome>,
     /// The stored pairs that the step has changed; `None` if it removed one.
     changed: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -72,7 +72,7 @@ impl Replica {
         let mut batch = Batch::default();
         let (entry, outcome) = match step {
             Step::Apply { term, index, entry } => {
-                let entry = Entry::decode(*index, entry)?;
+                let entry = CommandEntry::decode(*index, entry)?;
                 let position = Position { term: *term, index: *index };
                 let outcome = self.machine.apply(position, &entry, &mut batch)?;
                 (Some(entry), Some(outcome))

@@ -175,9 +175,9 @@ impl Model {
                     }
                 }
                 let command = match write.clone() {
-                    FencedWrite::Put(put) => Command::Put(put),
-                    FencedWrite::DeleteRange(delete) => Command::DeleteRange(delete),
-                    FencedWrite::Txn(txn) => Command::Txn(txn),
+                    KvWrite::Put(put) => Command::Put(put),
+                    KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
+                    KvWrite::Txn(txn) => Command::Txn(txn),
                 };
                 return self.command(work, &command);
             }

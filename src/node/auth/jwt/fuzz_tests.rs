@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::*;
-use crate::fuzz::mutants;
+use crate::fuzz::mutations;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const HEADER: &[u8] = br#"{"alg":"HS256","typ":"JWT"}"#;
@@ -46,7 +46,7 @@ pub(crate) fn check_jwt(bytes: &[u8]) {
 #[test]
 fn a_damaged_token_is_refused_or_means_what_it_says() {
     let valid = [signed(HEADER, CLAIMS).into_bytes(), HEADER.to_vec(), CLAIMS.to_vec()];
-    mutants(&valid, |bytes, _| check_jwt(bytes));
+    mutations(&valid, |bytes, _| check_jwt(bytes));
 }
 
 #[test]

@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
-use holdfast::api::convert::{self, AlarmOperation};
-use holdfast::api::header::inside_txn;
-use holdfast::api::watch::WatchService;
-use holdfast::machine::{Command, Entry, ExpiredLease, Machine, Origin, Outcome, Position, Reply};
+use holdfast::api::etcd::convert::{self, AlarmOperation};
+use holdfast::api::etcd::header::inside_txn;
+use holdfast::api::etcd::watch::WatchService;
+use holdfast::machine::{
+    Command, CommandEntry, ExpiredLease, Machine, Origin, Outcome, Position, Reply,
+};
 use holdfast::node::LeaseInfo;
 use holdfast::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AuthStatusResponse, CompactionRequest, CompactionResponse,
@@ -76,7 +78,8 @@ impl Core {
     fn apply(&mut self, command: Command) -> Answer<(Reply, ResponseHeader)> {
         self.index += 1;
         let position = Position { term: 2, index: self.index };
-        let entry = Entry { at: self.now, origin: Origin::default(), command, principal: None };
+        let entry =
+            CommandEntry { at: self.now, origin: Origin::default(), command, principal: None };
         let mut batch = Batch::default();
         let Outcome { revision, reply, events, .. } =
             self.machine.apply(position, &entry, &mut batch).expect("all is kept in memory");

@@ -1,0 +1,210 @@
+//! One call of LeaseKeepAlive: runs several renewals at the same time and answers them in order.
+//!
+//! A client renews all of its leases on one stream, and a member has thousands of such streams, most of them
+//! with a single pending renewal. So a stream is only a queue, and polls its first renewal.
+//!
+//! etcd's clients count the TTL from the arrival of the answer. So an answer states less than a second more than the
+//! lease has left. A renewal that took a second or longer is repeated. If the repetition is slow too, the answer states
+//! the remaining time, because a cluster that is always slow must still answer.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use super::header;
+use crate::api::grpc::stopping::Stopping;
+use crate::api::grpc::{callers, status};
+use crate::machine::Right;
+use crate::mutant;
+use crate::node::{Failure, Node, Renewal};
+use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader};
+use crate::types::LeaseId;
+
+/// The maximum number of pending renewals of one stream. Flow control then blocks the client.
+const KEEP_ALIVES_IN_FLIGHT: usize = 512;
+
+/// The stream of responses, one for each request, in order. A client that half-closes the stream receives all
+/// pending responses before the end. When the member stops, all accepted requests are answered before the stream
+/// ends.
+pub struct KeepAlives<S> {
+    node: Arc<Node>,
+    metadata: Arc<MetadataMap>,
+    /// `None` after the client has half-closed the stream.
+    requests: Option<S>,
+    in_flight: VecDeque<KeepAlive>,
+    /// Whether some requests still wait for the authentication of the caller.
+    any_authenticating: bool,
+    stopping: Stopping,
+}
+
+enum KeepAlive {
+    /// Waits for the authentication of the caller.
+    Authenticating(BoxFuture<'static, Result<PendingRenewal, Status>>),
+    Renewing(PendingRenewal),
+    Refused(Option<Status>),
+}
+
+struct PendingRenewal {
+    id: LeaseId,
+    /// Created before the renewal, because clients may rely on the lease being alive at its revision.
+    header: ResponseHeader,
+    renewal: Renewal,
+    /// The TTL counts from this instant at the earliest.
+    started_at: Instant,
+    is_repeated: bool,
+}
+
+impl<S> KeepAlives<S>
+where
+    S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
+{
+    pub fn new(node: Arc<Node>, metadata: MetadataMap, requests: S) -> KeepAlives<S> {
+        let (metadata, requests) = (Arc::new(metadata), Some(requests));
+        let stopping = Stopping::new(node.stopping());
+        let in_flight = VecDeque::new();
+        KeepAlives { node, metadata, requests, in_flight, any_authenticating: false, stopping }
+    }
+
+    fn begin(&self, request: Result<LeaseKeepAliveRequest, Status>) -> KeepAlive {
+        let id = match request {
+            Ok(request) => LeaseId(request.id),
+            Err(error) => return KeepAlive::Refused(Some(status::from_stream_error(error))),
+        };
+        if !self.node.auth_enabled() {
+            return KeepAlive::Renewing(renew(&self.node, id));
+        }
+        let (node, metadata) = (self.node.clone(), self.metadata.clone());
+        KeepAlive::Authenticating(Box::pin(async move {
+            // Renewing a lease preserves its keys, so it needs the caller's permissions.
+            let caller = callers::caller(&node, &metadata).await?;
+            caller.check_user()?;
+            node.check_lease(&caller, Right::Write, id)?;
+            Ok(renew(&node, id))
+        }))
+    }
+}
+
+fn renew(node: &Node, id: LeaseId) -> PendingRenewal {
+    let (header, started_at) = (header::current(node), Instant::now());
+    PendingRenewal { id, header, renewal: node.lease_renew(id), started_at, is_repeated: false }
+}
+
+impl PendingRenewal {
+    /// The whole seconds of the TTL that may have passed.
+    fn lost_seconds(&self) -> i64 {
+        let lost = if mutant::is("late-answer-unchecked") {
+            0
+        } else {
+            self.started_at.elapsed().as_secs()
+        };
+        i64::try_from(lost).unwrap_or(i64::MAX)
+    }
+
+    fn repeat(&mut self, node: &Node) {
+        *self = PendingRenewal { is_repeated: true, ..renew(node, self.id) };
+    }
+}
+
+impl KeepAlive {
+    /// Starts the renewal if the caller is authenticated by now. Returns whether it still waits.
+    fn poll_authentication(&mut self, context: &mut Context<'_>) -> bool {
+        let KeepAlive::Authenticating(authentication) = self else { return false };
+        let Poll::Ready(result) = authentication.poll_unpin(context) else { return true };
+        *self = match result {
+            Ok(renewing) => KeepAlive::Renewing(renewing),
+            Err(refusal) => KeepAlive::Refused(Some(refusal)),
+        };
+        false
+    }
+
+    /// `None` if the renewal took too long, and must be repeated.
+    fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<LeaseKeepAliveResponse, Status>>> {
+        match self {
+            KeepAlive::Renewing(pending) => {
+                let ttl =
+                    match (ready!(pending.renewal.poll_unpin(context))?, pending.lost_seconds()) {
+                        (None, _) => 0,
+                        (Some(ttl), 0) => ttl,
+                        (Some(ttl), lost) if pending.is_repeated && lost < ttl => ttl - lost,
+                        (Some(_), _) => return Poll::Ready(None),
+                    };
+                Poll::Ready(Some(Ok(LeaseKeepAliveResponse {
+                    header: Some(pending.header),
+                    id: pending.id.0,
+                    ttl,
+                })))
+            }
+            KeepAlive::Refused(refusal) => {
+                Poll::Ready(Some(Err(refusal.take().expect("a refusal is polled only once"))))
+            }
+            KeepAlive::Authenticating(_) => Poll::Pending,
+        }
+    }
+}
+
+impl<S> Stream for KeepAlives<S>
+where
+    S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
+{
+    type Item = Result<LeaseKeepAliveResponse, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        if this.requests.is_some() && this.stopping.poll_unpin(context).is_ready() {
+            this.requests = None;
+            let stopping = Status::from(Failure::Stopping);
+            this.in_flight.push_back(KeepAlive::Refused(Some(stopping)));
+        }
+        while this.in_flight.len() < KEEP_ALIVES_IN_FLIGHT
+            && let Some(requests) = &mut this.requests
+            && let Poll::Ready(request) = requests.poll_next_unpin(context)
+        {
+            match request {
+                Some(request) => {
+                    // After an error no request can be decoded: tonic would parse the same bytes again.
+                    let is_last = request.is_err();
+                    let keep_alive = this.begin(request);
+                    this.any_authenticating |= matches!(keep_alive, KeepAlive::Authenticating(_));
+                    this.in_flight.push_back(keep_alive);
+                    if is_last {
+                        this.requests = None;
+                    }
+                }
+                None => this.requests = None,
+            }
+        }
+        if this.any_authenticating {
+            // Poll all of them, so that their renewals are sent together.
+            let pending = this.in_flight.iter_mut().map(|it| it.poll_authentication(context));
+            this.any_authenticating = pending.fold(false, |any, pending| any | pending);
+        }
+        let response = loop {
+            let Some(first) = this.in_flight.front_mut() else {
+                return if this.requests.is_none() { Poll::Ready(None) } else { Poll::Pending };
+            };
+            if let Some(response) = ready!(first.poll(context)) {
+                break response;
+            }
+            // Repeat all that are late at once, instead of one per round trip.
+            for keep_alive in &mut this.in_flight {
+                if let KeepAlive::Renewing(pending) = keep_alive
+                    && pending.lost_seconds() > 0
+                {
+                    pending.repeat(&this.node);
+                }
+            }
+        };
+        this.in_flight.pop_front();
+        Poll::Ready(Some(response))
+    }
+}

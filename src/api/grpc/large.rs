@@ -1,0 +1,216 @@
+//! Runs expensive reads and encodings outside the async runtime.
+//!
+//! A member may have a single runtime thread. Reading a million keys on it would delay the heartbeats, and the
+//! others would elect another leader. So expensive work runs on another thread. tonic would still encode the
+//! response on the runtime. So the pool returns an empty placeholder message, with the encoded bytes in an
+//! extension, and the gate swaps them in.
+//!
+//! A transaction that writes runs on every member as part of the log, including its ranges. For these, only the
+//! encoding and the check of their cost run here.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use prost::Message;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::{Response, Status};
+
+use super::status::{self, Refusal};
+use crate::blocking::blocking;
+use crate::codec::unary::UnaryBody;
+use crate::machine::{Page, Pages, Record, Rejection, TxnOpReply, TxnReply, View};
+use crate::node::Failure;
+
+/// How many keys a read may scan on the runtime. After that it starts again on another thread.
+const MAX_INLINE_STEPS: usize = 2_000;
+/// The same limit for one page of a range stream. It exceeds the 5,500 pairs that a page can hold.
+const MAX_INLINE_PAGE_STEPS: usize = 6_000;
+
+/// The largest response that is encoded on the runtime. Each pair counts as its size plus [`PAIR_OVERHEAD_BYTES`].
+const MAX_INLINE_BYTES: usize = 1 << 20;
+const PAIR_OVERHEAD_BYTES: usize = 512;
+
+/// A bounded set of threads for expensive work. Excess work waits until a thread is free or its caller is
+/// cancelled.
+#[derive(Clone)]
+pub struct BlockingPool {
+    permits: Arc<Semaphore>,
+}
+
+impl Default for BlockingPool {
+    /// Uses half of the processors.
+    fn default() -> BlockingPool {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        BlockingPool { permits: Arc::new(Semaphore::new((cores / 2).max(1))) }
+    }
+}
+
+impl BlockingPool {
+    /// Runs `read` for `query` on `view`. Returns its result and the revision. The second argument of `read`
+    /// limits the number of scanned keys, and `read` returns `None` if it needs more. It runs with a small
+    /// limit on the runtime first, and then with `max` in the pool.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::RequestTooLarge`] if `read` needs more than `max`.
+    pub async fn read<Q: Send + 'static, R: Send + 'static>(
+        &self,
+        mut view: View,
+        max: usize,
+        query: Q,
+        read: fn(&View, usize, &Q) -> Option<Result<R, Rejection>>,
+    ) -> Result<(R, i64), Status> {
+        if let Some(reply) = read(&view, MAX_INLINE_STEPS, &query) {
+            return Ok((reply?, view.revision()));
+        }
+        let work = move |cancelled: &Arc<AtomicBool>| {
+            view.cancel_on(cancelled.clone());
+            (read(&view, max, &query), view.revision())
+        };
+        let (reply, revision) = self.run(work).await?;
+        Ok((reply.ok_or(Refusal::RequestTooLarge)??, revision))
+    }
+
+    /// Reads the next of `pages`, and returns it with the remaining ones.
+    pub async fn next_page(&self, mut pages: Pages) -> Result<(Option<Page>, Pages), Status> {
+        if let Some(page) = pages.next_page_within(MAX_INLINE_PAGE_STEPS) {
+            return Ok((page?, pages));
+        }
+        let work = move |cancelled: &Arc<AtomicBool>| {
+            pages.cancel_on(cancelled.clone());
+            (pages.next_page_within(usize::MAX), pages)
+        };
+        let (page, pages) = self.run(work).await?;
+        Ok((page.expect("the read is neither cancelled nor out of steps")?, pages))
+    }
+
+    /// Builds a response with `make` and encodes it: on the runtime if `inline` is set, otherwise in the pool.
+    pub async fn respond<M: Message + Default + 'static>(
+        &self,
+        inline: bool,
+        make: impl FnOnce() -> M + Send + 'static,
+    ) -> Result<Response<M>, Status> {
+        if inline {
+            return Ok(Response::new(make()));
+        }
+        let encoded = self.run(move |_| UnaryBody::encode(&make(), usize::MAX)).await?;
+        let encoded = encoded.map_err(status::too_large_to_send)?;
+        let mut response = Response::new(M::default());
+        response.extensions_mut().insert(encoded);
+        Ok(response)
+    }
+
+    /// Runs `work` on another thread. Its argument becomes true when the caller is dropped. The work occupies
+    /// its thread until it returns.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = self.permits.clone().acquire_owned().await.map_err(|_| Failure::Stopping)?;
+        let mut guard = CancelOnDrop::default();
+        let cancelled = guard.cancelled.clone();
+        let done = blocking(false, move || {
+            let _permit = permit;
+            if cancelled.load(Ordering::Relaxed) {
+                return Err(io::Error::other("the caller has stopped waiting"));
+            }
+            Ok(work(&cancelled))
+        });
+        let done = done.await;
+        guard.is_finished = true;
+        Ok(done.map_err(|_| Failure::Stopping)?)
+    }
+}
+
+/// Sets `cancelled` if it is dropped before the work has finished.
+#[derive(Default)]
+struct CancelOnDrop {
+    cancelled: Arc<AtomicBool>,
+    is_finished: bool,
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.cancelled.store(!self.is_finished, Ordering::Relaxed);
+    }
+}
+
+/// Whether a response with these pairs is small enough to be encoded on the runtime.
+pub fn is_small(records: &[Record]) -> bool {
+    remaining_budget(MAX_INLINE_BYTES, records).is_some()
+}
+
+/// As [`is_small`].
+pub fn is_small_txn(reply: &TxnReply) -> bool {
+    remaining_budget_after_txn(MAX_INLINE_BYTES, reply).is_some()
+}
+
+fn remaining_budget(budget: usize, records: &[Record]) -> Option<usize> {
+    records.iter().try_fold(budget, |budget, record| {
+        budget.checked_sub(PAIR_OVERHEAD_BYTES + record.key().len() + record.value().len())
+    })
+}
+
+fn remaining_budget_after_txn(budget: usize, reply: &TxnReply) -> Option<usize> {
+    reply.responses.iter().try_fold(budget, |budget, reply| match reply {
+        TxnOpReply::Range { reply, .. } => remaining_budget(budget, &reply.records),
+        TxnOpReply::Put { reply, .. } => remaining_budget(budget, reply.prev.as_slice()),
+        TxnOpReply::DeleteRange { reply, .. } => remaining_budget(budget, &reply.prev),
+        TxnOpReply::Txn(reply) => remaining_budget_after_txn(budget, reply),
+    })
+}
+
+/// Inserts the message that [`BlockingPool::respond`] has encoded into `response`, if there is one.
+pub fn insert_encoded(mut response: http::Response<Body>) -> http::Response<Body> {
+    match response.extensions_mut().remove::<UnaryBody>() {
+        Some(body) => response.map(|_| Body::new(body)),
+        None => response,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+    use super::*;
+    use crate::machine::{Machine, Range};
+    use crate::types::KeyRange;
+
+    /// Reports that it runs in the pool, and continues until its caller is dropped or the test has failed.
+    fn endless(
+        view: &View,
+        steps: usize,
+        started: &UnboundedSender<()>,
+    ) -> Option<Result<(), Rejection>> {
+        if steps == MAX_INLINE_STEPS {
+            return None;
+        }
+        started.send(()).expect("the test waits for it");
+        let nothing = Range::all(KeyRange::One(Bytes::from_static(b"k")));
+        (0..100_000_000).try_for_each(|_| view.range_within(steps, &nothing).map(drop)).map(Ok)
+    }
+
+    fn short(_: &View, steps: usize, _: &()) -> Option<Result<(), Rejection>> {
+        (steps > MAX_INLINE_STEPS).then_some(Ok(()))
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_read_releases_its_permit() {
+        let pool = BlockingPool { permits: Arc::new(Semaphore::new(1)) };
+        let store = Machine::new().store();
+        let (started, mut starts) = unbounded_channel();
+        let abandoned = pool.read(store.view(), usize::MAX, started, endless);
+        tokio::select! {
+            _ = abandoned => panic!("the read never ends"),
+            started = starts.recv() => started.expect("the read starts"),
+        }
+        let next = pool.read(store.view(), usize::MAX, (), short);
+        let next = tokio::time::timeout(Duration::from_secs(20), next).await;
+        next.expect("the next read gets a permit").expect("it is read");
+    }
+}

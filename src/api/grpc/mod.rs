@@ -1,0 +1,24 @@
+//! What all gRPC calls share.
+//!
+//! | module | |
+//! | --- | --- |
+//! | [`request_head`], [`dispatch`], [`gate`], [`call_turns`] | from a request to its service |
+//! | [`connection`], [`callers`] | where a call comes from, and its user |
+//! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
+//! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
+//! | [`status`] | codes and texts of all errors |
+//! | [`health`] | gRPC's standard health service |
+
+pub(crate) mod call_turns;
+pub(crate) mod callers;
+pub mod connection;
+pub(crate) mod deadline;
+pub mod dispatch;
+pub mod gate;
+pub mod grant_tracker;
+pub mod health;
+pub(crate) mod large;
+pub(crate) mod poll_on_wake;
+pub(crate) mod request_head;
+pub mod status;
+pub(crate) mod stopping;

@@ -1,0 +1,683 @@
+//! All errors of the API as gRPC codes and texts.
+//!
+//! Clients of etcd compare these texts literally, so each is part of the API. No other file contains them: the
+//! rest of `api` uses a [`Refusal`], a [`Failure`], or one of the functions below.
+
+use http::HeaderValue;
+use tonic::{Code, Status};
+
+use crate::concurrency::call::EnterFailure;
+use crate::concurrency::locks::WatchFailure;
+use crate::machine::{Alarm, AuthRejection, Rejection};
+use crate::node::{
+    ChangeFailure, ChangeRefusal, DiskSpace, DiskState, Failure, LoginFailure, MoveFailure,
+    PasswordFailure,
+};
+use crate::types::LeaseId;
+
+use crate::api::etcd::convert;
+
+/// Errors that are found before a proposal or a read, and errors that only the lock and election services use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    EmptyKey,
+    /// An operation of a transaction without any request.
+    EmptyOperation,
+    ValueProvided,
+    LeaseProvided,
+    TooManyOperations,
+    DuplicateKey,
+    /// A sort order or target that etcd does not define.
+    SortOption,
+    /// A RangeStream request that is not sorted by key.
+    StreamOrder,
+    /// A RangeStream request with revision filters.
+    StreamFilters,
+    RequestTooLarge,
+    LeaseTtlTooLarge,
+    /// The caller requires a leader, and there is none.
+    NoLeader,
+    /// A learner does not serve this call.
+    Learner,
+    /// The same for Holdfast's own services, whose clients interpret FAILED_PRECONDITION as the end of a
+    /// session.
+    LearnerUnavailable,
+    /// A RoleGrantPermission request without a permission.
+    PermissionNotGiven,
+    /// A waiter reached the front of the queue, but its key or lease no longer exists.
+    SessionExpired,
+    /// An election without a leader.
+    NoElectionLeader,
+    /// A proclamation by a client that is not the leader.
+    NotElected,
+    /// A proclamation or resignation without a leader key.
+    LeaderMissing,
+}
+
+impl Refusal {
+    /// The error for a call to `service` on a learner.
+    pub fn on_learner(service: &str) -> Refusal {
+        if service.starts_with("holdfast.") {
+            Refusal::LearnerUnavailable
+        } else {
+            Refusal::Learner
+        }
+    }
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Status {
+        let (code, text) = match refusal {
+            Refusal::EmptyKey => (Code::InvalidArgument, "etcdserver: key is not provided"),
+            Refusal::EmptyOperation => (Code::InvalidArgument, "etcdserver: key not found"),
+            Refusal::ValueProvided => (Code::InvalidArgument, "etcdserver: value is provided"),
+            Refusal::LeaseProvided => (Code::InvalidArgument, "etcdserver: lease is provided"),
+            Refusal::TooManyOperations => {
+                (Code::InvalidArgument, "etcdserver: too many operations in txn request")
+            }
+            Refusal::DuplicateKey => {
+                (Code::InvalidArgument, "etcdserver: duplicate key given in txn request")
+            }
+            Refusal::SortOption => (Code::InvalidArgument, "etcdserver: invalid sort option"),
+            Refusal::StreamOrder => {
+                (Code::Unimplemented, "RangeStream does not support custom sort orders")
+            }
+            Refusal::StreamFilters => {
+                (Code::Unimplemented, "RangeStream does not support revision filters")
+            }
+            Refusal::RequestTooLarge => (Code::InvalidArgument, "etcdserver: request is too large"),
+            Refusal::LeaseTtlTooLarge => (Code::OutOfRange, "etcdserver: too large lease TTL"),
+            Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+            Refusal::Learner => {
+                (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")
+            }
+            Refusal::LearnerUnavailable => {
+                (Code::Unavailable, "etcdserver: rpc not supported for learner")
+            }
+            Refusal::PermissionNotGiven => {
+                (Code::InvalidArgument, "etcdserver: permission not given")
+            }
+            Refusal::SessionExpired => (Code::Unknown, "mutex: session is expired"),
+            Refusal::NoElectionLeader => (Code::Unknown, "election: no leader"),
+            Refusal::NotElected => (Code::Unknown, "election: not leader"),
+            Refusal::LeaderMissing => (Code::Unknown, "\"leader\" field must be provided"),
+        };
+        Status::new(code, text)
+    }
+}
+
+impl From<AuthRejection> for Status {
+    fn from(refusal: AuthRejection) -> Status {
+        let (code, text) = match refusal {
+            AuthRejection::RootUserNotFound => {
+                (Code::FailedPrecondition, "etcdserver: root user does not exist")
+            }
+            AuthRejection::RootRoleNotGranted => {
+                (Code::FailedPrecondition, "etcdserver: root user does not have root role")
+            }
+            AuthRejection::UserExists => {
+                (Code::FailedPrecondition, "etcdserver: user name already exists")
+            }
+            AuthRejection::UserEmpty => (Code::InvalidArgument, "etcdserver: user name is empty"),
+            AuthRejection::UserNotFound => {
+                (Code::FailedPrecondition, "etcdserver: user name not found")
+            }
+            AuthRejection::RoleExists => {
+                (Code::FailedPrecondition, "etcdserver: role name already exists")
+            }
+            AuthRejection::RoleEmpty => (Code::InvalidArgument, "etcdserver: role name is empty"),
+            AuthRejection::RoleNotFound => {
+                (Code::FailedPrecondition, "etcdserver: role name not found")
+            }
+            AuthRejection::RoleNotGranted => {
+                (Code::FailedPrecondition, "etcdserver: role is not granted to the user")
+            }
+            AuthRejection::PermissionNotGranted => {
+                (Code::FailedPrecondition, "etcdserver: permission is not granted to the role")
+            }
+            AuthRejection::InvalidManagement => {
+                (Code::InvalidArgument, "etcdserver: invalid auth management")
+            }
+            AuthRejection::PermissionDenied => {
+                (Code::PermissionDenied, "etcdserver: permission denied")
+            }
+            AuthRejection::OldRevision => {
+                (Code::InvalidArgument, "etcdserver: revision of auth store is old")
+            }
+            AuthRejection::Disabled => {
+                (Code::FailedPrecondition, "etcdserver: authentication is not enabled")
+            }
+            AuthRejection::TooManyUsers
+            | AuthRejection::TooManyRoles
+            | AuthRejection::TooManyRolesOfUser
+            | AuthRejection::RoleTooLarge => {
+                return Status::resource_exhausted(format!("holdfast: {refusal}"));
+            }
+            AuthRejection::NameTooLong => {
+                return Status::invalid_argument(format!("holdfast: {refusal}"));
+            }
+        };
+        Status::new(code, text)
+    }
+}
+
+impl From<LoginFailure> for Status {
+    fn from(failure: LoginFailure) -> Status {
+        match failure {
+            LoginFailure::Wrong => Status::invalid_argument(
+                "etcdserver: authentication failed, invalid user ID or password",
+            ),
+            // etcd reports this error with the code UNKNOWN too.
+            LoginFailure::Passwordless => Status::unknown(
+                "auth: authentication failed, password was given for no password user",
+            ),
+            LoginFailure::CannotSign => {
+                Status::unknown("auth: token signing attempted with verify-only key")
+            }
+            LoginFailure::Failed(failure) => failure.into(),
+        }
+    }
+}
+
+impl From<PasswordFailure> for Status {
+    fn from(failure: PasswordFailure) -> Status {
+        match failure {
+            PasswordFailure::TooLong { max_bytes } => {
+                Status::unknown(format!("bcrypt: password length exceeds {max_bytes} bytes"))
+            }
+            PasswordFailure::Failed(failure) => failure.into(),
+        }
+    }
+}
+
+impl From<Rejection> for Status {
+    fn from(rejection: Rejection) -> Status {
+        let (code, text) = match rejection {
+            Rejection::Compacted { .. } => {
+                (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted")
+            }
+            Rejection::FutureRevision { .. } => {
+                (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
+            }
+            Rejection::KeyNotFound => (Code::InvalidArgument, "etcdserver: key not found"),
+            Rejection::LeaseNotFound(_) => {
+                (Code::NotFound, "etcdserver: requested lease not found")
+            }
+            Rejection::LeaseExists(_) => {
+                (Code::FailedPrecondition, "etcdserver: lease already exists")
+            }
+            Rejection::Detached(_) => {
+                (Code::FailedPrecondition, "holdfast: the queue key is not attached to its lease")
+            }
+            Rejection::StaleFence { .. } => {
+                (Code::FailedPrecondition, "holdfast: stale fencing token")
+            }
+            Rejection::NoSpace => {
+                (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
+            }
+            Rejection::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
+            Rejection::TooManyAlarms(_) => {
+                (Code::ResourceExhausted, "holdfast: too many alarms are raised")
+            }
+            Rejection::TooManyHolds(max) => return LockRefusal::TooManyHolds(max).into(),
+            Rejection::Auth(refusal) => return refusal.into(),
+        };
+        Status::new(code, text)
+    }
+}
+
+/// etcd's error for a store that has reached its quota.
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+
+/// The text in a Status response about a disk with little free space.
+pub fn disk_error_text(disk: DiskState) -> Option<String> {
+    let what = match disk.room {
+        DiskSpace::Enough => return None,
+        DiskSpace::Low => "nearly full, writes are refused",
+        DiskSpace::Full => "full, no log entries are accepted",
+    };
+    Some(format!("holdfast: the disk of this member is {what}: {} bytes are free", disk.free_bytes))
+}
+
+impl From<Failure> for Status {
+    fn from(failure: Failure) -> Status {
+        let (code, text) = match failure {
+            Failure::Rejected(rejection) => return rejection.into(),
+            Failure::NoLeader => return Refusal::NoLeader.into(),
+            Failure::RequestTooLarge => return Refusal::RequestTooLarge.into(),
+            Failure::TimedOut => (Code::DeadlineExceeded, "context deadline exceeded"),
+            Failure::ReadTimedOut => (Code::Unavailable, "etcdserver: request timed out"),
+            Failure::Unknown => (
+                Code::Unavailable,
+                "etcdserver: request timed out, possibly due to previous leader failure",
+            ),
+            Failure::Stopping => (Code::Unavailable, "etcdserver: server stopped"),
+            Failure::TooManyRequests => (Code::ResourceExhausted, "etcdserver: too many requests"),
+            Failure::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
+            Failure::DiskFull => (Code::ResourceExhausted, NO_SPACE),
+            Failure::NotYetSupported => (
+                Code::FailedPrecondition,
+                "holdfast: this feature requires a higher cluster version: upgrade every member to a \
+                 release that supports it, and check `holdfast version`",
+            ),
+        };
+        Status::new(code, text)
+    }
+}
+
+impl From<ChangeFailure> for Status {
+    fn from(failure: ChangeFailure) -> Status {
+        let refusal = match failure {
+            ChangeFailure::Refused(refusal) => refusal,
+            ChangeFailure::Failed(failure) => return failure.into(),
+        };
+        let (code, text) = match refusal {
+            ChangeRefusal::BadUrls => {
+                (Code::InvalidArgument, "etcdserver: given member URLs are invalid")
+            }
+            ChangeRefusal::IdExists => {
+                (Code::FailedPrecondition, "etcdserver: member ID already exist")
+            }
+            ChangeRefusal::UrlExists => {
+                (Code::FailedPrecondition, "etcdserver: Peer URLs already exists")
+            }
+            ChangeRefusal::NotFound => (Code::NotFound, "etcdserver: member not found"),
+            ChangeRefusal::NotLearner => {
+                (Code::FailedPrecondition, "etcdserver: can only promote a learner member")
+            }
+            ChangeRefusal::LearnerNotReady => (
+                Code::FailedPrecondition,
+                "etcdserver: can only promote a learner member which is in sync with leader",
+            ),
+            ChangeRefusal::TooManyLearners => {
+                (Code::FailedPrecondition, "etcdserver: too many learner members in cluster")
+            }
+            // etcd reports this error with the code UNKNOWN too.
+            ChangeRefusal::NotEnoughStarted => (
+                Code::Unknown,
+                "etcdserver: re-configuration failed due to not enough started members",
+            ),
+            ChangeRefusal::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
+        };
+        Status::new(code, text)
+    }
+}
+
+impl From<MoveFailure> for Status {
+    fn from(failure: MoveFailure) -> Status {
+        let (code, text) = match failure {
+            MoveFailure::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
+            MoveFailure::BadTransferee => {
+                (Code::FailedPrecondition, "etcdserver: bad leader transferee")
+            }
+            MoveFailure::TooSlow => {
+                (Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
+            }
+            MoveFailure::Failed(failure) => return failure.into(),
+        };
+        Status::new(code, text)
+    }
+}
+
+/// Errors of Holdfast's own services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockRefusal {
+    EmptyName,
+    TextTooLong {
+        what: &'static str,
+        max: usize,
+    },
+    Ttl {
+        max: i64,
+    },
+    RequestTooLarge {
+        max: usize,
+    },
+    NoToken,
+    NoReason,
+    /// The first message of a Hold stream is not Open.
+    NotOpened,
+    /// The lock has no holder.
+    NotHeld,
+    /// The lock has another holder, or none.
+    StaleToken,
+    /// The key or the lease of a waiter no longer exists.
+    SessionEnded,
+    LeaseNotFound,
+    TooManyStreams(usize),
+    TooManyLocks(usize),
+    /// Too many reentrant holds of one lock.
+    TooManyHolds(usize),
+    TooManyRequests,
+    /// The NOSPACE alarm is raised.
+    NoSpace,
+    /// The CORRUPT alarm is raised.
+    Corrupt,
+    DiskFull,
+    NoLeader,
+    TimedOut,
+    /// The caller's deadline is near, so its place in the queue was removed.
+    DeadlineNear,
+    OutcomeUnknown,
+    Stopping,
+    Internal,
+}
+
+impl From<LockRefusal> for Status {
+    fn from(refusal: LockRefusal) -> Status {
+        let (code, text) = match refusal {
+            LockRefusal::EmptyName => (Code::InvalidArgument, "the name is empty"),
+            LockRefusal::TextTooLong { what, max } => {
+                let text = format!("holdfast: {what} is longer than {max} bytes");
+                return Status::invalid_argument(text);
+            }
+            LockRefusal::Ttl { max } => {
+                let text = format!("holdfast: the TTL is not between 1 and {max} seconds");
+                return Status::invalid_argument(text);
+            }
+            LockRefusal::RequestTooLarge { max } => {
+                let text = format!("holdfast: the request is larger than {max} bytes");
+                return Status::invalid_argument(text);
+            }
+            LockRefusal::NoToken => (Code::InvalidArgument, "a token is a positive number"),
+            LockRefusal::NoReason => (Code::InvalidArgument, "a reason is required"),
+            LockRefusal::NotOpened => (Code::InvalidArgument, "the first message must be open"),
+            LockRefusal::NotHeld => (Code::NotFound, "nobody holds the lock"),
+            LockRefusal::StaleToken => (Code::FailedPrecondition, "stale token"),
+            LockRefusal::SessionEnded => (
+                Code::FailedPrecondition,
+                "the session ended: its key or its lease is gone, or the key is another's",
+            ),
+            LockRefusal::LeaseNotFound => (Code::NotFound, "lease not found"),
+            LockRefusal::TooManyStreams(max) => {
+                return Status::resource_exhausted(format!("holdfast: more than {max} streams"));
+            }
+            LockRefusal::TooManyLocks(max) => {
+                let text = format!("holdfast: more than {max} locks; watch a longer prefix");
+                return Status::resource_exhausted(text);
+            }
+            LockRefusal::TooManyHolds(max) => {
+                return Status::resource_exhausted(format!("holdfast: more than {max} holds"));
+            }
+            LockRefusal::TooManyRequests => (Code::ResourceExhausted, "too many requests"),
+            LockRefusal::NoSpace => {
+                (Code::ResourceExhausted, "the store is larger than its quota: alarm NOSPACE")
+            }
+            LockRefusal::Corrupt => (Code::DataLoss, "the members' states differ: alarm CORRUPT"),
+            LockRefusal::DiskFull => (Code::ResourceExhausted, "the disk is nearly full"),
+            LockRefusal::NoLeader => (Code::Unavailable, "no leader"),
+            LockRefusal::TimedOut => (Code::DeadlineExceeded, "timed out"),
+            LockRefusal::DeadlineNear => {
+                (Code::DeadlineExceeded, "not granted before the deadline")
+            }
+            LockRefusal::OutcomeUnknown => (Code::Unavailable, "the outcome is not known"),
+            LockRefusal::Stopping => (Code::Unavailable, "the member stops"),
+            LockRefusal::Internal => (Code::Internal, "unexpected refusal"),
+        };
+        Status::new(code, format!("holdfast: {text}"))
+    }
+}
+
+/// Converts `failure` into an error of Holdfast's own services.
+pub fn holdfast_status(failure: Failure) -> Status {
+    Status::from(match failure {
+        Failure::Rejected(Rejection::LeaseNotFound(_)) => LockRefusal::LeaseNotFound,
+        Failure::Rejected(Rejection::Detached(_)) => LockRefusal::SessionEnded,
+        Failure::Rejected(Rejection::TooManyHolds(max)) => LockRefusal::TooManyHolds(max),
+        Failure::Rejected(Rejection::NoSpace) => LockRefusal::NoSpace,
+        Failure::Rejected(Rejection::Corrupt) => LockRefusal::Corrupt,
+        Failure::InvalidToken
+        | Failure::RequestTooLarge
+        | Failure::Rejected(Rejection::Auth(_)) => {
+            return with_holdfast_prefix(failure);
+        }
+        Failure::Rejected(_) => LockRefusal::Internal,
+        Failure::NoLeader => LockRefusal::NoLeader,
+        Failure::TimedOut | Failure::ReadTimedOut => LockRefusal::TimedOut,
+        Failure::Unknown => LockRefusal::OutcomeUnknown,
+        Failure::Stopping => LockRefusal::Stopping,
+        Failure::TooManyRequests => LockRefusal::TooManyRequests,
+        Failure::DiskFull => LockRefusal::DiskFull,
+        Failure::NotYetSupported => return failure.into(),
+    })
+}
+
+/// Converts one of etcd's errors into an error of Holdfast's own services.
+fn with_holdfast_prefix(failure: Failure) -> Status {
+    let status = Status::from(failure);
+    let text = status.message();
+    Status::new(status.code(), format!("holdfast: {}", text.trim_start_matches("etcdserver: ")))
+}
+
+/// Converts an error of taking a lock.
+pub fn from_enter_failure(failure: EnterFailure) -> Status {
+    match failure {
+        EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
+        EnterFailure::Expired => LockRefusal::SessionEnded.into(),
+        // Calls that can get this result return it in a normal response.
+        EnterFailure::Busy => LockRefusal::Internal.into(),
+        EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
+        EnterFailure::Failed(failure) => holdfast_status(failure),
+    }
+}
+
+/// Converts an error of watching locks.
+pub fn from_watch_failure(failure: WatchFailure) -> Status {
+    match failure {
+        WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
+        WatchFailure::Failed(failure) => holdfast_status(failure),
+    }
+}
+
+/// Converts `status` for etcd's lock and election services: the same text with the code UNKNOWN.
+pub fn as_unknown(status: impl Into<Status>) -> Status {
+    Status::unknown(status.into().message())
+}
+
+/// A lock or a campaign with a lease that does not exist.
+pub fn unknown_lease() -> Status {
+    // The text does not contain the id, so any id will do.
+    as_unknown(Rejection::LeaseNotFound(LeaseId::NONE))
+}
+
+/// Metadata that does not contain a valid fence.
+pub fn malformed_fence(reason: &str) -> Status {
+    Status::invalid_argument(format!("holdfast: malformed fence, expected NAME=TOKEN: {reason}"))
+}
+
+pub fn too_many_fences(max: usize) -> Status {
+    Status::invalid_argument(format!("holdfast: more than {max} fences"))
+}
+
+/// Downgrades need no preparation: members can return to the earlier release until the cluster version rises.
+pub fn downgrade_not_enabled() -> Status {
+    Status::unimplemented(
+        "holdfast: a downgrade needs no preparation while the cluster version has not risen: start the \
+         members with the earlier release, one by one; --holdfast-hold-version keeps the cluster version \
+         unchanged; see `holdfast version`",
+    )
+}
+
+/// An alarm in the format of a Status response.
+pub fn alarm_text(alarm: Alarm) -> String {
+    format!("memberID:{} alarm:{}", alarm.member.0, convert::alarm_name(alarm.kind))
+}
+
+/// A downgrade to a release other than the previous one.
+pub fn invalid_downgrade_target() -> Status {
+    Status::invalid_argument("etcdserver: invalid downgrade target version")
+}
+
+pub fn malformed_downgrade_target() -> Status {
+    Status::invalid_argument("etcdserver: wrong downgrade target version format")
+}
+
+/// A downgrade action that etcd does not define.
+pub fn unknown_downgrade_action() -> Status {
+    Status::unknown("etcdserver: unknown method")
+}
+
+/// An alarm type that etcd does not define. etcd crashes in this case.
+pub fn unknown_alarm(alarm: i32) -> Status {
+    Status::invalid_argument(format!("holdfast: unknown alarm {alarm}"))
+}
+
+/// An alarm action that etcd does not define.
+pub fn unknown_alarm_action(action: i32) -> Status {
+    Status::invalid_argument(format!("holdfast: unknown alarm action {action}"))
+}
+
+/// The machine returned the reply of another command, which is a bug in Holdfast.
+pub fn mismatched_reply() -> Status {
+    Status::internal("holdfast: the reply does not match the command")
+}
+
+/// A response that exceeds the length field of gRPC.
+pub fn too_large_to_send(bytes: usize) -> Status {
+    let max = u32::MAX;
+    Status::resource_exhausted(format!(
+        "holdfast: the response has {bytes} bytes; the limit is {max}"
+    ))
+}
+
+/// A health check for an unknown service.
+pub fn unknown_health_service() -> Status {
+    Status::not_found("unknown service")
+}
+
+/// The error for a call to `path`, for which no service has a method.
+///
+/// `served` is the service that was reached, if any. It distinguishes an unknown method from an unknown
+/// service.
+pub fn unknown_path(path: &str, served: Option<&str>) -> Status {
+    let name = path.strip_prefix('/').unwrap_or(path);
+    let Some((service, method)) = name.rsplit_once('/') else {
+        return Status::unimplemented(format!("malformed method name: {path:?}"));
+    };
+    if served == Some(service) {
+        Status::unimplemented(format!("unknown method {method} for service {service}"))
+    } else {
+        Status::unimplemented(format!("unknown service {service}"))
+    }
+}
+
+/// A path under `/v3/` without a method.
+pub fn unknown_json_path() -> Status {
+    Status::not_found("Not Found")
+}
+
+/// A gateway request with an HTTP method other than POST.
+pub fn only_post() -> Status {
+    Status::unimplemented("Method Not Allowed")
+}
+
+pub fn malformed_json(reason: String) -> Status {
+    Status::invalid_argument(reason)
+}
+
+pub fn json_too_large(max_bytes: usize) -> Status {
+    Status::resource_exhausted(format!("holdfast: JSON of more than {max_bytes} bytes"))
+}
+
+/// An invalid timeout header.
+pub fn malformed_timeout(text: &HeaderValue) -> Status {
+    let text = String::from_utf8_lossy(text.as_bytes());
+    Status::invalid_argument(format!("invalid grpc-timeout: {text}"))
+}
+
+pub(crate) fn malformed_hash() -> Status {
+    Status::invalid_argument(
+        "holdfast: hashedPassword must be a bcrypt hash of 60 bytes, in base64",
+    )
+}
+
+pub(super) fn grpc_without_http2() -> Status {
+    Status::internal("holdfast: gRPC requires HTTP/2; over HTTP/1.1, send JSON to /v3/")
+}
+
+pub(super) fn grpc_without_post() -> Status {
+    Status::internal("holdfast: gRPC requires the method POST")
+}
+
+pub(super) fn malformed_grpc_timeout() -> Status {
+    Status::internal("malformed grpc-timeout: it must be 1 to 8 digits and one of H, M, S, m, u, n")
+}
+
+pub(super) fn metadata_too_large(max_bytes: usize) -> Status {
+    Status::resource_exhausted(format!(
+        "holdfast: metadata exceed the limit of {max_bytes} bytes; send fewer or shorter values"
+    ))
+}
+
+/// The error of etcd's gRPC library that corresponds to an error created by tonic. `None` if both are the same
+/// or `status` was not created by tonic.
+pub fn translate_tonic_error(status: &Status) -> Option<Status> {
+    // A message above the receive limit. If a newer release of tonic changes this text, the tests of `gate`
+    // fail.
+    if status.code() != Code::OutOfRange || !status.message().contains("message length too large") {
+        return None;
+    }
+    let mut numbers = status
+        .message()
+        .split(|letter: char| !letter.is_ascii_digit())
+        .filter(|digits| !digits.is_empty());
+    let (size, limit) = (numbers.next()?, numbers.next()?);
+    Some(Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({size} vs. {limit})"
+    )))
+}
+
+/// Converts the `status` with which tonic has ended a stream of requests into etcd's error.
+pub fn from_stream_error(status: Status) -> Status {
+    translate_tonic_error(&status).unwrap_or(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn code_and_message(status: impl Into<Status>) -> (Code, String) {
+        let status = status.into();
+        (status.code(), status.message().to_owned())
+    }
+
+    #[test]
+    fn a_rejection_has_the_same_status_when_wrapped_in_a_failure() {
+        for rejection in [
+            Rejection::Compacted { requested: 1, oldest: 2 },
+            Rejection::FutureRevision { requested: 3, current: 2 },
+            Rejection::KeyNotFound,
+            Rejection::LeaseNotFound(LeaseId(7)),
+            Rejection::LeaseExists(LeaseId(7)),
+            Rejection::StaleFence { token: 7 },
+            Rejection::NoSpace,
+            Rejection::Corrupt,
+        ] {
+            assert_eq!(
+                code_and_message(rejection.clone()),
+                code_and_message(Failure::Rejected(rejection))
+            );
+        }
+        assert_eq!(
+            code_and_message(Failure::Rejected(Rejection::Compacted { requested: 1, oldest: 2 })),
+            (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted".into())
+        );
+    }
+
+    #[test]
+    fn locks_keep_the_text_and_lose_the_code() {
+        assert_eq!(
+            code_and_message(as_unknown(Rejection::LeaseNotFound(LeaseId(7)))),
+            (Code::Unknown, "etcdserver: requested lease not found".into())
+        );
+    }
+
+    #[test]
+    fn unknown_paths_have_distinct_errors() {
+        let text = |path, served| unknown_path(path, served).message().to_owned();
+        assert_eq!(text("/a.B/C", Some("a.B")), "unknown method C for service a.B");
+        assert_eq!(text("/a.B/C", None), "unknown service a.B");
+        assert_eq!(text("/a.B/C/D", Some("a.B")), "unknown service a.B/C");
+        assert_eq!(text("/C", None), "malformed method name: \"/C\"");
+    }
+}

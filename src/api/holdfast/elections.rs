@@ -1,0 +1,218 @@
+//! The Elections service of `holdfast.v1`: elections for Holdfast's own clients.
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use crate::concurrency::call::{self, HoldfastOptions};
+use crate::concurrency::election::{ElectionState, Observer, is_attached};
+use crate::concurrency::{QueueServices, locks};
+use crate::machine::{Proclaim, QueueKey, Release, ReleaseFrom};
+use crate::node::Node;
+use crate::pb::holdfastpb as pb;
+use crate::pb::holdfastpb::elections_server::Elections;
+use crate::pb::holdfastpb::observe_response;
+use crate::types::{LeaseId, Timestamp};
+
+use super::convert::{self, ResponseBuilder, header};
+use super::locks::{
+    authorize_read, caller, check_auth_unchanged, checked_name, checked_options, checked_parts,
+    checked_token, parse_wait, release_and_log,
+};
+use crate::api::grpc::connection::Connection;
+use crate::api::grpc::deadline;
+use crate::api::grpc::poll_on_wake::PollOnWake;
+use crate::api::grpc::status::{self, LockRefusal};
+use crate::api::grpc::stopping::until_leaderless;
+
+pub struct ElectionsService {
+    queues: QueueServices,
+}
+
+impl ElectionsService {
+    pub fn new(queues: QueueServices) -> ElectionsService {
+        ElectionsService { queues }
+    }
+
+    fn responses(&self) -> ResponseBuilder<'_> {
+        ResponseBuilder { node: &self.queues.node }
+    }
+}
+
+#[tonic::async_trait]
+impl Elections for ElectionsService {
+    async fn campaign(
+        &self,
+        request: Request<pb::CampaignRequest>,
+    ) -> Result<Response<pb::CampaignResponse>, Status> {
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
+        let until = deadline::wait_until(request.metadata(), request.extensions());
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let options = checked_options(request.owner, request.ttl_seconds)?;
+        let options = HoldfastOptions { keep_place: request.keep_place, ..options };
+        let name = checked_name(request.name)?;
+        let enter = call::Request {
+            caller: authorize_read(&self.queues.node, &metadata, &name).await?,
+            name,
+            lease: LeaseId(request.lease),
+            value: request.value,
+            rewrite: true,
+            client,
+            until,
+            renew_while: None,
+            options: Some(options),
+        };
+        let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
+        let responses = self.responses();
+        let (message, undo) = match acquired.map_err(status::from_enter_failure)? {
+            Ok((granted, undo)) => {
+                let message = pb::CampaignResponse {
+                    header: header(responses.node, granted.revision),
+                    elected: true,
+                    term: granted.create_revision,
+                    key: granted.key,
+                    lease: granted.lease.0,
+                    ttl_seconds: granted.lease_ttl_seconds,
+                    leader: None,
+                    position: 0,
+                };
+                (message, Some(undo))
+            }
+            Err(not_granted) => {
+                let message = pb::CampaignResponse {
+                    header: responses.header(),
+                    elected: false,
+                    leader: not_granted
+                        .holder
+                        .as_ref()
+                        .map(|holder| responses.place(holder, 0, not_granted.now)),
+                    position: convert::count(not_granted.ahead),
+                    ..Default::default()
+                };
+                (message, None)
+            }
+        };
+        let mut response = Response::new(message);
+        if let Some(undo) = undo {
+            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
+        }
+        Ok(response)
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<pb::ProclaimRequest>,
+    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, term) = (checked_name(request.name)?, checked_token(request.term)?);
+        let node = &self.queues.node;
+        let caller = authorize_read(node, &metadata, &name).await?;
+        node.read_barrier().await.map_err(status::holdfast_status)?;
+        let first = node.first_in_queue(&name);
+        let leader = first.filter(|first| first.record.create_revision() == term);
+        let leader = leader.ok_or(LockRefusal::StaleToken)?;
+        let proclaim = Proclaim {
+            key: Bytes::copy_from_slice(leader.record.key()),
+            create_revision: term,
+            value: request.value,
+            lease: LeaseId::NONE,
+        };
+        let proclaimed = call::proclaim(node, caller, proclaim).await;
+        let (is_leader, revision) = proclaimed.map_err(status::holdfast_status)?;
+        if !is_leader {
+            return Err(LockRefusal::StaleToken.into());
+        }
+        Ok(Response::new(pb::ProclaimResponse { header: header(node, revision) }))
+    }
+
+    async fn resign(
+        &self,
+        request: Request<pb::ResignRequest>,
+    ) -> Result<Response<pb::ResignResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, token) = (checked_name(request.name)?, checked_token(request.term)?);
+        let caller = caller(&self.queues.node, &metadata).await?;
+        let release = Release { name, token, forced: None };
+        let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
+        let resigned = release_and_log(&self.queues.node, caller, release).await?;
+        Ok(Response::new(pb::ResignResponse { header: self.responses().header(), resigned }))
+    }
+
+    async fn candidates(
+        &self,
+        request: Request<pb::CandidatesRequest>,
+    ) -> Result<Response<pb::CandidatesResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let name = checked_name(request.name)?;
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
+        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&self.queues.node, &caller)?;
+        let responses = self.responses();
+        let leaders = usize::from(state.holder().is_some());
+        let waiting = state.queue.iter().enumerate().skip(leaders);
+        let waiting = waiting.map(|(ahead, key)| candidate(&responses, key, ahead, state.now));
+        let leader = state.holder().map(|leader| candidate(&responses, leader, 0, state.now));
+        Ok(Response::new(pb::CandidatesResponse {
+            header: responses.header(),
+            waiting: convert::fitting(waiting, leader.as_ref().map_or(0, Message::encoded_len)),
+            leader,
+            count: convert::count(state.length - leaders),
+        }))
+    }
+
+    type ObserveStream = BoxStream<'static, Result<pb::ObserveResponse, Status>>;
+
+    async fn observe(
+        &self,
+        request: Request<pb::ObserveRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let name = checked_name(request.name)?;
+        let node = self.queues.node.clone();
+        let caller = authorize_read(&node, &metadata, &name).await?;
+        let observer = Observer::begin_after(&node, name.clone(), request.after_revision).await;
+        let observer = observer.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&node, &caller)?;
+        let stream = observer.follow(node.clone()).map(move |state| match state {
+            Ok(state) => Ok(response(&node, &name, state)),
+            Err(failure) => Err(status::holdfast_status(failure)),
+        });
+        Ok(Response::new(PollOnWake::new(until_leaderless(&self.queues.node, stream)).boxed()))
+    }
+}
+
+fn candidate(
+    responses: &ResponseBuilder<'_>,
+    key: &QueueKey,
+    ahead: usize,
+    now: Timestamp,
+) -> pb::Candidate {
+    let place = Some(responses.place(key, ahead, now));
+    pb::Candidate { place, value: Bytes::copy_from_slice(key.record.value()) }
+}
+
+fn response(node: &Node, name: &Bytes, state: ElectionState) -> pb::ObserveResponse {
+    use observe_response::Response;
+    // The first key is the leader only if it is attached to its lease.
+    let response = match state.leader.filter(is_attached) {
+        None => Response::Vacant(observe_response::Vacant {}),
+        Some(record) => {
+            let (key, value) = record.shared();
+            let same = |now: &QueueKey| now.record.create_revision() == record.create_revision();
+            let label = node.first_in_queue(name).filter(same).and_then(|now| now.info);
+            let leader = observe_response::Leader {
+                key,
+                value,
+                term: record.create_revision(),
+                lease: record.lease().0,
+                owner: label.map(|label| label.owner).unwrap_or_default(),
+            };
+            if state.is_new { Response::Leader(leader) } else { Response::Updated(leader) }
+        }
+    };
+    pb::ObserveResponse { header: header(node, state.revision), response: Some(response) }
+}

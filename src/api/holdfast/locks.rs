@@ -1,0 +1,546 @@
+//! The Locks service of `holdfast.v1`: locks for Holdfast's own clients.
+//!
+//! [`convert`] translates lock states into messages. The status codes follow gRPC's conventions, unlike those
+//! of etcd's lock service. The error texts are in [`status`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::concurrency::QueueServices;
+use crate::concurrency::call::{self, HoldfastOptions, SESSION_TTL_SECONDS};
+use crate::concurrency::hold::{self, FromClient, MAX_QUEUED_MESSAGES};
+use crate::concurrency::locks::{
+    self, LockState, LockWatch, ReleaseHoldResult, ReleaseResult, Scope, Wait,
+};
+use crate::machine::{Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right};
+use crate::node::{Caller, Node, until_true};
+use crate::pb::holdfastpb as pb;
+use crate::pb::holdfastpb::hold_request::Request as HoldMessage;
+use crate::pb::holdfastpb::locks_server::Locks;
+use crate::types::text::escaped;
+use crate::types::{KeyRange, LeaseId};
+
+use crate::api::grpc::callers;
+use crate::api::grpc::connection::Connection;
+use crate::api::grpc::deadline;
+use crate::api::grpc::large::BlockingPool;
+use crate::api::grpc::status::{self, LockRefusal};
+use crate::api::grpc::stopping::until_leaderless;
+
+use crate::api::holdfast::convert::{ResponseBuilder, header};
+
+/// The maximum length of a label and of other texts that a client stores.
+const MAX_TEXT_BYTES: usize = 256;
+/// The maximum TTL of any lease.
+const MAX_TTL_SECONDS: i64 = 9_000_000_000;
+/// The default number of locks in one response of List.
+const LIST_DEFAULT: usize = 100;
+const LIST_MAX: usize = 1_000;
+/// A list with more than this many holders and waiters is encoded on the blocking pool.
+const MAX_INLINE_PLACES: usize = 256;
+/// The maximum number of concurrent Hold and Watch streams on one member.
+const MAX_STREAMS: usize = 100_000;
+/// How long a new Hold stream may take to send its first message.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct LocksService {
+    queues: QueueServices,
+    streams: Arc<AtomicUsize>,
+    pool: BlockingPool,
+}
+
+impl LocksService {
+    pub fn new(queues: QueueServices) -> LocksService {
+        LocksService { queues, streams: Arc::default(), pool: BlockingPool::default() }
+    }
+
+    fn stream(&self) -> Result<StreamPermit, Status> {
+        let permit = StreamPermit(self.streams.clone());
+        if permit.0.fetch_add(1, Ordering::Relaxed) >= MAX_STREAMS {
+            return Err(LockRefusal::TooManyStreams(MAX_STREAMS).into());
+        }
+        Ok(permit)
+    }
+
+    fn responses(&self) -> ResponseBuilder<'_> {
+        ResponseBuilder { node: &self.queues.node }
+    }
+}
+
+/// A permit for one of [`MAX_STREAMS`].
+struct StreamPermit(Arc<AtomicUsize>);
+
+impl Drop for StreamPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+pub(super) async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Status> {
+    callers::caller(node, metadata).await.map_err(status::holdfast_status)
+}
+
+/// Authenticates a caller and checks that it may read the queue `name`.
+pub(super) async fn authorize_read(
+    node: &Node,
+    metadata: &MetadataMap,
+    name: &[u8],
+) -> Result<Caller, Status> {
+    let caller = callers::up_to_date(node, metadata).await.map_err(status::holdfast_status)?;
+    let access = caller.access().map_err(status::holdfast_status)?;
+    access.queue(Right::Read, name).map_err(|it| status::holdfast_status(it.into()))?;
+    Ok(caller)
+}
+
+/// Authenticates a caller and checks that it may read all queues with keys in `range`.
+async fn authorize_range_read(
+    node: &Node,
+    metadata: &MetadataMap,
+    range: &KeyRange,
+) -> Result<Caller, Status> {
+    let caller = callers::up_to_date(node, metadata).await.map_err(status::holdfast_status)?;
+    let access = caller.access().map_err(status::holdfast_status)?;
+    access.range(Right::Read, range).map_err(|it| status::holdfast_status(it.into()))?;
+    Ok(caller)
+}
+
+pub(super) fn check_auth_unchanged(node: &Node, caller: &Caller) -> Result<(), Status> {
+    node.check_auth_unchanged(caller).map_err(status::holdfast_status)
+}
+
+/// Rejects a request that is larger than the cluster allows.
+fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
+    let max = node.limits().max_request_bytes;
+    if request.encoded_len() > max {
+        return Err(LockRefusal::RequestTooLarge { max }.into());
+    }
+    Ok(())
+}
+
+/// Splits a request into metadata and message, and checks its size.
+pub(super) fn checked_parts<T: Message>(
+    node: &Node,
+    request: Request<T>,
+) -> Result<(MetadataMap, T), Status> {
+    let (metadata, _, message) = request.into_parts();
+    check_size(node, &message)?;
+    Ok((metadata, message))
+}
+
+pub(super) fn checked_name(name: Bytes) -> Result<Bytes, Status> {
+    if name.is_empty() { Err(LockRefusal::EmptyName.into()) } else { Ok(name) }
+}
+
+fn checked_text(what: &'static str, text: String) -> Result<String, Status> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(LockRefusal::TextTooLong { what, max: MAX_TEXT_BYTES }.into());
+    }
+    Ok(text)
+}
+
+pub(super) fn checked_token(token: i64) -> Result<i64, Status> {
+    if token > 0 { Ok(token) } else { Err(LockRefusal::NoToken.into()) }
+}
+
+fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
+    match ttl_seconds {
+        0 => Ok(SESSION_TTL_SECONDS),
+        1..=MAX_TTL_SECONDS => Ok(ttl_seconds),
+        _ => Err(LockRefusal::Ttl { max: MAX_TTL_SECONDS }.into()),
+    }
+}
+
+/// Validates the options of a unary Acquire or Campaign call.
+pub(super) fn checked_options(owner: String, ttl_seconds: i64) -> Result<HoldfastOptions, Status> {
+    Ok(HoldfastOptions {
+        owner: checked_text("owner", owner)?,
+        ttl_seconds: checked_ttl(ttl_seconds)?,
+        hold: String::new(),
+        only_if_free: false,
+        renew: false,
+        keep_place: false,
+        joined: None,
+    })
+}
+
+pub(super) fn parse_wait(wait_ms: Option<i64>) -> Wait {
+    match wait_ms {
+        Some(0) => Wait::Never,
+        Some(ms) if ms > 0 => Wait::For(Duration::from_millis(ms.unsigned_abs())),
+        _ => Wait::Unbounded,
+    }
+}
+
+#[tonic::async_trait]
+impl Locks for LocksService {
+    async fn acquire(
+        &self,
+        request: Request<pb::AcquireRequest>,
+    ) -> Result<Response<pb::AcquireResponse>, Status> {
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
+        let until = deadline::wait_until(request.metadata(), request.extensions());
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let options = checked_options(request.owner, request.ttl_seconds)?;
+        let options = HoldfastOptions { hold: checked_text("hold", request.hold)?, ..options };
+        let name = checked_name(request.name)?;
+        let enter = call::Request {
+            // A call that does not wait may be answered without a proposal, so the permission is checked here.
+            caller: authorize_read(&self.queues.node, &metadata, &name).await?,
+            name,
+            lease: LeaseId(request.lease),
+            value: Bytes::new(),
+            rewrite: false,
+            client,
+            until,
+            renew_while: None,
+            options: Some(options),
+        };
+        let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
+        let responses = self.responses();
+        let (message, undo) = match acquired.map_err(status::from_enter_failure)? {
+            Ok((granted, undo)) => {
+                let message = pb::AcquireResponse {
+                    header: header(responses.node, granted.revision),
+                    granted: true,
+                    token: granted.create_revision,
+                    key: granted.key,
+                    lease: granted.lease.0,
+                    ttl_seconds: granted.lease_ttl_seconds,
+                    holder: None,
+                    position: 0,
+                };
+                (message, Some(undo))
+            }
+            Err(not_granted) => {
+                let message = pb::AcquireResponse {
+                    header: responses.header(),
+                    granted: false,
+                    holder: not_granted
+                        .holder
+                        .as_ref()
+                        .map(|holder| responses.place(holder, 0, not_granted.now)),
+                    position: convert::count(not_granted.ahead),
+                    ..Default::default()
+                };
+                (message, None)
+            }
+        };
+        let mut response = Response::new(message);
+        if let Some(undo) = undo {
+            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
+        }
+        Ok(response)
+    }
+
+    async fn release(
+        &self,
+        request: Request<pb::ReleaseRequest>,
+    ) -> Result<Response<pb::ReleaseResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
+        let caller = caller(&self.queues.node, &metadata).await?;
+        let node = &self.queues.node;
+        let hold = checked_text("hold", request.hold)?;
+        let (released, held) = if hold.is_empty() {
+            let release = Release { name, token, forced: None };
+            let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
+            (release_and_log(node, caller, release).await?, false)
+        } else {
+            let release = ReleaseHold { name, token, hold };
+            let left = locks::release_hold(node, caller, release)
+                .await
+                .map_err(status::holdfast_status)?;
+            (left == ReleaseHoldResult::Last, left == ReleaseHoldResult::StillHeld)
+        };
+        Ok(Response::new(pb::ReleaseResponse { header: self.responses().header(), released, held }))
+    }
+
+    type HoldStream = BoxStream<'static, Result<pb::HoldResponse, Status>>;
+
+    async fn hold(
+        &self,
+        request: Request<Streaming<pb::HoldRequest>>,
+    ) -> Result<Response<Self::HoldStream>, Status> {
+        let permit = self.stream()?;
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, _, mut requests) = request.into_parts();
+        let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let (failed, failure) = tokio::sync::oneshot::channel();
+        let queues = self.queues.clone();
+        self.queues.node.background().spawn(async move {
+            let _permit = permit;
+            let read_open = read_open(&queues.node, &metadata, &mut requests, client);
+            let open = tokio::select! {
+                open = tokio::time::timeout(OPEN_TIMEOUT, read_open) => {
+                    open.unwrap_or_else(|_| Err(LockRefusal::NotOpened.into()))
+                }
+                () = to_client.closed() => return,
+            };
+            let done = match open {
+                Ok(open) => {
+                    let from_client = requests
+                        .filter_map(|request| async move { client_message(request) })
+                        .boxed();
+                    hold::run(queues, open, from_client, to_client)
+                        .await
+                        .map_err(status::from_enter_failure)
+                }
+                Err(refused) => Err(refused),
+            };
+            if let Err(status) = done {
+                // The send fails if the caller was cancelled, which does not matter.
+                let _ = failed.send(status);
+            }
+        });
+        let node = self.queues.node.clone();
+        let outgoing = ReceiverStream::new(messages)
+            .map(move |message| Ok(ResponseBuilder { node: &node }.hold_response(message)))
+            .chain(futures::stream::once(failure).filter_map(|failure| async move {
+                // Without an error the stream has ended normally.
+                failure.ok().map(Err)
+            }));
+        Ok(Response::new(outgoing.boxed()))
+    }
+
+    async fn check(
+        &self,
+        request: Request<pb::CheckRequest>,
+    ) -> Result<Response<pb::CheckResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
+        let standing = locks::check(&self.queues.node, &name, token).await;
+        let standing = convert::wire_token_status(standing.map_err(status::holdfast_status)?);
+        check_auth_unchanged(&self.queues.node, &caller)?;
+        Ok(Response::new(pb::CheckResponse { header: self.responses().header(), standing }))
+    }
+
+    async fn list(
+        &self,
+        mut request: Request<pb::ListRequest>,
+    ) -> Result<Response<pb::ListResponse>, Status> {
+        // A name can take nearly all of a request's size, so it does not count beside the prefix.
+        let after = Some(std::mem::take(&mut request.get_mut().after)).filter(|it| !it.is_empty());
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let range = KeyRange::prefix(&request.prefix);
+        let caller = authorize_range_read(&self.queues.node, &metadata, &range).await?;
+        let limit = match usize::try_from(request.limit) {
+            Ok(0) | Err(_) => LIST_DEFAULT,
+            Ok(limit) => limit.min(LIST_MAX),
+        };
+        let node = self.queues.node.clone();
+        let list = locks::list(&node, request.prefix, after, limit).await;
+        let list = list.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&node, &caller)?;
+        let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
+        let response = move || ResponseBuilder { node: &node }.list(list);
+        self.pool.respond(places <= MAX_INLINE_PLACES, response).await
+    }
+
+    async fn get(
+        &self,
+        request: Request<pb::GetRequest>,
+    ) -> Result<Response<pb::GetResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let name = checked_name(request.name)?;
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
+        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&self.queues.node, &caller)?;
+        let responses = self.responses();
+        let lock = Some(responses.lock(&state));
+        Ok(Response::new(pb::GetResponse { header: responses.header(), lock }))
+    }
+
+    type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
+
+    async fn watch(
+        &self,
+        request: Request<pb::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let permit = self.stream()?;
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let scope = match request.prefix {
+            true => Scope::Prefix(request.name),
+            false => Scope::Name(checked_name(request.name)?),
+        };
+        let node = self.queues.node.clone();
+        let caller = authorize_range_read(&node, &metadata, &scope.range()).await?;
+        let watch = LockWatch::begin(&node, scope).await.map_err(status::from_watch_failure)?;
+        check_auth_unchanged(&node, &caller)?;
+        let watch_state = WatchState { watch, sent_synced: false, failed: false, _permit: permit };
+        let outgoing = futures::stream::unfold(watch_state, move |mut watch_state| {
+            let node = node.clone();
+            async move {
+                if watch_state.failed {
+                    return None;
+                }
+                let responses = ResponseBuilder { node: &node };
+                let synced = watch_state.watch.is_synced();
+                if synced && !watch_state.sent_synced {
+                    watch_state.sent_synced = true;
+                    let header = responses.header();
+                    let synced = pb::WatchResponse { header, lock: None, synced: true };
+                    return Some((Ok(synced), watch_state));
+                }
+                let mut stopping = node.stopping();
+                let next = tokio::select! {
+                    next = watch_state.watch.next(&node) => next.map_err(status::from_watch_failure),
+                    () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
+                };
+                watch_state.failed = next.is_err();
+                let message = next.map(|state: LockState| {
+                    let lock = Some(responses.lock(&state));
+                    pb::WatchResponse { header: responses.header(), lock, synced: false }
+                });
+                Some((message, watch_state))
+            }
+        });
+        Ok(Response::new(until_leaderless(&self.queues.node, outgoing)))
+    }
+
+    async fn request_release(
+        &self,
+        request: Request<pb::RequestReleaseRequest>,
+    ) -> Result<Response<pb::RequestReleaseResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let release_request = RequestRelease {
+            name: checked_name(request.name)?,
+            token: if request.token == 0 { 0 } else { checked_token(request.token)? },
+            by: checked_text("by", request.by)?,
+            reason: checked_text("reason", request.reason)?,
+        };
+        let token = release_request.token;
+        let caller = caller(&self.queues.node, &metadata).await?;
+        let result = locks::request_release(&self.queues.node, caller, release_request).await;
+        let result = result.map_err(status::holdfast_status)?;
+        let Some(result) = result else {
+            let refusal = if token == 0 { LockRefusal::NotHeld } else { LockRefusal::StaleToken };
+            return Err(refusal.into());
+        };
+        let responses = self.responses();
+        let now = self.queues.node.cluster_time();
+        Ok(Response::new(pb::RequestReleaseResponse {
+            header: responses.header(),
+            token: result.token,
+            told: result.delivered,
+            holder: result.holder.as_ref().map(|holder| responses.place(holder, 0, now)),
+        }))
+    }
+
+    async fn force_release(
+        &self,
+        request: Request<pb::ForceReleaseRequest>,
+    ) -> Result<Response<pb::ForceReleaseResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, token) = (checked_name(request.name)?, checked_token(request.token)?);
+        if request.reason.is_empty() {
+            return Err(LockRefusal::NoReason.into());
+        }
+        let force = Force {
+            by: checked_text("by", request.by)?,
+            reason: checked_text("reason", request.reason)?,
+        };
+        let node = &self.queues.node;
+        let caller = caller(node, &metadata).await?;
+        let user = caller.user().unwrap_or_default().to_owned();
+        let release = Release { name: name.clone(), token, forced: Some(force.clone()) };
+        let release = ReleaseFrom { release, lease: LeaseId::NONE, client: client.clone() };
+        let released =
+            locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
+        if released == ReleaseResult::Gone {
+            return Err(LockRefusal::StaleToken.into());
+        }
+        // The variable is named `fence` because the log hides fields that are called tokens.
+        let fence = token;
+        tracing::warn!(
+            lock = escaped(&name),
+            fence,
+            by = force.by,
+            reason = force.reason,
+            client,
+            user,
+            "a lock was released by force"
+        );
+        Ok(Response::new(pb::ForceReleaseResponse { header: self.responses().header() }))
+    }
+}
+
+/// Releases the place with this token. Logs the release if the place belongs to another client. Returns whether
+/// the place existed.
+pub(super) async fn release_and_log(
+    node: &Node,
+    caller: Caller,
+    release: ReleaseFrom,
+) -> Result<bool, Status> {
+    let user = caller.user().unwrap_or_default().to_owned();
+    let (name, client) = (release.release.name.clone(), release.client.clone());
+    // The variable is named `fence` because the log hides fields that are called tokens.
+    let fence = release.release.token;
+    let released = locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
+    if released == ReleaseResult::OwnedByOther {
+        tracing::warn!(
+            lock = escaped(&name),
+            fence,
+            client,
+            user,
+            "a lock was released by a client other than its holder"
+        );
+    }
+    Ok(released != ReleaseResult::Gone)
+}
+
+/// The state of a Watch stream between two messages.
+struct WatchState {
+    watch: LockWatch,
+    sent_synced: bool,
+    failed: bool,
+    _permit: StreamPermit,
+}
+
+/// Waits for the first message of a Hold stream.
+async fn read_open(
+    node: &Node,
+    metadata: &MetadataMap,
+    requests: &mut Streaming<pb::HoldRequest>,
+    client: String,
+) -> Result<hold::Open, Status> {
+    let first = requests.message().await.map_err(status::from_stream_error)?;
+    let Some(HoldMessage::Open(open)) = first.and_then(|first| first.request) else {
+        return Err(LockRefusal::NotOpened.into());
+    };
+    check_size(node, &open)?;
+    let name = checked_name(open.name)?;
+    Ok(hold::Open {
+        caller: authorize_read(node, metadata, &name).await?,
+        name,
+        lease: LeaseId(open.lease),
+        ttl_seconds: checked_ttl(open.ttl_seconds)?,
+        owner: checked_text("owner", open.owner)?,
+        client,
+        wait: parse_wait(open.wait_ms),
+        keep_place: open.keep_place && open.lease != 0,
+    })
+}
+
+/// Converts a later message into a request. Ignores unknown messages. Also ignores errors of the stream,
+/// because the response side reports them.
+fn client_message(request: Result<pb::HoldRequest, Status>) -> Option<FromClient> {
+    match request.ok()?.request? {
+        HoldMessage::Ping(ping) => Some(FromClient::Ping(ping.id)),
+        HoldMessage::Release(_) => Some(FromClient::Release),
+        HoldMessage::Open(_) => None,
+    }
+}

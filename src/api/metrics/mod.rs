@@ -1,0 +1,8 @@
+//! The [`page`] `/metrics`, and what the services count for it: [`calls`], [`client_versions`], [`timings`] and
+//! [`send_times`].
+
+pub mod calls;
+mod client_versions;
+pub mod page;
+pub(crate) mod send_times;
+pub(crate) mod timings;

@@ -1,0 +1,142 @@
+//! Passes applied entries on: to watchers, waiting calls, the lessor and the metrics.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::Notify;
+
+use crate::machine::{Command, Effect};
+use crate::node::Shared;
+use crate::raft::applier::{Observed, Observer};
+use crate::types::MemberId;
+
+/// Passes each applied entry to the parts of the member that need it.
+pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>) -> Observer {
+    // Outcomes of local calls, held back until all commands of their log entry are applied.
+    let mut outcomes = Vec::new();
+    Box::new(move |machine, applied| {
+        shared.space.record(machine);
+        let position = match applied {
+            Observed::Entry { position, entry, outcome, is_last } => {
+                if let Ok(reply) = &outcome.reply {
+                    shared.meters.count(reply);
+                }
+                shared.hub.publish(outcome.revision, &outcome.events);
+                shared.lock_lister.on_outcome(&outcome);
+                shared.waiters.on_effects(&outcome.effects, outcome.revision);
+                if outcome.effects.iter().any(|effect| matches!(effect, Effect::LeaseHeld { .. })) {
+                    shared.lessor.notify_one();
+                }
+                match &entry.command {
+                    Command::Compact { .. } => compacted.notify_one(),
+                    // Leases may expire again.
+                    Command::Alarm(_) => shared.lessor.notify_one(),
+                    Command::RaiseVersion(_) => {
+                        shared.on_version(machine);
+                        shared.lock_lister.restart();
+                    }
+                    Command::PublishMember { .. } => {
+                        shared.incarnation.set_applied(machine.incarnation());
+                    }
+                    Command::Auth(change) if outcome.reply.is_ok() => {
+                        shared.auth.on_change(machine, change);
+                    }
+                    _ => {}
+                }
+                if entry.origin.member == me {
+                    outcomes.push((entry.origin.call, outcome));
+                }
+                if !is_last {
+                    shared.applying.store(position.index, Ordering::Relaxed);
+                    return;
+                }
+                position
+            }
+            Observed::Other { position, membership } => {
+                if let Some(membership) = membership {
+                    shared.on_membership(me, membership, machine);
+                }
+                position
+            }
+            Observed::Installed { position, membership } => {
+                shared.on_membership(me, membership, machine);
+                shared.hub.reset();
+                shared.divergence.reset();
+                shared.waiters.on_installed();
+                shared.lock_lister.restart();
+                shared.auth.on_installed(machine);
+                shared.on_version(machine);
+                shared.incarnation.set_applied(machine.incarnation());
+                shared.calls.fail_sent();
+                // The state may contain compacted history that is not removed yet.
+                compacted.notify_one();
+                position
+            }
+        };
+        shared.divergence.record(position.index, machine.digest());
+        // Usually there are no receivers. Skip the notification then, because it is not free.
+        shared.applied.send_if_modified(|applied| {
+            *applied = position.index;
+            shared.applied.receiver_count() > 0
+        });
+        // Answer only after the index is published. The caller may pass the index to other members as
+        // applied.
+        for (call, outcome) in outcomes.drain(..) {
+            shared.calls.answer(call, outcome);
+        }
+        shared.role.on_applied(position.term, machine.now());
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::clock::{Clock, ManualClock};
+    use crate::machine::{CommandEntry, Machine, Origin, Position};
+    use crate::node::AuthSettings;
+    use crate::raft::snapshot::RaftState;
+    use crate::raft::types::Membership;
+    use crate::storage::Batch;
+    use crate::types::Timestamp;
+
+    /// A reader that waits for the entry must see all of it, and a caller may pass the entry's index to
+    /// others.
+    #[test]
+    fn an_entry_of_several_commands_counts_as_applied_after_the_last() {
+        let (me, mut machine) = (MemberId(1), Machine::new());
+        let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
+        let (state, auth) = (RaftState::default(), AuthSettings::default());
+        let shared = Arc::new(Shared::new(me, &machine, &state, &clock, auth, Arc::default()));
+        let mut observer = observer(me, shared.clone(), Arc::default());
+        let position = Position { term: 1, index: 7 };
+        let applied = shared.applied.subscribe();
+        let mut answer = shared.calls.open(3, Default::default(), None, None).expect("a call");
+        for is_last in [false, true] {
+            let origin = Origin { member: me, call: if is_last { 4 } else { 3 } };
+            let entry =
+                CommandEntry { at: Timestamp(5), origin, command: Command::Tick, principal: None };
+            let outcome = machine.apply(position, &entry, &mut Batch::default()).expect("applied");
+            observer(&machine, Observed::Entry { position, entry: &entry, outcome, is_last });
+            assert_eq!(*applied.borrow(), if is_last { 7 } else { 0 });
+            assert_eq!(shared.visible_index(), 7, "its first command is visible");
+            assert_eq!(answer.try_recv().is_ok(), is_last);
+        }
+    }
+
+    #[test]
+    fn compacted_history_that_comes_with_a_state_is_removed() {
+        let (me, machine) = (MemberId(1), Machine::new());
+        let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
+        let (state, auth) = (RaftState::default(), AuthSettings::default());
+        let shared = Shared::new(me, &machine, &state, &clock, auth, Arc::default());
+        let compacted = Arc::new(Notify::new());
+        let mut observer = observer(me, Arc::new(shared), compacted.clone());
+        let position = Position { term: 1, index: 7 };
+        observer(&machine, Observed::Other { position, membership: None });
+        assert!(compacted.notified().now_or_never().is_none());
+        observer(&machine, Observed::Installed { position, membership: Membership::default() });
+        assert!(compacted.notified().now_or_never().is_some());
+    }
+}
