@@ -34,7 +34,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockState {
     pub name: Bytes,
-    /// The first places of the queue. The first one holds the lock if it is attached to its lease.
+    /// The first places of the queue.
     pub queue: Vec<QueueKey>,
     /// The length of the whole queue.
     pub length: usize,
@@ -46,7 +46,7 @@ pub struct LockState {
 
 impl LockState {
     pub fn holder(&self) -> Option<&QueueKey> {
-        self.queue.first().filter(|key| key.attached)
+        self.queue.first().filter(|key| key.holds)
     }
 
     /// The state of the lock on this member.
@@ -115,7 +115,7 @@ impl NotGranted {
     /// The state on this member, for the place with this token or for a new one.
     pub fn read_local(node: &Node, name: &Bytes, token: Option<i64>) -> NotGranted {
         let QueuePosition { first, ahead, length, now, .. } = node.queue_position(name, token);
-        let holder = first.filter(|first| first.attached);
+        let holder = first.filter(|first| first.holds);
         NotGranted { holder, ahead: ahead.unwrap_or(length), now }
     }
 }
@@ -129,11 +129,10 @@ pub async fn busy(
 ) -> Result<Option<NotGranted>, EnterFailure> {
     node.read_barrier().await.map_err(EnterFailure::Failed)?;
     let own = queue_key(name, lease);
-    let first = node.first_in_queue(name);
-    let other = first.is_some_and(|first| first.record.key() != own);
+    let is_busy = node.would_wait(name, &own);
     // Another call with this lease may be in the queue.
     let token = node.view().get(&own).map(|own| own.create_revision());
-    Ok(other.then(|| NotGranted::read_local(node, name, token)))
+    Ok(is_busy.then(|| NotGranted::read_local(node, name, token)))
 }
 
 /// The result of a call that waits for a lock.
@@ -211,7 +210,8 @@ pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus,
         let create_revision = first.record.create_revision();
         if create_revision == token {
             // A first key that is not attached to its lease holds nothing, and never will again.
-            return Ok(if first.has_token() { TokenStatus::Current } else { TokenStatus::Stale });
+            let is_current = first.holds && first.has_token();
+            return Ok(if is_current { TokenStatus::Current } else { TokenStatus::Stale });
         }
         if create_revision > token {
             return Ok(TokenStatus::Stale);

@@ -364,16 +364,18 @@ impl<'m> Edit<'m> {
     /// Publishes the changes. The order of effects is: leases; keys that left their queues, in the order of
     /// the deletes; new queue heads, by queue name.
     fn finish(mut self) -> (i64, Vec<Event>, Vec<Effect>) {
-        for (create_revision, key) in self.removed_places {
+        for (create_revision, key) in std::mem::take(&mut self.removed_places) {
             self.effects.push(Effect::QueueLeft { key, create_revision });
         }
-        for (name, before) in self.previous_heads {
+        for (name, before) in std::mem::take(&mut self.previous_heads) {
             if self.queues.contains(&name, &before) {
                 continue;
             }
-            if let Some((create_revision, key)) = self.queues.first(&name).cloned() {
+            let holders = self.holders(&name);
+            let next = holders.turns().next().cloned();
+            if let Some((create_revision, key)) = next {
                 let record = self.writer.get(&key).expect("a queued key exists");
-                let lease_alive = self.places.is_attached(&record);
+                let lease_alive = holders.holds(&record);
                 let now = self.now;
                 self.places.update(&key, self.writer.batch(), |info| info.granted_at = Some(now));
                 self.effects.push(Effect::QueueHead { key, create_revision, lease_alive });

@@ -264,9 +264,9 @@ impl Machine {
         self.marks.get(member)
     }
 
-    /// The first key of the queue `name`: the lock's holder, the election's leader.
+    /// The first key that has its turn in the queue `name`: the lock's holder, the election's leader.
     pub fn queue_head(&self, name: &[u8]) -> Option<Record> {
-        let (_, key) = self.queues.first(name)?;
+        let (_, key) = self.holders(name).turns().next()?;
         self.keys.get(key)
     }
 

@@ -35,7 +35,7 @@ impl Edit<'_> {
             Some(record) => record,
             None => self.write(&key, value, *lease, None),
         };
-        let first = self.is_first(name, &record);
+        let first = self.holders(name).has_turn(&key);
         let create_revision = record.create_revision();
         Ok(Enqueued { key, create_revision, created, first, lease_ttl_seconds })
     }
@@ -56,7 +56,7 @@ impl Edit<'_> {
         let Proclaim { key, create_revision, value, lease } = proclaim;
         let leads = |record: &Record| {
             record.create_revision() == *create_revision
-                && queue_name(key).is_some_and(|name| self.is_first(name, record))
+                && queue_name(key).is_some_and(|name| self.holders(name).has_turn(key))
         };
         let Some(record) = self.writer.get(key).filter(leads) else {
             return Ok(Reply::Proclaimed(false));
@@ -75,15 +75,12 @@ impl Edit<'_> {
     }
 
     pub fn holds_lock(&self, fence: &Fence) -> bool {
-        self.queues.first(&fence.name).is_some_and(|(create_revision, key)| {
+        let holders = self.holders(&fence.name);
+        holders.turns().any(|(create_revision, key)| {
             *create_revision == fence.token
-                && self.writer.get(key).is_some_and(|record| self.places.is_attached(&record))
+                && self.writer.get(key).is_some_and(|record| holders.holds(&record))
                 && !self.places.shares_token(key)
         })
-    }
-
-    pub fn is_first(&self, name: &[u8], record: &Record) -> bool {
-        self.queues.first(name).is_some_and(|(_, first)| *first == record.key())
     }
 
     /// Deletes the pair, if there is one.
@@ -103,7 +100,7 @@ impl Edit<'_> {
             return Err(Rejection::LeaseNotFound(*lease));
         }
         let key = queue_key(name, *lease);
-        if *only_if_free && self.queues.first(name).is_some_and(|(_, first)| *first != key) {
+        if *only_if_free && self.holders(name).would_wait(&key) {
             return Ok(Reply::Busy);
         }
         self.joining_client =
@@ -231,9 +228,8 @@ impl Edit<'_> {
 
     pub fn request_release(&mut self, request: &RequestRelease) -> Reply {
         let RequestRelease { name, token, by, reason } = request;
-        let first = self.queues.first(name).cloned();
-        let Some((create_revision, key)) = first.filter(|(it, _)| *token == 0 || token == it)
-        else {
+        let asked = self.holders(name).turns().find(|(it, _)| *token == 0 || token == it);
+        let Some((create_revision, key)) = asked.cloned() else {
             return Reply::ReleaseRequested(None);
         };
         let at = self.now;

@@ -7,6 +7,7 @@
 //! - [`key`]: the form of these keys;
 //! - [`registration`]: which keys are places in a queue, and when they leave it;
 //! - [`queue`]: the order of the places;
+//! - [`holders`]: which of them hold the lock;
 //! - [`places`]: what is stored about a place besides its key;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`commands`]: what entries do to queues;
@@ -14,6 +15,7 @@
 
 mod claims;
 mod commands;
+mod holders;
 mod key;
 mod places;
 mod queries;

@@ -17,6 +17,8 @@ pub struct QueueKey {
     pub record: Record,
     /// Whether it is attached to the lease that it names. Otherwise it holds nothing.
     pub attached: bool,
+    /// Whether it holds the lock, or leads.
+    pub holds: bool,
     /// The granted TTL in seconds and the deadline of the lease that it is attached to.
     pub lease: Option<(i64, Timestamp)>,
     pub info: Option<PlaceInfo>,
@@ -33,11 +35,13 @@ impl QueueKey {
 impl Machine {
     /// The first `limit` keys of the queue `name`, in order, and the length of the queue.
     pub fn queue(&self, name: &[u8], limit: usize) -> (Vec<QueueKey>, usize) {
+        let holders = self.holders(name);
         let keys = self.queues.places(name).take(limit).map(|(_, key)| {
             let record = self.keys.get(key).expect("a queued key exists");
             let lease = self.leases.get(record.lease());
             QueueKey {
                 attached: self.places.is_attached(&record),
+                holds: holders.holds(&record),
                 lease: lease.map(|lease| (lease.ttl_seconds, lease.deadline)),
                 info: self.places.by_key.get(key).cloned(),
                 record,

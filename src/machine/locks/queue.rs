@@ -22,8 +22,8 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// The first place of the queue.
-    pub fn first(&self, name: &[u8]) -> Option<&Place> {
+    /// The first place of the queue. For who holds the lock, see [`super::holders`].
+    pub(super) fn first(&self, name: &[u8]) -> Option<&Place> {
         let queue = self.by_name.get(name)?;
         if mutant::is("queue-by-lease") {
             return queue.iter().min_by_key(|(_, key)| key);

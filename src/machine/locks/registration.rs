@@ -148,7 +148,7 @@ impl Edit<'_> {
             client,
             session,
             joined_at: self.now,
-            granted_at: self.is_first(name, record).then_some(self.now),
+            granted_at: self.holders(name).has_turn(key).then_some(self.now),
             release_request: None,
             registration: Some(registration),
         };
@@ -223,11 +223,10 @@ impl Edit<'_> {
         let mut places = Vec::new();
         for (name, (create_revision, key)) in self.queues.all() {
             let current = Some((name.clone(), *create_revision));
-            let is_first = previous.as_ref().is_none_or(|(other, _)| other != name);
-            places.push((key.clone(), is_first, previous == current));
+            places.push((key.clone(), self.holders(name).has_turn(key), previous == current));
             previous = current;
         }
-        for (key, is_first, shares_token) in places {
+        for (key, has_turn, shares_token) in places {
             let record = self.writer.get(&key).expect("a queued key exists");
             let lease = match names_lease(&key, record.lease()) {
                 true => record.lease(),
@@ -245,7 +244,7 @@ impl Edit<'_> {
                 client: String::new(),
                 session: false,
                 joined_at: self.now,
-                granted_at: is_first.then_some(self.now),
+                granted_at: has_turn.then_some(self.now),
                 release_request: None,
                 registration: None,
             });

@@ -6,8 +6,7 @@
 
 use crate::blocking::blocking;
 use crate::machine::{
-    Alarm, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest, View, names_lease,
-    queue_name,
+    Alarm, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest, View,
 };
 use crate::node::{Failure, Node};
 use crate::types::{LeaseId, Timestamp};
@@ -82,6 +81,11 @@ impl Node {
         self.queue_front(name, 1).keys.pop()
     }
 
+    /// Whether the place `key` of the queue `name` waits, or would have to if it joined now.
+    pub(crate) fn would_wait(&self, name: &[u8], key: &[u8]) -> bool {
+        self.machine().holders(name).would_wait(key)
+    }
+
     pub fn queue_position(&self, name: &[u8], token: Option<i64>) -> QueuePosition {
         let machine = self.machine();
         let (mut keys, length) = machine.queue(name, 1);
@@ -93,15 +97,14 @@ impl Node {
     pub fn place_state(&self, key: &[u8], create_revision: i64) -> (PlaceState, i64, u64) {
         let machine = self.machine();
         let view = self.view();
-        let first = queue_name(key).and_then(|name| machine.queue_head(name));
-        let state = match view.get(key).filter(|it| it.create_revision() == create_revision) {
-            None => PlaceState::Deleted,
-            Some(record) if !machine.is_place(&record) => PlaceState::Dequeued,
-            Some(_) if first.is_none_or(|first| first.key() != key) => PlaceState::Waiting,
-            Some(record) => PlaceState::First {
-                has_lease: names_lease(key, record.lease())
-                    && machine.leases().contains(record.lease()),
-            },
+        let record = view.get(key).filter(|it| it.create_revision() == create_revision);
+        let state = match (record, machine.holders_beside(key).filter(|it| it.has_turn(key))) {
+            (None, _) => PlaceState::Deleted,
+            (Some(record), _) if !machine.is_place(&record) => PlaceState::Dequeued,
+            (Some(_), None) => PlaceState::Waiting,
+            (Some(record), Some(holders)) => {
+                PlaceState::First { has_lease: holders.holds(&record) }
+            }
         };
         (state, view.revision(), self.shared.visible_index())
     }
