@@ -21,20 +21,17 @@ use tokio::time::Instant;
 
 use super::QueueServices;
 use super::leader::{self, QueuedKey, WaitResult};
+use super::request::{ConnectionLifetime, IfTaken, JoinInfo, Request, SESSION_TTL_SECONDS};
 use super::rules::{ServerLeases, UnlockRule};
 use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
 use crate::machine::{
-    Command, DeleteRange, Enqueue, Join, JoinKind, JoinWithClaim, Principal, Proclaim, Rejection,
-    Reply, names_lease,
+    Command, DeleteRange, JoinWithClaim, Principal, Proclaim, Rejection, Reply, names_lease,
 };
 use crate::mutant;
 use crate::node::{Caller, Failure, Node, until_true};
 use crate::raft::frame;
 use crate::types::text::escaped;
 use crate::types::{KeyRange, LeaseId};
-
-/// The TTL of a lease that the server creates for a call without one. The same as for sessions in etcd.
-pub const SESSION_TTL_SECONDS: i64 = 60;
 
 /// The interval between two renewals of such a lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(SESSION_TTL_SECONDS as u64 / 3);
@@ -47,56 +44,6 @@ const FRESH_DIVISOR: u32 = 3;
 const UNDO_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long to retry an undo. After that, the key stays until its lease ends.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Closed when the client's connection ends.
-pub type ConnectionLifetime = tokio::sync::watch::Receiver<()>;
-
-/// The request of a client to enter a queue.
-#[derive(Debug)]
-pub struct Request {
-    /// The client, whose permissions apply. An undo runs with the server's own permissions.
-    pub caller: Caller,
-    pub name: Bytes,
-    /// [`LeaseId::NONE`] lets the server create one.
-    pub lease: LeaseId,
-    pub value: Bytes,
-    /// Whether an existing key gets `value`: true for campaigns, false for locks.
-    pub rewrite: bool,
-    /// The client's address; empty if unknown.
-    pub client: String,
-    /// When the call must give up, so that the caller receives the response in time.
-    pub until: Option<Instant>,
-    /// If set, a lease that the server created is renewed until this is closed.
-    pub renew_while: Option<ConnectionLifetime>,
-    /// Set for calls of our own API.
-    pub options: Option<HoldfastOptions>,
-}
-
-/// Options of our own API that etcd's does not have.
-#[derive(Debug)]
-pub struct HoldfastOptions {
-    pub owner: String,
-    /// The TTL of a lease that the server creates.
-    pub ttl_seconds: i64,
-    /// Identifies one hold of a reentrant lock. Empty if the client does not count holds.
-    pub hold: String,
-    /// Acquires the lock at once or not at all.
-    pub only_if_free: bool,
-    /// Whether to renew a client-supplied lease too while the call waits.
-    pub renew: bool,
-    /// Whether the place stays however the call ends, if the lease is the client's.
-    pub keep_place: bool,
-    /// Receives the place of the call if it has to wait.
-    pub joined: Option<oneshot::Sender<JoinInfo>>,
-}
-
-/// The place of a waiting call.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinInfo {
-    pub create_revision: i64,
-    pub lease: LeaseId,
-    pub lease_ttl_seconds: i64,
-}
 
 /// A key that is first in its queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,7 +129,7 @@ pub async fn enter(
         is_sent_away: is_sent_away.clone(),
     };
     let node = &queues.node;
-    let (needs_leader, mut leaderless) = (request.options.is_some(), node.watch_leaderless());
+    let (needs_leader, mut leaderless) = (!request.kind.is_etcd(), node.watch_leaderless());
     if needs_leader && *leaderless.borrow() {
         return Err(EnterFailure::Failed(Failure::NoLeader));
     }
@@ -201,6 +148,15 @@ pub async fn enter(
     Ok((granted, undo))
 }
 
+/// The outcome of the entry that created or found the key of a call.
+struct Joined {
+    place: QueuedKey,
+    lease_ttl_seconds: i64,
+    revision: i64,
+    /// Whether the place has its turn at that revision.
+    has_turn: bool,
+}
+
 struct Task {
     node: Arc<Node>,
     server_leases: Arc<ServerLeases>,
@@ -217,7 +173,7 @@ struct Task {
 
 impl Task {
     async fn run(mut self, request: Request, mut response: ResponseSender) {
-        let renew_while = request.renew_while.clone();
+        let renew_while = request.kind.renew_while();
         let entered = self.enter(request, &mut response).await;
         let deferred_response = match entered {
             Some(Ok(granted)) => {
@@ -271,58 +227,41 @@ impl Task {
     /// Returns `None` if the client has disconnected.
     async fn enter(
         &mut self,
-        request: Request,
+        mut request: Request,
         response: &mut ResponseSender,
     ) -> Option<Result<Granted, EnterFailure>> {
         let started_at = Instant::now();
-        let Request { caller, name, lease, value, rewrite, client, options, until, .. } = request;
-        let is_etcd_call = options.is_none();
-        let ttl_seconds =
-            options.as_ref().map_or(SESSION_TTL_SECONDS, |options| options.ttl_seconds);
-        let lease = match self.lease(&caller, lease, ttl_seconds, is_etcd_call).await {
+        let lease = match self.lease(&request).await {
             Ok(lease) => lease,
             Err(failure) => return Some(Err(EnterFailure::Failed(failure))),
         };
-        let hold = options.as_ref().map_or(String::new(), |options| options.hold.clone());
-        let share = self.claims.share((name.clone(), lease, hold), || self.node.new_claim());
-        let claim = share.claim();
+        let shared_by = (request.name.clone(), lease, request.kind.hold().to_owned());
+        let share = self.claims.share(shared_by, || self.node.new_claim());
+        let claimed = JoinWithClaim { claim: share.claim(), join: request.join(lease) };
         self.share = Some(share);
-        let enqueue = Enqueue { name, lease, value, rewrite };
-        let join = match &options {
-            None => JoinKind::EnqueueFrom { enqueue, client },
-            Some(options) => JoinKind::Join(Join {
-                enqueue,
-                owner: options.owner.clone(),
-                client,
-                session: self.session.is_some(),
-                only_if_free: options.only_if_free,
-            }),
-        };
-        let queued = self.enqueue(&caller, JoinWithClaim { claim, join }).await;
-        let (place, lease_ttl_seconds, joined_revision, is_first) = match queued {
-            Ok(queued) => queued,
-            Err(failure) => return Some(Err(failure)),
-        };
+        let Joined { place, lease_ttl_seconds, revision: joined_revision, has_turn } =
+            match self.enqueue(&request.caller, claimed).await {
+                Ok(joined) => joined,
+                Err(failure) => return Some(Err(failure)),
+            };
         // A call that has ended before its entry was applied keeps nothing: its client may be done with the lock.
         let may_keep_place = self.session.is_none() && !response.is_closed();
-        if may_keep_place && options.as_ref().is_some_and(|options| options.keep_place) {
+        if may_keep_place && request.kind.keeps_place() {
             self.keep_place(&place);
         }
-        let granted_on_join = is_first.then_some(joined_revision);
-        let mut renewed = self.session;
-        if let Some(options) = options.filter(|_| granted_on_join.is_none()) {
-            if options.only_if_free {
-                return Some(Err(EnterFailure::Busy));
-            }
-            renewed = renewed.or(options.renew.then_some(lease));
-            if let Some(joined) = options.joined {
+        let granted_on_join = has_turn.then_some(joined_revision);
+        match request.kind.replace_if_taken(IfTaken::Wait) {
+            IfTaken::GiveUp if !has_turn => return Some(Err(EnterFailure::Busy)),
+            IfTaken::Report(joined) if !has_turn => {
                 self.session_revealed = true;
                 let create_revision = place.create_revision;
                 // The receiver may have been dropped.
                 let _ = joined.send(JoinInfo { create_revision, lease, lease_ttl_seconds });
             }
+            _ => {}
         }
-        let renewed = renewed.map(|lease| (lease, lease_ttl_seconds));
+        let is_renewed = self.session.is_some() || request.kind.renews_while_waiting();
+        let renewed = is_renewed.then_some((lease, lease_ttl_seconds));
         let granting = async {
             let revision = match granted_on_join {
                 Some(revision) => revision,
@@ -336,7 +275,7 @@ impl Task {
         let granted = tokio::select! {
             biased;
             // First, so that no grant is sent too late.
-            () = wait_for_deadline(until) => return Some(Err(EnterFailure::DeadlineNear)),
+            () = wait_for_deadline(request.until) => return Some(Err(EnterFailure::DeadlineNear)),
             granted = granting => granted,
             () = response.closed() => {
                 if may_keep_place && self.is_sent_away.load(Ordering::Acquire) {
@@ -429,24 +368,20 @@ impl Task {
     }
 
     /// Returns the client's lease, or creates a new one.
-    async fn lease(
-        &mut self,
-        caller: &Caller,
-        given: LeaseId,
-        ttl_seconds: i64,
-        is_etcd_call: bool,
-    ) -> Result<LeaseId, Failure> {
-        if !given.is_none() {
-            return Ok(given);
+    async fn lease(&mut self, request: &Request) -> Result<LeaseId, Failure> {
+        if !request.lease.is_none() {
+            return Ok(request.lease);
         }
+        let ttl_seconds =
+            request.kind.terms().map_or(SESSION_TTL_SECONDS, |terms| terms.ttl_seconds);
         loop {
             let id = self.node.new_lease_id();
             let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
             let grant = Command::LeaseGrant { id, ttl_seconds };
-            match self.node.propose_for(caller.clone(), grant).await {
+            match self.node.propose_for(request.caller.clone(), grant).await {
                 Ok(_) => {
                     self.session = Some(id);
-                    if is_etcd_call {
+                    if request.kind.is_etcd() {
                         self.server_leases.count(self.node.clock().as_ref());
                     }
                     return Ok(id);
@@ -457,15 +392,14 @@ impl Task {
         }
     }
 
-    /// Joins the queue. Returns the place, the TTL of the lease, the revision at which the call joined, and
-    /// whether the place is the first at that revision.
+    /// Joins the queue.
     ///
     /// Has no timeout and continues after a client disconnect, because only the outcome shows what was created.
     async fn enqueue(
         &mut self,
         caller: &Caller,
         claimed: JoinWithClaim,
-    ) -> Result<(QueuedKey, i64, i64, bool), EnterFailure> {
+    ) -> Result<Joined, EnterFailure> {
         let claim = claimed.claim.clone();
         let command = Command::JoinWithClaim(claimed);
         loop {
@@ -499,7 +433,8 @@ impl Task {
                 let claim = claim.on_key(queued.created);
                 share.record(StoredClaim { key, create_revision, claim });
             }
-            return Ok((place, queued.lease_ttl_seconds, applied.revision, queued.first));
+            let (lease_ttl_seconds, revision) = (queued.lease_ttl_seconds, applied.revision);
+            return Ok(Joined { place, lease_ttl_seconds, revision, has_turn: queued.first });
         }
     }
 

@@ -22,10 +22,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::QueueServices;
-use super::call::{
-    self, EnterFailure, Granted, HoldfastOptions, JoinInfo, Request, wait_for_deadline,
-};
+use super::call::{self, EnterFailure, Granted, wait_for_deadline};
 use super::locks::{self, NotGranted, Wait};
+use super::request::{JoinInfo, Kind, Request, Terms};
 use crate::machine::{Command, ForcedRelease, Principal, Release, ReleaseRequest, Reply};
 use crate::node::{Caller, Failure, Node, Waiter, until_true};
 use crate::types::LeaseId;
@@ -48,7 +47,7 @@ pub struct Open {
     pub owner: String,
     pub client: String,
     pub wait: Wait,
-    /// See [`HoldfastOptions::keep_place`]. The client then renews its lease while it waits.
+    /// See [`Kind`]. The client then renews its lease while it waits.
     pub keep_place: bool,
 }
 
@@ -417,25 +416,12 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
 
 /// The call that acquires the lock for a stream.
 fn request(open: Open, joined: oneshot::Sender<JoinInfo>) -> Request {
-    Request {
-        caller: open.caller,
-        name: open.name,
-        lease: open.lease,
-        value: Bytes::new(),
-        rewrite: false,
-        client: open.client,
-        until: None,
-        renew_while: None,
-        options: Some(HoldfastOptions {
-            owner: open.owner,
-            ttl_seconds: open.ttl_seconds,
-            hold: String::new(),
-            only_if_free: open.wait == Wait::Never,
-            renew: !open.keep_place,
-            keep_place: open.keep_place,
-            joined: Some(joined),
-        }),
-    }
+    let Open { caller, name, lease, ttl_seconds, owner, client, wait, keep_place } = open;
+    let kind = Kind::Hold {
+        terms: Terms { owner, ttl_seconds, if_taken: wait.if_taken(joined) },
+        keep_place,
+    };
+    Request { caller, name, lease, client, until: None, kind }
 }
 
 fn seconds(seconds: i64) -> Duration {

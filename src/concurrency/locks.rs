@@ -8,7 +8,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::QueueServices;
-use super::call::{self, EnterFailure, GrantUndo, Granted, JoinInfo, Request};
+use super::call::{self, EnterFailure, GrantUndo, Granted};
+use super::request::{IfTaken, JoinInfo, Request};
 use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     names_lease, queue_key, queue_name, queue_range,
@@ -101,6 +102,13 @@ pub enum Wait {
     Unbounded,
 }
 
+impl Wait {
+    /// A call that waits sends its place to `joined`.
+    pub(super) fn if_taken(self, joined: oneshot::Sender<JoinInfo>) -> IfTaken {
+        if self == Wait::Never { IfTaken::GiveUp } else { IfTaken::Report(joined) }
+    }
+}
+
 /// The state of the queue for a call that was not granted the lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotGranted {
@@ -141,9 +149,10 @@ type AcquireResult = Result<(Granted, GrantUndo), NotGranted>;
 /// Acquires a lock for a call of our own API, or returns the current holder.
 pub async fn acquire(
     queues: &QueueServices,
-    mut request: Request,
+    request: impl Into<Request>,
     wait: Wait,
 ) -> Result<AcquireResult, EnterFailure> {
+    let mut request = request.into();
     let (node, name) = (&queues.node, request.name.clone());
     if wait == Wait::Never
         && let Some(busy) = busy(node, &name, request.lease).await?
@@ -151,10 +160,7 @@ pub async fn acquire(
         return Ok(Err(busy));
     }
     let (joined, join_receiver) = oneshot::channel();
-    if let Some(options) = &mut request.options {
-        options.only_if_free = wait == Wait::Never;
-        options.joined = Some(joined);
-    }
+    request.kind.replace_if_taken(wait.if_taken(joined));
     let mut entering = pin!(call::enter(queues, request));
     let entered = match wait {
         Wait::For(timeout) => match tokio::time::timeout(timeout, &mut entering).await {

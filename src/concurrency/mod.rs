@@ -5,6 +5,7 @@
 //! makes its key the first. When the leader applies that entry, its waiters (`node/waiters.rs`) are
 //! notified, and only this call wakes.
 //!
+//! - [`request`]: the kinds of call;
 //! - [`call`]: the call on the member that received it. It joins the queue, waits on the leader, asks the
 //!   next leader when leadership changes, and cleans up when the client disconnects;
 //! - [`leader`]: the wait on the leader;
@@ -21,6 +22,7 @@ pub mod hold;
 pub mod leader;
 pub mod locks;
 pub mod peer_service;
+pub mod request;
 pub mod rules;
 mod shared_claims;
 

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 use crate::concurrency::QueueServices;
 use crate::concurrency::call::{self, EnterFailure};
 use crate::concurrency::election::{self, ElectionState, Observer};
+use crate::concurrency::request::{self, Kind};
 use crate::machine::{Command, Proclaim, Right};
 use crate::node::{Caller, Failure, Node};
 use crate::pb::v3electionpb::election_server::Election;
@@ -71,17 +72,9 @@ impl Election for ElectionService {
         let renew_while = lock::lease0_lifetime(self.queues.rules, &request);
         let caller = self.caller(request.metadata()).await?;
         let request = request.into_inner();
-        let enter = call::Request {
-            caller,
-            name: request.name.clone(),
-            lease: LeaseId(request.lease),
-            value: request.value,
-            rewrite: true,
-            client,
-            until,
-            renew_while,
-            options: None,
-        };
+        let (name, lease) = (request.name.clone(), LeaseId(request.lease));
+        let kind = Kind::EtcdCampaign { value: request.value, renew_while };
+        let enter = request::Request { caller, name, lease, client, until, kind };
         let (granted, undo) =
             call::enter(&self.queues, enter).await.map_err(|failure| match failure {
                 EnterFailure::Expired => Refusal::NotElected.into(),

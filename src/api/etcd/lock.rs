@@ -1,12 +1,12 @@
 //! The Lock service.
 
-use bytes::Bytes;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::QueueServices;
-use crate::concurrency::call::{self, ConnectionLifetime, EnterFailure, Granted};
+use crate::concurrency::call::{self, EnterFailure, Granted};
+use crate::concurrency::request::{self, ConnectionLifetime, Kind};
 use crate::concurrency::rules::{Lease0, Rules};
 use crate::node::{Failure, Node};
 use crate::pb::v3lockpb::lock_server::Lock;
@@ -46,17 +46,9 @@ impl Lock for LockService {
         let caller = callers::caller(&self.queues.node, request.metadata()).await;
         let caller = caller.map_err(as_unknown)?;
         let request = request.into_inner();
-        let enter = call::Request {
-            caller,
-            name: request.name,
-            lease: LeaseId(request.lease),
-            value: Bytes::new(),
-            rewrite: false,
-            client,
-            until,
-            renew_while,
-            options: None,
-        };
+        let (name, lease, kind) =
+            (request.name, LeaseId(request.lease), Kind::EtcdLock { renew_while });
+        let enter = request::Request { caller, name, lease, client, until, kind };
         let (granted, undo) =
             call::enter(&self.queues, enter).await.map_err(|failure| match failure {
                 EnterFailure::Expired => Refusal::SessionExpired.into(),

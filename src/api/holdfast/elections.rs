@@ -6,8 +6,9 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use crate::concurrency::call::{self, HoldfastOptions};
+use crate::concurrency::call;
 use crate::concurrency::election::{ElectionState, Observer, is_attached};
+use crate::concurrency::request::Kind;
 use crate::concurrency::{QueueServices, locks};
 use crate::machine::{Proclaim, QueueKey, Release, ReleaseFrom};
 use crate::node::Node;
@@ -18,11 +19,10 @@ use crate::types::{LeaseId, Timestamp};
 
 use super::convert::{self, ResponseBuilder, header};
 use super::locks::{
-    authorize_read, caller, check_auth_unchanged, checked_name, checked_options, checked_parts,
-    checked_token, parse_wait, release_and_log,
+    UnaryCall, acquire, authorize_read, caller, check_auth_unchanged, checked_name, checked_parts,
+    checked_terms, checked_token, release_and_log,
 };
 use crate::api::grpc::connection::Connection;
-use crate::api::grpc::deadline;
 use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
@@ -47,59 +47,23 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let connection = Connection::from_extensions(request.extensions());
-        let client = connection.peer_address();
-        let until = deadline::wait_until(request.metadata(), request.extensions());
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
-        let options = checked_options(request.owner, request.ttl_seconds)?;
-        let options = HoldfastOptions { keep_place: request.keep_place, ..options };
-        let name = checked_name(request.name)?;
-        let enter = call::Request {
-            caller: authorize_read(&self.queues.node, &metadata, &name).await?,
-            name,
-            lease: LeaseId(request.lease),
-            value: request.value,
-            rewrite: true,
-            client,
-            until,
-            renew_while: None,
-            options: Some(options),
+        let read = |request: pb::CampaignRequest| {
+            let pb::CampaignRequest { name, value, lease, owner, ttl_seconds, wait_ms, keep_place } =
+                request;
+            let kind =
+                Kind::Campaign { terms: checked_terms(owner, ttl_seconds)?, value, keep_place };
+            Ok(UnaryCall { kind, name, lease, wait_ms })
         };
-        let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
-        let responses = self.responses();
-        let (message, undo) = match acquired.map_err(status::from_enter_failure)? {
-            Ok((granted, undo)) => {
-                let message = pb::CampaignResponse {
-                    header: header(responses.node, granted.revision),
-                    elected: true,
-                    term: granted.create_revision,
-                    key: granted.key,
-                    lease: granted.lease.0,
-                    ttl_seconds: granted.lease_ttl_seconds,
-                    leader: None,
-                    position: 0,
-                };
-                (message, Some(undo))
-            }
-            Err(not_granted) => {
-                let message = pb::CampaignResponse {
-                    header: responses.header(),
-                    elected: false,
-                    leader: not_granted
-                        .holder
-                        .as_ref()
-                        .map(|holder| responses.place(holder, 0, not_granted.now)),
-                    position: convert::count(not_granted.ahead),
-                    ..Default::default()
-                };
-                (message, None)
-            }
-        };
-        let mut response = Response::new(message);
-        if let Some(undo) = undo {
-            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
-        }
-        Ok(response)
+        Ok(acquire(&self.queues, request, read).await?.map(|acquired| pb::CampaignResponse {
+            header: acquired.header,
+            elected: acquired.granted,
+            term: acquired.token,
+            key: acquired.key,
+            lease: acquired.lease,
+            ttl_seconds: acquired.ttl_seconds,
+            leader: acquired.holder,
+            position: acquired.position,
+        }))
     }
 
     async fn proclaim(

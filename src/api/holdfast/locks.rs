@@ -17,11 +17,11 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::concurrency::QueueServices;
-use crate::concurrency::call::{self, HoldfastOptions, SESSION_TTL_SECONDS};
 use crate::concurrency::hold::{self, FromClient, MAX_QUEUED_MESSAGES};
 use crate::concurrency::locks::{
-    self, LockState, LockWatch, ReleaseHoldResult, ReleaseResult, Scope, Wait,
+    self, LockState, LockWatch, NotGranted, ReleaseHoldResult, ReleaseResult, Scope, Wait,
 };
+use crate::concurrency::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
 use crate::machine::{Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right};
 use crate::node::{Caller, Node, until_true};
 use crate::pb::holdfastpb as pb;
@@ -37,7 +37,7 @@ use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
 
-use crate::api::holdfast::convert::{ResponseBuilder, header};
+use super::convert::{self, ResponseBuilder, header};
 
 /// The maximum length of a label and of other texts that a client stores.
 const MAX_TEXT_BYTES: usize = 256;
@@ -160,20 +160,63 @@ fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     }
 }
 
-/// Validates the options of a unary Acquire or Campaign call.
-pub(super) fn checked_options(owner: String, ttl_seconds: i64) -> Result<HoldfastOptions, Status> {
-    Ok(HoldfastOptions {
-        owner: checked_text("owner", owner)?,
-        ttl_seconds: checked_ttl(ttl_seconds)?,
-        hold: String::new(),
-        only_if_free: false,
-        renew: false,
-        keep_place: false,
-        joined: None,
-    })
+/// Validates what Acquire and Campaign have in common.
+pub(super) fn checked_terms(owner: String, ttl_seconds: i64) -> Result<Terms, Status> {
+    let (owner, ttl_seconds) = (checked_text("owner", owner)?, checked_ttl(ttl_seconds)?);
+    Ok(Terms { owner, ttl_seconds, if_taken: IfTaken::Wait })
 }
 
-pub(super) fn parse_wait(wait_ms: Option<i64>) -> Wait {
+/// The fields of an Acquire or Campaign call.
+pub(super) struct UnaryCall {
+    pub kind: Kind,
+    pub name: Bytes,
+    pub lease: i64,
+    pub wait_ms: Option<i64>,
+}
+
+/// Serves an Acquire or Campaign call, whose message `read` takes apart.
+pub(super) async fn acquire<T: Message>(
+    queues: &QueueServices,
+    request: Request<T>,
+    read: impl FnOnce(T) -> Result<UnaryCall, Status>,
+) -> Result<Response<pb::AcquireResponse>, Status> {
+    let node = &queues.node;
+    let connection = Connection::from_extensions(request.extensions());
+    let client = connection.peer_address();
+    let until = deadline::wait_until(request.metadata(), request.extensions());
+    let (metadata, request) = checked_parts(node, request)?;
+    let UnaryCall { kind, name, lease, wait_ms } = read(request)?;
+    let name = checked_name(name)?;
+    // A call that does not wait may be answered without a proposal, so the permission is checked here.
+    let caller = authorize_read(node, &metadata, &name).await?;
+    let enter = request::Request { caller, name, lease: LeaseId(lease), client, until, kind };
+    let acquired = locks::acquire(queues, enter, parse_wait(wait_ms)).await;
+    let responses = ResponseBuilder { node };
+    match acquired.map_err(status::from_enter_failure)? {
+        Ok((granted, undo)) => {
+            let mut response = Response::new(pb::AcquireResponse {
+                header: header(node, granted.revision),
+                granted: true,
+                token: granted.create_revision,
+                key: granted.key,
+                lease: granted.lease.0,
+                ttl_seconds: granted.lease_ttl_seconds,
+                holder: None,
+                position: 0,
+            });
+            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
+            Ok(response)
+        }
+        Err(NotGranted { holder, ahead, now }) => Ok(Response::new(pb::AcquireResponse {
+            header: responses.header(),
+            holder: holder.map(|holder| responses.place(&holder, 0, now)),
+            position: convert::count(ahead),
+            ..Default::default()
+        })),
+    }
+}
+
+fn parse_wait(wait_ms: Option<i64>) -> Wait {
     match wait_ms {
         Some(0) => Wait::Never,
         Some(ms) if ms > 0 => Wait::For(Duration::from_millis(ms.unsigned_abs())),
@@ -187,60 +230,13 @@ impl Locks for LocksService {
         &self,
         request: Request<pb::AcquireRequest>,
     ) -> Result<Response<pb::AcquireResponse>, Status> {
-        let connection = Connection::from_extensions(request.extensions());
-        let client = connection.peer_address();
-        let until = deadline::wait_until(request.metadata(), request.extensions());
-        let (metadata, request) = checked_parts(&self.queues.node, request)?;
-        let options = checked_options(request.owner, request.ttl_seconds)?;
-        let options = HoldfastOptions { hold: checked_text("hold", request.hold)?, ..options };
-        let name = checked_name(request.name)?;
-        let enter = call::Request {
-            // A call that does not wait may be answered without a proposal, so the permission is checked here.
-            caller: authorize_read(&self.queues.node, &metadata, &name).await?,
-            name,
-            lease: LeaseId(request.lease),
-            value: Bytes::new(),
-            rewrite: false,
-            client,
-            until,
-            renew_while: None,
-            options: Some(options),
+        let read = |request: pb::AcquireRequest| {
+            let pb::AcquireRequest { name, lease, owner, ttl_seconds, wait_ms, hold } = request;
+            let terms = checked_terms(owner, ttl_seconds)?;
+            let kind = Kind::Acquire { terms, hold: checked_text("hold", hold)? };
+            Ok(UnaryCall { kind, name, lease, wait_ms })
         };
-        let acquired = locks::acquire(&self.queues, enter, parse_wait(request.wait_ms)).await;
-        let responses = self.responses();
-        let (message, undo) = match acquired.map_err(status::from_enter_failure)? {
-            Ok((granted, undo)) => {
-                let message = pb::AcquireResponse {
-                    header: header(responses.node, granted.revision),
-                    granted: true,
-                    token: granted.create_revision,
-                    key: granted.key,
-                    lease: granted.lease.0,
-                    ttl_seconds: granted.lease_ttl_seconds,
-                    holder: None,
-                    position: 0,
-                };
-                (message, Some(undo))
-            }
-            Err(not_granted) => {
-                let message = pb::AcquireResponse {
-                    header: responses.header(),
-                    granted: false,
-                    holder: not_granted
-                        .holder
-                        .as_ref()
-                        .map(|holder| responses.place(holder, 0, not_granted.now)),
-                    position: convert::count(not_granted.ahead),
-                    ..Default::default()
-                };
-                (message, None)
-            }
-        };
-        let mut response = Response::new(message);
-        if let Some(undo) = undo {
-            connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
-        }
-        Ok(response)
+        acquire(&self.queues, request, read).await
     }
 
     async fn release(

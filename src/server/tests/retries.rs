@@ -10,6 +10,7 @@ use super::failover::{Stalling, StallingVfs, UnblockOnDrop};
 use super::leases::Woken;
 use super::locks::{Hold, open};
 use super::*;
+use crate::concurrency::request::{Kind, Request};
 use crate::concurrency::rules::Rules;
 use crate::concurrency::{QueueServices, call};
 use crate::node::Caller;
@@ -188,16 +189,13 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();
     let queues = QueueServices::new(node.clone(), Rules::default());
-    let request = call::Request {
+    let request = Request {
         caller: Caller::default(),
         name: "m".into(),
         lease: LeaseId(scene.lease),
-        value: "".into(),
-        rewrite: false,
         client: String::new(),
         until: None,
-        renew_while: None,
-        options: None,
+        kind: Kind::EtcdLock { renew_while: None },
     };
     let mut entering = Box::pin(call::enter(&queues, request));
     let woken = Woken::on(node);
