@@ -213,6 +213,12 @@ fn serve(config: Config) -> ExitCode {
         version = env!("CARGO_PKG_VERSION"),
         "starting with this data directory"
     );
+    if cfg!(debug_assertions) {
+        tracing::warn!(
+            "this is a debug build, which is many times slower than it could be: for real use, build with \
+             `cargo build --release`"
+        );
+    }
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
