@@ -1,7 +1,6 @@
 //! `restore` and `import`: create a member of a new cluster from a file.
 //!
-//! The flags and environment variables that identify the member are the server's, so a member is
-//! restored and started with the same ones.
+//! It takes all flags and environment variables of the server, so a member is restored and started with the same ones.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -12,20 +11,22 @@ use clap::Args;
 use super::progress::Progress;
 use crate::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
 use crate::backup::restore::{self as from_file, Restored};
-use crate::config::{MemberArgs, RESOLUTION_WAIT, ServerArgs};
+use crate::config::{Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
 use crate::server;
 
 /// The command line of `restore`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Run it for every member of the new cluster, with the same file and options.\n\n\
+    after_help = "Run it for every member of the new cluster, with the same file and options.\n\
+                  It accepts all flags and variables of `holdfast server`, so give it those of the member.\n\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage."
 )]
 pub struct Options {
     /// A snapshot of Holdfast or etcd, or the db of an etcd member that has stopped
     file: PathBuf,
 
+    // Before the other flags, which it would hide from the help.
     #[command(flatten)]
     member: MemberArgs,
 
@@ -63,13 +64,20 @@ pub struct Options {
 impl Options {
     fn new_member(&self) -> Result<NewMember, Box<dyn Error>> {
         let mut config = ServerArgs::from(self.member.clone()).check()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         if config.unmatched_cluster.is_some() {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(config.match_own_urls(RESOLUTION_WAIT));
         }
         if let Some(bootstrap_error) = config.bootstrap_error {
             return Err(bootstrap_error.into());
         }
+        if let Some(Discovery::Registry(_)) = &config.discovery {
+            eprintln!(
+                "holdfast: waiting until all members are listed under --discovery-token: restore them at the same time"
+            );
+        }
+        // Without the list, each member would be restored as a cluster of its own.
+        runtime.block_on(server::discover_members(&mut config))?;
         let settings = server::settings(&config);
         Ok(NewMember {
             data_dir: settings.data_dir,

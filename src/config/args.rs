@@ -336,40 +336,34 @@ pub struct ServerArgs {
     pub(super) etcd_flags: EtcdFlags,
 }
 
-/// The flags that identify a member, for commands that create its data directory.
+/// All flags of a member, for commands that create its data directory. The help shows those that identify the member.
 #[derive(Debug, Clone, Default, clap::Args)]
+#[command(mut_args = describe_for_new_data_dir)]
 pub struct MemberArgs {
-    /// The member's name in the cluster [default: default]
-    #[arg(long, value_name = "NAME")]
-    name: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
 
-    /// The directory to create for its data; must be missing or empty [default: NAME.holdfast]
-    #[arg(long, value_name = "PATH")]
-    data_dir: Option<String>,
-
-    /// URLs at which other members will reach it [default: http://localhost:2380]
-    #[arg(long, value_name = "URLS")]
-    initial_advertise_peer_urls: Option<String>,
-
-    /// All members of the new cluster, as a=URL,b=URL,c=URL [default: this member alone]
-    #[arg(long, value_name = "MEMBERS")]
-    initial_cluster: Option<String>,
-
-    /// A token that keeps clusters with the same URLs apart [default: etcd-cluster]
-    #[arg(long, value_name = "TOKEN")]
-    initial_cluster_token: Option<String>,
+fn describe_for_new_data_dir(arg: clap::Arg) -> clap::Arg {
+    match arg.get_long() {
+        Some(flag::DATA_DIR) => {
+            arg.help("The directory to create for its data; must be missing or empty [default: NAME.holdfast]")
+        }
+        None
+        | Some(
+            flag::CONFIG_FILE
+            | flag::NAME
+            | flag::INITIAL_ADVERTISE_PEER_URLS
+            | flag::INITIAL_CLUSTER
+            | flag::INITIAL_CLUSTER_TOKEN,
+        ) => arg,
+        Some(_) => arg.hide(true),
+    }
 }
 
 impl From<MemberArgs> for ServerArgs {
     fn from(member: MemberArgs) -> ServerArgs {
-        ServerArgs {
-            name: member.name,
-            data_dir: member.data_dir,
-            initial_advertise_peer_urls: member.initial_advertise_peer_urls,
-            initial_cluster: member.initial_cluster,
-            initial_cluster_token: member.initial_cluster_token,
-            ..ServerArgs::default()
-        }
+        member.server
     }
 }
 

@@ -31,6 +31,9 @@ pub enum InvokedAs {
     OtherEtcdctl,
 }
 
+/// The commands that take the flags of a member.
+const TAKE_SERVER_FLAGS: [&str; 3] = ["server", "restore", "import"];
+
 /// Rewrites server flags from `-name` to `--name`, and removes the names of etcd's programs. Does not change the
 /// arguments of other commands.
 pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLine {
@@ -46,8 +49,10 @@ pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLin
     let mut words = vec![program];
     if invoked_as == InvokedAs::Etcd {
         words.push("server".into());
-    } else if let Some(server) = arguments.next_if(|first| first == "server") {
-        words.push(server);
+    } else if let Some(command) =
+        arguments.next_if(|first| TAKE_SERVER_FLAGS.iter().any(|it| first == it))
+    {
+        words.push(command);
     } else if !arguments.peek().is_some_and(|first| first.as_encoded_bytes().starts_with(b"-")) {
         words.extend(arguments);
         return CommandLine { words, invoked_as };
@@ -58,6 +63,10 @@ pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLin
         server.get_arguments().find(|arg| has_long_name(arg, name))
     };
     while let Some(word) = arguments.next() {
+        if word == "--" {
+            words.extend([word].into_iter().chain(arguments));
+            break;
+        }
         let Some((name, value)) = flag(&word) else {
             words.push(word);
             continue;
@@ -140,6 +149,11 @@ mod tests {
             ("holdfast --quota-backend-bytes -5", "holdfast --quota-backend-bytes=-5"),
             ("holdfast --wal-dir -name a", "holdfast --wal-dir --name=a"),
             ("holdfast -experimental-max-learners 2", "holdfast --experimental-max-learners=2"),
+            ("holdfast restore -name x file", "holdfast restore --name=x file"),
+            (
+                "holdfast import --bump-revision 5 -- -file",
+                "holdfast import --bump-revision 5 -- -file",
+            ),
             ("holdfast -nmae x", "holdfast --nmae x"),
             ("holdfast -version", "holdfast --version"),
             ("holdfast -h", "holdfast -h"),

@@ -32,6 +32,7 @@ use tokio::sync::Semaphore;
 
 pub use self::error::ServerError;
 pub use self::lifecycle::{Ports, Server};
+pub(crate) use self::prepare::discover_members;
 pub use self::settings::settings;
 pub use self::transport::Incoming;
 

@@ -10,13 +10,12 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::getuid;
 
-use super::{ServerError, settings, srv, wal_dir};
+use super::{ServerError, discovery, settings, srv, wal_dir};
 use crate::backup::force_new_cluster as forced;
 use crate::backup::new_cluster::NewMember;
 use crate::config::{Config, Discovery, InitialClusterState, RESOLUTION_WAIT};
 use crate::node::{DataDir, Settings, StartError};
 use crate::raft::log_store::{LogOptions, LogStore};
-use crate::server::discovery;
 use crate::vfs::OsVfs;
 
 /// Where a member of etcd has its keys, below its data directory.
@@ -60,14 +59,9 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
             );
         }
     }
-    if let Some(discovery) = config.discovery.clone() {
+    if config.discovery.is_some() {
         if is_new || !has_raft_state(&config.data_dir)? {
-            match &discovery {
-                Discovery::Registry(registry) => {
-                    config.initial_cluster = discovery::members(config, registry).await?
-                }
-                Discovery::Srv(records) => srv::discover(config, records).await?,
-            }
+            discover_members(config).await?;
         } else {
             // The data contains the members, so no list is needed.
             config.initial_cluster_state = InitialClusterState::Existing;
@@ -86,6 +80,18 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
     }
     for certificate in &config.tls.self_signed {
         certificate.ensure()?;
+    }
+    Ok(())
+}
+
+/// Replaces the initial members in `config` by those that its discovery service lists, if it has one.
+pub(crate) async fn discover_members(config: &mut Config) -> Result<(), ServerError> {
+    match &config.discovery.clone() {
+        Some(Discovery::Registry(registry)) => {
+            config.initial_cluster = discovery::members(config, registry).await?
+        }
+        Some(Discovery::Srv(records)) => srv::discover(config, records).await?,
+        None => {}
     }
     Ok(())
 }
