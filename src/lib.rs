@@ -1,6 +1,7 @@
 //! Holdfast: locks, leader election and replicated configuration behind etcd's v3 API.
 //!
-//! See `docs/architecture.md` for how the layers fit together.
+//! This library is internal: it is the program `holdfast`, split off for the tests. Applications use the gRPC API in
+//! `proto/`. See `docs/architecture.md` for how the layers fit together.
 
 pub mod api;
 pub mod backup;
@@ -12,6 +13,7 @@ mod codec;
 pub mod concurrency;
 pub mod config;
 pub mod dial;
+mod former_paths;
 #[cfg(test)]
 mod fuzz;
 pub mod machine;

@@ -17,6 +17,9 @@ pub mod holdfast;
 pub mod http;
 pub mod metrics;
 
+#[doc(hidden)]
+pub use crate::former_paths::api::*;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,13 +48,11 @@ use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
 use crate::pb::v3electionpb::election_server::ElectionServer;
 use crate::pb::v3lockpb::lock_server::LockServer;
 
-use self::etcd::{auth, cluster, election, header, kv, lease, lock, maintenance, watch};
 use self::grpc::call_turns::CallTurns;
+use self::grpc::callers;
 use self::grpc::dispatch::{Dispatch, GatedCall, Services};
 use self::grpc::gate::{Gate, GateState};
-use self::grpc::{callers, gate, health};
-use self::holdfast::{elections, locks, upgrade};
-use self::http::cors::{self, Origins};
+use self::http::cors::Origins;
 use self::http::gateway::Gateway;
 use self::http::{hosts, routes, unread_body};
 use self::metrics::calls::CallMetrics;
@@ -119,7 +120,7 @@ impl Api {
     pub fn split_services(&self) -> (Dispatch<ClientServices>, Router) {
         let services = Arc::new(ClientServices::new(self));
         let http = self.http(&services);
-        let not_found = unread_body::discard(Router::new().fallback(gate::unknown));
+        let not_found = unread_body::discard(Router::new().fallback(grpc::gate::unknown));
         (Dispatch::new(services, not_found), http)
     }
 
@@ -129,8 +130,8 @@ impl Api {
             let (node, services) = (self.node.clone(), services.clone());
             http = http.merge(Gateway::new(node, services, self.receive_bytes()).routes());
         }
-        let http = unread_body::discard(http.fallback(gate::unknown));
-        let http = cors::allow(self.options.cors.clone(), http);
+        let http = unread_body::discard(http.fallback(grpc::gate::unknown));
+        let http = http::cors::allow(self.options.cors.clone(), http);
         match self.options.allowed_hosts.clone() {
             Some(hosts) => hosts::allow(hosts, http),
             None => http,
@@ -140,7 +141,7 @@ impl Api {
     /// The services of the metrics ports: metrics and probes.
     pub fn metrics_router(&self) -> Router {
         let http = routes::probes(self.node.clone()).merge(self.metrics());
-        unread_body::discard(http.fallback(gate::unknown))
+        unread_body::discard(http.fallback(grpc::gate::unknown))
     }
 
     /// The maximum size of a received message.
@@ -169,7 +170,7 @@ impl Api {
 /// The services of the metrics ports until the member has loaded its data.
 pub(crate) fn starting_router() -> Router {
     let http = routes::starting_probes().merge(routes::metrics_route(page::starting_page));
-    unread_body::discard(http.fallback(gate::unknown))
+    unread_body::discard(http.fallback(grpc::gate::unknown))
 }
 
 // A macro, because the generated servers have no common trait for their limits.
@@ -212,32 +213,32 @@ macro_rules! client_services {
 }
 
 client_services! {
-    kv: KvServer<kv::KvService> = |api| kv::KvService::new(api.node.clone(), api.timings.clone());
-    watch: WatchServer<watch::WatchService> = watch_service;
-    lock: LockServer<lock::LockService> = |api| lock::LockService::new(api.queues.clone());
-    election: ElectionServer<election::ElectionService> =
-        |api| election::ElectionService::new(api.queues.clone());
-    locks: LocksServer<locks::LocksService> = |api| locks::LocksService::new(api.queues.clone());
-    elections: ElectionsServer<elections::ElectionsService> =
-        |api| elections::ElectionsService::new(api.queues.clone());
-    upgrade: UpgradeServer<upgrade::UpgradeService> =
-        |api| upgrade::UpgradeService { node: api.node.clone() };
-    lease: LeaseServer<lease::LeaseService> = |api| lease::LeaseService::new(api.node.clone());
-    cluster: ClusterServer<cluster::ClusterService> =
-        |api| cluster::ClusterService::new(api.node.clone(), api.options.tls_between_members);
-    maintenance: MaintenanceServer<maintenance::MaintenanceService> =
-        |api| maintenance::MaintenanceService::new(api.node.clone(), api.timings.clone());
-    auth: AuthServer<auth::AuthService> = |api| auth::AuthService::new(api.node.clone());
-    health: HealthServer<health::HealthService> = |_| health::HealthService;
+    kv: KvServer<etcd::kv::KvService> = |api| etcd::kv::KvService::new(api.node.clone(), api.timings.clone());
+    watch: WatchServer<etcd::watch::WatchService> = watch_service;
+    lock: LockServer<etcd::lock::LockService> = |api| etcd::lock::LockService::new(api.queues.clone());
+    election: ElectionServer<etcd::election::ElectionService> =
+        |api| etcd::election::ElectionService::new(api.queues.clone());
+    locks: LocksServer<holdfast::locks::LocksService> = |api| holdfast::locks::LocksService::new(api.queues.clone());
+    elections: ElectionsServer<holdfast::elections::ElectionsService> =
+        |api| holdfast::elections::ElectionsService::new(api.queues.clone());
+    upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
+        |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
+    lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());
+    cluster: ClusterServer<etcd::cluster::ClusterService> =
+        |api| etcd::cluster::ClusterService::new(api.node.clone(), api.options.tls_between_members);
+    maintenance: MaintenanceServer<etcd::maintenance::MaintenanceService> =
+        |api| etcd::maintenance::MaintenanceService::new(api.node.clone(), api.timings.clone());
+    auth: AuthServer<etcd::auth::AuthService> = |api| etcd::auth::AuthService::new(api.node.clone());
+    health: HealthServer<grpc::health::HealthService> = |_| grpc::health::HealthService;
 }
 
-fn watch_service(api: &Api) -> watch::WatchService {
+fn watch_service(api: &Api) -> etcd::watch::WatchService {
     let node = &api.node;
     let (header_node, auth_node, token_node) = (node.clone(), node.clone(), node.clone());
-    watch::WatchService {
+    etcd::watch::WatchService {
         hub: node.hub().clone(),
         store: node.store(),
-        header: Arc::new(move |revision| header::at(&header_node, revision)),
+        header: Arc::new(move |revision| etcd::header::at(&header_node, revision)),
         authorize: Arc::new(move |metadata, range| {
             let caller = callers::caller_now(&auth_node, metadata)?;
             Ok(caller.access()?.range(Right::Read, range)?)

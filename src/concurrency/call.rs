@@ -114,8 +114,9 @@ type ResponseSender =
 /// continues on another member. A place on the client's own lease then stays.
 pub async fn enter(
     queues: &QueueServices,
-    request: Request,
+    request: impl Into<Request>,
 ) -> Result<(Granted, GrantUndo), EnterFailure> {
+    let request = request.into();
     let (response, mut receiver) = oneshot::channel();
     let QueueServices { node, server_leases, claims, .. } = queues.clone();
     let (session, share, is_sent_away) = (None, None, Arc::<AtomicBool>::default());

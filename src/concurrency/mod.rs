@@ -26,6 +26,9 @@ pub mod request;
 pub mod rules;
 mod shared_claims;
 
+#[doc(hidden)]
+pub use crate::former_paths::concurrency::*;
+
 use std::sync::Arc;
 
 use crate::node::Node;

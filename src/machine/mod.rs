@@ -74,3 +74,6 @@ pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};
 pub use version::ClusterVersion;
+
+#[doc(hidden)]
+pub use crate::former_paths::machine::*;

@@ -35,6 +35,9 @@ const COMMANDS_PER_YIELD: usize = 256;
 /// Entries that are decoded together, so that the machine can prefetch memory for them.
 const PREFETCH_ENTRIES: usize = 8;
 
+#[doc(hidden)]
+pub use crate::former_paths::applier::*;
+
 /// What the observer receives for each applied entry.
 pub enum Observed<'a> {
     Entry {

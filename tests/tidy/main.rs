@@ -5,6 +5,7 @@
 //! tests out. If one prevents a better design, change both together.
 
 mod dependencies;
+mod released_paths;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -12,20 +13,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up: a module names itself and what is in an earlier row.
-const LAYERS: [&[&str]; 9] = [
+const LAYERS: [&[&str]; 12] = [
     &["mutant", "types"],
-    &["clock", "codec", "dial", "metrics", "pb", "vfs"],
+    &["blocking", "clock", "codec", "dial", "metrics", "pb", "vfs"],
     &["fuzz", "storage"],
     &["machine"],
     &["raft", "watch"],
     &["node"],
     &["backup", "concurrency"],
     &["api"],
-    &["cli", "config", "gather", "server", "telemetry", "tls"],
+    &["telemetry", "tls"],
+    &["client", "config"],
+    &["server"],
+    &["cli"],
 ];
-
-/// The topmost row wires everything up; its modules may name one another.
-const TOP: usize = LAYERS.len() - 1;
 
 /// Words that may be used in some places only.
 struct Confined {
@@ -55,7 +56,7 @@ const CONFINED: [Confined; 4] = [
             "v3electionpb::",
             "holdfastpb::",
         ],
-        places: &["api/", "cli/", "pb.rs", "pb/"],
+        places: &["api/", "cli/", "client/", "server/discovery.rs", "pb/"],
         reason: "the public protobuf types stop at api, which turns them into checked types",
     },
     Confined {
@@ -63,11 +64,11 @@ const CONFINED: [Confined; 4] = [
         places: &[
             "api/",
             "cli/",
+            "client/",
+            "server/discovery.rs",
             "server/peer_routes.rs",
-            "pb.rs",
             "pb/",
             "backup/etcd/",
-            "codec.rs",
             "codec/",
             "raft/",
             "node/proposals/forward.rs",
@@ -138,7 +139,7 @@ const REPLACED_WORDS: [(&str, &str); 17] = [
 fn modules_name_only_what_lies_below_them() {
     report(check_sources(|file, found| {
         let Some(own) = layer(file.module()) else {
-            if !["lib", "main"].contains(&file.module()) {
+            if !["former_paths", "lib", "main"].contains(&file.module()) {
                 found.push(
                     file.at(1, "is in no layer: add its module to LAYERS in tests/tidy/main.rs"),
                 );
@@ -147,10 +148,22 @@ fn modules_name_only_what_lies_below_them() {
         };
         for (line, target) in crate_paths(&file.code) {
             let Some(theirs) = layer(&target) else { continue };
-            let allowed = target == file.module() || theirs < own || (own == TOP && theirs == TOP);
-            if !allowed {
+            if target != file.module() && theirs >= own {
                 let text = format!("names crate::{target}, which does not lie below it");
                 found.push(file.at(line, &text));
+            }
+        }
+    }));
+}
+
+#[test]
+fn former_paths_are_only_re_exported() {
+    report(check_sources(|file, found| {
+        for (index, line) in file.code.lines().enumerate() {
+            let is_re_export =
+                line.starts_with("pub use crate::former_paths::") && line.ends_with("::*;");
+            if line.contains("former_paths::") && !is_re_export {
+                found.push(file.at(index + 1, "names a former path: use the item's own"));
             }
         }
     }));

@@ -7,3 +7,6 @@ pub(crate) mod gateway;
 pub(crate) mod hosts;
 pub mod routes;
 pub(crate) mod unread_body;
+
+#[doc(hidden)]
+pub use crate::former_paths::http::*;

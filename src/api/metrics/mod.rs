@@ -6,3 +6,6 @@ mod client_versions;
 pub mod page;
 pub(crate) mod send_times;
 pub(crate) mod timings;
+
+#[doc(hidden)]
+pub use crate::former_paths::metrics::*;
