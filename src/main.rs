@@ -247,6 +247,8 @@ fn serve(config: Config) -> ExitCode {
             exit_after_log(ServerError::Restart)
         }
         Err(error) => {
+            // The reason is the last line.
+            telemetry::flush_repeats();
             tracing::error!("{error}");
             exit_after_log(error)
         }

@@ -11,11 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
 use super::notice;
 use super::progress::Progress;
 use super::session::outage::Outage;
+use crate::api::etcd::maintenance::NO_BACKUP;
 use crate::client::ClientError;
 use crate::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
@@ -41,16 +43,20 @@ pub enum DownloadError {
 }
 
 /// Writes a snapshot to the file `path`, in a private directory. The file is durable on return. Returns the revision
-/// that the cluster had before.
+/// that the cluster had before. `is_backup`: whether the member is to count it as one.
 ///
 /// # Errors
 ///
 /// If no member with a leader sends a complete snapshot. The file may then contain a part of it.
-pub async fn download(endpoints: &mut Endpoints, path: &Path) -> Result<i64, DownloadError> {
+pub async fn download(
+    endpoints: &mut Endpoints,
+    path: &Path,
+    is_backup: bool,
+) -> Result<i64, DownloadError> {
     let (started_at, mut failures, mut was_busy) = (Instant::now(), 0, false);
     loop {
         let revision = catch_up(endpoints).await?;
-        let failure = match download_from(endpoints, path, revision.is_none()).await {
+        let failure = match download_from(endpoints, path, revision.is_none(), is_backup).await {
             Ok(()) => {
                 if revision.is_none() {
                     let address = endpoints.address();
@@ -117,14 +123,18 @@ async fn download_from(
     endpoints: &mut Endpoints,
     path: &Path,
     is_learner: bool,
+    is_backup: bool,
 ) -> Result<(), Failure> {
     let file_error = |source| Failure::Final(DownloadError::File { path: path.to_owned(), source });
     let mut client = MaintenanceClient::new(endpoints.channel());
-    let request = if is_learner {
+    let mut request = if is_learner {
         with_leader(SnapshotRequest {})
     } else {
         tonic::Request::new(SnapshotRequest {})
     };
+    if !is_backup {
+        request.metadata_mut().insert(NO_BACKUP, MetadataValue::from_static("true"));
+    }
     let mut pieces = receive(endpoints, is_learner, client.snapshot(request)).await?.into_inner();
     // Only this user may read the file, because it has the hashes of passwords.
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);

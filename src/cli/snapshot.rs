@@ -164,7 +164,7 @@ async fn save_cluster(
 ) -> Result<StateSummary, String> {
     let mut endpoints = cluster.open().map_err(|error| error.to_string())?;
     let revision =
-        download(&mut endpoints, &scratch.draft()).await.map_err(|error| match error {
+        download(&mut endpoints, &scratch.draft(), true).await.map_err(|error| match error {
             DownloadError::Session(ClientError::Unreachable(_)) => {
                 format!("{error}; without a majority, stop a member and save with --data-dir")
             }

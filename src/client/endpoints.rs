@@ -22,7 +22,7 @@ use super::{ClientError, RETRY_PAUSE};
 use crate::dial::Dial;
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::tls::{ClientTls, Connector};
+use crate::tls::speaks_tls;
 
 /// The timeout of a call that does not wait for other clients.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -315,19 +315,7 @@ impl Member {
 
     /// Whether the member uses TLS. `None` if there is no connection.
     async fn speaks_tls(&self) -> Option<bool> {
-        let connector =
-            Connector::new(ClientTls { skip_verify: true, ..ClientTls::default() }).ok()?;
-        let connected = connector.connect(&self.url).map(|connected| match connected {
-            Ok(_) => Some(true),
-            // Only a TLS alert proves that the other end uses TLS.
-            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                Some(root_cause(&error).contains("alert"))
-            }
-            // An etcd without TLS closes the connection.
-            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Some(false),
-            Err(_) => None,
-        });
-        tokio::time::timeout(DIAGNOSIS_TIMEOUT, connected).await.ok().flatten()
+        tokio::time::timeout(DIAGNOSIS_TIMEOUT, speaks_tls(&self.url)).await.ok().flatten()
     }
 }
 

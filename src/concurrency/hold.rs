@@ -112,6 +112,7 @@ pub async fn run<A>(
 where
     A: Stream<Item = FromClient> + Unpin + Send,
 {
+    let _open = queues.node.meters().sessions.enter();
     let mut session = Session {
         node: queues.node.clone(),
         name: open.name.clone(),

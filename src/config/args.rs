@@ -95,6 +95,7 @@ pub(super) mod flag {
     pub const WORKER_THREADS: &str = "holdfast-worker-threads";
     pub const LEASE0: &str = "holdfast-lease0";
     pub const UNLOCK: &str = "holdfast-unlock";
+    pub const LOCK_PREFIXES: &str = "holdfast-metrics-lock-prefixes";
     pub const HOLD_VERSION: &str = "holdfast-hold-version";
     pub const WAIT_FOR_FOUNDERS: &str = "holdfast-wait-for-founders";
 }
@@ -307,6 +308,10 @@ pub struct ServerArgs {
     #[arg(long, value_name = "RULE")]
     pub(super) holdfast_unlock: Option<String>,
 
+    /// Beginnings of lock names, comma-separated, at most 32. The metrics of locks have each as a label
+    #[arg(long, value_name = "PREFIXES")]
+    pub(super) holdfast_metrics_lock_prefixes: Option<String>,
+
     /// Keep the cluster version unchanged after an upgrade, so that members can return to the earlier release
     /// [default: false]
     #[arg(
@@ -445,6 +450,7 @@ impl ServerArgs {
             (flag::WORKER_THREADS, &mut self.holdfast_worker_threads),
             (flag::LEASE0, &mut self.holdfast_lease0),
             (flag::UNLOCK, &mut self.holdfast_unlock),
+            (flag::LOCK_PREFIXES, &mut self.holdfast_metrics_lock_prefixes),
             (flag::HOLD_VERSION, &mut self.holdfast_hold_version),
             (flag::WAIT_FOR_FOUNDERS, &mut self.holdfast_wait_for_founders),
         ];

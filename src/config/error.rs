@@ -39,6 +39,8 @@ pub enum ConfigError {
         "--auth-token: {problem}; write simple, or jwt,sign-method=METHOD,priv-key=PATH with one of {methods}"
     )]
     AuthToken { problem: String, methods: String },
+    #[error("--{flag} has {count} entries; list at most {max}")]
+    TooMany { flag: &'static str, count: usize, max: usize },
     #[error("--log-rotation-config-json={json:?}: {problem}; write it like {{\"maxsize\": 100}}")]
     Rotation { json: String, problem: String },
 

@@ -14,7 +14,7 @@ pub struct LogArgs {
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
 
-    /// Format of log lines: json or console [default: json]
+    /// Format of log lines: json or console [default: console on a terminal, otherwise json]
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<String>,
 
@@ -72,7 +72,11 @@ impl LogArgs {
     pub(super) fn check(self, warnings: &mut Vec<String>) -> Result<LogSettings, ConfigError> {
         let level =
             choice(flag::LOG_LEVEL, self.log_level, "debug, info, warn, error, panic, fatal")?;
-        let format = choice(flag::LOG_FORMAT, self.log_format, "json, console")?;
+        let format = self.log_format.filter(|text| !text.is_empty()).map(|value| {
+            let (flag, choices) = (flag::LOG_FORMAT, "json, console");
+            value.parse().map_err(|()| ConfigError::NotAChoice { flag, value, choices })
+        });
+        let format = format.transpose()?;
         let mut outputs: Vec<LogOutput> = Vec::new();
         for output in urls::split(self.log_outputs.as_deref().unwrap_or_default()) {
             let output = match output {

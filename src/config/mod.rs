@@ -16,6 +16,17 @@ mod etcd_flags;
 mod file;
 mod log;
 mod own_urls;
+fn lock_prefixes(given: Option<String>) -> Result<Vec<String>, ConfigError> {
+    /// Each prefix adds about 40 series to the metrics.
+    const MAX_PREFIXES: usize = 32;
+    let prefixes: Vec<String> =
+        urls::split(given.as_deref().unwrap_or_default()).map(str::to_owned).collect();
+    match prefixes.len() {
+        ..=MAX_PREFIXES => Ok(prefixes),
+        count => Err(ConfigError::TooMany { flag: flag::LOCK_PREFIXES, count, max: MAX_PREFIXES }),
+    }
+}
+
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -124,6 +135,8 @@ pub struct Config {
     pub lock_rules: Rules,
     /// Whether to keep the cluster version from rising.
     pub holds_version: bool,
+    /// The beginnings of lock names that are labels of metrics.
+    pub lock_prefixes: Vec<String>,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
     pub founders_wait: Duration,
     /// The authentication settings. Their `jwt` field is not filled in yet.
@@ -498,6 +511,7 @@ impl ServerArgs {
                 lease0: choice(flag::LEASE0, self.holdfast_lease0, "etcd, connection")?,
                 unlock: choice(flag::UNLOCK, self.holdfast_unlock, "strict, etcd")?,
             },
+            lock_prefixes: lock_prefixes(self.holdfast_metrics_lock_prefixes)?,
             holds_version: switch(flag::HOLD_VERSION, self.holdfast_hold_version, false)?,
             founders_wait: duration(
                 flag::WAIT_FOR_FOUNDERS,

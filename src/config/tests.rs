@@ -90,7 +90,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             snapshot_count: 10_000,
             log: LogSettings {
                 level: LogLevel::Info,
-                format: LogFormat::Json,
+                format: None,
                 outputs: vec![LogOutput::Stderr],
                 rotation: None,
             },
@@ -108,6 +108,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             slow_apply: Duration::from_millis(100),
             lock_rules: Rules::default(),
             holds_version: false,
+            lock_prefixes: Vec::new(),
             founders_wait: Duration::from_secs(300),
             auth: AuthSettings::default(),
             jwt: None,
@@ -172,7 +173,7 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.heartbeat_interval, Duration::from_millis(50));
     assert_eq!(config.election_timeout, Duration::from_millis(250));
     assert_eq!(config.snapshot_count, 7);
-    assert_eq!((config.log.level, config.log.format), (LogLevel::Error, LogFormat::Console));
+    assert_eq!((config.log.level, config.log.format), (LogLevel::Error, Some(LogFormat::Console)));
     assert_eq!((config.max_request_bytes, config.max_txn_ops), (4096, 8));
     assert_eq!(config.worker_threads, 3);
     assert_eq!(config.listen_metrics[0].to_string(), "http://0.0.0.0:2381");

@@ -58,8 +58,8 @@ pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;
 pub use lease::{Lease, LeaseTable};
 pub use locks::{
-    Claim, ForcedRelease, JoinKind, JoinWithClaim, PlaceInfo, QueueKey, Registration, ReleaseHold,
-    ReleaseRequest, Releaser, names_lease, queue_key, queue_name, queue_range,
+    Claim, ForcedRelease, JoinKind, JoinWithClaim, PlaceInfo, PlaceRole, QueueKey, Registration,
+    ReleaseHold, ReleaseRequest, Releaser, names_lease, queue_key, queue_name, queue_range,
 };
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,

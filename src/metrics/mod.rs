@@ -80,6 +80,23 @@ pub const HASH_BOUNDS_US: &[u64] = &exponential_bounds::<15>(10_000);
 pub const SNAPSHOT_BOUNDS_US: &[u64] = &exponential_bounds::<17>(10_000);
 pub const DEFRAG_BOUNDS_US: &[u64] = &exponential_bounds::<13>(100_000);
 
+/// For waiting for a lock and for holding it: from a millisecond to hours, each bound four times the previous one.
+pub const LOCK_BOUNDS_US: &[u64] = &[
+    1_000,
+    4_000,
+    16_000,
+    64_000,
+    256_000,
+    1_024_000,
+    4_096_000,
+    16_384_000,
+    65_536_000,
+    262_144_000,
+    1_048_576_000,
+    4_194_304_000,
+    16_777_216_000,
+];
+
 const fn exponential_bounds<const N: usize>(first: u64) -> [u64; N] {
     let mut bounds = [first; N];
     let mut at = 1;

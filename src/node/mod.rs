@@ -47,7 +47,9 @@ use tokio_util::task::TaskTracker;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
+pub use health::certificates::CertificateExpiry;
 pub use health::disk_space::{DiskSpace, DiskState};
+pub use health::locks::{LockCounts, LockMeters};
 pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
 pub use health::stats::NodeStats;
@@ -263,18 +265,10 @@ impl Shared {
         self.applying.load(Ordering::Relaxed).max(*self.applied.borrow())
     }
 
-    /// Updates the cluster version, which may have risen.
-    pub fn on_version(&self, machine: &Machine) {
+    /// Updates the cluster version. Returns whether it has risen.
+    pub fn on_version(&self, machine: &Machine) -> bool {
         let version = machine.version();
-        let rose =
-            self.version.send_if_modified(|known| std::mem::replace(known, version) != version);
-        if rose {
-            tracing::info!(
-                %version,
-                earliest_release = %version.release,
-                "the cluster version has risen: members of earlier releases can no longer participate"
-            );
-        }
+        self.version.send_if_modified(|known| std::mem::replace(known, version) != version)
     }
 
     /// Updates the membership, after a change was applied or a state was installed.

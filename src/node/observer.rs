@@ -7,11 +7,17 @@ use tokio::sync::Notify;
 
 use crate::machine::{Command, Effect};
 use crate::node::Shared;
+use crate::node::health::locks::LockLedger;
 use crate::raft::applier::{Observed, Observer};
 use crate::types::MemberId;
 
 /// Passes each applied entry to the parts of the member that need it.
-pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>) -> Observer {
+pub(super) fn observer(
+    me: MemberId,
+    shared: Arc<Shared>,
+    compacted: Arc<Notify>,
+    locks: Arc<LockLedger>,
+) -> Observer {
     // Outcomes of local calls, held back until all commands of their log entry are applied.
     let mut outcomes = Vec::new();
     Box::new(move |machine, applied| {
@@ -21,6 +27,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                 if let Ok(reply) = &outcome.reply {
                     shared.meters.count(reply);
                 }
+                locks.on_entry(machine, entry, &outcome);
                 shared.hub.publish(outcome.revision, &outcome.events);
                 shared.lock_lister.on_outcome(&outcome);
                 shared.waiters.on_effects(&outcome.effects, outcome.revision);
@@ -32,7 +39,14 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
                     // Leases may expire again.
                     Command::Alarm(_) => shared.lessor.notify_one(),
                     Command::RaiseVersion(_) => {
-                        shared.on_version(machine);
+                        if shared.on_version(machine) && entry.origin.member == me {
+                            let version = machine.version();
+                            tracing::info!(
+                                %version,
+                                earliest_release = %version.release,
+                                "the cluster version has risen: members of earlier releases can no longer participate"
+                            );
+                        }
                         shared.lock_lister.restart();
                     }
                     Command::PublishMember { .. } => {
@@ -60,6 +74,7 @@ pub(super) fn observer(me: MemberId, shared: Arc<Shared>, compacted: Arc<Notify>
             }
             Observed::Installed { position, membership } => {
                 shared.on_membership(me, membership, machine);
+                locks.rebuild(machine);
                 shared.hub.reset();
                 shared.divergence.reset();
                 shared.waiters.on_installed();
@@ -101,6 +116,10 @@ mod tests {
     use crate::storage::Batch;
     use crate::types::Timestamp;
 
+    fn ledger(machine: &Machine) -> Arc<LockLedger> {
+        Arc::new(LockLedger::new(Origin::default(), &[], machine))
+    }
+
     /// A reader that waits for the entry must see all of it, and a caller may pass the entry's index to
     /// others.
     #[test]
@@ -109,7 +128,7 @@ mod tests {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
         let (state, auth) = (RaftState::default(), AuthSettings::default());
         let shared = Arc::new(Shared::new(me, &machine, &state, &clock, auth, Arc::default()));
-        let mut observer = observer(me, shared.clone(), Arc::default());
+        let mut observer = observer(me, shared.clone(), Arc::default(), ledger(&machine));
         let position = Position { term: 1, index: 7 };
         let applied = shared.applied.subscribe();
         let mut answer = shared.calls.open(3, Default::default(), None, None).expect("a call");
@@ -132,7 +151,7 @@ mod tests {
         let (state, auth) = (RaftState::default(), AuthSettings::default());
         let shared = Shared::new(me, &machine, &state, &clock, auth, Arc::default());
         let compacted = Arc::new(Notify::new());
-        let mut observer = observer(me, Arc::new(shared), compacted.clone());
+        let mut observer = observer(me, Arc::new(shared), compacted.clone(), ledger(&machine));
         let position = Position { term: 1, index: 7 };
         observer(&machine, Observed::Other { position, membership: None });
         assert!(compacted.notified().now_or_never().is_none());

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::fatal::entry_text;
 use super::log_store::LogStore;
 use super::types::{LogId, Raft, Vote};
 use crate::types::MemberId;
@@ -104,6 +105,7 @@ impl ConsistencyCheck {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let ids = request.prev_log_id.into_iter().chain(entries);
         let Some((own, other)) = self.log.find_committed_conflict(term, ids) else { return Ok(()) };
+        let (own, other) = (entry_text(own), entry_text(other));
         let leader = MemberId(request.vote.leader_id.voted_for);
         let mut contradicted = self.contradicted.lock().unwrap_or_else(PoisonError::into_inner);
         match *contradicted {
@@ -119,7 +121,7 @@ impl ConsistencyCheck {
             _ => {
                 *contradicted = Some((term, Instant::now()));
                 tracing::error!(
-                    %leader, %own, %other,
+                    leader_id = %leader, own, other,
                     "the leader's log conflicts with an entry that this member has committed; refusing \
                      its entries"
                 );

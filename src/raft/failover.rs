@@ -347,7 +347,7 @@ impl FastFailover {
             return false;
         }
         if self.contact.messages() == messages && state.dead != Some((view.vote, messages)) {
-            tracing::info!(leader = %MemberId(leader), ?found, "leader failure detected before the election timeout");
+            tracing::debug!(leader = %MemberId(leader), ?found, "leader failure detected before the election timeout");
             self.counts.dead_leaders.increment();
             state.mark_dead(view.vote, messages);
         }

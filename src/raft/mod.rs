@@ -21,6 +21,7 @@ pub mod apply_times;
 pub mod confirmations;
 pub mod consistency;
 pub mod failover;
+pub mod fatal;
 pub mod frame;
 pub mod incarnation;
 pub mod links;

@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, mpsc, oneshot, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
@@ -158,12 +158,14 @@ pub struct LeaderContact {
     messages: AtomicU64,
     /// The leader has named a successor, and no leader has sent a message since.
     is_transferring: AtomicBool,
+    /// The last term whose leader has named a successor.
+    handed_over_term: AtomicU64,
 }
 
 impl LeaderContact {
     pub fn new(clock: Arc<dyn Clock>) -> LeaderContact {
-        let (last_message_ms, messages, is_transferring) = Default::default();
-        LeaderContact { clock, last_message_ms, messages, is_transferring }
+        let (last_message_ms, messages, is_transferring, handed_over_term) = Default::default();
+        LeaderContact { clock, last_message_ms, messages, is_transferring, handed_over_term }
     }
 
     fn record_message(&self) {
@@ -182,6 +184,11 @@ impl LeaderContact {
     /// Whether a transfer of leadership is in progress. If the successor fails, any member may stand for election early.
     pub fn is_transferring(&self) -> bool {
         self.is_transferring.load(Ordering::Relaxed)
+    }
+
+    /// Whether the leader of `term`, or a later one, has named a successor.
+    pub fn was_handed_over(&self, term: u64) -> bool {
+        self.handed_over_term.load(Ordering::Relaxed) >= term
     }
 
     /// The number of messages received from leaders so far.
@@ -377,10 +384,13 @@ impl raft_server::Raft for PeerService {
     async fn transfer_leader(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
         let request: wire::TransferRequest = frame::decode(request.get_ref())?;
+        let request = TransferLeaderRequest::<Raft>::from(request);
+        let term = request.from_leader().leader_id.term;
+        self.contact.handed_over_term.fetch_max(term, Ordering::Relaxed);
         self.contact.is_transferring.store(true, Ordering::Relaxed);
         // Enable openraft's election timer, which `track_leader` disables while the leader is healthy.
         self.raft.runtime_config().tick(true);
-        let response = self.raft.handle_transfer_leader(request.into()).await;
+        let response = self.raft.handle_transfer_leader(request).await;
         let response = wire::TransferResponse::from(response.map_err(unavailable)?);
         frame::encode(&response).map(Response::new)
     }

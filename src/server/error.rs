@@ -44,6 +44,11 @@ pub enum ServerError {
     Start(#[from] bootstrap::StartError),
     #[error("TLS: {0}")]
     Tls(#[from] TlsError),
+    #[error(
+        "TLS: {}: the certificate expired at {date}, so the other members refuse this one; replace the file",
+        file.display()
+    )]
+    CertificateExpired { file: PathBuf, date: String },
     #[error("signals: {0}")]
     Signals(std::io::Error),
     #[error(transparent)]

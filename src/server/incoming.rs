@@ -139,6 +139,10 @@ fn accept_tls(
                 match place.unless_evicted(handshake(stream, tls, allows_plain)).await {
                     // The send fails when the member stops.
                     Some(Ok(stream)) => _ = sender.send(place.give_to(stream)).await,
+                    // Probes of load balancers, and clients that open several connections and keep one.
+                    Some(Err(error)) if is_abandoned(&error) => {
+                        tracing::debug!(peer = peer.map(display), %error, "abandoned connection");
+                    }
                     Some(Err(error)) => {
                         tracing::warn!(peer = peer.map(display), %error, "rejected connection");
                     }
@@ -155,6 +159,12 @@ fn accept_tls(
         });
     });
     stream::poll_fn(move |context| ready.poll_recv(context))
+}
+
+/// Whether the other end has given up a handshake without a complaint.
+fn is_abandoned(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, TimedOut, UnexpectedEof};
+    is_connection_error(error) || matches!(error.kind(), BrokenPipe | TimedOut | UnexpectedEof)
 }
 
 async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Result<Connection> {

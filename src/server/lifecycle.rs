@@ -202,6 +202,7 @@ impl<S: Stream + 'static> ClientSide<S> {
             member_id = %node.identity().member_id,
             cluster_id = %node.identity().cluster_id,
             client_urls = %self.urls,
+            leader = node.leader().map(|id| node.member_name(id)),
             "ready to serve client requests"
         );
         service_manager::notify(State::Ready);

@@ -5,8 +5,10 @@
 //! | [`lifecycle`] | the order of start, serving and shutdown |
 //! | [`prepare`], [`discovery`], [`srv`], [`wal_dir`] | what some flags require before the start |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
+//! | [`certificates`] | when the certificates in use expire |
 //! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
+mod certificates;
 mod coalesce;
 mod discovery;
 mod error;
@@ -36,6 +38,7 @@ pub(crate) use self::prepare::discover_members;
 pub use self::settings::settings;
 pub use self::transport::Incoming;
 
+use self::certificates::Certificates;
 use self::incoming::{AcceptedStream, ConnectionLimit, WhenFull, incoming, max_client_connections};
 use self::listeners::{Listener, Listeners, listen_for_metrics};
 use self::metrics_ports::MetricsPorts;
@@ -98,10 +101,11 @@ async fn start(
     limit: usize,
     metrics: MetricsPorts,
 ) -> Result<Server<AcceptedStream>, ServerError> {
-    let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?;
+    let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?.map(Arc::new);
     let vfs: Arc<dyn Vfs> =
         if config.fsync_enabled { Arc::new(OsVfs) } else { Arc::new(UnsyncedVfs) };
-    let platform = Platform { dial: Arc::new(Dialer(connector.map(Arc::new))), vfs, ..platform() };
+    let platform = Platform { dial: Arc::new(Dialer(connector.clone())), vfs, ..platform() };
+    let certificates = Certificates::new(config, &listeners, connector, platform.clock.as_ref())?;
     let mut settings = settings(config);
     settings.auth.jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
     let limit_bytes = memory_limit_bytes();
@@ -109,7 +113,9 @@ async fn start(
     settings.limits.process_bytes = limit_bytes.map(process_memory_limit);
     warn_of_quota(&settings.limits);
     let started = on_another_thread(async move || bootstrap::start(&settings, platform).await);
-    Ok(Server::new(config, started.await?, ports(listeners, limit), metrics))
+    let started = started.await?;
+    certificates.watch(started.0.node.clone());
+    Ok(Server::new(config, started, ports(listeners, limit), metrics))
 }
 
 fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {

@@ -50,6 +50,7 @@ pub fn settings(config: &Config) -> Settings {
         auth: config.auth.clone(),
         sizes: Sizes::default(),
         holds_version: config.holds_version,
+        lock_prefixes: config.lock_prefixes.clone(),
     }
 }
 

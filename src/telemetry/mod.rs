@@ -5,29 +5,30 @@
 //! ```
 //!
 //! The fields of an event follow the four fixed keys. Spans are not printed. The value of a field whose name
-//! indicates a token or a password is never printed, not even if a library logs it.
+//! indicates a token or a password is never printed, not even if a library logs it. Repetitions of a line are
+//! collapsed ([`repeats`]), so code that logs needs no rate limit.
 
+mod line;
 mod outputs;
+mod repeats;
 
-use std::fmt::{self, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::str::FromStr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use tracing::field::{Field, Visit};
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 use crate::clock::Clock;
-use crate::types::text::{is_unprintable, json as json_string};
 
+use line::Line;
+pub(crate) use line::Rfc3339;
 use outputs::Outputs;
 pub use outputs::{LogOutput, Rotation};
+use repeats::Repeats;
 
 /// The minimum severity of logged events, with etcd's names.
 ///
@@ -72,10 +73,9 @@ impl FromStr for LogLevel {
 }
 
 /// The format of a line.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// One JSON object per line.
-    #[default]
     Json,
     /// Time, level, caller and message between tabs, then the fields as JSON.
     Console,
@@ -97,17 +97,27 @@ impl FromStr for LogFormat {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSettings {
     pub level: LogLevel,
-    pub format: LogFormat,
+    /// `None`: the console format if all outputs are terminals, otherwise JSON.
+    pub format: Option<LogFormat>,
     pub outputs: Vec<LogOutput>,
     /// For the log file. Only allowed if it is the only output.
     pub rotation: Option<Rotation>,
 }
 
 static OUTPUTS: OnceLock<Outputs> = OnceLock::new();
+static LOG: OnceLock<Arc<Log>> = OnceLock::new();
+
+/// Logs the repetitions that were only counted so far.
+pub fn flush_repeats() {
+    if let Some(log) = LOG.get() {
+        log.write_repeated(log.repeats().take_all());
+    }
+}
 
 /// Waits until the lines logged so far are written, which a process must do before it ends. Returns false if an
 /// output is still blocked after a few seconds.
 pub fn drain() -> bool {
+    flush_repeats();
     OUTPUTS.get().is_none_or(Outputs::drain)
 }
 
@@ -120,13 +130,12 @@ pub fn drain() -> bool {
 /// If the process already has a logger, which then stays in use.
 pub fn init(settings: &LogSettings, clock: Arc<dyn Clock>) -> Result<(), TryInitError> {
     let LogSettings { level, format, outputs, rotation } = settings;
-    let (level, format) = (*level, *format);
+    let (level, format) = (*level, format.unwrap_or_else(|| default_format(outputs)));
     let (outputs, failures) = Outputs::open(outputs, *rotation, &clock);
     let outputs = OUTPUTS.get_or_init(|| outputs);
-    let lines = tracing_subscriber::fmt::layer()
-        .event_format(LineFormat { format, clock })
-        .with_writer(move || outputs);
-    tracing_subscriber::registry().with(targets(level)).with(lines).try_init()?;
+    let log = Log::new(format, clock, move |text| outputs.push(text.as_bytes()));
+    tracing_subscriber::registry().with(targets(level)).with(Lines(log.clone())).try_init()?;
+    LOG.get_or_init(|| log).clone().spawn_repeater();
     for error in failures {
         tracing::warn!(%error, "cannot write to --log-outputs; logging to standard error instead");
     }
@@ -139,237 +148,187 @@ pub fn init(settings: &LogSettings, clock: Arc<dyn Clock>) -> Result<(), TryInit
     Ok(())
 }
 
-/// These modules log a warning for each message to a member that is down or refuses this one, hundreds per
-/// second under load. `node/membership/contacts.rs` reports once which member does not answer, and why.
-const NOISY_WHEN_PEER_IS_DOWN: [&str; 3] = [
-    "openraft::core::raft_core",
-    "openraft::replication",
-    "openraft::engine::handler::replication_handler",
-];
-
-/// These modules log errors whenever raft stops during a message or a call, even in an orderly shutdown. The
-/// caller receives the reason, and `server.rs` logs it if it is a fault.
-const NOISY_AT_SHUTDOWN: [&str; 3] =
-    ["openraft::core::heartbeat", "openraft::raft::raft_inner", "openraft::raft::stream_append"];
+fn default_format(outputs: &[LogOutput]) -> LogFormat {
+    let is_terminal = |output: &LogOutput| match output {
+        LogOutput::Stderr => io::stderr().is_terminal(),
+        LogOutput::Stdout => io::stdout().is_terminal(),
+        LogOutput::File(_) => false,
+    };
+    if outputs.iter().all(is_terminal) { LogFormat::Console } else { LogFormat::Json }
+}
 
 fn targets(level: LogLevel) -> Targets {
+    // openraft prints its internal state, mostly during normal recoveries. Holdfast reports in its own words what
+    // concerns an operator: unreachable members, changes of leader, and faults.
+    let openraft = if level == LogLevel::Debug { LevelFilter::WARN } else { LevelFilter::OFF };
     Targets::new()
         .with_default(level.filter().min(LevelFilter::WARN))
         .with_target(env!("CARGO_CRATE_NAME"), level.filter())
         // sled warns if the program `sync` is missing. `storage/sled.rs` does that job itself.
         .with_target("sled", level.filter().min(LevelFilter::ERROR))
-        .with_targets(
-            NOISY_WHEN_PEER_IS_DOWN.map(|target| (target, level.filter().min(LevelFilter::ERROR))),
-        )
-        .with_targets(NOISY_AT_SHUTDOWN.map(|target| (target, LevelFilter::OFF)))
+        .with_target("openraft", openraft)
 }
 
-struct LineFormat {
+struct Log {
     format: LogFormat,
     clock: Arc<dyn Clock>,
+    /// Must neither block nor log.
+    write: Box<dyn Fn(&str) + Send + Sync>,
+    repeats: Mutex<Repeats>,
+    /// Notified when `repeats` remembers its first line.
+    has_windows: Condvar,
 }
 
-impl<S, N> FormatEvent<S, N> for LineFormat
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _context: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let metadata = event.metadata();
-        let mut parts = Parts {
-            file: metadata.file().map(str::to_owned),
-            line: metadata.line().map(u64::from),
-            ..Parts::default()
+impl Log {
+    fn new(
+        format: LogFormat,
+        clock: Arc<dyn Clock>,
+        write: impl Fn(&str) + Send + Sync + 'static,
+    ) -> Arc<Log> {
+        let (repeats, has_windows) = Default::default();
+        Arc::new(Log { format, clock, write: Box::new(write), repeats, has_windows })
+    }
+
+    fn repeats(&self) -> MutexGuard<'_, Repeats> {
+        self.repeats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write_repeated(&self, repeated: Vec<(u64, Line)>) {
+        for (count, line) in repeated {
+            (self.write)(&line.repeated(count, self.clock.wall_ms()).text(self.format));
+        }
+    }
+
+    /// Starts the thread that writes the counts of repetitions, also of those that have stopped.
+    #[allow(clippy::disallowed_methods, reason = "no result depends on its timing")]
+    fn spawn_repeater(self: Arc<Self>) {
+        let run = move || {
+            let mut repeats = self.repeats();
+            loop {
+                let now = self.clock.monotonic();
+                self.write_repeated(repeats.take_due(now));
+                repeats = match repeats.next_end() {
+                    Some(end) => {
+                        let woken = self.has_windows.wait_timeout(repeats, end - now);
+                        woken.unwrap_or_else(PoisonError::into_inner).0
+                    }
+                    None => self.has_windows.wait(repeats).unwrap_or_else(PoisonError::into_inner),
+                };
+            }
         };
-        event.record(&mut parts);
-        let level = level_name(metadata.level());
-        let time = Rfc3339(self.clock.wall_ms());
-        let caller = parts.caller();
-        match self.format {
-            LogFormat::Json => {
-                write!(writer, r#"{{"level":"{level}","ts":"{time}","caller":"#)?;
-                writer.write_str(&json_string(&caller))?;
-                writer.write_str(r#","msg":"#)?;
-                writer.write_str(&json_string(&parts.message))?;
-                if !parts.fields.is_empty() {
-                    write!(writer, ",{}", parts.fields)?;
-                }
-                writer.write_str("}\n")
-            }
-            LogFormat::Console => {
-                write!(writer, "{time}\t{level}\t{caller}\t{}", OneLine(&parts.message))?;
-                if !parts.fields.is_empty() {
-                    write!(writer, "\t{{{}}}", parts.fields)?;
-                }
-                writer.write_str("\n")
-            }
-        }
+        let spawned = std::thread::Builder::new().name("log-repeats".to_owned()).spawn(run);
+        spawned.expect("a process that cannot start threads cannot run a member");
     }
 }
 
-/// The parts of one event.
-#[derive(Default)]
-struct Parts {
-    file: Option<String>,
-    line: Option<u64>,
-    message: String,
-    /// `"name":value` pairs, comma-separated.
-    fields: String,
-}
+/// Passes events to the log.
+struct Lines(Arc<Log>);
 
-impl Parts {
-    /// The last two parts of the file's path and the line, as in `leases/expiry.rs:31`. The rest of the path
-    /// only shows where the binary was built.
-    fn caller(&self) -> String {
-        let path = self.file.as_deref().unwrap_or("unknown");
-        let start = path.rmatch_indices(['/', '\\']).nth(1).map_or(0, |(at, _)| at + 1);
-        format!("{}:{}", &path[start..], self.line.unwrap_or(0))
-    }
-
-    fn add(&mut self, field: &Field, json: &str) {
-        let name = field.name();
-        let separator = if self.fields.is_empty() { "" } else { "," };
-        // A second `level` or `ts` in one object would shadow the first in most JSON readers.
-        let prefix = if matches!(name, "level" | "ts" | "caller" | "msg") { "field." } else { "" };
-        let name = json_string(&format!("{prefix}{name}"));
-        let json = if is_secret(field.name()) { r#""[redacted]""# } else { json };
-        write!(self.fields, "{separator}{name}:{json}").expect("writing to a String cannot fail");
-    }
-
-    fn add_text(&mut self, field: &Field, text: String) {
-        match field.name() {
-            "message" => self.message = text,
-            // Events from the `log` crate carry their source location as fields.
-            "log.file" => self.file = Some(text),
-            "log.target" | "log.module_path" => {}
-            _ => self.add(field, &json_string(&text)),
-        }
-    }
-}
-
-impl Visit for Parts {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.add_text(field, format!("{value:?}"));
-    }
-
-    fn record_str(&mut self, field: &Field, value: &str) {
-        self.add_text(field, value.to_owned());
-    }
-
-    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        let mut text = value.to_string();
-        let mut source = value.source();
-        while let Some(cause) = source {
-            write!(text, ": {cause}").expect("writing to a String cannot fail");
-            source = cause.source();
-        }
-        self.add_text(field, text);
-    }
-
-    fn record_u64(&mut self, field: &Field, value: u64) {
-        if field.name() == "log.line" {
-            self.line = Some(value);
+impl<S: Subscriber> Layer<S> for Lines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let log = &self.0;
+        let line = Line::new(event, log.clock.wall_ms());
+        let admitted = if *event.metadata().level() >= Level::DEBUG {
+            Some(line)
         } else {
-            self.add(field, &value.to_string());
-        }
-    }
-
-    fn record_i64(&mut self, field: &Field, value: i64) {
-        self.add(field, &value.to_string());
-    }
-
-    fn record_bool(&mut self, field: &Field, value: bool) {
-        self.add(field, if value { "true" } else { "false" });
-    }
-
-    fn record_f64(&mut self, field: &Field, value: f64) {
-        if value.is_finite() {
-            self.add(field, &value.to_string());
-        } else {
-            self.add_text(field, value.to_string());
-        }
-    }
-}
-
-/// Milliseconds since the epoch, printed as RFC 3339 in UTC.
-struct Rfc3339(u64);
-
-impl fmt::Display for Rfc3339 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let since_epoch = time::Duration::milliseconds(i64::try_from(self.0).unwrap_or(i64::MAX));
-        let at = time::UtcDateTime::UNIX_EPOCH.saturating_add(since_epoch);
-        // etcd always prints three decimals. The library's own RFC 3339 format omits zeros at the end.
-        let (hour, minute, second, ms) = at.as_hms_milli();
-        write!(f, "{}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", at.date())
-    }
-}
-
-/// Text with escaped unprintable characters, so that a logged value cannot forge a line.
-struct OneLine<'a>(&'a str);
-
-impl fmt::Display for OneLine<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for character in self.0.chars() {
-            if is_unprintable(character) {
-                write!(f, "{}", character.escape_default())?;
-            } else {
-                f.write_char(character)?;
+            let mut repeats = log.repeats();
+            if repeats.next_end().is_none() {
+                log.has_windows.notify_one();
             }
+            repeats.admit(line, log.clock.monotonic())
+        };
+        if let Some(line) = admitted {
+            (log.write)(&line.text(log.format));
         }
-        Ok(())
     }
-}
-
-fn level_name(level: &Level) -> &'static str {
-    match *level {
-        Level::ERROR => "error",
-        Level::WARN => "warn",
-        Level::INFO => "info",
-        Level::DEBUG | Level::TRACE => "debug",
-    }
-}
-
-fn is_secret(field_name: &str) -> bool {
-    ["token", "password", "secret", "authorization"].iter().any(|word| field_name.contains(word))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-    use std::sync::Mutex;
+    use std::time::Duration;
 
     use super::*;
     use crate::clock::ManualClock;
-
-    #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
-
-    impl io::Write for Lines {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
+    use crate::types::CHANGE;
 
     /// Returns the output of `log`, at 2024-02-29T23:59:59.007Z.
     fn logged(level: LogLevel, format: LogFormat, log: impl FnOnce()) -> String {
-        let lines = Lines::default();
+        logged_over_time(level, format, |_| log())
+    }
+
+    /// Like [`logged`]. `events` receives a function that lets seconds pass.
+    fn logged_over_time(
+        level: LogLevel,
+        format: LogFormat,
+        events: impl FnOnce(&dyn Fn(u64)),
+    ) -> String {
+        let text = Arc::new(Mutex::new(String::new()));
         let clock = Arc::new(ManualClock::at_wall_ms(1_709_251_199_007));
-        let writer = lines.clone();
-        let layer = tracing_subscriber::fmt::layer()
-            .event_format(LineFormat { format, clock })
-            .with_writer(move || writer.clone());
-        let subscriber = tracing_subscriber::registry().with(targets(level)).with(layer);
-        tracing::subscriber::with_default(subscriber, log);
-        String::from_utf8(lines.0.lock().unwrap().clone()).unwrap()
+        let written = text.clone();
+        let log =
+            Log::new(format, clock.clone(), move |line| written.lock().unwrap().push_str(line));
+        let subscriber =
+            tracing_subscriber::registry().with(targets(level)).with(Lines(log.clone()));
+        let wait = |seconds| {
+            clock.advance(Duration::from_secs(seconds));
+            log.write_repeated(log.repeats().take_due(clock.monotonic()));
+        };
+        tracing::subscriber::with_default(subscriber, || events(&wait));
+        text.lock().unwrap().clone()
+    }
+
+    /// The messages and fields of `events`.
+    fn collapsed(events: impl FnOnce(&dyn Fn(u64))) -> Vec<String> {
+        let text = logged_over_time(LogLevel::Info, LogFormat::Console, events);
+        text.lines().map(|line| line.splitn(4, '\t').last().unwrap().replace('\t', " ")).collect()
+    }
+
+    #[test]
+    fn repetitions_become_one_line_a_minute_also_when_they_stop() {
+        let lines = collapsed(|wait| {
+            let log = |took_ms: u64| tracing::warn!(took_ms, "slow");
+            for second in 0..70 {
+                log(second);
+                wait(1);
+            }
+            wait(50);
+            wait(60);
+            log(7);
+        });
+        let expected = [
+            r#"slow {"took_ms":0}"#,
+            r#"slow {"took_ms":59,"repeated":59,"last_at":"2024-03-01T00:00:58.007Z"}"#,
+            r#"slow {"took_ms":69,"repeated":10,"last_at":"2024-03-01T00:01:08.007Z"}"#,
+            r#"slow {"took_ms":7}"#,
+        ];
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn lines_that_differ_in_meaning_are_all_written() {
+        let lines = collapsed(|_| {
+            for (peer, error) in [("a:1", "x"), ("a:2", "x"), ("b:1", "x"), ("a:3", "y")] {
+                tracing::warn!(peer, error, "rejected");
+            }
+        });
+        let expected = [("a:1", "x"), ("b:1", "x"), ("a:3", "y")]
+            .map(|(peer, error)| format!(r#"rejected {{"peer":"{peer}","error":"{error}"}}"#));
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn a_change_that_recurs_is_written_again_and_flapping_is_collapsed() {
+        let lines = collapsed(|wait| {
+            for _ in 0..20 {
+                tracing::warn!(target: CHANGE, "down");
+                wait(1);
+                tracing::info!(target: CHANGE, "up");
+            }
+            wait(60);
+        });
+        assert_eq!(lines[..10], ["down", "up"].repeat(5));
+        assert_eq!(lines.len(), 12);
+        assert!(lines[11].starts_with(r#"up {"repeated":15,"#), "{lines:?}");
     }
 
     #[test]
@@ -466,12 +425,12 @@ mod tests {
     }
 
     #[test]
-    fn libraries_log_only_warnings_and_errors() {
-        let lines = logged(LogLevel::Debug, LogFormat::Json, || {
+    fn libraries_log_only_warnings_and_errors_and_openraft_nothing() {
+        let lines = logged(LogLevel::Info, LogFormat::Json, || {
             tracing::info!("ours");
-            tracing::info!(target: "openraft::core", "chatter");
-            tracing::warn!(target: "openraft::core", "theirs");
-            tracing::error!(target: "openraft::raft::stream_append", "chatter");
+            tracing::info!(target: "h2", "chatter");
+            tracing::warn!(target: "h2", "theirs");
+            tracing::error!(target: "openraft::core", "chatter");
         });
         assert!(lines.contains("ours") && lines.contains("theirs"), "{lines}");
         assert!(!lines.contains("chatter"), "{lines}");
@@ -498,30 +457,5 @@ mod tests {
         for severe in [LogLevel::Error, LogLevel::Panic, LogLevel::Fatal] {
             assert_eq!(lines(severe), "es");
         }
-    }
-
-    #[test]
-    fn times_are_printed_as_rfc_3339() {
-        for (ms, text) in [
-            (0, "1970-01-01T00:00:00.000Z"),
-            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
-            (1_709_251_200_000, "2024-03-01T00:00:00.000Z"),
-            (1_767_225_599_999, "2025-12-31T23:59:59.999Z"),
-            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
-            (u64::MAX, "9999-12-31T23:59:59.999Z"),
-        ] {
-            assert_eq!(Rfc3339(ms).to_string(), text);
-        }
-    }
-
-    #[test]
-    fn the_caller_field_omits_the_build_path() {
-        let caller = |file: &str| {
-            Parts { file: Some(file.to_owned()), line: Some(9), ..Parts::default() }.caller()
-        };
-        assert_eq!(caller("src/node/leases/expiry.rs"), "leases/expiry.rs:9");
-        assert_eq!(caller("/home/me/.cargo/sled-1.0.0/src/db.rs"), "src/db.rs:9");
-        assert_eq!(caller("db.rs"), "db.rs:9");
-        assert_eq!(Parts::default().caller(), "unknown:0");
     }
 }

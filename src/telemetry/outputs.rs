@@ -105,17 +105,10 @@ impl Outputs {
         };
         self.0.iter().filter(is_blocked).count() == 0
     }
-}
 
-impl Write for &Outputs {
     /// Queues one line for all outputs.
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+    pub fn push(&self, line: &[u8]) {
         self.0.iter().for_each(|queue| queue.push(line));
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -311,7 +304,7 @@ mod tests {
         let (outputs, failures) = Outputs::open(&outputs, Some(rotation), &shared);
         assert!(failures.is_empty(), "{failures:?}");
         for line in 1..=5 {
-            (&outputs).write_all(format!("line {line}\n").as_bytes()).unwrap();
+            outputs.push(format!("line {line}\n").as_bytes());
             while !outputs.drain() {}
             clock.advance(Duration::from_millis(1));
         }
@@ -376,12 +369,12 @@ mod tests {
         let outputs = Outputs(vec![Queue::start(output)]);
         let before = DROPPED_LOG_LINES.get();
         for number in 0..7 {
-            (&outputs).write_all(&vec![number; MAX_QUEUED_BYTES / 4]).unwrap();
+            outputs.push(&vec![number; MAX_QUEUED_BYTES / 4]);
         }
         assert_eq!(DROPPED_LOG_LINES.get() - before, 3);
         assert!(!outputs.drain());
         assert!(lines.iter().take(4).map(|line| line[0]).eq(0..4));
-        (&outputs).write_all(b"later").unwrap();
+        outputs.push(b"later");
         assert_eq!(lines.recv().unwrap(), b"later");
     }
 
@@ -391,7 +384,7 @@ mod tests {
         let file =
             LogFile::open("/dev/full".into(), None, Arc::new(ManualClock::at_wall_ms(0))).unwrap();
         let outputs = Outputs(vec![Queue::start(with_fallback(file, Some(fallback)))]);
-        (&outputs).write_all(b"line").unwrap();
+        outputs.push(b"line");
         drop(outputs);
         assert_eq!(lines.recv().unwrap(), b"line");
     }

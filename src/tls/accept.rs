@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::UnixTime;
+use tokio_rustls::rustls::{self, AlertDescription, ServerConfig};
 use tokio_rustls::server::TlsStream;
 
 use super::names::{AllowedNames, common_name};
-use super::reload::ReloadingConfig;
+use super::reload::{Loaded, ReloadingConfig};
 use super::trust::{self, Trust};
-use super::{IdentityFiles, Protocol, TlsError, files};
+use super::{Expiry, IdentityFiles, Protocol, TlsError, files};
 
 /// The maximum duration of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,6 +60,16 @@ impl Acceptor {
         })
     }
 
+    /// The certificates in use: this member's own, and then its authorities.
+    pub fn certificates(&self) -> Vec<Expiry> {
+        self.config.certificates()
+    }
+
+    /// Reads the files again now.
+    pub async fn reload(&self) {
+        self.config.reload().await;
+    }
+
     /// # Errors
     ///
     /// Errors of the network; `InvalidData` or `PermissionDenied` if the handshake fails or the certificate is
@@ -70,22 +81,43 @@ impl Acceptor {
         let acceptor = TlsAcceptor::from(self.config.get().await);
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
         let stream = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let stream = stream.map_err(trust::with_remedy)?;
+        let stream = stream.map_err(|error| self.explain(error))?;
         let peer_cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         self.allowed.check(peer_cert)?;
         let peer_cert = peer_cert.filter(|_| self.cn_is_user);
         let user = peer_cert.map(|certificate| common_name(certificate).unwrap_or_default());
         Ok(Accepted { stream, user })
     }
+
+    /// Names this member's certificate if the other end has refused that. The alert alone suggests a fault of the
+    /// caller.
+    fn explain(&self, error: io::Error) -> io::Error {
+        use AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA};
+        let Some(rustls::Error::AlertReceived(
+            alert @ (BadCertificate | CertificateExpired | CertificateUnknown | UnknownCA),
+        )) = error.get_ref().and_then(|inner| inner.downcast_ref())
+        else {
+            return trust::with_remedy(error);
+        };
+        let Some(own) = self.certificates().into_iter().next() else { return error };
+        let why = match own.has_expired(UnixTime::now().as_secs()) {
+            true => format!("it expired at {}", own.date()),
+            false => format!("{alert:?}"),
+        };
+        let file = own.file.display();
+        let text = format!("the caller refuses this member's certificate {file}: {why}");
+        io::Error::new(error.kind(), text)
+    }
 }
 
-fn config(server_tls: &ServerTls) -> Result<ServerConfig, TlsError> {
+fn config(server_tls: &ServerTls) -> Result<Loaded<ServerConfig>, TlsError> {
     let ServerTls { identity, trusted_ca, revocations, protocol, .. } = server_tls;
     let provider = protocol.provider();
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocol.versions())
         .map_err(TlsError::Protocol)?;
     let (chain, key) = files::identity(identity)?;
+    let mut certificates = Vec::from_iter(Expiry::of_chain(&identity.cert, &chain));
     let builder = match trusted_ca {
         None => builder.with_no_client_auth(),
         Some(path) => {
@@ -100,6 +132,7 @@ fn config(server_tls: &ServerTls) -> Result<ServerConfig, TlsError> {
                 );
                 return Err(TlsError::Pem { path: list.clone(), problem });
             }
+            certificates.extend(Expiry::of_authorities(path, &trust.certificates(), &chain));
             builder.with_client_cert_verifier(Arc::new(trust))
         }
     };
@@ -107,5 +140,5 @@ fn config(server_tls: &ServerTls) -> Result<ServerConfig, TlsError> {
         .with_single_cert(chain, key)
         .map_err(|source| TlsError::invalid_identity(identity, source))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
+    Ok((config, certificates))
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use http::Uri;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -16,11 +17,13 @@ use tokio_rustls::rustls::crypto::{
     CryptoProvider, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use tokio_rustls::rustls::{
+    self, ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme,
+};
 
-use super::reload::ReloadingConfig;
+use super::reload::{Loaded, ReloadingConfig};
 use super::trust::{self, Trust};
-use super::{AllowedNames, IdentityFiles, Protocol, TlsError, files};
+use super::{AllowedNames, Expiry, IdentityFiles, Protocol, TlsError, files};
 use crate::dial::{Dial, DialFuture, Stream, Tcp, host, is_secure};
 
 /// TLS settings for outgoing connections.
@@ -51,6 +54,16 @@ impl Connector {
         Ok(Connector { allowed, config: ReloadingConfig::new(move || config(&client_tls))? })
     }
 
+    /// The certificates in use: this member's own, if it has one, and then its authorities.
+    pub fn certificates(&self) -> Vec<Expiry> {
+        self.config.certificates()
+    }
+
+    /// Reads the files again now.
+    pub async fn reload(&self) {
+        self.config.reload().await;
+    }
+
     /// # Errors
     ///
     /// Errors of the network; `InvalidData` if the server's certificate is not valid for `url`, or the server
@@ -66,29 +79,53 @@ impl Connector {
     }
 }
 
-fn config(client_tls: &ClientTls) -> Result<ClientConfig, TlsError> {
+fn config(client_tls: &ClientTls) -> Result<Loaded<ClientConfig>, TlsError> {
     let ClientTls { identity, trusted_ca, revocations, skip_verify, protocol, .. } = client_tls;
     let provider = protocol.provider();
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&protocol.versions())
         .map_err(TlsError::Protocol)?;
+    let own = identity.as_ref().map(files::identity).transpose()?;
+    let chain = own.as_ref().map_or(&[][..], |(chain, _)| chain);
+    let mut certificates =
+        Vec::from_iter(identity.as_ref().and_then(|files| Expiry::of_chain(&files.cert, chain)));
     let verifier: Arc<dyn ServerCertVerifier> = if *skip_verify {
         Arc::new(AnyCertificate(provider))
     } else {
-        Arc::new(Trust::load(trusted_ca.as_deref(), revocations.as_deref(), &provider)?)
+        let trust = Trust::load(trusted_ca.as_deref(), revocations.as_deref(), &provider)?;
+        if let Some(path) = trusted_ca {
+            certificates.extend(Expiry::of_authorities(path, &trust.certificates(), chain));
+        }
+        Arc::new(trust)
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = match identity {
+    let mut config = match identity.as_ref().zip(own) {
         None => builder.with_no_client_auth(),
-        Some(identity) => {
-            let (chain, key) = files::identity(identity)?;
-            builder
-                .with_client_auth_cert(chain, key)
-                .map_err(|source| TlsError::invalid_identity(identity, source))?
-        }
+        Some((identity, (chain, key))) => builder
+            .with_client_auth_cert(chain, key)
+            .map_err(|source| TlsError::invalid_identity(identity, source))?,
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(config)
+    Ok((config, certificates))
+}
+
+/// Whether the server at `url` uses TLS. `None` if there is no connection.
+///
+/// This only begins a handshake. A complete one without a certificate would be logged as a rejected connection.
+pub async fn speaks_tls(url: &Uri) -> Option<bool> {
+    /// The first bytes of an alert and of a handshake message.
+    const RECORD_TYPES: [u8; 2] = [0x15, 0x16];
+    let (config, _) = config(&ClientTls { skip_verify: true, ..ClientTls::default() }).ok()?;
+    let name = ServerName::try_from(host(url).ok()?.to_owned()).ok()?;
+    let mut hello = Vec::new();
+    ClientConnection::new(Arc::new(config), name).ok()?.write_tls(&mut hello).ok()?;
+    let mut stream = Tcp::connect(url).await.ok()?;
+    stream.write_all(&hello).await.ok()?;
+    match stream.read_u8().await {
+        Ok(first) => Some(RECORD_TYPES.contains(&first)),
+        // An etcd without TLS closes the connection.
+        Err(error) => (error.kind() == io::ErrorKind::UnexpectedEof).then_some(false),
+    }
 }
 
 /// Accepts any server certificate, for callers that asked for it.

@@ -6,6 +6,7 @@
 mod accept;
 mod certificate;
 mod connect;
+mod expiry;
 mod files;
 mod names;
 mod reload;
@@ -22,8 +23,10 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{self, CipherSuite, SupportedProtocolVersion};
 
 pub use accept::{Accepted, Acceptor, ServerTls};
-pub use connect::{ClientTls, Connector, Dialer};
+pub use connect::{ClientTls, Connector, Dialer, speaks_tls};
+pub use expiry::Expiry;
 pub use names::AllowedNames;
+pub(crate) use reload::RELOAD_INTERVAL;
 pub use self_signed::SelfSigned;
 
 /// The files of a certificate chain and its key.

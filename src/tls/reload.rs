@@ -5,17 +5,26 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::TlsError;
+use super::{Expiry, TlsError};
 
 /// New files apply to new connections after at most this time.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-type Loader<C> = dyn Fn() -> Result<C, TlsError> + Send + Sync;
+/// A configuration, and the certificates in it.
+pub type Loaded<C> = (C, Vec<Expiry>);
+
+type Loader<C> = dyn Fn() -> Result<Loaded<C>, TlsError> + Send + Sync;
 
 pub struct ReloadingConfig<C> {
     load: Arc<Loader<C>>,
-    /// The current configuration, and when its files were read.
-    current: Arc<Mutex<(Instant, Arc<C>)>>,
+    current: Arc<Mutex<Current<C>>>,
+}
+
+struct Current<C> {
+    config: Arc<C>,
+    certificates: Vec<Expiry>,
+    /// When the last attempt to read the files began.
+    read_at: Instant,
 }
 
 impl<C: Send + Sync + 'static> ReloadingConfig<C> {
@@ -23,48 +32,42 @@ impl<C: Send + Sync + 'static> ReloadingConfig<C> {
     ///
     /// Errors of `load`, which reads the files.
     pub fn new(
-        load: impl Fn() -> Result<C, TlsError> + Send + Sync + 'static,
+        load: impl Fn() -> Result<Loaded<C>, TlsError> + Send + Sync + 'static,
     ) -> Result<ReloadingConfig<C>, TlsError> {
-        let current = Arc::new(Mutex::new((Instant::now(), Arc::new(load()?))));
-        Ok(ReloadingConfig { load: Arc::new(load), current })
+        let (config, certificates) = load()?;
+        let current = Current { config: Arc::new(config), certificates, read_at: Instant::now() };
+        Ok(ReloadingConfig { load: Arc::new(load), current: Arc::new(Mutex::new(current)) })
     }
 
-    /// Returns a configuration from files that were read at most [`RELOAD_INTERVAL`] ago. If the files are invalid,
-    /// logs an error and returns the previous configuration.
+    /// Returns a configuration from files that were read at most [`RELOAD_INTERVAL`] ago, if they were valid.
     pub async fn get(&self) -> Arc<C> {
-        let previous = {
-            let mut current = lock(&self.current);
-            if current.0.elapsed() < RELOAD_INTERVAL {
-                return current.1.clone();
-            }
-            // Other callers use the current configuration meanwhile.
-            current.0 = Instant::now();
-            current.1.clone()
-        };
-        match self.reload().await {
-            Ok(config) => config,
-            Err(error) => {
-                tracing::error!(
-                    error,
-                    "cannot load the new TLS files; still using the previous ones"
-                );
-                previous
-            }
+        let is_outdated = lock(&self.current).read_at.elapsed() >= RELOAD_INTERVAL;
+        if is_outdated {
+            self.reload().await;
         }
+        lock(&self.current).config.clone()
     }
 
-    /// Reloads the files. Completes even if the caller is dropped.
+    /// The certificates of the current configuration.
+    pub fn certificates(&self) -> Vec<Expiry> {
+        lock(&self.current).certificates.clone()
+    }
+
+    /// Reloads the files. If they are invalid, logs an error and keeps the configuration. Completes even if the
+    /// caller is dropped.
     #[allow(clippy::disallowed_methods, reason = "files are read; simulations have no TLS")]
-    async fn reload(&self) -> Result<Arc<C>, String> {
+    pub async fn reload(&self) {
+        // Other callers use the current configuration meanwhile.
+        lock(&self.current).read_at = Instant::now();
         let (load, current) = (self.load.clone(), self.current.clone());
         let task = tokio::task::spawn_blocking(move || {
-            let config = Arc::new(load()?);
-            lock(&current).1 = config.clone();
-            Ok(config)
+            let (config, certificates) = load().map_err(|error| error.to_string())?;
+            let mut current = lock(&current);
+            (current.config, current.certificates) = (Arc::new(config), certificates);
+            Ok(())
         });
-        match task.await {
-            Ok(config) => config.map_err(|error: TlsError| error.to_string()),
-            Err(error) => Err(error.to_string()),
+        if let Err(error) = task.await.unwrap_or_else(|error| Err(error.to_string())) {
+            tracing::error!(error, "cannot load the new TLS files; still using the previous ones");
         }
     }
 }

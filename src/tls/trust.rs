@@ -85,6 +85,11 @@ impl Trust {
         Ok(trust)
     }
 
+    /// The trusted certificates.
+    pub fn certificates(&self) -> Vec<CertificateDer<'static>> {
+        self.listed.iter().map(|(certificate, _)| certificate.clone()).collect()
+    }
+
     /// Returns `None`, and adds nothing, if the certificate is malformed.
     fn add(&mut self, certificate: CertificateDer<'static>) -> Option<()> {
         let info = CertificateInfo::parse(&certificate)?;

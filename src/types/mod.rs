@@ -15,3 +15,7 @@ pub use key_range::KeyRange;
 pub use release::Release;
 pub use revision::Revision;
 pub use timestamp::Timestamp;
+
+/// The target of log events that report a change which can be undone and recur, such as a lost quorum. The log
+/// shows several of them a minute before it collapses them.
+pub(crate) const CHANGE: &str = "holdfast::change";

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use base64::engine::{Engine as _, general_purpose::STANDARD};
 use bytes::Bytes;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 use crate::machine::{
     AuthChange, AuthRejection, Command, PasswordHash, Permission, PermissionKind, ROOT, Rejection,
@@ -31,6 +31,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::types::KeyRange;
 
+use super::audit::Audit;
 use super::header;
 use crate::api::grpc::callers;
 use crate::api::grpc::status::{self, Refusal};
@@ -52,11 +53,14 @@ impl AuthService {
     async fn change(
         &self,
         metadata: &MetadataMap,
+        extensions: &Extensions,
         change: AuthChange,
     ) -> Result<Option<ResponseHeader>, Status> {
         let caller = self.caller(metadata).await?;
-        let applied = self.node.propose_for(caller, Command::Auth(change)).await?;
-        Ok(Some(header::at(&self.node, applied.revision)))
+        let audit = Audit::begin(&caller, extensions, (&change).into());
+        let applied = self.node.propose_for(caller, Command::Auth(change)).await;
+        audit.end(applied.as_ref().map(|_| true));
+        Ok(Some(header::at(&self.node, applied?.revision)))
     }
 
     /// Returns the current tables and the caller.
@@ -146,7 +150,8 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header = self.change(request.metadata(), AuthChange::Enable).await?;
+        let header =
+            self.change(request.metadata(), request.extensions(), AuthChange::Enable).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -154,7 +159,8 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Result<Response<AuthDisableResponse>, Status> {
-        let header = self.change(request.metadata(), AuthChange::Disable).await?;
+        let header =
+            self.change(request.metadata(), request.extensions(), AuthChange::Disable).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
@@ -190,7 +196,7 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         // Hashing is expensive, so check the permission first.
         self.caller(&metadata).await?.check_admin()?;
         let passwordless = request.options.is_some_and(|options| options.no_password);
@@ -199,7 +205,7 @@ impl Auth for AuthService {
             false => Some(self.node.hash_password(request.password).await?),
         };
         let add = AuthChange::UserAdd { name: request.name, password_hash };
-        let header = self.change(&metadata, add).await?;
+        let header = self.change(&metadata, &extensions, add).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -230,9 +236,9 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserDeleteRequest>,
     ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let delete = AuthChange::UserDelete { name: request.name };
-        let header = self.change(&metadata, delete).await?;
+        let header = self.change(&metadata, &extensions, delete).await?;
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
@@ -242,14 +248,14 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         self.caller(&metadata).await?.check_admin()?;
         let password_hash = match request.password.is_empty() {
             true => given_hash(&request.hashed_password).ok_or_else(status::malformed_hash)?,
             false => self.node.hash_password(request.password).await?,
         };
         let change = AuthChange::UserChangePassword { name: request.name, password_hash };
-        let header = self.change(&metadata, change).await?;
+        let header = self.change(&metadata, &extensions, change).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
@@ -257,9 +263,9 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let grant = AuthChange::UserGrantRole { user: request.user, role: request.role };
-        let header = self.change(&metadata, grant).await?;
+        let header = self.change(&metadata, &extensions, grant).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
@@ -267,9 +273,9 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let revoke = AuthChange::UserRevokeRole { user: request.name, role: request.role };
-        let header = self.change(&metadata, revoke).await?;
+        let header = self.change(&metadata, &extensions, revoke).await?;
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
@@ -277,8 +283,9 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let header = self.change(&metadata, AuthChange::RoleAdd { name: request.name }).await?;
+        let (metadata, extensions, request) = request.into_parts();
+        let header =
+            self.change(&metadata, &extensions, AuthChange::RoleAdd { name: request.name }).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
@@ -313,8 +320,10 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleDeleteRequest>,
     ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let header = self.change(&metadata, AuthChange::RoleDelete { name: request.role }).await?;
+        let (metadata, extensions, request) = request.into_parts();
+        let header = self
+            .change(&metadata, &extensions, AuthChange::RoleDelete { name: request.role })
+            .await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
@@ -322,11 +331,11 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         self.caller(&metadata).await?.check_admin()?;
         let permission = permission(request.perm)?;
         let grant = AuthChange::RoleGrantPermission { role: request.name, permission };
-        let header = self.change(&metadata, grant).await?;
+        let header = self.change(&metadata, &extensions, grant).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -334,10 +343,10 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let range = owned_range(&request.key, &request.range_end);
         let revoke = AuthChange::RoleRevokePermission { role: request.role, range };
-        let header = self.change(&metadata, revoke).await?;
+        let header = self.change(&metadata, &extensions, revoke).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 }

@@ -13,6 +13,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::types::MemberId;
 
+use super::audit::{Audit, Subject};
 use super::{convert, header};
 use crate::api::grpc::callers;
 
@@ -33,13 +34,45 @@ impl ClusterService {
         convert::peer_urls(urls).filter(|urls| urls.iter().all(is_usable))
     }
 
-    async fn change(
+    /// Makes `change` for the caller of `request`, and logs it. Returns the id of the member, and all members.
+    async fn change<T>(
         &self,
+        request: Request<T>,
         change: Change,
-    ) -> Result<(Option<ResponseHeader>, Vec<Member>), ChangeFailure> {
-        let changed = self.node.change_members(change).await?;
+    ) -> Result<(Option<ResponseHeader>, MemberId, Vec<Member>), Status> {
+        let (metadata, extensions, _) = request.into_parts();
+        let caller = callers::caller(&self.node, &metadata).await?;
+        caller.check_admin()?;
+        let mut audit = Audit::begin(&caller, &extensions, self.subject(&change));
+        let changed = self.node.change_members(change).await;
+        audit.subject.member_id = changed.as_ref().map(|it| it.id).ok().or(audit.subject.member_id);
+        audit.end(match &changed {
+            Ok(_) => Ok(true),
+            Err(ChangeFailure::Refused(_)) => Ok(false),
+            Err(ChangeFailure::Failed(failure)) => Err(failure),
+        });
+        let changed = changed?;
         let header = header::without_revision(&self.node);
-        Ok((Some(header), convert::members(changed.members)))
+        Ok((Some(header), changed.id, convert::members(changed.members)))
+    }
+
+    fn subject(&self, change: &Change) -> Subject {
+        let (done, member_id, peer_urls) = match change {
+            Change::Add { peer_urls, learner: false } => {
+                ("a member was added", None, Some(peer_urls))
+            }
+            Change::Add { peer_urls, .. } => {
+                ("a member was added as a learner", None, Some(peer_urls))
+            }
+            Change::Remove { id } => ("a member was removed", Some(*id), None),
+            Change::Update { id, peer_urls } => {
+                ("a member was updated", Some(*id), Some(peer_urls))
+            }
+            Change::Promote { id } => ("a member was promoted", Some(*id), None),
+        };
+        let member = member_id.map(|id| self.node.member_name(id));
+        let peer_urls = peer_urls.map(|urls| urls.join(","));
+        Subject { done, member, member_id, peer_urls, ..Subject::default() }
     }
 }
 
@@ -49,28 +82,21 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
-        let Some(peer_urls) = self.peer_urls(&request.peer_ur_ls) else {
+        let Some(peer_urls) = self.peer_urls(&request.get_ref().peer_ur_ls) else {
             return Err(ChangeFailure::from(ChangeRefusal::BadUrls).into());
         };
-        callers::admin(&self.node, &metadata).await?;
-        let change = Change::Add { peer_urls, learner: request.is_learner };
-        let changed = self.node.change_members(change).await?;
-        let members = convert::members(changed.members);
-        Ok(Response::new(MemberAddResponse {
-            header: Some(header::without_revision(&self.node)),
-            member: members.iter().find(|member| member.id == changed.id.0).cloned(),
-            members,
-        }))
+        let change = Change::Add { peer_urls, learner: request.get_ref().is_learner };
+        let (header, id, members) = self.change(request, change).await?;
+        let member = members.iter().find(|member| member.id == id.0).cloned();
+        Ok(Response::new(MemberAddResponse { header, member, members }))
     }
 
     async fn member_remove(
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        callers::admin(&self.node, request.metadata()).await?;
-        let (header, members) =
-            self.change(Change::Remove { id: MemberId(request.into_inner().id) }).await?;
+        let change = Change::Remove { id: MemberId(request.get_ref().id) };
+        let (header, _, members) = self.change(request, change).await?;
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
@@ -78,12 +104,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        callers::admin(&self.node, request.metadata()).await?;
-        let request = request.into_inner();
         // As in etcd, an unknown member is reported before invalid URLs, so these are passed on.
-        let peer_urls = self.peer_urls(&request.peer_ur_ls).unwrap_or_default();
-        let change = Change::Update { id: MemberId(request.id), peer_urls };
-        let (header, members) = self.change(change).await?;
+        let peer_urls = self.peer_urls(&request.get_ref().peer_ur_ls).unwrap_or_default();
+        let change = Change::Update { id: MemberId(request.get_ref().id), peer_urls };
+        let (header, _, members) = self.change(request, change).await?;
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
@@ -107,9 +131,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        callers::admin(&self.node, request.metadata()).await?;
-        let (header, members) =
-            self.change(Change::Promote { id: MemberId(request.into_inner().id) }).await?;
+        let change = Change::Promote { id: MemberId(request.get_ref().id) };
+        let (header, _, members) = self.change(request, change).await?;
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }
 }

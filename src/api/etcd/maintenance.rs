@@ -7,7 +7,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use crate::backup::save::SnapshotStreamer;
-use crate::machine::{Alarm, Command, Reply};
+use crate::machine::{Alarm, AlarmAction, Command, Reply};
 use crate::node::{Applied, Node};
 use crate::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::pb::etcdserverpb::maintenance_server::Maintenance;
@@ -19,12 +19,16 @@ use crate::pb::etcdserverpb::{
 };
 use crate::types::MemberId;
 
+use super::audit::{Actor, Audit, Subject};
 use super::convert::{self, AlarmOperation};
 use super::header;
 use crate::api::grpc::callers;
 use crate::api::grpc::status::{self, Refusal};
 use crate::api::metrics::timings::Timings;
 use crate::api::{ETCD_VERSION, cluster_version};
+
+/// The metadata with which a client says that it does not keep the snapshot that it requests.
+pub(crate) const NO_BACKUP: &str = "holdfast-no-backup";
 
 pub struct MaintenanceService {
     node: Arc<Node>,
@@ -35,6 +39,16 @@ pub struct MaintenanceService {
 impl MaintenanceService {
     pub fn new(node: Arc<Node>, timings: Arc<Timings>) -> MaintenanceService {
         MaintenanceService { node, timings, saves: SnapshotStreamer::default() }
+    }
+
+    fn alarm_subject(&self, action: AlarmAction) -> Subject {
+        let (done, alarm) = match action {
+            AlarmAction::Raise(alarm) => ("an alarm was raised", alarm),
+            AlarmAction::Clear(alarm) => ("an alarm was disarmed", alarm),
+            AlarmAction::BeginDigest => unreachable!("clients only raise and clear alarms"),
+        };
+        let member = Some(self.node.member_name(alarm.member));
+        Subject { done, member, alarm: Some(convert::alarm_name(alarm.kind)), ..Subject::default() }
     }
 
     fn cluster_version(&self) -> DowngradeResponse {
@@ -67,9 +81,10 @@ impl Maintenance for MaintenanceService {
                 Ok(Response::new(convert::alarm_response([], header)))
             }
             AlarmOperation::Change(action) => {
-                let Applied { revision, reply: Reply::Alarm(alarm) } =
-                    self.node.propose_for(caller, Command::Alarm(action)).await?
-                else {
+                let audit = Audit::begin(&caller, request.extensions(), self.alarm_subject(action));
+                let applied = self.node.propose_for(caller, Command::Alarm(action)).await;
+                audit.end(applied.as_ref().map(|applied| applied.reply != Reply::Alarm(None)));
+                let Applied { revision, reply: Reply::Alarm(alarm) } = applied? else {
                     return Err(status::mismatched_reply());
                 };
                 let header = header::at(&self.node, revision);
@@ -162,13 +177,21 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        callers::admin(&self.node, request.metadata()).await?;
+        let caller = callers::caller(&self.node, request.metadata()).await?;
+        caller.check_admin()?;
+        let Actor { user, client } = Actor::new(&caller, request.extensions());
+        let is_backup = !request.metadata().contains_key(NO_BACKUP);
+        let node = self.node.clone();
         let (timings, started_at) = (self.timings.clone(), self.timings.now());
         let pieces = self.saves.begin(&self.node)?;
         let responses = pieces.map(move |piece| {
             let piece = piece?;
             if piece.remaining_bytes == 0 {
-                timings.record_snapshot(started_at);
+                timings.snapshots.observe(timings.since(started_at));
+                tracing::info!(user, client, is_backup, "a snapshot was sent");
+                if is_backup {
+                    node.record_backup();
+                }
             }
             Ok(SnapshotResponse {
                 header: None,

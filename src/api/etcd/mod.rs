@@ -3,9 +3,11 @@
 //! | shared by them | |
 //! | --- | --- |
 //! | [`convert`], [`header`] | requests into checked commands, and replies into responses |
+//! | [`audit`] | log lines about changes of members, users and alarms |
 //! | [`writes`], [`fence`], [`contention`], [`range_stream`] | parts of KV |
 //! | [`keep_alive`], [`packed_events`] | parts of Lease and of Watch |
 
+mod audit;
 pub mod auth;
 pub mod cluster;
 mod contention;

@@ -461,9 +461,12 @@ impl Locks for LocksService {
         }
         // The variable is named `fence` because the log hides fields that are called tokens.
         let fence = token;
+        let (owner, waiters) = after_release(node, &name, fence);
         tracing::warn!(
             lock = escaped(&name),
+            owner,
             fence,
+            waiters,
             by = force.by,
             reason = force.reason,
             client,
@@ -487,15 +490,24 @@ pub(super) async fn release_and_log(
     let fence = release.release.token;
     let released = locks::release(node, caller, release).await.map_err(status::holdfast_status)?;
     if released == ReleaseResult::OwnedByOther {
+        let (owner, waiters) = after_release(node, &name, fence);
         tracing::warn!(
             lock = escaped(&name),
+            owner,
             fence,
+            waiters,
             client,
             user,
             "a lock was released by a client other than its holder"
         );
     }
     Ok(released != ReleaseResult::Gone)
+}
+
+/// The owner of a place that another client has just released, and the number of places that were beside it.
+fn after_release(node: &Node, name: &[u8], token: i64) -> (Option<String>, usize) {
+    let released = node.forced_releases(name, Some(token), 1).pop();
+    (released.map(|it| escaped(it.owner.as_bytes())), node.queue_front(name, 0).length)
 }
 
 /// The state of a Watch stream between two messages.

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::concurrency::QueueServices;
 use crate::metrics::{Counter, Kind, Page, Process};
-use crate::node::{ChangeFailure, DiskSpace, Node, NodeStats};
+use crate::node::{CertificateExpiry, ChangeFailure, DiskSpace, Node, NodeStats};
 use crate::types::MemberId;
 
 use super::calls::CallMetrics;
@@ -34,6 +34,9 @@ pub fn page(
     let name = "holdfast_server_made_leases_total";
     let help = "Leases that the server created for Lock or Campaign calls without a lease.";
     page.counter(name, help, queues.server_leases.created());
+    super::locks::write(&mut page, node);
+    certificates(&mut page, node);
+    backups(&mut page, node);
     disk(&mut page, node);
     peers(&mut page, node, &stats);
     calls.write(&mut page);
@@ -198,6 +201,29 @@ fn leases(page: &mut Page, node: &Node) {
         ("etcd_debugging_server_lease_expired_total", "Leases expired.", &meters.leases_expired),
     ];
     write_counters(page, &counters);
+}
+
+fn certificates(page: &mut Page, node: &Node) {
+    let (certificates, now) = (node.certificates(), node.clock().wall_ms() / 1_000);
+    let mut gauge = |name, help, value: &dyn Fn(&CertificateExpiry) -> u64| {
+        let mut family = page.family(name, Kind::Gauge, help);
+        for it in &certificates {
+            family.sample(&[("file", &it.file), ("subject", &it.subject)], value(it));
+        }
+    };
+    let help = "When a certificate in use expires.";
+    gauge("holdfast_certificate_expiry_timestamp_seconds", help, &|it| it.expires_at);
+    let help = "Whether a certificate in use has expired or nears its end.";
+    gauge("holdfast_certificate_expires_soon", help, &|it| u64::from(now >= it.warn_at));
+}
+
+fn backups(page: &mut Page, node: &Node) {
+    let (last, now) = (node.last_backup(), node.clock().wall_ms() / 1_000);
+    let help = "When this member last sent a whole snapshot as a backup; zero for never.";
+    page.gauge("holdfast_last_snapshot_timestamp_seconds", help, last.unwrap_or(0));
+    let age = last.map_or("+Inf".to_owned(), |last| now.saturating_sub(last).to_string());
+    let help = "Time since this member last sent a backup; infinite for never.";
+    page.gauge("holdfast_backup_age_seconds", help, age);
 }
 
 fn disk(page: &mut Page, node: &Node) {

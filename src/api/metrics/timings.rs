@@ -1,7 +1,6 @@
 //! The durations of reads and of maintenance operations on this member, for `/metrics`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::clock::Clock;
@@ -17,10 +16,7 @@ pub struct Timings {
     pub hashes: Histogram,
     pub hashes_by_revision: Histogram,
     /// Snapshots that clients have received completely.
-    snapshots: Histogram,
-    /// When the last snapshot finished, in seconds since the Unix epoch. Zero if none has since this member
-    /// started.
-    last_snapshot: AtomicU64,
+    pub snapshots: Histogram,
     pub defragmentations: Histogram,
     pub defragmenting: Gauge,
 }
@@ -33,7 +29,6 @@ impl Timings {
             hashes: Histogram::new(HASH_BOUNDS_US),
             hashes_by_revision: Histogram::new(HASH_BOUNDS_US),
             snapshots: Histogram::new(SNAPSHOT_BOUNDS_US),
-            last_snapshot: AtomicU64::new(0),
             defragmentations: Histogram::new(DEFRAG_BOUNDS_US),
             defragmenting: Gauge::default(),
         }
@@ -45,12 +40,6 @@ impl Timings {
 
     pub fn since(&self, started_at: Duration) -> Duration {
         self.now().saturating_sub(started_at)
-    }
-
-    /// Records a snapshot that a client has received completely.
-    pub fn record_snapshot(&self, started_at: Duration) {
-        self.snapshots.observe(self.since(started_at));
-        self.last_snapshot.store(self.clock.wall_ms() / 1_000, Ordering::Relaxed);
     }
 
     pub fn write(&self, page: &mut Page) {
@@ -78,11 +67,6 @@ impl Timings {
         ];
         for (name, help, histogram) in histograms {
             page.histogram(name, help, histogram);
-        }
-        let last_snapshot = self.last_snapshot.load(Ordering::Relaxed);
-        if last_snapshot > 0 {
-            let help = "When a client last received a whole snapshot from this member.";
-            page.gauge("holdfast_last_snapshot_timestamp_seconds", help, last_snapshot);
         }
         let help = "Defragment calls in progress.";
         page.gauge("etcd_disk_defrag_inflight", help, self.defragmenting.get());

@@ -25,7 +25,7 @@ mod registration;
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
 pub use key::{names_lease, queue_key, queue_name, queue_range};
 pub use places::{ForcedRelease, PlaceInfo, ReleaseRequest, Releaser};
-pub use queries::QueueKey;
+pub use queries::{PlaceRole, QueueKey};
 pub use registration::Registration;
 
 pub(super) use places::Places;

@@ -32,7 +32,27 @@ impl QueueKey {
     }
 }
 
+/// What the client of a place does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlaceRole {
+    Holds,
+    Waits,
+}
+
 impl Machine {
+    /// The keys of all places.
+    pub fn place_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.queues.all().map(|(_, (_, key))| key)
+    }
+
+    /// The role and the create revision of `key`. `None` if it is no place, or not attached to its lease.
+    pub fn place_role(&self, key: &[u8]) -> Option<(PlaceRole, i64)> {
+        let record = self.keys.get(key).filter(|record| self.places.is_attached(record))?;
+        let holds = self.holders_beside(key)?.holds(&record);
+        let role = if holds { PlaceRole::Holds } else { PlaceRole::Waits };
+        Some((role, record.create_revision()))
+    }
+
     /// The first `limit` keys of the queue `name`, in order, and the length of the queue.
     pub fn queue(&self, name: &[u8], limit: usize) -> (Vec<QueueKey>, usize) {
         let holders = self.holders(name);

@@ -24,6 +24,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::node::{Node, until_true};
+use crate::types::CHANGE;
 use crate::vfs::Vfs;
 
 /// Writes are refused below this. The remaining space is for entries that any member accepted before, and for
@@ -155,14 +156,14 @@ fn report(state: DiskState) {
     let free_bytes = state.free_bytes;
     match state.room {
         DiskSpace::Enough => {
-            tracing::info!(free_bytes, "the disk has room again; accepting writes")
+            tracing::info!(target: CHANGE, free_bytes, "the disk has room again; accepting writes")
         }
-        DiskSpace::Low => tracing::warn!(
+        DiskSpace::Low => tracing::warn!(target: CHANGE,
             free_bytes,
             low_bytes = LOW_BYTES,
             "the disk is nearly full; refusing writes until there is room again"
         ),
-        DiskSpace::Full => tracing::error!(
+        DiskSpace::Full => tracing::error!(target: CHANGE,
             free_bytes,
             full_bytes = FULL_BYTES,
             "the disk is full; refusing entries until there is room again"
@@ -185,7 +186,7 @@ impl Node {
                 if self.role().leader == Some(me) {
                     let eligible = self.voters_with_disk_space().await;
                     if !eligible.is_empty() {
-                        tracing::warn!("moving leadership to a member whose disk has room");
+                        tracing::warn!(target: CHANGE, "moving leadership to a member whose disk has room");
                         self.hand_over_among(|id| eligible.contains(&id)).await;
                     }
                 }

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 
 use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, until_true};
+use crate::types::CHANGE;
 use crate::vfs::DiskActivity;
 
 /// The number of checks per election timeout, which is the stall limit.
@@ -148,7 +149,7 @@ impl Node {
             if self.role().leader == Some(self.identity.member_id) && !heartbeats_stopped {
                 // openraft cannot cancel a leadership transfer, so this member may accept no more proposals.
                 // The other members have to elect a leader.
-                tracing::warn!(
+                tracing::warn!(target: CHANGE,
                     "disk is stalled and no other member took over leadership; stopping heartbeats to \
                      force an election"
                 );
@@ -169,14 +170,14 @@ impl Node {
             Some(stalled) => {
                 self.meters().disk_stalls.increment();
                 let limit_ms = self.limits.election_timeout.as_millis();
-                tracing::warn!(
+                tracing::warn!(target: CHANGE,
                     ?stalled,
                     limit_ms,
                     "disk is stalled: it has made no progress for longer than an election takes; letting \
                      another member lead"
                 );
             }
-            None => tracing::info!("disk makes progress again"),
+            None => tracing::info!(target: CHANGE, "disk makes progress again"),
         }
     }
 }

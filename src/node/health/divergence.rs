@@ -226,7 +226,8 @@ impl Node {
                 Verdict::Agrees { except } => {
                     self.shared.divergence.compared.send_replace(true);
                     for member in except.difference(&known_to_differ) {
-                        tracing::error!(%member, "a member's state differs from the majority's");
+                        let member = self.member_name(*member);
+                        tracing::error!(member, "a member's state differs from the majority's");
                     }
                     self.raise_diverged(&except).await;
                     known_to_differ = except;
@@ -296,7 +297,7 @@ impl Node {
         let member = self.identity.member_id;
         tracing::error!(
             index,
-            %member,
+            member = self.identity.name,
             "this member's state differs from the majority's: raising alarm CORRUPT and stopping"
         );
         self.shared.divergence.differs.store(true, Ordering::Relaxed);
@@ -347,8 +348,8 @@ impl Node {
         }
         tracing::error!(
             index,
-            %member,
-            ?with,
+            member = self.identity.name,
+            with = with.iter().map(|id| self.member_name(*id)).collect::<Vec<_>>().join(","),
             "members' states differ, and there is no majority for either: raising alarm CORRUPT; find out which \
              member is wrong, replace it, and disarm the alarm"
         );

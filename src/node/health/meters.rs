@@ -34,6 +34,8 @@ pub struct Meters {
     pub reads_failed: Counter,
     pub health_successes: Counter,
     pub health_failures: Counter,
+    /// The open Hold streams.
+    pub sessions: Gauge,
 
     // For all entries applied here, regardless of the member that proposed them.
     pub puts: Counter,
@@ -72,6 +74,7 @@ impl Default for Meters {
             reads_failed: Counter::default(),
             health_successes: Counter::default(),
             health_failures: Counter::default(),
+            sessions: Gauge::default(),
             puts: Counter::default(),
             ranges: Counter::default(),
             deletes: Counter::default(),

@@ -3,16 +3,25 @@
 //! - [`disk_space`], [`memory`]: refuse writes before either runs out;
 //! - [`disk_stall`]: a disk that hangs;
 //! - [`divergence`]: whether all members computed the same state;
+//! - [`locks`], [`certificates`], [`last_backup`]: what operators are alerted about;
 //! - [`meters`]: metrics that are counted; [`stats`]: metrics that are read when asked for.
 
+pub(super) mod certificates;
 pub(super) mod disk_space;
 pub(super) mod disk_stall;
 pub(super) mod divergence;
+pub(super) mod last_backup;
+pub(super) mod locks;
 pub(super) mod memory;
 pub(super) mod meters;
 pub(super) mod stats;
 
+use std::sync::{Arc, Mutex};
+
 pub(super) struct HealthState {
+    pub locks: Arc<locks::LockLedger>,
+    pub certificates: Mutex<Vec<certificates::CertificateExpiry>>,
+    pub last_backup: Arc<last_backup::LastBackup>,
     pub disk: disk_space::DiskMonitor,
     pub stall: disk_stall::StallMonitor,
 }

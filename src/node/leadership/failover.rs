@@ -26,7 +26,7 @@ impl Node {
                 let timeout = self.limits.election_timeout;
                 if tokio::time::timeout(timeout, self.try_election(rank)).await.is_err() {
                     // openraft's own timeouts take over.
-                    tracing::info!(
+                    tracing::debug!(
                         "no majority for an early election; waiting for the election timeout"
                     );
                 }

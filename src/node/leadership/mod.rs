@@ -1,6 +1,7 @@
 //! The leader of the cluster, and changes of leadership.
 //!
 //! - [`role`], [`tracking`]: the leader that this member follows;
+//! - [`report`]: the log lines about leaders and the quorum;
 //! - [`clock`]: cluster time on the leader;
 //! - [`heartbeats`]: sent by the leader;
 //! - [`failover`]: an election as soon as the leader's process has died;
@@ -9,6 +10,7 @@
 mod clock;
 pub(super) mod failover;
 mod heartbeats;
+mod report;
 pub(super) mod role;
 mod tracking;
 pub(super) mod transfer;

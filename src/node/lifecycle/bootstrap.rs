@@ -14,9 +14,12 @@ use tokio_util::task::TaskTracker;
 use super::data_dir::{DataDir, DataDirError};
 use super::stores::Stores;
 use super::tasks::Tasks;
+use crate::machine::Origin;
 use crate::node::health::HealthState;
 use crate::node::health::disk_space::{DiskMonitor, DiskSpace};
 use crate::node::health::disk_stall::StallMonitor;
+use crate::node::health::last_backup::LastBackup;
+use crate::node::health::locks::LockLedger;
 use crate::node::health::memory::second_state_fits;
 use crate::node::leadership::LeadershipState;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
@@ -161,8 +164,11 @@ async fn assemble(
     let compacted = Arc::new(Notify::new());
     // A crash may have left compacted history that is not removed yet.
     compacted.notify_one();
+    let first_call = Origin { member: me, call: platform.entropy.random_u64() };
+    let locks = Arc::new(LockLedger::new(first_call, &settings.lock_prefixes, &machine));
+    let last_backup = Arc::new(LastBackup::load(platform.vfs.clone(), &settings.data_dir));
     let machine = Arc::new(Mutex::new(machine));
-    let observer = observer(me, shared.clone(), compacted.clone());
+    let observer = observer(me, shared.clone(), compacted.clone(), locks.clone());
     let timing = ApplyTiming {
         clock: platform.clock.clone(),
         slow_after: settings.slow_apply,
@@ -195,9 +201,7 @@ async fn assemble(
     };
     let stall = StallMonitor::new(log.work());
     let task_log = log.clone();
-    let raft = RaftHandle::new(me.0, config, network, log, applier)
-        .await
-        .map_err(|error| StartError::Raft(error.to_string()))?;
+    let raft = RaftHandle::new(me.0, config, network, log, applier).await?;
     let data_loss_check = data_loss_check(settings, me, &links, &platform, &raft).await?;
 
     let contact = Arc::new(LeaderContact::new(platform.clock.clone()));
@@ -213,7 +217,7 @@ async fn assemble(
     let disk_state = disk.subscribe();
     let node = Arc::new(Node {
         limits: settings.limits.clone(),
-        proposals: ProposalState::new(platform.entropy.random_u64(), on_refused),
+        proposals: ProposalState::new(first_call.call, on_refused),
         identity,
         clock: platform.clock,
         entropy: platform.entropy,
@@ -229,7 +233,7 @@ async fn assemble(
         renewals: Default::default(),
         membership: MembershipState::new(settings.change_rules),
         leadership: LeadershipState { failover: failover.clone(), has_leader },
-        health: HealthState { disk, stall },
+        health: HealthState { locks, certificates: Mutex::default(), last_backup, disk, stall },
         holds_version: settings.holds_version,
     });
     let mut tasks = Tasks::default();
@@ -287,6 +291,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().run_read_index());
     tasks.spawn(node.clone().run_lease_renewal());
     tasks.spawn(node.clone().run_lease_expiry());
+    tasks.spawn(node.clone().report_leaders(contact.clone()));
     tasks.spawn(node.clone().track_leader(has_leader, contact));
     tasks.spawn(node.clone().remove_compacted_history(compacted));
     tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
@@ -337,8 +342,7 @@ async fn data_loss_check(
     platform: &Platform,
     raft: &RaftHandle,
 ) -> Result<Option<DataLossCheck>, StartError> {
-    let is_initialized = raft.is_initialized().await;
-    let is_initialized = is_initialized.map_err(|error| StartError::Raft(error.to_string()))?;
+    let is_initialized = raft.is_initialized().await?;
     if !is_initialized && settings.joins {
         // The peers have just confirmed that this joining member never participated, so it has no data to lose.
         return Ok(None);

@@ -5,6 +5,7 @@ use tokio::sync::watch;
 
 use crate::node::membership::data_loss_check::{Participation, refused};
 use crate::node::membership::earlier_copy::lost_entries_reason;
+use crate::raft::fatal::fatal_text;
 use crate::raft::log_store::LogFault;
 use crate::raft::peer_service::RaftHandle;
 use crate::storage::StorageFault;
@@ -31,7 +32,7 @@ impl Faults {
         let raft = async {
             while server.changed().await.is_ok() {}
             match &metrics.borrow_watched().running_state {
-                Err(fatal) => format!("raft: {fatal}"),
+                Err(fatal) => format!("raft: {}", fatal_text(fatal)),
                 Ok(()) => "raft has stopped".to_owned(),
             }
         };

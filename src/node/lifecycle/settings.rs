@@ -54,6 +54,8 @@ pub struct Settings {
     pub sizes: Sizes,
     /// Prevents the cluster version from rising, so that an earlier release can be started again.
     pub holds_version: bool,
+    /// The beginnings of names whose locks are counted separately.
+    pub lock_prefixes: Vec<String>,
 }
 
 /// Sizes that are smaller in simulations, so that their limits are reached.

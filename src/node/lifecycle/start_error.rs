@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::data_dir::DataDirError;
 use crate::machine::Fault;
+use crate::raft::fatal::{Fatal, fatal_text};
 use crate::vfs::RESTORE_DIRECTORY;
 
 #[derive(Debug, thiserror::Error)]
@@ -49,4 +50,10 @@ pub enum StartError {
          them equal"
     )]
     OtherMembers { listed: String, members: String },
+}
+
+impl From<Fatal> for StartError {
+    fn from(fatal: Fatal) -> StartError {
+        StartError::Raft(fatal_text(&fatal))
+    }
 }

@@ -17,9 +17,9 @@ use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, locked, until_true};
 use crate::raft::frame;
 use crate::raft::incarnation::other_incarnation;
-use crate::raft::links::is_removed_error;
+use crate::raft::links::{io_error, is_removed_error};
 use crate::raft::types::PeerNode;
-use crate::types::{Incarnation, MemberId};
+use crate::types::{CHANGE, Incarnation, MemberId};
 
 /// The interval of the leader's pings. Its decisions depend on them.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -32,12 +32,16 @@ const UNREACHABLE_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_PAUSE: Duration = Duration::from_millis(250);
 /// A peer that does not respond to a ping within this time counts as unreachable.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer that has never answered is reported after this time, because members do not start at the same moment.
+const START_GRACE: Duration = Duration::from_secs(5);
 
 /// The results of the pings.
 #[derive(Default)]
 pub struct Contacts {
     /// Since when each member has answered every ping, on the monotonic clock. `None`: it does not answer.
     since: Mutex<BTreeMap<MemberId, Option<Duration>>>,
+    /// For each member that does not answer, when to report that. `None`: it is reported.
+    report_at: Mutex<BTreeMap<MemberId, Option<Duration>>>,
     changes: AtomicU64,
     /// The members that have the data of another cluster, with its incarnation.
     other_incarnations: Mutex<BTreeMap<MemberId, Incarnation>>,
@@ -54,27 +58,30 @@ impl Contacts {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// Records the results of pings that ended at `now`, and logs each change once. `members`: the other members,
-    /// pinged or not. The results of former members are removed.
-    fn record(
+    /// Records the results of pings that ended at `now`, and returns those to report: each change once. `members`:
+    /// the other members, pinged or not. The results of former members are removed.
+    fn record<'r>(
         &self,
         members: &[MemberId],
-        results: &[(MemberId, Result<(), Status>)],
+        results: &'r [(MemberId, Result<(), Status>)],
         now: Duration,
-    ) {
-        let mut since = locked(&self.since);
+    ) -> Vec<&'r (MemberId, Result<(), Status>)> {
+        let (mut since, mut report_at) = (locked(&self.since), locked(&self.report_at));
         since.retain(|known, _| members.contains(known));
-        for (member, result) in results {
-            match (since.get(member).copied(), result) {
-                (Some(Some(_)), Ok(())) | (Some(None), Err(_)) => continue,
-                (_, Ok(())) => tracing::info!(%member, "a member answers"),
-                (_, Err(status)) => {
-                    tracing::warn!(%member, reason = status.message(), "a member does not answer");
-                }
+        report_at.retain(|known, _| members.contains(known));
+        let is_news = |(member, result): &&(MemberId, Result<(), Status>)| {
+            let answered = since.get(member).map(Option::is_some);
+            if answered != Some(result.is_ok()) {
+                since.insert(*member, result.is_ok().then_some(now));
+                self.changes.fetch_add(1, Ordering::Relaxed);
             }
-            since.insert(*member, result.is_ok().then_some(now));
-            self.changes.fetch_add(1, Ordering::Relaxed);
-        }
+            if result.is_ok() {
+                return report_at.remove(member) == Some(None);
+            }
+            let due = if answered.is_some() { now } else { now + START_GRACE };
+            report_at.entry(*member).or_insert(Some(due)).take_if(|due| *due <= now).is_some()
+        };
+        results.iter().filter(is_news).collect()
     }
 
     /// Whether any member did not answer the last time.
@@ -167,15 +174,29 @@ impl Node {
             }
         }
         let members: Vec<MemberId> = others.iter().map(|(member, _)| *member).collect();
-        self.shared.contacts.record(&members, &results, self.clock.monotonic());
+        for (id, result) in self.shared.contacts.record(&members, &results, self.clock.monotonic())
+        {
+            let member = self.member_name(*id);
+            match result {
+                Ok(()) => tracing::info!(target: CHANGE, member, "a member answers again"),
+                Err(status) => tracing::warn!(
+                    target: CHANGE,
+                    member,
+                    member_id = %id,
+                    peer_urls = membership.membership().get_node(&id.0).map(|it| it.peer_urls.join(",")),
+                    reason = failure_text(status),
+                    "a member does not answer"
+                ),
+            }
+        }
     }
 
     fn report_other_incarnation(&self, member: MemberId, node: &PeerNode, theirs: Incarnation) {
         let own = self.shared.incarnation.applied();
         tracing::error!(
-            own_member = %self.identity.member_id,
+            own_member = self.identity.name,
             own_incarnation = own.map(tracing::field::display),
-            other_member = %member,
+            other_member = self.member_name(member),
             other_urls = node.peer_urls.join(","),
             other_incarnation = %theirs,
             "two clusters have begun with the same flags, and this member and other_member belong to \
@@ -195,9 +216,30 @@ impl Node {
     }
 }
 
+/// Why a call failed. The message of a transport error does not say it.
+fn failure_text(status: &Status) -> String {
+    io_error(status).map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_change_is_reported_once_and_a_late_start_is_not() {
+        let contacts = Contacts::default();
+        let reports = |id, second, answers: bool| {
+            let results =
+                [(MemberId(id), if answers { Ok(()) } else { Err(Status::unavailable("")) })];
+            let members = [MemberId(1), MemberId(2)];
+            !contacts.record(&members, &results, Duration::from_secs(second)).is_empty()
+        };
+        let late =
+            [(0, false), (4, false), (6, true), (7, false), (20, false), (21, true), (22, true)];
+        let reported = late.map(|(second, answers)| reports(1, second, answers));
+        assert_eq!(reported, [false, false, false, true, false, true, false]);
+        assert_eq!([0, 5, 6].map(|second| reports(2, second, false)), [false, true, false]);
+    }
 
     #[test]
     fn a_missed_ping_restarts_the_time_of_contact() {

@@ -192,7 +192,7 @@ pub(in crate::node) async fn allow_elections(
     raft.runtime_config().elect(true);
     if raft.voter_ids().eq([me.0]) {
         // No other member could be elected, so there is nothing to wait for.
-        raft.trigger().elect(false).await.map_err(|error| StartError::Raft(error.to_string()))?;
+        raft.trigger().elect(false).await?;
     }
     Ok(())
 }
@@ -261,7 +261,10 @@ impl DataLossCheck {
         }
         if !self.is_founded {
             let initialized = self.raft.initialize(self.founders.clone()).await;
-            initialized.map_err(|error| StartError::Raft(error.to_string()))?;
+            initialized.map_err(|error| match error.into_fatal() {
+                Some(fatal) => fatal.into(),
+                None => StartError::Raft("this member cannot begin the cluster".to_owned()),
+            })?;
         }
         Ok(())
     }

@@ -345,7 +345,8 @@ impl Node {
                 ) => Attempt::Retry,
                 ClientWriteError::LogEntryDiscarded(_) => Attempt::Finished(Verdict::Unknown),
                 ClientWriteError::ChangeMembershipError(refused) => {
-                    tracing::error!(%refused, "openraft refuses a change of membership");
+                    tracing::debug!(%refused);
+                    tracing::error!("raft refuses a change of membership as invalid");
                     Attempt::Finished(Verdict::Unknown)
                 }
             }),
@@ -399,6 +400,13 @@ impl Node {
         list(&membership, &self.machine())
     }
 
+    /// The name of a member, for the log. Its peer URL until it has started once, and its id if it is unknown.
+    pub fn member_name(&self, id: MemberId) -> String {
+        let member = self.members().into_iter().find(|member| member.id == id);
+        let names = member.into_iter().flat_map(|it| [it.name].into_iter().chain(it.peer_urls));
+        names.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
+    }
+
     /// The voters according to this member's log, committed or not.
     pub(super) fn voters_in_log(&self) -> Vec<MemberId> {
         let metrics = self.raft.server_metrics();
@@ -450,7 +458,8 @@ impl Node {
                     let members = Members::from_membership(&before).with_voter(MemberId(id));
                     // If this fails, the next round tries again.
                     if self.propose_members(&before, Proposal::Whole(members)).await.is_ok() {
-                        tracing::info!(member_id = %MemberId(id), "an added member is a voter now");
+                        let (member, member_id) = (self.member_name(MemberId(id)), MemberId(id));
+                        tracing::info!(member, %member_id, "an added member is a voter now");
                         continue;
                     }
                 }

@@ -177,14 +177,14 @@ impl Node {
         let version = self.cluster_version();
         match obstacle {
             Obstacle::Unreachable(member) => tracing::info!(
-                %version, %member, "the cluster version does not rise: a member does not answer"
+                %version, member = self.member_name(*member), "the cluster version does not rise: a member does not answer"
             ),
             Obstacle::OlderRelease(member, release) => tracing::info!(
-                %version, %member, %release, "the cluster version does not rise: a member runs an \
+                %version, member = self.member_name(*member), %release, "the cluster version does not rise: a member runs an \
                  earlier release"
             ),
             Obstacle::Held(member) => tracing::info!(
-                %version, %member, "the cluster version does not rise: a member runs with \
+                %version, member = self.member_name(*member), "the cluster version does not rise: a member runs with \
                  --holdfast-hold-version"
             ),
         }

@@ -52,7 +52,11 @@ impl LogStore {
             return Ok(());
         }
         if let Some(last) = meta.last {
-            tracing::warn!(%applied, %last, "the log was behind the stored state; it restarts after the state");
+            tracing::warn!(
+                applied = applied.index,
+                last = last.index,
+                "the log was behind the stored state; it restarts after the state"
+            );
         }
         self.submit(|contents| {
             Ok(contents.truncate_after(None).then_some(Operation::Truncate(None)))

@@ -1,0 +1,90 @@
+//! Logs who leads, and when the quorum is lost and regained.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::node::{Node, until_true};
+use crate::raft::peer_service::LeaderContact;
+use crate::types::{CHANGE, MemberId};
+
+/// How long a member without a leader waits for pings to show which members are missing, and how often it looks. A
+/// member that hangs is found only by a timeout.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(5);
+const MISSING_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Node {
+    /// Logs each change of the leader that a quorum follows. Runs as long as the member.
+    pub(in crate::node) async fn report_leaders(self: Arc<Self>, contact: Arc<LeaderContact>) {
+        let me = self.identity.member_id;
+        let (mut has_leader, mut leaderless) = (self.has_leader(), self.watch_leaderless());
+        // The name is kept, because a leader may be removed from the cluster.
+        let mut previous: Option<(MemberId, u64, String)> = None;
+        let mut lost_at = None;
+        while has_leader.wait_for(|has| *has).await.is_ok() {
+            let role = self.role();
+            let Some(id) = role.leader else {
+                self.other_leader_than(role).await;
+                continue;
+            };
+            let (leader, term) = (self.member_name(id), crate::node::client_term(role.term));
+            if let Some(lost_at) = lost_at.take() {
+                let after_s = self.clock.monotonic().saturating_sub(lost_at).as_secs();
+                tracing::info!(target: CHANGE, leader, term, after_s, "quorum regained");
+            } else if previous.as_ref().map_or(id == me, |it| (it.0, it.1) != (id, role.term)) {
+                // Only the successor is sure to have received a request to take over.
+                let followed = previous.as_ref().filter(|(before, ..)| id == me && *before != me);
+                let cause = followed.map(|(_, term, _)| match contact.was_handed_over(*term) {
+                    true => "handed over",
+                    false => "the previous leader failed",
+                });
+                let previous = previous.as_ref().map(|(.., name)| name);
+                tracing::info!(leader, term, previous, cause, "the cluster has a new leader");
+            }
+            previous = Some((id, role.term, leader));
+            tokio::select! {
+                biased;
+                () = self.other_leader_than(role) => {}
+                _ = async { has_leader.wait_for(|has| !has).await.map(drop) } => {}
+            }
+            let since = self.clock.monotonic();
+            tokio::select! {
+                biased;
+                () = until_true(&mut has_leader) => {}
+                () = async {
+                    until_true(&mut leaderless).await;
+                    self.report_lost_quorum().await;
+                } => lost_at = Some(since),
+            }
+            if has_leader.has_changed().is_err() {
+                // Raft has stopped.
+                return;
+            }
+        }
+    }
+
+    async fn report_lost_quorum(&self) {
+        let started_at = self.clock.monotonic();
+        loop {
+            let voters = self.voters_in_log();
+            let needed = voters.len() / 2 + 1;
+            let is_missing = |id: &&MemberId| {
+                **id != self.identity.member_id && self.shared.contacts.since(**id).is_none()
+            };
+            let mut missing: Vec<_> =
+                voters.iter().filter(is_missing).map(|id| self.member_name(*id)).collect();
+            if voters.len() - missing.len() < needed
+                || self.clock.monotonic().saturating_sub(started_at) >= MISSING_TIMEOUT
+            {
+                missing.sort();
+                return tracing::error!(
+                    target: CHANGE,
+                    missing = missing.join(","),
+                    voters = voters.len(),
+                    needed,
+                    "quorum lost: no lock can be taken and no write succeeds"
+                );
+            }
+            tokio::time::sleep(MISSING_INTERVAL).await;
+        }
+    }
+}
