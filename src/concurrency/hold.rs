@@ -26,6 +26,7 @@ use super::call::{self, EnterFailure, Granted, wait_for_deadline};
 use super::locks::{self, NotGranted, Wait};
 use super::request::{JoinInfo, Kind, Request, Terms};
 use crate::machine::{Command, ForcedRelease, Principal, Release, ReleaseRequest, Reply};
+use crate::mutant;
 use crate::node::{Caller, Failure, Node, Waiter, until_true};
 use crate::types::LeaseId;
 
@@ -431,8 +432,12 @@ fn seconds(seconds: i64) -> Duration {
 
 fn renew(node: &Arc<Node>, granted: &Granted, ping: u64, pause: Duration) -> PendingRenewal {
     let (node, lease, key) = (node.clone(), granted.lease, granted.key.clone());
+    let ttl_seconds = granted.lease_ttl_seconds;
     let result = async move {
         tokio::time::sleep(pause).await;
+        if mutant::is("hold-renewal-unproposed") {
+            return Ok(Some(ttl_seconds));
+        }
         node.lease_renew_for(lease, &key).await
     };
     PendingRenewal { ping, started_at: Instant::now(), result: result.boxed() }

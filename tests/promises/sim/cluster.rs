@@ -184,6 +184,8 @@ pub enum Scenario {
     Faults,
     /// Clients that renew leases through each member, under one fault that is a risk to them.
     Leases,
+    /// Clients of Hold and Acquire beside those of etcd's locks, under several faults of any kind.
+    Holds,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -284,6 +286,7 @@ impl Run {
         match scenario {
             Scenario::Faults => self.run_faults(sim)?,
             Scenario::Leases => self.run_leases(sim, seed)?,
+            Scenario::Holds => self.run_holds(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();
@@ -341,6 +344,20 @@ impl Run {
                 self.spawn_client(sim, &format!("watcher{n}"), workloads::watchers);
             }
         }
+        self.inject_faults(sim)
+    }
+
+    fn run_holds(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
+        self.spawn_client(sim, "kv", workloads::kv);
+        self.spawn_client(sim, "lock", workloads::locks);
+        self.spawn_client(sim, "acquirer", workloads::acquirers);
+        for n in 0..3 {
+            self.spawn_client(sim, &format!("holder{n}"), workloads::holders);
+        }
+        self.inject_faults(sim)
+    }
+
+    fn inject_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         for _ in 0..self.rng.random_range(FAULTS_PER_RUN) {
             let quiet_period =
                 self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));

@@ -7,6 +7,7 @@
 //! cargo test --test sim -- --seed N        runs this one and prints its trace
 //! cargo test --test sim -- --founders N    the same for founders that boot minutes apart (`founders.rs`)
 //! cargo test --test sim -- --leases N      the same for leases on a lagging member, or without a majority
+//! cargo test --test sim -- --holds N       the same for clients of Hold and Acquire
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
@@ -45,6 +46,8 @@ const CORPUS: &str = include_str!("corpus");
 const REPLAY_EVERY: u64 = 20;
 /// These of every 20 seeds also run [`Scenario::Leases`], one for each of its faults.
 const LEASE_SEEDS: std::ops::Range<u64> = 2..6;
+/// Seeds that are multiples of this also run [`Scenario::Holds`].
+const HOLDS_EVERY: u64 = 5;
 
 fn main() -> ExitCode {
     let child = env::var(CHILD_ENV).unwrap_or_default();
@@ -70,6 +73,8 @@ fn main() -> ExitCode {
     let runs = corpus_seeds.chain(seeds.clone()).map(Run::Faults);
     let runs = runs
         .chain(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
+    let runs =
+        runs.chain(seeds.clone().filter(|seed| seed.is_multiple_of(HOLDS_EVERY)).map(Run::Holds));
     let runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
     let failed = run_all(&runs);
     println!("{} runs, {} failed: {failed:?}", runs.len(), failed.len());
@@ -82,6 +87,7 @@ enum Run {
     Faults(u64),
     Founders(u64),
     Leases(u64),
+    Holds(u64),
 }
 
 impl Run {
@@ -91,14 +97,15 @@ impl Run {
             "--seed" => Some(Run::Faults as fn(u64) -> Run),
             "--founders" => Some(Run::Founders as fn(u64) -> Run),
             "--leases" => Some(Run::Leases as fn(u64) -> Run),
+            "--holds" => Some(Run::Holds as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
-        Some(scenario(seed.expect("--seed, --founders and --leases are followed by a number")))
+        Some(scenario(seed.expect("the flag of a scenario is followed by a seed")))
     }
 
     fn seed(self) -> u64 {
-        let (Run::Faults(seed) | Run::Founders(seed) | Run::Leases(seed)) = self;
+        let (Run::Faults(seed) | Run::Founders(seed) | Run::Leases(seed) | Run::Holds(seed)) = self;
         seed
     }
 }
@@ -109,6 +116,7 @@ impl fmt::Display for Run {
             Run::Faults(seed) => write!(f, "--seed {seed}"),
             Run::Founders(seed) => write!(f, "--founders {seed}"),
             Run::Leases(seed) => write!(f, "--leases {seed}"),
+            Run::Holds(seed) => write!(f, "--holds {seed}"),
         }
     }
 }
@@ -137,6 +145,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
     let outcome = match run {
         Run::Faults(seed) => cluster::run(seed, Scenario::Faults),
         Run::Leases(seed) => cluster::run(seed, Scenario::Leases),
+        Run::Holds(seed) => cluster::run(seed, Scenario::Holds),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {
