@@ -18,6 +18,7 @@ use crate::server;
 /// The command line of `restore`.
 #[derive(Debug, Clone, Args)]
 #[command(
+    mut_args = |flag| flag.help_heading(None),
     after_help = "Run it for every member of the new cluster, with the same file and options.\n\
                   It accepts all flags and variables of `holdfast server`, so give it those of the member.\n\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage."

@@ -10,6 +10,7 @@ mod names;
 #[path = "../src/ports.rs"]
 #[allow(dead_code)]
 mod ports;
+mod restored;
 mod starting;
 
 use std::io::{Read as _, Write as _};
