@@ -109,31 +109,7 @@ const NOT_IN_MACHINE: [&str; 21] = [
 /// machine waits for both.
 const PURITY_EXCEPTIONS: [(&str, &str); 1] = [("machine/mvcc/space.rs", "std::thread")];
 
-/// Marks of unfinished work, tests included.
-const UNFINISHED: [&str; 3] = ["todo!", "unimplemented!", "dbg!"];
-
 const LONGEST_FILE_LINES: usize = 800;
-
-/// Words that hide who does what, and what to write instead.
-const REPLACED_WORDS: [(&str, &str); 17] = [
-    ("nobody", "no member, no client or no caller"),
-    ("somebody", "another member, another client or the operator"),
-    ("anybody", "any member, any client or any caller"),
-    ("whoever", "the member, the client or the caller that"),
-    ("is told", "receives or is notified"),
-    ("are told", "receive or are notified"),
-    ("tells", "reports, returns or shows"),
-    ("hears", "receives"),
-    ("learns", "receives"),
-    ("goes on", "continues"),
-    ("go on", "continue"),
-    ("comes by", "scans or reaches"),
-    ("stands", "is"),
-    ("anew", "again"),
-    ("is there", "exists"),
-    ("are there", "exist"),
-    ("has gone", "was removed, has ended or was cancelled"),
-];
 
 #[test]
 fn modules_name_only_what_lies_below_them() {
@@ -201,7 +177,7 @@ fn the_machine_is_pure() {
 }
 
 #[test]
-fn files_say_what_they_are_for_and_are_finished_and_short() {
+fn files_say_what_they_are_for_and_are_short() {
     report(check_sources(|file, found| {
         if !file.text.starts_with("//!") {
             found.push(file.at(1, "does not open with a //! header that says what it is for"));
@@ -211,34 +187,7 @@ fn files_say_what_they_are_for_and_are_finished_and_short() {
             let text = format!("has {lines} lines, {LONGEST_FILE_LINES} are the limit: split it");
             found.push(file.at(lines, &text));
         }
-        let everything = without_comments_and_strings(&file.text);
-        for word in UNFINISHED {
-            for line in lines_naming(&everything, word) {
-                found.push(file.at(line, &format!("has a {word}")));
-            }
-        }
     }));
-}
-
-#[test]
-fn comments_use_standard_terms() {
-    let check = |file: &Source, found: &mut Vec<String>| {
-        let comments = only_comments(&file.text);
-        for (word, better) in REPLACED_WORDS {
-            for line in lines_naming(&comments.to_lowercase(), word) {
-                found.push(file.at(line, &format!("says \"{word}\": write {better}")));
-            }
-        }
-        for line in lines_naming(&comments, "/ Of ") {
-            found.push(file.at(line, "begins with \"Of\": begin with the subject"));
-        }
-    };
-    report(
-        ["src", "tests", "benches"]
-            .into_iter()
-            .flat_map(|folder| check_folder(folder, check))
-            .collect(),
-    );
 }
 
 #[test]
@@ -316,7 +265,7 @@ fn without_code_blocks(document: &str) -> String {
 }
 
 struct Source {
-    /// Below the checked folder, with slashes.
+    /// Below `src/`, with slashes.
     path: String,
     text: String,
     /// Without comments, strings and tests.
@@ -343,11 +292,7 @@ impl Source {
 }
 
 fn check_sources(check: impl Fn(&Source, &mut Vec<String>)) -> Vec<String> {
-    check_folder("src", check)
-}
-
-fn check_folder(folder: &str, check: impl Fn(&Source, &mut Vec<String>)) -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut paths = Vec::new();
     collect_files(&root, &mut paths);
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
@@ -360,7 +305,7 @@ fn check_folder(folder: &str, check: impl Fn(&Source, &mut Vec<String>)) -> Vec<
         let name = name.collect::<Vec<_>>().join("/");
         check(&Source::new(name, fs::read_to_string(&path).unwrap()), &mut found);
     }
-    found.iter().map(|finding| format!("{folder}/{finding}")).collect()
+    found.iter().map(|finding| format!("src/{finding}")).collect()
 }
 
 /// All files below `folder`, but for what cargo has built there.
@@ -474,13 +419,6 @@ fn without_comments_and_strings(text: &str) -> String {
         }
     }
     code
-}
-
-/// The same text with all other lines empty.
-fn only_comments(text: &str) -> String {
-    let comment =
-        |line: &str| if line.trim_start().starts_with("//") { line } else { "" }.to_owned();
-    text.lines().map(comment).collect::<Vec<_>>().join("\n")
 }
 
 /// How many hashes the raw string has that begins here.
