@@ -1,12 +1,11 @@
 //! What users of etcdctl expect of every command: its variables, formats, help, and errors that say what to do.
 
 use std::process::Output;
-use std::time::Duration;
 
-use tempfile::TempDir;
+use holdfast_harness::Cluster;
+use holdfast_harness::certificates::Authority;
+use holdfast_harness::ports::Port;
 
-use crate::cluster::{Cluster, Program};
-use crate::ports::Port;
 use crate::{LIMIT, Running, WAITS, code, is_etcd, member, run};
 
 /// Runs the program with these variables, and without `--endpoints`.
@@ -117,7 +116,7 @@ async fn commands_report_a_lost_quorum() {
     if is_etcd() {
         return;
     }
-    let mut cluster = Cluster::start(Program::Holdfast, 2, &[]).await;
+    let mut cluster = Cluster::start(2).await;
     cluster.kill(1);
     let at = format!("127.0.0.1:{}", cluster.client_port(0));
     for (arguments, expected) in [
@@ -135,36 +134,13 @@ async fn commands_report_a_lost_quorum() {
 
 #[tokio::test]
 async fn tls_mistakes_get_a_hint() {
-    let port = Port::reserve();
-    let at = format!("127.0.0.1:{}", port.number());
-    let (url, peer) = (format!("https://{at}"), Port::reserve());
-    let peer = peer.url();
-    let dir = TempDir::new().expect("a folder");
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
-    let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));
-    std::fs::write(&cert, made.cert.pem()).expect("written");
-    std::fs::write(&key, made.signing_key.serialize_pem()).expect("written");
-    let _secure = tokio::process::Command::new(env!("CARGO_BIN_EXE_holdfast"))
-        .args(["server", "--listen-client-urls", &url, "--advertise-client-urls", &url])
-        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-        .args(["--initial-cluster", &format!("default={peer}")])
-        .arg("--cert-file")
-        .arg(&cert)
-        .arg("--key-file")
-        .arg(&key)
-        .current_dir(dir.path())
-        .stderr(std::process::Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .expect("the program runs");
-    let serves = async {
-        let variables =
-            [("ETCDCTL_ENDPOINTS", at.as_str()), ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true")];
-        while with(&variables, &["health"]).await.status.code() != Some(0) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(LIMIT, serves).await.expect("it serves");
+    let (authority, mut secure) = (Authority::new(), Cluster::prepare(1, &[]));
+    let at = secure.serve_tls(0, &authority).replace("https://", "");
+    secure.start_all().await;
+    let variables =
+        [("ETCDCTL_ENDPOINTS", at.as_str()), ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true")];
+    assert_eq!(code(&with(&variables, &["health"]).await), Some(0));
+    let ca = authority.file("ca");
     let (_cluster, plain) = member().await;
     for arguments in CLIENT_COMMANDS {
         for (endpoint, hint) in [
@@ -173,7 +149,7 @@ async fn tls_mistakes_get_a_hint() {
         ] {
             let variables = [
                 ("ETCDCTL_ENDPOINTS", endpoint.as_str()),
-                ("ETCDCTL_CACERT", cert.to_str().expect("it is text")),
+                ("ETCDCTL_CACERT", ca.as_str()),
                 ("ETCDCTL_COMMAND_TIMEOUT", "1s"),
             ];
             // A CA file would enable TLS for the first endpoint.

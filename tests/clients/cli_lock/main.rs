@@ -4,19 +4,12 @@
 #![allow(clippy::disallowed_methods)]
 
 mod accounts;
-#[path = "../../answers/semantics/cluster.rs"]
-#[allow(dead_code)]
-mod cluster;
 mod conventions;
 mod jobs;
 mod listings;
 mod outages;
-mod saves;
-// Shared with the client tests, so that the two never take each other's ports.
-#[path = "../src/ports.rs"]
-#[allow(dead_code)]
-mod ports;
 mod proxy;
+mod saves;
 mod terminal;
 
 use std::process::{Output, Stdio};
@@ -29,13 +22,14 @@ use holdfast::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast::pb::etcdserverpb::{LeaseRevokeRequest, RangeRequest};
 use holdfast::pb::holdfastpb::locks_client::LocksClient;
 use holdfast::pb::holdfastpb::{GetRequest, Lock, Place};
+use holdfast_harness::Cluster;
+use holdfast_harness::ports::Port;
+use holdfast_harness::program::{etcd, program};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tonic::transport::Channel;
 
-use cluster::{Cluster, Program};
-use ports::Port;
 use proxy::Proxy;
 
 /// How long anything here may take.
@@ -48,19 +42,18 @@ async fn member() -> (Cluster, String) {
 }
 
 async fn member_with(flags: &[&str]) -> (Cluster, String) {
-    let program = if is_etcd() { Program::Etcd } else { Program::Holdfast };
-    let cluster = Cluster::start(program, 1, flags).await;
+    let cluster = cluster_of(1, flags).await;
     let endpoint = format!("127.0.0.1:{}", cluster.client_port(0));
     (cluster, endpoint)
 }
 
-fn is_etcd() -> bool {
-    std::env::var("HOLDFAST_LOCK_CLUSTER").is_ok_and(|program| program == "etcd")
+async fn cluster_of(size: usize, flags: &[&str]) -> Cluster {
+    let program = if is_etcd() { etcd().expect("ETCD names the binary") } else { program() };
+    Cluster::start_program(program, size, flags).await
 }
 
-/// The program of this build, or the one that `HOLDFAST_BIN` names.
-fn program() -> std::path::PathBuf {
-    Program::Holdfast.path().expect("it is built")
+fn is_etcd() -> bool {
+    std::env::var("HOLDFAST_LOCK_CLUSTER").is_ok_and(|program| program == "etcd")
 }
 
 fn holdfast(endpoints: &str, arguments: &[&str]) -> Command {
@@ -370,7 +363,7 @@ async fn a_waiter_keeps_its_place_when_its_member_dies() {
     if is_etcd() {
         return;
     }
-    let mut cluster = Cluster::start(Program::Holdfast, 3, &[]).await;
+    let mut cluster = Cluster::start(3).await;
     let at = [0, 1].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
     let channel = cluster.channel(1);
     let mut holding = Running::spawn(&at[1], &["lock", "jobs", "--", "sh", "-c", WAITS]);

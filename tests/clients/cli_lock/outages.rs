@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures::future::join_all;
 use holdfast::pb::etcdserverpb::alarm_request::AlarmAction;
 use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast::pb::etcdserverpb::{AlarmRequest, AlarmType, StatusRequest};
+use holdfast::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use holdfast_harness::Cluster;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, Program};
 use crate::proxy::Proxy;
 use crate::{LIMIT, Running, WAITS, holdfast, is_etcd, member, member_with, queued, revoke};
 
@@ -200,8 +200,7 @@ async fn waiters_and_watches_leave_a_member_that_falls_silent() {
 /// The second endpoint is another cluster, which is all that a command can tell from a healthy member.
 #[tokio::test]
 async fn waiters_and_watches_leave_a_member_without_a_leader() {
-    let program = if is_etcd() { Program::Etcd } else { Program::Holdfast };
-    let (mut lost, (_healthy, other)) = (Cluster::start(program, 2, &[]).await, member().await);
+    let (mut lost, (_healthy, other)) = (crate::cluster_of(2, &[]).await, member().await);
     let at = format!("127.0.0.1:{}", lost.client_port(0));
     let endpoints = format!("{at},{other}");
     let mut commands = Vec::new();
@@ -230,20 +229,15 @@ async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
     if is_etcd() {
         return;
     }
+    let mut cluster = Cluster::prepare(2, &["--election-timeout=3000"]);
     let mut proxies = Vec::new();
-    let behind_proxy = async |peer: String| {
-        proxies.push(Proxy::start(&peer).await);
-        proxies[proxies.len() - 1].address()
-    };
-    let cluster =
-        Cluster::start_behind(Program::Holdfast, 2, &["--election-timeout=3000"], behind_proxy)
-            .await;
-    let status = MaintenanceClient::new(cluster.channel(0))
-        .status(StatusRequest {})
-        .await
-        .unwrap()
-        .into_inner();
-    let leader = usize::from(status.header.unwrap().member_id != status.leader);
+    for member in 0..2 {
+        let proxy = Proxy::start(&format!("127.0.0.1:{}", cluster.peer_port(member))).await;
+        cluster.advertise_peer(member, &format!("http://{}", proxy.address()));
+        proxies.push(proxy);
+    }
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
     let [at, follower] =
         [leader, 1 - leader].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
     let (both, channel) = (format!("{follower},{at}"), cluster.channel(leader));

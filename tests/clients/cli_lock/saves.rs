@@ -7,11 +7,11 @@ use std::process::Output;
 use futures::future::join_all;
 use holdfast::pb::etcdserverpb::PutRequest;
 use holdfast::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_harness::Cluster;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Program};
 use crate::{LIMIT, code, holdfast, is_etcd, member, program};
 
 /// A member with one key.
@@ -99,8 +99,7 @@ async fn saves_at_the_same_time_all_deliver() {
 
 #[tokio::test]
 async fn a_member_without_a_majority_is_not_saved() {
-    let program = if is_etcd() { Program::Etcd } else { Program::Holdfast };
-    let (mut lost, (_healthy, other)) = (Cluster::start(program, 2, &[]).await, filled().await);
+    let (mut lost, (_healthy, other)) = (crate::cluster_of(2, &[]).await, filled().await);
     lost.kill(1);
     let (at, dir) = (format!("127.0.0.1:{}", lost.client_port(0)), TempDir::new().unwrap());
     assert_eq!(code(&save(&at, dir.path(), &["saved"]).await), Some(1));

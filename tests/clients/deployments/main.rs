@@ -7,15 +7,15 @@
 
 mod member;
 mod names;
-#[path = "../src/ports.rs"]
-#[allow(dead_code)]
-mod ports;
 mod restored;
 mod starting;
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+
+use holdfast_harness::Exit;
+use holdfast_harness::ports::Port;
 
 use member::{Fixture, HOLDFAST};
 
@@ -53,9 +53,6 @@ client-transport-security:
 log-outputs: [stderr]
 ";
 
-const SELF_SIGNED: &str = "req -x509 -newkey rsa:2048 -nodes -keyout key -out crt -days 9 -subj /CN=localhost \
-                           -addext subjectAltName=IP:127.0.0.1";
-
 const DEPLOYMENTS: [Deployment; 9] = [
     // The etcd service of Milvus' compose file.
     Deployment {
@@ -86,7 +83,7 @@ const DEPLOYMENTS: [Deployment; 9] = [
         line: "--data-dir DIR/data --listen-peer-urls http://127.0.0.1:PEER --listen-client-urls \
                https://127.0.0.1:CLIENT --advertise-client-urls https://127.0.0.1:CLIENT --client-cert-auth \
                --cert-file DIR/crt --key-file DIR/key --trusted-ca-file DIR/crt",
-        prepare: |fixture| fixture.openssl(SELF_SIGNED),
+        prepare: Fixture::write_self_signed,
         client_flags: "--endpoints https://127.0.0.1:CLIENT --cacert DIR/crt --cert DIR/crt --key DIR/key",
         in_etcd: true,
     },
@@ -185,7 +182,7 @@ fn a_command_for_etcds_image_runs_a_member() {
 #[test]
 fn clients_on_the_same_machine_may_use_a_socket_and_http_may_have_a_port_of_its_own() {
     let fixture = Fixture::new();
-    let http = ports::Port::reserve();
+    let http = Port::reserve();
     let line = format!(
         "--data-dir DIR/data --listen-client-urls http://127.0.0.1:CLIENT --advertise-client-urls \
          http://127.0.0.1:CLIENT --listen-peer-urls http://127.0.0.1:PEER --listen-client-http-urls \
@@ -240,7 +237,10 @@ fn every_interface_includes_ipv6() {
 #[track_caller]
 fn refuses(fixture: &Fixture, line: &str, message: &str) {
     let (code, last) = fixture.start(Path::new(HOLDFAST), line).refusal();
-    assert!(code == Some(2) && last.contains(&fixture.expand(message)), "{line}: {code:?} {last}");
+    assert!(
+        code == Exit::Code(2) && last.contains(&fixture.expand(message)),
+        "{line}: {code:?} {last}"
+    );
 }
 
 #[test]
@@ -297,10 +297,11 @@ fn a_member_with_data_ignores_the_initial_flags() {
 #[test]
 fn an_unusable_tls_file_is_reported_with_a_remedy() {
     let fixture = Fixture::new();
-    fixture.openssl("req -newkey rsa:2048 -nodes -keyout v1.key -out v1.csr -subj /CN=old");
-    fixture.openssl(SELF_SIGNED);
-    fixture.openssl("x509 -req -in v1.csr -signkey v1.key -days 9 -out v1.crt");
-    fixture.openssl("req -x509 -newkey rsa:1024 -nodes -keyout short.key -out short.crt -days 9 -subj /CN=short");
+    // rcgen makes neither short keys nor certificates of version 1.
+    fixture.write("short.crt", include_bytes!("certificates/short.crt"));
+    fixture.write("short.key", include_bytes!("certificates/short.key"));
+    fixture.write("v1.crt", include_bytes!("certificates/v1.crt"));
+    fixture.write("v1.key", include_bytes!("certificates/v1.key"));
     let line = |name: &str| {
         format!(
             "--data-dir DIR/data --listen-client-urls https://127.0.0.1:CLIENT --advertise-client-urls \
@@ -313,15 +314,7 @@ fn an_unusable_tls_file_is_reported_with_a_remedy() {
         &line("short"),
         "DIR/short.crt: its RSA key has less than 2048 bits; make another one with",
     );
-    // Some releases of openssl add an extension, and with it comes version 3.
-    let text = std::process::Command::new("openssl")
-        .args(["x509", "-noout", "-text", "-in"])
-        .arg(fixture.path("v1.crt"))
-        .output()
-        .unwrap();
-    if String::from_utf8_lossy(&text.stdout).contains("Version: 1") {
-        refuses(&fixture, &line("v1"), "DIR/v1.crt: it is of X.509 version 1; sign it again");
-    }
+    refuses(&fixture, &line("v1"), "DIR/v1.crt: it is of X.509 version 1; sign it again");
 }
 
 #[test]
@@ -373,10 +366,8 @@ fn log_in(fixture: &Fixture) -> String {
 #[test]
 fn a_jwt_is_valid_on_every_server_with_its_key() {
     let fixture = Fixture::new();
-    fixture.openssl("genrsa -out rsa.key 2048");
-    fixture.openssl("rsa -in rsa.key -pubout -out rsa.pub");
-    let auth =
-        "--auth-token jwt,sign-method=RS256,pub-key=DIR/rsa.pub,priv-key=DIR/rsa.key,ttl=10m";
+    fixture.write_key();
+    let auth = "--auth-token jwt,sign-method=RS256,pub-key=DIR/pub,priv-key=DIR/key,ttl=10m";
     let mut tokens = Vec::new();
     for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
         let data = if program == Path::new(HOLDFAST) { "own" } else { "of-etcd" };
@@ -427,7 +418,7 @@ fn members_bootstrap_by_discovery_with_a_shared_certificate() {
     assert!(put.starts_with("HTTP/1.1 200"), "{put}");
 
     let fixtures = [(); 3].map(|()| Fixture::new());
-    fixtures[0].openssl(SELF_SIGNED);
+    fixtures[0].write_self_signed();
     let shared = fixtures[0].folder.path().display().to_string();
     let files = format!(
         "--peer-cert-file {shared}/crt --peer-key-file {shared}/key --peer-trusted-ca-file {shared}/crt \
@@ -461,5 +452,5 @@ fn members_bootstrap_by_discovery_with_a_shared_certificate() {
     assert_eq!(listed.matches("peerURLs").count(), 3, "{listed}");
     let late = Fixture::new();
     let (code, last) = start("d", &late).refusal();
-    assert!(code == Some(2) && last.contains("the cluster of 3 members is full"), "{last}");
+    assert!(code == Exit::Code(2) && last.contains("the cluster of 3 members is full"), "{last}");
 }

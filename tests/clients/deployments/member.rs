@@ -3,13 +3,15 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use holdfast_harness::ports::Port;
+use holdfast_harness::program::command;
+use holdfast_harness::{Exit, Process};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, PKCS_RSA_SHA256};
+use rustix::process::Signal;
 use tempfile::TempDir;
-
-use super::ports::Port;
 
 /// How long anything here may take.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -50,35 +52,30 @@ impl Fixture {
         std::fs::write(self.path(name), content).expect("a file");
     }
 
-    /// Runs `openssl` in the folder.
-    pub fn openssl(&self, line: &str) {
-        let output = Command::new("openssl")
-            .args(line.split_whitespace())
-            .current_dir(self.folder.path())
-            .output()
-            .expect("openssl exists");
-        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    /// Writes an RSA key to `key`, and its public half to `pub`.
+    pub fn write_key(&self) -> KeyPair {
+        let key = KeyPair::generate_for(&PKCS_RSA_SHA256).expect("a key");
+        self.write("key", key.serialize_pem().as_bytes());
+        self.write("pub", key.public_key_pem().as_bytes());
+        key
     }
 
-    /// Starts `program` with the words of `line`.
+    /// Writes `key` and `crt`. The certificate is its own authority, as those of `openssl req -x509` are.
+    pub fn write_self_signed(&self) {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("it is a host");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&self.write_key()).expect("a certificate");
+        self.write("crt", certificate.pem().as_bytes());
+    }
+
+    /// Starts `program` with the words of `line`, and an empty log.
     pub fn start(&self, program: &Path, line: &str) -> Member {
-        let line = self.expand(line);
-        let log = std::fs::File::create(self.path("stderr")).expect("a file");
-        let mut command = Command::new(program);
-        for (name, _) in std::env::vars_os() {
-            if name.as_encoded_bytes().starts_with(b"ETCD") {
-                command.env_remove(name);
-            }
-        }
-        let child = command
-            .args(line.split_whitespace())
-            .current_dir(self.folder.path())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the program runs");
-        Member { child, log: self.path("stderr"), line }
+        let (line, folder) = (self.expand(line), self.folder.path().to_owned());
+        let mut command = command(program);
+        command.args(line.split_whitespace()).current_dir(&folder);
+        self.write("stderr", b"");
+        let process = Process::spawn(command, &self.path("stderr")).expect("the program runs");
+        Member { process, folder, line }
     }
 
     /// Whether a member answers a linearizable read in time; `flags` are those of `holdfast health`.
@@ -118,16 +115,16 @@ impl Fixture {
     }
 }
 
-/// A running process, stopped on drop.
+/// A running process, killed on drop.
 pub struct Member {
-    child: Child,
-    log: PathBuf,
+    process: Process,
+    folder: PathBuf,
     line: String,
 }
 
 impl Member {
     pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).expect("its log")
+        self.process.log()
     }
 
     /// Waits for a line with this text.
@@ -137,7 +134,7 @@ impl Member {
 
     /// Waits for this file in the folder of the deployment.
     pub fn wait_for_file(&self, name: &str) {
-        self.eventually(name, || self.log.with_file_name(name).exists());
+        self.eventually(name, || self.folder.join(name).exists());
     }
 
     fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
@@ -149,39 +146,15 @@ impl Member {
     }
 
     /// Waits for the process to exit, and returns its exit code and last log line.
-    pub fn refusal(mut self) -> (Option<i32>, String) {
-        let until = Instant::now() + LIMIT;
-        while Instant::now() < until {
-            if let Some(status) = self.child.try_wait().expect("it is ours") {
-                let log = self.log();
-                return (status.code(), log.lines().last().unwrap_or_default().to_owned());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        panic!("{} did not exit: {}", self.line, self.log());
+    pub fn refusal(self) -> (Exit, String) {
+        self.eventually(&format!("{} exits", self.line), || self.process.exit().is_some());
+        let last = self.log().lines().last().unwrap_or_default().to_owned();
+        (self.process.exit().expect("it has exited"), last)
     }
 
-    /// Ends it as SIGTERM does.
-    pub fn stop(mut self) {
-        self.terminate();
-    }
-
-    /// Sends SIGTERM and does not wait.
-    pub fn signal_termination(&self) {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).expect("it is ours");
-    }
-
-    fn terminate(&mut self) {
-        if let Ok(None) = self.child.try_wait() {
-            let pid = Pid::from_child(&self.child);
-            let _ = kill_process(pid, Signal::TERM);
-            let _ = self.child.wait();
-        }
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.terminate();
+    /// Sends SIGTERM, and waits for the process to exit.
+    pub fn stop(self) -> Exit {
+        self.process.signal(Signal::TERM);
+        self.refusal().0
     }
 }

@@ -5,10 +5,11 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use holdfast_harness::Exit;
+use holdfast_harness::ports::Port;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use super::member::{Fixture, HOLDFAST, Member};
-use super::ports::Port;
 use super::{PLAIN, URLS};
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -60,8 +61,7 @@ fn probes_and_sigterm_are_answered_while_data_load() {
             answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(text);
         assert!(is_expected, "{path}: {answer}");
     }
-    member.signal_termination();
-    assert_eq!(member.refusal().0, Some(0));
+    assert_eq!(member.stop(), Exit::Code(0));
 
     std::fs::rename(&kept, &file).expect("the folder is writable");
     let member = start(&fixture, &metrics);

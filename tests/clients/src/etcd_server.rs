@@ -1,93 +1,46 @@
 //! A real single-member etcd, as the source and target of migrations.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::time::Duration;
 
-use etcd_client::{Client, Error, PutOptions, Txn, TxnOp};
-use tonic::Code;
+use etcd_client::{Client, PutOptions, Txn, TxnOp};
 
-use crate::addresses::connect;
-use crate::check::AFTER_ELECTION;
-use crate::eventually;
-use crate::ports::Port;
+use crate::Cluster;
 use crate::program::command;
+
+/// As long as the longest test of a migration may take.
+const LIFETIME: Duration = Duration::from_secs(300);
 
 /// Dropping it ends the process.
 pub struct Etcd {
-    child: Child,
+    cluster: Cluster,
     pub endpoint: String,
-    data: PathBuf,
-    _ports: [Port; 2],
 }
 
 impl Etcd {
-    /// Starts one with its data in `dir`/etcd-data. With `restored_from`, the arguments of a command that makes that
+    /// Starts one and waits until it serves. With `restored_from`, the arguments of a command that makes a data
     /// directory from a snapshot (`etcdutl snapshot restore FILE`), it begins with these data.
     ///
     /// # Panics
     ///
     /// If a program does not run, or the snapshot is refused.
-    pub fn start(program: &Path, dir: &Path, restored_from: &[&str]) -> Etcd {
-        let ports = [Port::reserve(), Port::reserve()];
-        let (client, peer) = (ports[0].url(), ports[1].url());
-        let data = dir.join("etcd-data");
-        let member = [
-            "--data-dir".to_owned(),
-            data.display().to_string(),
-            "--initial-advertise-peer-urls".to_owned(),
-            peer.clone(),
-            "--initial-cluster".to_owned(),
-            format!("default={peer}"),
-        ];
+    pub async fn start(program: &Path, restored_from: &[&str]) -> Etcd {
+        let mut cluster = Cluster::prepare_program(program, 1, &[]);
+        cluster.extend_deadline(LIFETIME);
         if let Some((restore, arguments)) = restored_from.split_first() {
             let mut restore = command(Path::new(restore));
-            let output = restore.args(arguments).args(&member).output().expect("the process runs");
+            let output = restore.args(arguments).args(cluster.identity(0)).output();
+            let output = output.expect("the process runs");
             assert!(output.status.success(), "{output:?}");
         }
-        let log = File::create(dir.join("etcd.log")).expect("a log");
-        let child = command(program)
-            .args(&member)
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer])
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a handle"))
-            .stderr(log)
-            .spawn()
-            .expect("etcd runs");
-        Etcd { child, endpoint: client, data, _ports: ports }
+        cluster.start_all().await;
+        Etcd { endpoint: cluster.endpoint(0), cluster }
     }
 
-    /// Waits until etcd answers, even if only to demand authentication.
-    pub async fn wait_until_serving(&self) {
-        let ready = || async {
-            match connect(&self.endpoint).await.get("x", None).await {
-                Err(Error::GRpcStatus(status)) => {
-                    (status.code() == Code::InvalidArgument).then_some(())
-                }
-                answer => answer.ok().map(|_| ()),
-            }
-        };
-        eventually(AFTER_ELECTION, "etcd serves", ready).await;
-    }
-
-    /// Ends it and returns the path of its `db`.
-    ///
-    /// # Panics
-    ///
-    /// If it cannot be ended.
+    /// Ends it and returns the path of its `db`, which exists until this is dropped.
     pub fn stop(&mut self) -> PathBuf {
-        self.child.kill().expect("a child can be killed");
-        self.child.wait().expect("a child can be waited for");
-        self.data.join("member/snap/db")
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        // Both may fail if the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.cluster.kill(0);
+        self.cluster.data_dir(0).join("member/snap/db")
     }
 }
 

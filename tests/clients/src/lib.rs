@@ -1,18 +1,15 @@
-//! The harness of the black-box tests: clusters of real processes, `etcdctl`, and workloads.
+//! What the black-box tests share: `etcdctl`, other clients, and workloads. `tests/harness` starts the members.
 //!
-//! The harness does not depend on the server's code. It starts a binary with etcd's flags and uses only the
-//! network, so the same tests run against Holdfast and against etcd:
+//! Nothing here depends on the server's code, so the same tests run against Holdfast and against etcd:
 //!
 //! ```text
-//! HOLDFAST_BIN=DIR/usr/bin/etcd ETCDCTL=DIR/usr/bin/etcdctl cargo test
+//! HOLDFAST_BIN=DIR/usr/bin/etcd ETCDCTL=DIR/usr/bin/etcdctl cargo test -p holdfast-client-tests
 //! ```
 //!
 //! Where Holdfast differs from etcd on purpose, a test calls [`target_is_etcd`] and expects the behaviour of its
 //! target. No test is skipped.
 
-pub mod addresses;
 pub mod calls;
-pub mod certificates;
 pub mod check;
 pub mod compose;
 pub mod disk_model;
@@ -24,9 +21,7 @@ pub mod holders;
 pub mod load;
 pub mod lock_command;
 pub mod memory;
-pub mod ports;
 pub mod process;
-pub mod program;
 pub mod raw;
 pub mod shell;
 pub mod strace;
@@ -38,5 +33,5 @@ pub mod wire;
 
 pub use check::{eventually, status_of, within};
 pub use etcdctl::Etcdctl;
-pub use process::{Cluster, Exit};
+pub use holdfast_harness::{Cluster, Exit, addresses, certificates, ports, program};
 pub use program::target_is_etcd;

@@ -351,9 +351,8 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     };
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.extend_deadline(Duration::from_secs(240));
-    let mut etcd = Etcd::start(etcd_program, cluster.dir(), &[]);
+    let mut etcd = Etcd::start(etcd_program, &[]).await;
     let from = Etcdctl::at(&etcd.endpoint);
-    etcd.wait_until_serving().await;
     let leases = fill(&mut connect(&etcd.endpoint).await).await;
     from.ok(&["user", "add", "alice:secret"]);
     let (expected, at) = (pairs(&from, &[]), revision(&from));

@@ -134,7 +134,7 @@ impl Replay {
 /// Records a member's first run, and the writes made in it.
 async fn record_first_run(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
     let file = cluster.dir().join("recording");
-    cluster.spawn_recorded(0, &file);
+    cluster.spawn_by(strace::command(&file), 0);
     let pid = cluster.pid(0);
     cluster.wait_until_serving(0).await;
     let mut client = cluster.client(0).await;
@@ -164,7 +164,7 @@ async fn record_first_run(cluster: &mut Cluster) -> (Vec<Recorded>, Writes) {
 async fn cut_power_during_start(cluster: &mut Cluster, file: &Path, rng: &mut StdRng) {
     let dir = cluster.data_dir(0);
     let before = Disk::of(&dir);
-    cluster.spawn_recorded(0, file);
+    cluster.spawn_by(strace::command(file), 0);
     let pid = cluster.pid(0);
     cluster.wait_until_serving(0).await;
     cluster.kill(0);

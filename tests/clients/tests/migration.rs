@@ -69,8 +69,7 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
     cluster.extend_deadline(Duration::from_secs(240));
     let path = |name: &str| cluster.dir().join(name).display().to_string();
     let (from_etcd, from_holdfast) = (path("from-etcd.db"), path("from-holdfast.db"));
-    let mut old = Etcd::start(program, cluster.dir(), &[]);
-    old.wait_until_serving().await;
+    let mut old = Etcd::start(program, &[]).await;
     let leases = fill(&mut connect(&old.endpoint).await).await;
     add_accounts(&Etcdctl::at(&old.endpoint));
     let root = ["--user", "root:secret"];
@@ -123,8 +122,7 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
     let etcdutl = etcdutl.display().to_string();
     std::fs::remove_dir_all(cluster.dir().join("etcd-data")).expect("a folder");
     let back = [etcdutl.as_str(), "snapshot", "restore", &from_holdfast];
-    let new = Etcd::start(program, cluster.dir(), &back);
-    new.wait_until_serving().await;
+    let new = Etcd::start(program, &back).await;
     let compared = ["compare", &from_holdfast, &new.endpoint, root[0], root[1]];
     assert_equal(&holdfast(&cluster, &compared).await);
     let mut client = log_in(&new.endpoint, "alice", "rabbit").await;
@@ -159,8 +157,7 @@ async fn move_to_etcd(cluster: &Cluster, (program, etcdutl): (&Path, PathBuf)) -
     let file = cluster.dir().join("back.db").display().to_string();
     Etcdctl::member(cluster, 0).ok(&["snapshot", "save", &file]);
     let restore = [etcdutl.to_str().expect("text"), "snapshot", "restore", &file];
-    let etcd = Etcd::start(program, cluster.dir(), &restore);
-    etcd.wait_until_serving().await;
+    let etcd = Etcd::start(program, &restore).await;
     etcd
 }
 

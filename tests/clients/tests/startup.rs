@@ -3,7 +3,6 @@
 //! A wrong flag or a second start of a member must be reported by the exit code and one clear line,
 //! and must not affect the running member.
 
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use etcd_client::Client;
@@ -13,6 +12,7 @@ use holdfast_client_tests::ports::Port;
 use holdfast_client_tests::process::{Exit, Finished, run_to_end};
 use holdfast_client_tests::program::{command, program};
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
+use holdfast_harness::Process;
 
 /// How long a refusal may take. etcd's own refusals come at once or, for a locked directory, never.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -153,30 +153,19 @@ async fn a_busy_client_port_is_refused() {
 #[tokio::test]
 async fn without_arguments_it_serves_on_the_default_port() {
     let limit = Duration::from_secs(60);
-    let (client, peer) = (Port::reserve_exactly(2379, limit), Port::reserve_exactly(2380, limit));
+    let _ports = (Port::reserve_exactly(2379, limit), Port::reserve_exactly(2380, limit));
     let dir = tempfile::tempdir().expect("a temporary directory can be made");
     let began = Instant::now();
-    let mut child = command(program())
-        .current_dir(dir.path())
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("the program runs");
-    let ready = tokio::spawn(async {
-        eventually(SOON, "a put works", || async {
-            let mut client = connect("http://127.0.0.1:2379").await;
-            let put = tokio::time::timeout(Duration::from_secs(1), client.put("k", "v", None));
-            put.await.ok()?.ok().map(|_| ())
-        })
-        .await;
+    let mut command = command(program());
+    command.current_dir(dir.path());
+    let _member = Process::spawn(command, &dir.path().join("log")).expect("the program runs");
+    eventually(SOON, "a put works", || async {
+        let mut client = connect("http://127.0.0.1:2379").await;
+        let put = tokio::time::timeout(Duration::from_secs(1), client.put("k", "v", None));
+        put.await.ok()?.ok().map(|_| ())
     })
     .await;
     let took = began.elapsed();
-    child.kill().expect("a child can be killed");
-    child.wait().expect("a child can be waited for");
-    drop((client, peer));
-    ready.expect("it serves");
     report(&format!("started without arguments, the first put worked after {took:?}"));
     assert!(took < SOON);
 }

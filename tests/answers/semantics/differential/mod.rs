@@ -28,7 +28,6 @@ use std::str::FromStr;
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 
-use crate::cluster::Program;
 use generate::operations;
 use pair::{Pair, Stopped};
 use shrink::{Failing, Shrinker, no_answer};
@@ -62,7 +61,7 @@ const MAX_CHARACTERS: usize = 300;
 
 #[tokio::test]
 async fn random_operations_get_the_answers_that_etcd_gives() {
-    if Program::Etcd.path().is_none() {
+    if holdfast_harness::program::etcd().is_none() {
         println!("skipped: ETCD names no etcd to compare with");
         return;
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use holdfast::pb::etcdserverpb as pb;
 use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_harness::program::{etcd, program};
 
 use super::answer::Answer;
 use super::duplicates::only_etcd_accepts;
@@ -11,7 +12,6 @@ use super::generate::STREAMS;
 use super::operation::{Operation, Request, Revisions};
 use super::side::{Interrupted, Side};
 use super::watches::{Difference, Failure, Streams};
-use crate::cluster::Program;
 
 /// The size of the Holdfast cluster. etcd has one member, which starts faster and gives the same
 /// revisions.
@@ -47,8 +47,10 @@ pub struct Stopped {
 
 impl Pair {
     pub async fn start() -> Pair {
-        let (etcd, holdfast) =
-            tokio::join!(Side::start(Program::Etcd, 1), Side::start(Program::Holdfast, MEMBERS));
+        let (etcd, holdfast) = tokio::join!(
+            Side::start(etcd().expect("ETCD is set"), 1),
+            Side::start(program(), MEMBERS)
+        );
         // Both are at the revision of an empty store.
         let now = Revisions { current: 1, compacted: 0 };
         Pair { etcd, holdfast, streams: Streams::closed(STREAMS), now }

@@ -1,5 +1,6 @@
 //! One of the two clusters: asks a member, and gives the answer in comparable form.
 
+use std::path::Path;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
@@ -13,10 +14,10 @@ use holdfast::pb::etcdserverpb as pb;
 use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast::pb::etcdserverpb::request_op;
+use holdfast_harness::Cluster;
 
 use super::answer::{Answer, comparable};
 use super::operation::Request;
-use crate::cluster::{Cluster, Program};
 
 /// How long a call may take. None is meant to wait.
 pub const CALL_LIMIT: Duration = Duration::from_secs(20);
@@ -48,8 +49,10 @@ pub struct Side {
 }
 
 impl Side {
-    pub async fn start(program: Program, members: usize) -> Side {
-        let cluster = Cluster::start(program, members, &[]).await;
+    pub async fn start(program: &Path, members: usize) -> Side {
+        let cluster = Cluster::start_program(program, members, &[]).await;
+        // The number of operations has no limit, and each call has a deadline of its own.
+        cluster.extend_deadline(Duration::MAX);
         Side { cluster, keep_alive: None, keep_alive_at: 0, picked: Vec::new(), caught_up: 0 }
     }
 

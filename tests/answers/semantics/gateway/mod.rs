@@ -7,7 +7,11 @@
 mod http;
 mod script;
 
-use crate::cluster::{Cluster, Program};
+use std::path::Path;
+
+use holdfast_harness::Cluster;
+use holdfast_harness::program::{etcd, program};
+
 use crate::gateway::script::{Script, all};
 
 /// Whether to rewrite the scripts with the answers of `program`.
@@ -21,7 +25,7 @@ fn records(program: &str) -> bool {
 async fn holdfast_answers_json_as_the_scripts_say() {
     let mut failures = Vec::new();
     for mut script in all() {
-        let found = answers(Program::Holdfast, &script).await;
+        let found = answers(program(), &script).await;
         if records("holdfast") {
             script.record(found, |step| &mut step.ours);
         } else {
@@ -34,14 +38,14 @@ async fn holdfast_answers_json_as_the_scripts_say() {
 /// With `HOLDFAST_JSON_RECORD=etcd` the scripts are rewritten with etcd's answers.
 #[tokio::test]
 async fn etcd_answers_json_as_the_scripts_say() {
-    if Program::Etcd.path().is_none() {
+    let Some(etcd) = etcd() else {
         assert!(!records("etcd"), "ETCD must name the binary whose answers are recorded");
         println!("skipped: ETCD is not set");
         return;
-    }
+    };
     let mut failures = Vec::new();
     for mut script in all() {
-        let found = answers(Program::Etcd, &script).await;
+        let found = answers(etcd, &script).await;
         if records("etcd") {
             script.record(found, |step| &mut step.answer);
         } else {
@@ -52,9 +56,9 @@ async fn etcd_answers_json_as_the_scripts_say() {
 }
 
 /// What a lone member of `program` answers to each step.
-async fn answers(program: Program, script: &Script) -> Vec<Vec<String>> {
+async fn answers(program: &Path, script: &Script) -> Vec<Vec<String>> {
     let flags: Vec<&str> = script.flags.iter().map(String::as_str).collect();
-    let cluster = Cluster::start(program, 1, &flags).await;
+    let cluster = Cluster::start_program(program, 1, &flags).await;
     let mut client = http::Client::new(cluster.client_port(0));
     let mut answers = Vec::new();
     for step in &script.steps {

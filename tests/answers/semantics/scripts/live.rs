@@ -23,6 +23,7 @@ use holdfast::pb::etcdserverpb::{
     MemberListRequest, MemberListResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
 };
+use holdfast_harness::Cluster;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
@@ -32,7 +33,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::session::{Answer, Call, Target};
-use crate::cluster::Cluster;
 
 /// How late a lease may expire on a busy machine.
 const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(20);
@@ -72,6 +72,8 @@ macro_rules! client {
 
 impl Live {
     pub fn new(cluster: Cluster) -> Live {
+        // One cluster may serve all scripts.
+        cluster.extend_deadline(Duration::from_secs(900));
         Live {
             cluster,
             calls: 0,

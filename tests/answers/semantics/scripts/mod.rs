@@ -13,11 +13,15 @@ mod session;
 mod text;
 mod words;
 
+use std::path::Path;
+
+use holdfast_harness::Cluster;
+use holdfast_harness::program::{etcd, program};
+
 use self::core::Core;
 use self::live::Live;
 use self::session::Target;
 use self::text::Script;
-use crate::cluster::{Cluster, Program};
 
 /// How many members a cluster has.
 const MEMBERS: usize = 3;
@@ -36,7 +40,7 @@ async fn the_core_answers_as_the_scripts_say() {
 async fn a_cluster_answers_as_the_scripts_say() {
     let mut failures = Vec::new();
     let scripts = text::all();
-    for_each(Program::Holdfast, &scripts, async |script, live| {
+    for_each(program(), &scripts, async |script, live| {
         compare(script, script.answers_of_holdfast(), live, &mut failures).await;
     })
     .await;
@@ -47,15 +51,15 @@ async fn a_cluster_answers_as_the_scripts_say() {
 #[tokio::test]
 async fn etcd_answers_as_the_scripts_say() {
     let records = std::env::var("HOLDFAST_SCRIPTS").is_ok_and(|mode| mode == "record");
-    if Program::Etcd.path().is_none() {
+    let Some(etcd) = etcd() else {
         assert!(!records, "ETCD must name the binary whose answers are recorded");
         println!("skipped: ETCD is not set");
         return;
-    }
+    };
     let mut failures = Vec::new();
     let mut scripts = text::all();
     scripts.retain(|script| !script.without_etcd);
-    for_each(Program::Etcd, &scripts, async |script, live| {
+    for_each(etcd, &scripts, async |script, live| {
         if records {
             match session::run(script, live).await {
                 Ok(answers) => script.record(&answers),
@@ -72,11 +76,11 @@ async fn etcd_answers_as_the_scripts_say() {
 /// Calls `run` for each script: on one cluster for all, or on its own for a script that needs a
 /// store that nothing was written to.
 async fn for_each(
-    program: Program,
+    program: &Path,
     scripts: &[Script],
     mut run: impl AsyncFnMut(&Script, &mut Live),
 ) {
-    let start = async || Live::new(Cluster::start(program, MEMBERS, &[]).await);
+    let start = async || Live::new(Cluster::start_program(program, MEMBERS, &[]).await);
     let (fresh, shared): (Vec<&Script>, Vec<&Script>) =
         scripts.iter().partition(|script| script.fresh);
     if !shared.is_empty() {

@@ -1,16 +1,15 @@
 //! The members: processes of the program under test, each in its own network namespace.
 
-use std::fs::File;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use holdfast_client_tests::addresses::Addresses;
 use holdfast_client_tests::program::command;
-use rustix::process::{Pid, Signal, kill_process};
+use holdfast_harness::{Process, founder_flags};
+use rustix::process::Signal;
 
 use crate::net::{Net, address};
 
@@ -51,7 +50,7 @@ struct Member {
     log: PathBuf,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
-    child: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Members {
@@ -65,24 +64,11 @@ impl Members {
         flags: &[&str],
     ) -> Members {
         let url = |member, port: u16| format!("http://{}:{port}", address(member));
-        let cluster: Vec<String> =
-            (0..size).map(|m| format!("{}={}", name(m), url(m, PEER_PORT))).collect();
+        let founders: Vec<_> = (0..size).map(|m| (name(m), url(m, PEER_PORT))).collect();
         let members = (0..size).map(|m| {
             let data = dir.join("data").join(name(m));
-            let mut arguments = Vec::new();
-            for (flag, value) in [
-                ("name", name(m)),
-                ("data-dir", data.join(DATA_DIR).to_string_lossy().into_owned()),
-                ("listen-client-urls", url(m, CLIENT_PORT)),
-                ("advertise-client-urls", url(m, CLIENT_PORT)),
-                ("listen-peer-urls", url(m, PEER_PORT)),
-                ("initial-advertise-peer-urls", url(m, PEER_PORT)),
-                ("initial-cluster", cluster.join(",")),
-                ("initial-cluster-token", "faults".to_owned()),
-                ("initial-cluster-state", "new".to_owned()),
-            ] {
-                arguments.extend([format!("--{flag}"), value]);
-            }
+            let mut arguments =
+                founder_flags(&founders, m, &url(m, CLIENT_PORT), &data.join(DATA_DIR), "faults");
             arguments.extend(flags.iter().map(|f| (*f).to_owned()));
             Member {
                 program: 0,
@@ -91,7 +77,7 @@ impl Members {
                 log: dir.join(format!("{}.log", name(m))),
                 arguments,
                 environment: Vec::new(),
-                child: None,
+                process: None,
             }
         });
         Members {
@@ -163,59 +149,49 @@ impl Members {
     /// the thread that starts it.
     pub fn start(&mut self, member: usize) -> Result<(), String> {
         let m = &mut self.members[member];
-        assert!(m.child.is_none(), "{} runs already", name(member));
+        assert!(m.process.is_none(), "{} runs already", name(member));
         let io = |e: std::io::Error| format!("{}: {e}", m.data.display());
         std::fs::create_dir_all(&m.data).map_err(io)?;
-        let log = File::options().create(true).append(true).open(&m.log).map_err(io)?;
         // Each of these programs execs the next, so the child's pid is the member's.
-        let child = command(Path::new("setpriv"))
-            .args(["--pdeathsig", "KILL", "nsenter"])
+        let mut command = command(Path::new("nsenter"));
+        command
             .arg(format!("--net={}", m.namespace))
             .arg("env")
             .args(m.environment.iter().map(|(variable, value)| format!("{variable}={value}")))
             .arg(&self.programs[m.program])
             .args(&m.arguments)
-            .current_dir(&m.data)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(io)?)
-            .stderr(log)
-            .spawn()
+            .current_dir(&m.data);
+        let process = Process::spawn(command, &m.log)
             .map_err(|e| format!("cannot start {}: {e}", name(member)))?;
-        self.processes.set(member, child.id());
-        m.child = Some(child);
+        self.processes.set(member, process.pid());
+        m.process = Some(process);
         Ok(())
     }
 
     /// How a member's process ended, if it did; `None` while it runs.
     pub fn exit_status(&mut self, member: usize) -> Option<String> {
-        match self.members[member].child.as_mut() {
-            None => Some("stopped".to_owned()),
-            Some(child) => {
-                let status = child.try_wait().expect("a child can be waited for")?;
-                self.members[member].child = None;
-                self.processes.set(member, 0);
-                Some(status.to_string())
-            }
-        }
+        let Some(process) = &self.members[member].process else {
+            return Some("stopped".to_owned());
+        };
+        let exit = process.exit()?;
+        self.kill(member);
+        Some(exit.to_string())
     }
 
     /// Kills a member, if it runs, and waits until it is gone.
     pub fn kill(&mut self, member: usize) {
-        if let Some(mut child) = self.members[member].child.take() {
-            self.processes.set(member, 0);
-            child.kill().expect("a child can be killed");
-            child.wait().expect("a child can be waited for");
-        }
+        self.processes.set(member, 0);
+        self.members[member].process = None;
     }
 
     pub fn pid(&self, member: usize) -> Option<u32> {
-        self.members[member].child.as_ref().map(Child::id)
+        self.processes.pid(member)
     }
 
     /// Sends a signal to a member that runs.
     pub fn signal(&self, member: usize, signal: Signal) -> Result<(), String> {
-        let child = self.members[member].child.as_ref().ok_or("it does not run")?;
-        kill_process(Pid::from_child(child), signal).map_err(|e| e.to_string())
+        self.members[member].process.as_ref().ok_or("it does not run")?.signal(signal);
+        Ok(())
     }
 
     /// The state of a member's process as the kernel names it: `T` is stopped.
@@ -256,14 +232,6 @@ impl Deref for Members {
 
     fn deref(&self) -> &Addresses {
         &self.addresses
-    }
-}
-
-impl Drop for Members {
-    fn drop(&mut self) {
-        for member in 0..self.members.len() {
-            self.kill(member);
-        }
     }
 }
 

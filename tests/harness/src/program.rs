@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 /// The variable that names the folder of the released programs.
 pub const RELEASES: &str = "HOLDFAST_RELEASES";
 
-/// The server under test: `HOLDFAST_BIN`, else the newer one of the repository's own builds.
+/// The server under test: `HOLDFAST_BIN`, else the one that cargo has built beside the running test.
 ///
 /// # Panics
 ///
@@ -21,12 +21,10 @@ pub fn program() -> &'static Path {
         if let Some(path) = std::env::var_os("HOLDFAST_BIN") {
             return existing(path.into(), "HOLDFAST_BIN names no file");
         }
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let built =
-            ["debug", "release"].map(|p| repository.join("target").join(p).join("holdfast"));
-        let modified = |path: &PathBuf| path.metadata().and_then(|m| m.modified()).ok();
-        let newest = built.iter().filter(|p| p.is_file()).max_by_key(|p| modified(p));
-        newest.cloned().unwrap_or_else(|| {
+        // Tests are in `deps`, one folder below the programs.
+        let own = std::env::current_exe().expect("a program has a path");
+        let mut built = own.ancestors().skip(1).take(2).map(|folder| folder.join("holdfast"));
+        built.find(|path| path.is_file()).unwrap_or_else(|| {
             panic!("no holdfast binary: run `cargo build` in the repository, or set HOLDFAST_BIN")
         })
     })

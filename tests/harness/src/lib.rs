@@ -1,0 +1,22 @@
+//! Real member processes for tests and benchmarks.
+//!
+//! Most tests start a [`Cluster`]. Those that need their own command line or network run each member as a
+//! [`Process`]. Other languages use the program in `main.rs`.
+//!
+//! The harness starts a binary with etcd's flags and then uses only the network, so it also runs earlier releases and
+//! etcd. As in a test, a failure is a panic that says what was expected.
+
+// Real processes, in real time.
+#![allow(clippy::disallowed_methods)]
+
+pub mod addresses;
+pub mod certificates;
+mod cluster;
+mod limits;
+pub mod ports;
+mod process;
+pub mod program;
+pub mod wait;
+
+pub use cluster::{Cluster, founder_flags};
+pub use process::{Exit, Process};

@@ -1,0 +1,94 @@
+//! Limits on how long a cluster lives, and on how many members run at once.
+
+use std::process::Child;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Condvar, Mutex, Weak};
+use std::thread::ThreadId;
+use std::time::Duration;
+
+use crate::Process;
+
+/// How many members may run at once in one test process. More would make elections late on a
+/// machine of two cores, which is not what tests look for.
+const MAX_RUNNING_MEMBERS: usize = 4;
+
+/// How long a cluster may live before its members are killed, so that a call without a deadline of
+/// its own fails instead of hanging.
+const MAX_LIFETIME: Duration = Duration::from_secs(120);
+
+/// Kills the registered processes at a deadline.
+#[derive(Debug)]
+pub struct Watchdog {
+    guarded: Arc<Mutex<Vec<Weak<Mutex<Child>>>>>,
+    postpone: Sender<Duration>,
+}
+
+impl Watchdog {
+    pub fn start() -> Watchdog {
+        let (postpone, times) = channel();
+        let watchdog = Watchdog { guarded: Arc::default(), postpone };
+        let guarded = watchdog.guarded.clone();
+        std::thread::spawn(move || {
+            let mut left = MAX_LIFETIME;
+            loop {
+                match times.recv_timeout(left) {
+                    Ok(time) => left = time,
+                    Err(RecvTimeoutError::Disconnected) => return,
+                    Err(RecvTimeoutError::Timeout) => break,
+                }
+            }
+            eprintln!("the test takes too long: killing its members");
+            for child in guarded.lock().expect("not poisoned").iter().filter_map(Weak::upgrade) {
+                child.lock().expect("not poisoned").kill().expect("a child can be killed");
+            }
+        });
+        watchdog
+    }
+
+    pub fn guard(&self, process: &Process) {
+        self.guarded.lock().expect("not poisoned").push(process.handle());
+    }
+
+    pub fn postpone(&self, time: Duration) {
+        // The send fails if the watchdog has already fired.
+        let _ = self.postpone.send(time);
+    }
+}
+
+/// A permit to run some members, returned on drop.
+#[derive(Debug)]
+pub struct MemberPermit(ThreadId, usize);
+
+static RUNNING: Mutex<Vec<(ThreadId, usize)>> = Mutex::new(Vec::new());
+static FREED: Condvar = Condvar::new();
+
+impl MemberPermit {
+    /// Blocks until `wanted` more members may run, or until none runs at all. Each test has a thread of its own.
+    ///
+    /// A single member needs no permit, because it cannot lose an election. A test's second cluster does not
+    /// wait, because two such tests would wait for each other.
+    pub fn take(wanted: usize) -> Option<MemberPermit> {
+        if wanted == 1 {
+            return None;
+        }
+        let thread = std::thread::current().id();
+        let must_wait = |running: &mut Vec<(ThreadId, usize)>| {
+            let members: usize = running.iter().map(|(_, members)| members).sum();
+            members > 0
+                && members + wanted > MAX_RUNNING_MEMBERS
+                && running.iter().all(|(holder, _)| *holder != thread)
+        };
+        let running = RUNNING.lock().expect("not poisoned");
+        FREED.wait_while(running, must_wait).expect("not poisoned").push((thread, wanted));
+        Some(MemberPermit(thread, wanted))
+    }
+}
+
+impl Drop for MemberPermit {
+    fn drop(&mut self) {
+        let mut running = RUNNING.lock().expect("not poisoned");
+        let own = running.iter().position(|permit| *permit == (self.0, self.1));
+        running.swap_remove(own.expect("it was taken"));
+        FREED.notify_all();
+    }
+}
