@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::{LIMIT, code, holdfast, is_etcd, member, program};
+use crate::{LIMIT, code, holdfast, member, program};
 
 /// A member with one key.
 async fn filled() -> (Cluster, String) {

@@ -8,6 +8,7 @@ use holdfast_rules::{Change, Pair, Response};
 
 use crate::check::within;
 use crate::wire;
+use crate::wire::watch_create_request::FilterType;
 
 /// All changes under `prefix` from revision 1 up to `last`, according to this client's member.
 ///
@@ -64,7 +65,7 @@ pub fn events(events: &[wire::Event]) -> Vec<Event> {
         lease: kv.lease,
     };
     let event = |event: &wire::Event| Event {
-        change: change(event.pair(), event.kind != wire::PUT),
+        change: change(event.pair(), event.r#type() == wire::EventType::Delete),
         prev_kv: event.prev_kv.as_ref().map(|kv| change(kv, false)),
     };
     events.iter().map(event).collect()
@@ -93,8 +94,11 @@ pub fn watch_request(
     start_revision: i64,
     fragment: bool,
 ) -> wire::WatchRequest {
-    let filters = [spec.no_put.then_some(wire::NO_PUT), spec.no_delete.then_some(wire::NO_DELETE)];
-    wire::create(wire::WatchCreate {
+    let filters = [
+        spec.no_put.then_some(FilterType::Noput as i32),
+        spec.no_delete.then_some(FilterType::Nodelete as i32),
+    ];
+    wire::create(wire::WatchCreateRequest {
         key: spec.key.clone().into(),
         range_end: spec.range_end.clone().into(),
         start_revision,
@@ -102,6 +106,7 @@ pub fn watch_request(
         prev_kv: spec.prev_kv,
         watch_id,
         fragment,
+        progress_notify: false,
     })
 }
 

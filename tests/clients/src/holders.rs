@@ -29,6 +29,7 @@ use tonic::transport::Channel;
 use crate::addresses::{Addresses, connect};
 use crate::check::eventually;
 use crate::history::{self, witness};
+use crate::pb::holdfast::v1::SupportResponse;
 use crate::raw::{self, LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::timestamp::{self, since_origin};
 
@@ -135,13 +136,6 @@ pub const HEX_METHODS: &[Method] =
 
 /// The first cluster version in which decimal keys are part of a queue.
 const DECIMAL_SINCE: u32 = 1;
-
-/// The field of `holdfast.v1.SupportResponse` that the clients need.
-#[derive(Clone, PartialEq, prost::Message)]
-struct SupportResponse {
-    #[prost(uint32, tag = "4")]
-    cluster_version: u32,
-}
 
 /// What a client does while it waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

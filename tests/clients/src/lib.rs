@@ -31,6 +31,12 @@ pub mod variables;
 pub mod watchers;
 pub mod wire;
 
+/// The messages of `proto/`.
+#[allow(clippy::all, reason = "generated")]
+pub mod pb {
+    include!(concat!(env!("OUT_DIR"), "/messages.rs"));
+}
+
 pub use check::{eventually, status_of, within};
 pub use etcdctl::Etcdctl;
 pub use holdfast_harness::{Cluster, Exit, addresses, certificates, ports, program};

@@ -10,53 +10,11 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::wire::Header;
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LockRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub name: Vec<u8>,
-    #[prost(int64, tag = "2")]
-    pub lease: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LockResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
-    #[prost(bytes = "vec", tag = "2")]
-    pub key: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct UnlockRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub key: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct UnlockResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
-}
+pub use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+pub use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 /// Any response of which only success matters.
-#[derive(Clone, PartialEq, Message)]
-pub struct AnyResponse {}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct KeepAliveRequest {
-    #[prost(int64, tag = "1")]
-    pub id: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct KeepAliveResponse {
-    #[prost(int64, tag = "2")]
-    pub id: i64,
-    #[prost(int64, tag = "3")]
-    pub ttl: i64,
-}
+pub type AnyResponse = ();
 
 /// A connection to one member.
 pub async fn channel(endpoint: &str) -> Channel {

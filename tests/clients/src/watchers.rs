@@ -23,8 +23,8 @@ use crate::check::{AFTER_ELECTION, SOON, eventually, within};
 use crate::history::{self, text};
 use crate::timestamp;
 use crate::wire::{
-    self, DeleteRangeRequest, Op, RequestOp, TxnRequest, WatchCall, WatchProgress, WatchRequest,
-    WatchUnion, WireClient,
+    self, DeleteRangeRequest, Op, RequestOp, RequestUnion, TxnRequest, WatchCall,
+    WatchProgressRequest, WatchRequest, WireClient,
 };
 
 const WRITERS_PER_MEMBER: usize = 2;
@@ -340,8 +340,8 @@ impl Run {
                 ops.push(wire::put_op(key.clone(), value.clone()));
                 puts.push((text(&key), text(&name_in(&value))));
             } else {
-                let delete = DeleteRangeRequest { key, range_end: Bytes::new() };
-                ops.push(RequestOp { request: Some(Op::Delete(delete)) });
+                let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+                ops.push(RequestOp { request: Some(Op::RequestDeleteRange(delete)) });
             }
         }
         let txn = TxnRequest { success: ops, ..TxnRequest::default() };
@@ -541,7 +541,7 @@ impl Reader {
                         if ahead || self.run.give_up.load(Ordering::Relaxed) {
                             return Ok(());
                         }
-                        call.send(WatchUnion::Progress(WatchProgress {}));
+                        call.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                     }
                 }
             }

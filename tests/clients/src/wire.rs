@@ -1,57 +1,22 @@
-//! etcd's messages for key-values, watches, leases and lists of members, and calls that send them as
-//! they are.
+//! etcd's calls for key-values, watches, leases and lists of members, which send their messages as they are.
 //!
 //! The etcd-client crate reads a watch stream by itself and limits message sizes. Tests that must
 //! not read, or that open very many streams and watches, use these instead. Responses may be of any
 //! size.
 
 use bytes::Bytes;
-use prost::{Message, Oneof};
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+pub use crate::pb::etcdserverpb::request_op::Request as Op;
+pub use crate::pb::etcdserverpb::watch_request::RequestUnion;
+pub use crate::pb::etcdserverpb::*;
+pub use crate::pb::mvccpb::event::EventType;
+pub use crate::pb::mvccpb::{Event, KeyValue};
 use crate::raw;
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Header {
-    #[prost(uint64, tag = "2")]
-    pub member_id: u64,
-    #[prost(int64, tag = "3")]
-    pub revision: i64,
-}
-
-#[derive(Clone, PartialEq, Eq, Hash, Message)]
-pub struct KeyValue {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    #[prost(int64, tag = "2")]
-    pub create_revision: i64,
-    #[prost(int64, tag = "3")]
-    pub mod_revision: i64,
-    #[prost(int64, tag = "4")]
-    pub version: i64,
-    #[prost(bytes = "bytes", tag = "5")]
-    pub value: Bytes,
-    #[prost(int64, tag = "6")]
-    pub lease: i64,
-}
-
-/// [`Event::kind`] of a put.
-pub const PUT: i32 = 0;
-/// [`Event::kind`] of a delete.
-pub const DELETE: i32 = 1;
-
-#[derive(Clone, PartialEq, Eq, Hash, Message)]
-pub struct Event {
-    #[prost(int32, tag = "1")]
-    pub kind: i32,
-    #[prost(message, optional, tag = "2")]
-    pub kv: Option<KeyValue>,
-    #[prost(message, optional, tag = "3")]
-    pub prev_kv: Option<KeyValue>,
-}
 
 impl Event {
     /// The pair that changed.
@@ -69,256 +34,8 @@ impl Event {
     }
 }
 
-#[derive(Clone, PartialEq, Message)]
-pub struct RangeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub range_end: Bytes,
-    #[prost(int64, tag = "3")]
-    pub limit: i64,
-    #[prost(int64, tag = "4")]
-    pub revision: i64,
-    #[prost(int32, tag = "5")]
-    pub sort_order: i32,
-    #[prost(int32, tag = "6")]
-    pub sort_target: i32,
-    #[prost(bool, tag = "9")]
-    pub count_only: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct RangeResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
-    #[prost(message, repeated, tag = "2")]
-    pub kvs: Vec<KeyValue>,
-    #[prost(bool, tag = "3")]
-    pub more: bool,
-    #[prost(int64, tag = "4")]
-    pub count: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct RangeStreamResponse {
-    #[prost(message, optional, tag = "1")]
-    pub range_response: Option<RangeResponse>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct PutRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub value: Bytes,
-    #[prost(int64, tag = "3")]
-    pub lease: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct DeleteRangeRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub range_end: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct RequestOp {
-    #[prost(oneof = "Op", tags = "1, 2, 3, 4")]
-    pub request: Option<Op>,
-}
-
-#[derive(Clone, PartialEq, Oneof)]
-pub enum Op {
-    #[prost(message, tag = "1")]
-    Range(RangeRequest),
-    #[prost(message, tag = "2")]
-    Put(PutRequest),
-    #[prost(message, tag = "3")]
-    Delete(DeleteRangeRequest),
-    #[prost(message, tag = "4")]
-    Txn(TxnRequest),
-}
-
-/// Holds when `key` has this version; 0 is that of an absent key.
-#[derive(Clone, PartialEq, Message)]
-pub struct CompareVersion {
-    #[prost(bytes = "bytes", tag = "3")]
-    pub key: Bytes,
-    #[prost(int64, optional, tag = "4")]
-    pub version: Option<i64>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct TxnRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub compare: Vec<CompareVersion>,
-    #[prost(message, repeated, tag = "2")]
-    pub success: Vec<RequestOp>,
-    #[prost(message, repeated, tag = "3")]
-    pub failure: Vec<RequestOp>,
-}
-
 /// The header of the response to any write.
-#[derive(Clone, PartialEq, Message)]
-pub struct WriteResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct TxnResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
-    #[prost(bool, tag = "2")]
-    pub succeeded: bool,
-    #[prost(message, repeated, tag = "3")]
-    pub responses: Vec<ResponseOp>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct ResponseOp {
-    #[prost(message, optional, tag = "4")]
-    pub txn: Option<TxnResponse>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct CompactionRequest {
-    #[prost(int64, tag = "1")]
-    pub revision: i64,
-    #[prost(bool, tag = "2")]
-    pub physical: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LeaseGrantRequest {
-    #[prost(int64, tag = "1")]
-    pub ttl: i64,
-    #[prost(int64, tag = "2")]
-    pub id: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LeaseGrantResponse {
-    #[prost(int64, tag = "2")]
-    pub id: i64,
-    #[prost(int64, tag = "3")]
-    pub ttl: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LeaseRevokeRequest {
-    #[prost(int64, tag = "1")]
-    pub id: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LeaseLeasesRequest {}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LeaseStatus {
-    #[prost(int64, tag = "1")]
-    pub id: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct LeaseLeasesResponse {
-    #[prost(message, repeated, tag = "2")]
-    pub leases: Vec<LeaseStatus>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct MemberListRequest {
-    #[prost(bool, tag = "1")]
-    pub linearizable: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Member {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(string, tag = "2")]
-    pub name: String,
-    #[prost(string, repeated, tag = "3")]
-    pub peer_urls: Vec<String>,
-    #[prost(bool, tag = "5")]
-    pub is_learner: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct MemberListResponse {
-    #[prost(message, repeated, tag = "2")]
-    pub members: Vec<Member>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct WatchRequest {
-    #[prost(oneof = "WatchUnion", tags = "1, 2, 3")]
-    pub union: Option<WatchUnion>,
-}
-
-#[derive(Clone, PartialEq, Oneof)]
-pub enum WatchUnion {
-    #[prost(message, tag = "1")]
-    Create(WatchCreate),
-    #[prost(message, tag = "2")]
-    Cancel(WatchCancel),
-    #[prost(message, tag = "3")]
-    Progress(WatchProgress),
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct WatchCreate {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub range_end: Bytes,
-    #[prost(int64, tag = "3")]
-    pub start_revision: i64,
-    #[prost(int32, repeated, tag = "5")]
-    pub filters: Vec<i32>,
-    #[prost(bool, tag = "6")]
-    pub prev_kv: bool,
-    #[prost(int64, tag = "7")]
-    pub watch_id: i64,
-    #[prost(bool, tag = "8")]
-    pub fragment: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct WatchCancel {
-    #[prost(int64, tag = "1")]
-    pub watch_id: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct WatchProgress {}
-
-/// [`WatchCreate::filters`]: leave puts out.
-pub const NO_PUT: i32 = 0;
-/// [`WatchCreate::filters`]: leave deletes out.
-pub const NO_DELETE: i32 = 1;
-
-#[derive(Clone, PartialEq, Message)]
-pub struct WatchResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: Option<Header>,
-    #[prost(int64, tag = "2")]
-    pub watch_id: i64,
-    #[prost(bool, tag = "3")]
-    pub created: bool,
-    #[prost(bool, tag = "4")]
-    pub canceled: bool,
-    #[prost(int64, tag = "5")]
-    pub compact_revision: i64,
-    #[prost(string, tag = "6")]
-    pub cancel_reason: String,
-    #[prost(bool, tag = "7")]
-    pub fragment: bool,
-    #[prost(message, repeated, tag = "11")]
-    pub events: Vec<Event>,
-}
+pub type WriteResponse = CompactionResponse;
 
 impl WatchResponse {
     /// The revision in its header.
@@ -341,13 +58,13 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 
 /// A put as an operation of a transaction.
 pub fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {
-    let put = PutRequest { key: key.into(), value: value.into(), lease: 0 };
-    RequestOp { request: Some(Op::Put(put)) }
+    let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+    RequestOp { request: Some(Op::RequestPut(put)) }
 }
 
 /// A request that creates a watch.
-pub fn create(create: WatchCreate) -> WatchRequest {
-    WatchRequest { union: Some(WatchUnion::Create(create)) }
+pub fn create(create: WatchCreateRequest) -> WatchRequest {
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
 /// Calls over one connection.
@@ -393,7 +110,8 @@ impl WireClient {
         value: impl Into<Bytes>,
         lease: i64,
     ) -> Result<i64, Status> {
-        let put = PutRequest { key: key.into(), value: value.into(), lease };
+        let put =
+            PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
         self.write("/etcdserverpb.KV/Put", put).await
     }
 
@@ -403,7 +121,8 @@ impl WireClient {
         key: impl Into<Bytes>,
         range_end: impl Into<Bytes>,
     ) -> Result<i64, Status> {
-        let request = DeleteRangeRequest { key: key.into(), range_end: range_end.into() };
+        let request =
+            DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
         self.write("/etcdserverpb.KV/DeleteRange", request).await
     }
 
@@ -493,9 +212,9 @@ pub struct WatchCall {
 
 impl WatchCall {
     /// Sends a request. If the stream has ended, the next read reports that.
-    pub fn send(&self, union: WatchUnion) {
+    pub fn send(&self, union: RequestUnion) {
         // A stream that has ended takes nothing more.
-        let _ = self.requests.send(WatchRequest { union: Some(union) });
+        let _ = self.requests.send(WatchRequest { request_union: Some(union) });
     }
 
     /// The next answer.

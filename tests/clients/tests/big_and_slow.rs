@@ -13,12 +13,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use holdfast_client_tests::check::{Code, SOON, eventually, min_median_max, report, within};
 use holdfast_client_tests::memory::{Growth, MIB, MemoryMonitor};
-use holdfast_client_tests::raw::{self, KeepAliveRequest, KeepAliveResponse, RawConnection};
+use holdfast_client_tests::raw::{
+    self, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RawConnection,
+};
 use holdfast_client_tests::traffic::{LatencyProbe, SMALL_CALL_TIMEOUT, call_concurrently};
 use holdfast_client_tests::variables::size;
+use holdfast_client_tests::wire::compare::TargetUnion;
+use holdfast_client_tests::wire::response_op::Response;
 use holdfast_client_tests::wire::{
-    self, CompareVersion, DELETE, KeyValue, Op, RangeRequest, RequestOp, TxnRequest, WatchCall,
-    WatchCancel, WatchCreate, WatchUnion, WireClient,
+    self, Compare, EventType, KeyValue, Op, RangeRequest, RequestOp, RequestUnion, TxnRequest,
+    WatchCall, WatchCancelRequest, WatchCreateRequest, WireClient,
 };
 use holdfast_client_tests::{Cluster, target_is_etcd};
 use prost::Message;
@@ -38,12 +42,16 @@ fn stream_bytes() -> u64 {
     if target_is_etcd() { 1024 * MIB } else { 64 * MIB }
 }
 
-fn watch_of(key: &str, start_revision: i64) -> WatchCreate {
-    WatchCreate { key: key.to_owned().into(), start_revision, ..WatchCreate::default() }
+fn watch_of(key: &str, start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: key.to_owned().into(),
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
 }
 
-fn watch_under(prefix: &str, start_revision: i64) -> WatchCreate {
-    WatchCreate {
+fn watch_under(prefix: &str, start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
         range_end: wire::prefix_end(prefix.as_bytes()),
         ..watch_of(prefix, start_revision)
     }
@@ -55,7 +63,7 @@ fn under(prefix: &'static str) -> RangeRequest {
 }
 
 /// Creates a watch on its own connection, which has a small flow-control window.
-async fn open_watch(cluster: &Cluster, create: WatchCreate) -> WatchCall {
+async fn open_watch(cluster: &Cluster, create: WatchCreateRequest) -> WatchCall {
     let wire =
         WireClient::with_window(&cluster.endpoint(0), 64 << 10).await.expect("the member listens");
     let mut call = wire.watch(vec![wire::create(create)]).await.expect("a stream");
@@ -381,9 +389,12 @@ async fn stream_all(
     Ok((revisions[0], kvs))
 }
 
-fn compares(count: usize) -> Vec<CompareVersion> {
-    let absent = |n| CompareVersion { key: format!("no/{n}").into(), version: Some(0) };
-    (0..count).map(absent).collect()
+fn is_absent(key: Vec<u8>) -> Compare {
+    Compare { key: key.into(), target_union: Some(TargetUnion::Version(0)), ..Compare::default() }
+}
+
+fn compares(count: usize) -> Vec<Compare> {
+    (0..count).map(|n| is_absent(format!("no/{n}").into())).collect()
 }
 
 fn puts(prefix: &str, count: usize) -> Vec<RequestOp> {
@@ -421,7 +432,7 @@ async fn a_transaction_at_each_limit_is_accepted_and_one_above_is_refused() {
     let inner = MAX_OPS - outer;
     let full = |n: usize, ops| {
         let txn = TxnRequest { success: puts(&format!("n/{n:03}"), ops), ..TxnRequest::default() };
-        RequestOp { request: Some(Op::Txn(txn)) }
+        RequestOp { request: Some(Op::RequestTxn(txn)) }
     };
     let many = |outer, inner| TxnRequest {
         compare: compares(1),
@@ -431,7 +442,10 @@ async fn a_transaction_at_each_limit_is_accepted_and_one_above_is_refused() {
     let taken = within(LONG_TIMEOUT, "very many puts", wire.txn(many(outer, inner))).await;
     let taken = taken.expect("at the limit");
     assert_eq!(taken.header.expect("a header").revision, revision + 1);
-    let each = taken.responses.iter().map(|r| r.txn.as_ref().expect("nested").responses.len());
+    let each = taken.responses.iter().map(|op| match &op.response {
+        Some(Response::ResponseTxn(nested)) => nested.responses.len(),
+        other => panic!("not nested: {other:?}"),
+    });
     assert!(taken.responses.len() == outer && each.into_iter().all(|n| n == inner));
     let count = wire.range(RangeRequest { count_only: true, ..under("n/") }).await;
     assert_eq!(
@@ -459,7 +473,7 @@ async fn request_sizes(wire: &WireClient) {
         let put = wire::put_op("sized", vec![b'v'; bytes - 100]);
         // Pads the request with an absent key, whose length prefix always takes one byte.
         let of = |len| TxnRequest {
-            compare: vec![CompareVersion { key: vec![b'k'; len].into(), version: Some(0) }],
+            compare: vec![is_absent(vec![b'k'; len])],
             success: vec![put.clone()],
             failure: Vec::new(),
         };
@@ -490,8 +504,8 @@ fn expiry_allowance(leases: usize) -> Duration {
 
 /// Renews all leases, and waits for the responses.
 async fn keep_alive(wire: &WireClient, ids: &[i64], ttl: i64) {
-    let requests = tokio_stream::iter(ids.to_vec()).map(|id| KeepAliveRequest { id });
-    let stream = raw::streaming::<_, KeepAliveResponse>(wire.channel(), KEEP_ALIVE, requests);
+    let requests = tokio_stream::iter(ids.to_vec()).map(|id| LeaseKeepAliveRequest { id });
+    let stream = raw::streaming::<_, LeaseKeepAliveResponse>(wire.channel(), KEEP_ALIVE, requests);
     let mut answers = stream.await.expect("a stream");
     for id in ids {
         let answer = within(SOON, "a keep-alive", answers.message()).await;
@@ -544,7 +558,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
             let answer = call.next().await.expect("the stream stays open");
             let at = sent.elapsed();
             for event in &answer.events {
-                assert_eq!(event.kind, DELETE, "{event:?}");
+                assert_eq!(event.r#type(), EventType::Delete, "{event:?}");
                 let earlier = ended.insert(event.pair().key.clone(), at);
                 assert!(earlier.is_none(), "deleted twice: {event:?}");
             }
@@ -634,7 +648,7 @@ async fn closed_streams_and_cancelled_watches_leak_nothing() {
         let wire = WireClient::connect(&cluster.endpoint(0)).await;
         let mut call = wire.watch(vec![wire::create(watch_of("hot", 0))]).await.expect("a stream");
         for _ in 1..WATCHES {
-            call.send(WatchUnion::Create(watch_of("hot", 0)));
+            call.send(RequestUnion::CreateRequest(watch_of("hot", 0)));
         }
         for id in 0..WATCHES {
             let created = answer(&mut call).await;
@@ -646,14 +660,14 @@ async fn closed_streams_and_cancelled_watches_leak_nothing() {
             assert_eq!((response.events.len(), response.revision()), (1, revision));
         }
         for watch_id in 0..WATCHES {
-            call.send(WatchUnion::Cancel(WatchCancel { watch_id }));
+            call.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         }
         let mut cancelled = 0;
         while cancelled < WATCHES {
             cancelled += i64::from(answer(&mut call).await.canceled);
         }
         // The id may be used again, and only the new watch receives the put.
-        call.send(WatchUnion::Create(watch_of("hot", 0)));
+        call.send(RequestUnion::CreateRequest(watch_of("hot", 0)));
         assert!(answer(&mut call).await.created);
         let revision = wire.put("hot", "v").await.expect("a put");
         let response = answer(&mut call).await;
@@ -698,11 +712,12 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
     let counted = taken.clone();
     let requests = tokio_stream::iter(0..total).map(move |_| {
         counted.fetch_add(1, Ordering::Relaxed);
-        KeepAliveRequest { id: LEASE }
+        LeaseKeepAliveRequest { id: LEASE }
     });
-    let mut answers = raw::streaming::<_, KeepAliveResponse>(flood.channel(), KEEP_ALIVE, requests)
-        .await
-        .expect("a stream");
+    let mut answers =
+        raw::streaming::<_, LeaseKeepAliveResponse>(flood.channel(), KEEP_ALIVE, requests)
+            .await
+            .expect("a stream");
     let mut before = (0, Instant::now());
     let held = eventually(LONG_TIMEOUT, "the flood is held back", || {
         let now = taken.load(Ordering::Relaxed);
@@ -736,7 +751,7 @@ async fn a_burst_of_keep_alives_in_frames_of_their_own_is_answered() {
     wire.lease_grant(600, LEASE).await.expect("a lease");
     let began = Instant::now();
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
-    let message = KeepAliveRequest { id: LEASE }.encode_to_vec();
+    let message = LeaseKeepAliveRequest { id: LEASE }.encode_to_vec();
     let answers =
         within(LONG_TIMEOUT, "the answers", connection.burst(KEEP_ALIVE, &message, burst)).await;
     assert_eq!(answers.expect("the connection stays"), burst);

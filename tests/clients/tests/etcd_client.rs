@@ -1,11 +1,12 @@
 //! A client library in another process, the etcd-client crate: KV, leases, watches, locks, elections.
+//!
+//! `tests/answers/scripts` has the details of each call. `deploy/package` runs this on the program that it packs.
 
 use std::time::Duration;
 
 use etcd_client::{
-    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LeaseTimeToLiveOptions,
-    LockOptions, ProclaimOptions, PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp,
-    TxnOpResponse, WatchFilterType, WatchOptions, WatchResponse, WatchStream,
+    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LockOptions, ProclaimOptions,
+    PutOptions, ResignOptions, Txn, TxnOp, TxnOpResponse, WatchOptions, WatchResponse, WatchStream,
 };
 use holdfast_client_tests::calls::{grant_lease, keys, wait_for_queue};
 use holdfast_client_tests::check::{SOON, assert_pending};
@@ -43,34 +44,6 @@ async fn a_key_has_revisions_and_a_version() {
     let past = GetOptions::new().with_revision(first);
     let kv = client.get("k", Some(past)).await.expect("a range").take_kvs().remove(0);
     assert_eq!((kv.value(), kv.version()), (&b"a"[..], 1));
-}
-
-#[tokio::test]
-async fn ranges_are_limited_sorted_and_filtered() {
-    let (_cluster, mut client) = Cluster::single().await;
-    let mut revisions = Vec::new();
-    for (key, value) in [("r/c", "2"), ("r/a", "3"), ("r/b", "1"), ("s", "0")] {
-        revisions.push(put(&mut client, key, value).await);
-    }
-    let prefix = || GetOptions::new().with_prefix();
-    let first = async |mut client: Client, options| -> (Vec<String>, i64, bool) {
-        let answer = client.get("r/", Some(options)).await.expect("a range");
-        let keys = answer.kvs().iter().map(|kv| kv.key_str().expect("text")[2..].to_owned());
-        (keys.collect(), answer.count(), answer.more())
-    };
-    let names = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
-    let sorted = prefix().with_sort(SortTarget::Value, SortOrder::Descend).with_limit(2);
-    assert_eq!(first(client.clone(), sorted).await, (names(&["a", "c"]), 3, true));
-    let sorted = prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
-    assert_eq!(first(client.clone(), sorted).await, (names(&["c", "a", "b"]), 3, false));
-    let counted = prefix().with_count_only();
-    assert_eq!(first(client.clone(), counted).await, (names(&[]), 3, false));
-    let recent = prefix().with_min_mod_revision(revisions[1]);
-    assert_eq!(first(client.clone(), recent).await, (names(&["a", "b"]), 3, false));
-    let early = prefix().with_max_create_revision(revisions[1]);
-    assert_eq!(first(client.clone(), early).await, (names(&["a", "c"]), 3, false));
-    let all = client.get("", Some(GetOptions::new().with_all_keys())).await.expect("a range");
-    assert_eq!(all.count(), 4);
 }
 
 #[tokio::test]
@@ -113,44 +86,6 @@ async fn a_transaction_takes_one_branch_in_one_revision() {
     let answer = client.txn(txn).await.expect("a transaction");
     assert!(!answer.succeeded());
     assert_eq!(keys(&mut client, "t/").await, ["t/inner", "t/new", "t/wrong"]);
-}
-
-#[tokio::test]
-async fn a_revoke_deletes_all_keys_of_the_lease_in_one_revision() {
-    let (_cluster, mut client) = Cluster::single().await;
-    let granted = client.lease_grant(60, None).await.expect("a lease");
-    assert!(granted.id() > 0 && granted.ttl() == 60);
-    let id = granted.id();
-    for key in ["l/b", "l/a", "l/moved", "l/detached"] {
-        let options = PutOptions::new().with_lease(id);
-        client.put(key, "v", Some(options)).await.expect("a put");
-    }
-    let other = grant_lease(&mut client, 60).await;
-    let options = PutOptions::new().with_lease(other);
-    client.put("l/moved", "v", Some(options)).await.expect("a put");
-    let before = put(&mut client, "l/detached", "v").await;
-
-    let options = LeaseTimeToLiveOptions::new().with_keys();
-    let left = client.lease_time_to_live(id, Some(options)).await.expect("an answer");
-    assert!(left.granted_ttl() == 60 && (50..=60).contains(&left.ttl()), "{left:?}");
-    let mut attached = left.keys().to_vec();
-    attached.sort();
-    assert_eq!(attached, [b"l/a", b"l/b"]);
-    let leases = client.leases().await.expect("an answer");
-    let mut ids: Vec<i64> = leases.leases().iter().map(|l| l.id()).collect();
-    ids.sort_unstable();
-    assert_eq!(ids, if id < other { [id, other] } else { [other, id] });
-
-    let options = WatchOptions::new().with_prefix().with_start_revision(before + 1);
-    let mut watch = client.watch("l/", Some(options)).await.expect("a watch");
-    client.lease_revoke(id).await.expect("a revoke");
-    let deleted = events(&mut watch, 1).await.remove(0);
-    let deleted: Vec<_> = deleted.iter().map(|e| (e.0, e.1.as_str(), e.3)).collect();
-    let delete = EventType::Delete;
-    assert_eq!(deleted, [(delete, "l/a", before + 1), (delete, "l/b", before + 1)]);
-    let gone = client.lease_time_to_live(id, None).await.expect("an answer");
-    assert_eq!((gone.ttl(), gone.granted_ttl()), (-1, 0));
-    assert_eq!(keys(&mut client, "l/").await, ["l/detached", "l/moved"]);
 }
 
 #[tokio::test]
@@ -260,64 +195,6 @@ async fn a_watch_sends_past_and_new_events_until_it_is_cancelled() {
     put(&mut client, "w/a", "unseen").await;
     put(&mut client, "x", "seen").await;
     assert_eq!(answer(&mut watch).await.watch_id(), 1);
-}
-
-#[tokio::test]
-async fn filters_drop_puts_or_deletes() {
-    let (_cluster, mut client) = Cluster::single().await;
-    let start = put(&mut client, "f", "1").await;
-    client.delete("f", None).await.expect("a delete");
-    put(&mut client, "f", "2").await;
-    let from = |filter| WatchOptions::new().with_start_revision(start).with_filters([filter]);
-    let options = from(WatchFilterType::NoPut);
-    let mut deletes = client.watch("f", Some(options)).await.expect("a watch");
-    let options = from(WatchFilterType::NoDelete);
-    let mut puts = client.watch("f", Some(options)).await.expect("a watch");
-    let found = events(&mut deletes, 1).await;
-    assert_eq!((found[0][0].0, found[0][0].3), (EventType::Delete, start + 1));
-    let found: Vec<_> = events(&mut puts, 2).await.concat().iter().map(|e| (e.0, e.3)).collect();
-    assert_eq!(found, [(EventType::Put, start), (EventType::Put, start + 2)]);
-    assert_pending(QUIET_PERIOD, "puts are filtered", deletes.message()).await;
-}
-
-#[tokio::test]
-async fn progress_is_reported_when_asked_and_never_overtakes_events() {
-    let (_cluster, mut client) = Cluster::single().await;
-    let mut watch = client.watch("p", None).await.expect("a watch");
-    assert!(answer(&mut watch).await.created());
-    put(&mut client, "p", "1").await;
-    let current = put(&mut client, "q", "not watched").await;
-    let mut event_seen = false;
-    let progress = loop {
-        watch.request_progress().await.expect("asked");
-        // etcd ignores a request while the watch is still catching up.
-        let next = tokio::time::timeout(Duration::from_secs(1), watch.message()).await;
-        let Ok(message) = next else { continue };
-        let message = message.expect("no error").expect("the stream stays open");
-        if message.events().is_empty() {
-            if message.header().expect("a header").revision() == current {
-                break message;
-            }
-        } else {
-            event_seen = true;
-        }
-    };
-    assert!(event_seen, "progress past the event came before the event");
-    assert_eq!(progress.watch_id(), -1);
-}
-
-#[tokio::test]
-async fn a_transaction_reaches_a_watch_in_one_answer() {
-    let (_cluster, mut client) = Cluster::single().await;
-    let options = WatchOptions::new().with_prefix();
-    let mut watch = client.watch("m/", Some(options)).await.expect("a watch");
-    assert!(answer(&mut watch).await.created());
-    let ops = ["m/c", "m/a", "m/b"].map(|key| TxnOp::put(key, "v", None));
-    client.txn(Txn::new().and_then(ops)).await.expect("a transaction");
-    let response = seen(&answer(&mut watch).await);
-    let order: Vec<&str> = response.iter().map(|e| e.1.as_str()).collect();
-    assert_eq!(order, ["m/c", "m/a", "m/b"], "all of it, in the order of the operations");
-    assert!(response.iter().all(|e| e.3 == response[0].3));
 }
 
 async fn locked(client: &mut Client, name: &str, lease: i64) -> (String, i64) {

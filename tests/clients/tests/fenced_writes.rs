@@ -30,8 +30,8 @@ async fn write(
     value: &str,
 ) -> Vec<Result<Response<WriteResponse>, Status>> {
     let value = Bytes::copy_from_slice(value.as_bytes());
-    let put = PutRequest { key: "data/put".into(), value: value.clone(), lease: 0 };
-    let delete = DeleteRangeRequest { key: "data/delete".into(), range_end: Bytes::new() };
+    let put = PutRequest { key: "data/put".into(), value: value.clone(), ..PutRequest::default() };
+    let delete = DeleteRangeRequest { key: "data/delete".into(), ..DeleteRangeRequest::default() };
     let txn = TxnRequest { success: vec![put_op("data/txn", value)], ..TxnRequest::default() };
     let channel = wire.channel();
     vec![

@@ -10,6 +10,7 @@ use holdfast_client_tests::calls::{grant_lease, wait_for_queue};
 use holdfast_client_tests::check::{
     Code, SOON, assert_pending, eventually, refused, report, status_of,
 };
+use holdfast_client_tests::pb::holdfast::v1;
 use holdfast_client_tests::raw::{
     self, AnyResponse, LockRequest, LockResponse, UnlockRequest, UnlockResponse,
 };
@@ -321,14 +322,6 @@ async fn a_lock_taken_twice_with_one_lease_is_released_once() {
     assert_eq!(gone, 0);
 }
 
-#[derive(Clone, PartialEq, prost::Message)]
-struct OwnProclaimRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    name: Vec<u8>,
-    #[prost(int64, tag = "2")]
-    term: i64,
-}
-
 #[tokio::test]
 async fn our_own_services_have_a_code_for_each_refusal() {
     let (cluster, mut client) = Cluster::single().await;
@@ -341,7 +334,7 @@ async fn our_own_services_have_a_code_for_each_refusal() {
     let acquire = LockRequest { name: b"m".to_vec(), lease: 4711 };
     let acquired: Result<_, _> =
         raw::unary::<_, AnyResponse>(&channel, "/holdfast.v1.Locks/Acquire", acquire).await;
-    let proclaim = OwnProclaimRequest { name: b"job".to_vec(), term: 7 };
+    let proclaim = v1::ProclaimRequest { name: b"job".to_vec(), term: 7, value: Vec::new() };
     let path = "/holdfast.v1.Elections/Proclaim";
     let proclaimed = raw::unary::<_, AnyResponse>(&channel, path, proclaim).await;
     let reported = [acquired, proclaimed].map(|answer| {

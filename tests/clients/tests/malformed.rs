@@ -235,7 +235,7 @@ async fn an_undecodable_message_is_an_internal_error_and_the_connection_stays() 
             assert_eq!(status.code, INTERNAL, "{name} at {path}: {status:?}");
         }
     }
-    let put = PutRequest { key: "k".into(), value: "v".into(), lease: 0 };
+    let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     let call = connection.call(PUT, grpc_frame(&put.encode_to_vec()));
     let status = within(RAW_CALL_TIMEOUT, "a good put", call).await.expect("an answer");
     assert_eq!(status.code, 0, "the connection stays: {status:?}");
@@ -246,7 +246,7 @@ async fn an_undecodable_message_is_an_internal_error_and_the_connection_stays() 
 async fn a_message_above_the_limit_is_refused_by_its_size() {
     let mut cluster = Cluster::start(1).await;
     let value = vec![b'v'; 3 << 20];
-    let put = PutRequest { key: "k".into(), value: value.into(), lease: 0 };
+    let put = PutRequest { key: "k".into(), value: value.into(), ..PutRequest::default() };
     let message = put.encode_to_vec();
     let size = message.len();
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
@@ -269,7 +269,7 @@ async fn a_message_above_the_limit_is_refused_by_its_size() {
 async fn frames_that_are_not_grpc_are_refused() {
     let mut cluster = Cluster::start(1).await;
     let mut connection = RawConnection::open(cluster.client_port(0)).await;
-    let put = PutRequest { key: "k".into(), value: "v".into(), lease: 0 };
+    let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     let good = grpc_frame(&put.encode_to_vec());
     let mut flagged = good.to_vec();
     flagged[0] = 1;

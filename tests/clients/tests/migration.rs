@@ -157,8 +157,7 @@ async fn move_to_etcd(cluster: &Cluster, (program, etcdutl): (&Path, PathBuf)) -
     let file = cluster.dir().join("back.db").display().to_string();
     Etcdctl::member(cluster, 0).ok(&["snapshot", "save", &file]);
     let restore = [etcdutl.to_str().expect("text"), "snapshot", "restore", &file];
-    let etcd = Etcd::start(program, &restore).await;
-    etcd
+    Etcd::start(program, &restore).await
 }
 
 #[tokio::test]

@@ -12,16 +12,20 @@ use std::time::{Duration, Instant};
 
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, eventually, report, within};
 use holdfast_client_tests::etcdctl::Running;
+use holdfast_client_tests::pb::holdfast::v1::hold_request::{self, Open, Ping};
+use holdfast_client_tests::pb::holdfast::v1::hold_response::Response::{Granted, Renewed};
+use holdfast_client_tests::pb::holdfast::v1::{self, HoldRequest, HoldResponse};
+use holdfast_client_tests::pb::v3electionpb::{LeaderRequest, LeaderResponse};
 use holdfast_client_tests::raw::{
-    self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest, LockResponse,
+    self, AnyResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LockRequest, LockResponse,
     UnlockRequest,
 };
 use holdfast_client_tests::wire::{
-    self, DELETE, KeyValue, RangeRequest, WatchRequest, WatchResponse, WireClient,
+    self, EventType, RangeRequest, WatchRequest, WatchResponse, WireClient,
 };
 use holdfast_client_tests::{Cluster, Etcdctl, history, target_is_etcd};
 use holdfast_rules::watches::{Record, Step, WatchSpec, Witness};
-use prost::{Message, Oneof};
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -63,60 +67,6 @@ const KINDS: [Kind; 6] =
     [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Observe, Kind::Hold, Kind::WatchLock];
 /// How many of them etcd has.
 const KINDS_OF_ETCD: usize = 4;
-
-/// `Campaign`, `Leader` and `Observe` answer with these fields.
-#[derive(Clone, PartialEq, Message)]
-struct Leader {
-    #[prost(message, optional, tag = "2")]
-    kv: Option<KeyValue>,
-}
-
-/// `holdfast.v1.HoldRequest`.
-#[derive(Clone, PartialEq, Message)]
-struct HoldRequest {
-    #[prost(oneof = "HoldMessage", tags = "1, 2")]
-    message: Option<HoldMessage>,
-}
-
-#[derive(Clone, PartialEq, Oneof)]
-enum HoldMessage {
-    #[prost(message, tag = "1")]
-    Open(Open),
-    #[prost(message, tag = "2")]
-    Ping(Ping),
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Open {
-    #[prost(bytes = "vec", tag = "1")]
-    name: Vec<u8>,
-    #[prost(int64, tag = "3")]
-    ttl_seconds: i64,
-    #[prost(int64, tag = "5")]
-    lease: i64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Ping {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-}
-
-/// The fields of `holdfast.v1.HoldResponse` that show that the lock is held.
-#[derive(Clone, PartialEq, Message)]
-struct HoldResponse {
-    #[prost(message, optional, tag = "3")]
-    granted: Option<AnyResponse>,
-    #[prost(message, optional, tag = "4")]
-    renewed: Option<AnyResponse>,
-}
-
-/// `holdfast.v1.WatchRequest`.
-#[derive(Clone, PartialEq, Message)]
-struct WatchLock {
-    #[prost(bytes = "vec", tag = "1")]
-    name: Vec<u8>,
-}
 
 /// A counter per member. It is odd from the moment the test stops the member until it serves again.
 #[derive(Default)]
@@ -331,9 +281,9 @@ impl Client {
 
     /// Keeps a lease alive.
     async fn renew(self, run: &Run, channel: &Channel, lease: i64) -> Result<(), Status> {
-        let renewal = KeepAliveRequest { id: lease };
-        let (mut answers, requests): (Streaming<KeepAliveResponse>, _) =
-            self.open(channel, "/etcdserverpb.Lease/LeaseKeepAlive", renewal.clone()).await?;
+        let renewal = LeaseKeepAliveRequest { id: lease };
+        let (mut answers, requests): (Streaming<LeaseKeepAliveResponse>, _) =
+            self.open(channel, "/etcdserverpb.Lease/LeaseKeepAlive", renewal).await?;
         while !run.stop.load(Ordering::SeqCst) {
             if next(&mut answers).await?.ttl <= 0 {
                 run.record_violation(format!("{self:?} has lost its lease"));
@@ -342,7 +292,7 @@ impl Client {
             self.record_message(run);
             stays_open(&mut answers, RENEW_EVERY).await?;
             // If the stream has ended, the next read reports that.
-            let _ = requests.send(renewal.clone()).await;
+            let _ = requests.send(renewal).await;
         }
         Ok(())
     }
@@ -359,11 +309,8 @@ impl Client {
 
     /// Observes the election: the leader must stay the same, with ever newer values.
     async fn observe(self, run: &Run, channel: &Channel) -> Result<(), Status> {
-        let request = self.request(tokio_stream::once(LockRequest {
-            name: ELECTION.as_bytes().to_vec(),
-            lease: 0,
-        }));
-        let mut leaders: Streaming<Leader> =
+        let request = self.request(tokio_stream::once(LeaderRequest { name: ELECTION.into() }));
+        let mut leaders: Streaming<LeaderResponse> =
             raw::streaming_with(channel, "/v3electionpb.Election/Observe", request).await?;
         let mut before = 0;
         while !run.stop.load(Ordering::SeqCst) {
@@ -383,13 +330,14 @@ impl Client {
     }
 
     async fn hold(self, run: &Run, channel: &Channel, lease: i64) -> Result<(), Status> {
-        let open = Open { name: self.held().into_bytes(), ttl_seconds: TTL, lease };
-        let open = HoldRequest { message: Some(HoldMessage::Open(open)) };
+        let open =
+            Open { name: self.held().into_bytes(), ttl_seconds: TTL, lease, ..Open::default() };
+        let open = HoldRequest { request: Some(hold_request::Request::Open(open)) };
         let (mut answers, requests): (Streaming<HoldResponse>, _) =
             self.open(channel, "/holdfast.v1.Locks/Hold", open).await?;
         for id in 1.. {
             let answer = next(&mut answers).await?;
-            if answer.granted.is_none() && answer.renewed.is_none() {
+            if !matches!(answer.response, Some(Granted(_) | Renewed(_))) {
                 run.record_violation(format!("{self:?} no longer holds its lock"));
             }
             self.record_message(run);
@@ -397,15 +345,17 @@ impl Client {
                 break;
             }
             stays_open(&mut answers, RENEW_EVERY).await?;
-            let _ =
-                requests.send(HoldRequest { message: Some(HoldMessage::Ping(Ping { id })) }).await;
+            let _ = requests
+                .send(HoldRequest { request: Some(hold_request::Request::Ping(Ping { id })) })
+                .await;
         }
         Ok(())
     }
 
     /// Watches a lock that does not change.
     async fn watch_lock(self, run: &Run, channel: &Channel) -> Result<(), Status> {
-        let request = self.request(tokio_stream::once(WatchLock { name: HELD.into() }));
+        let request =
+            self.request(tokio_stream::once(v1::WatchRequest { name: HELD.into(), prefix: false }));
         let mut answers: Streaming<AnyResponse> =
             raw::streaming_with(channel, "/holdfast.v1.Locks/Watch", request).await?;
         next(&mut answers).await?;
@@ -620,7 +570,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     }
     // No lease or lock was lost, even briefly.
     assert_eq!(self::held(&cluster).await, held);
-    let lost = events.iter().find(|event| event.kind == DELETE);
+    let lost = events.iter().find(|event| event.r#type() == EventType::Delete);
     assert_eq!(lost, None);
     let (resumed, took) = (run.resumed.load(Ordering::Relaxed), began.elapsed());
     assert!(resumed > OWN_CLIENTS, "no faults have happened");

@@ -6,9 +6,11 @@ use std::time::Duration;
 use etcd_client::{GetOptions, PutOptions};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, assert_pending, eventually, refused};
 use holdfast_client_tests::raw::{
-    self, AnyResponse, KeepAliveRequest, KeepAliveResponse, LockRequest,
+    self, AnyResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LockRequest,
 };
-use holdfast_client_tests::wire::{self, PutRequest, RangeRequest, WatchCreate, WatchRequest};
+use holdfast_client_tests::wire::{
+    self, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+};
 use holdfast_client_tests::{Cluster, within};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
@@ -21,7 +23,7 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 fn watch_a() -> WatchRequest {
-    wire::create(WatchCreate { key: "a".into(), ..WatchCreate::default() })
+    wire::create(WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() })
 }
 
 fn requiring_leader<T>(message: T) -> Request<T> {
@@ -94,7 +96,7 @@ async fn local_reads_succeed_and_other_calls_time_out() {
 struct Streams {
     watch: Streaming<AnyResponse>,
     observe: Streaming<AnyResponse>,
-    keep_alive: Streaming<KeepAliveResponse>,
+    keep_alive: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl Streams {
@@ -109,7 +111,7 @@ impl Streams {
             OBSERVE,
             request(tokio_stream::once(observe), requires_leader),
         );
-        let keep_alive = KeepAliveRequest { id: lease };
+        let keep_alive = LeaseKeepAliveRequest { id: lease };
         let keep_alive =
             raw::streaming_with(channel, KEEP_ALIVE, request(open(keep_alive), requires_leader));
         let begin = async { tokio::join!(watch, keep_alive) };
@@ -149,7 +151,7 @@ async fn calls_that_require_a_leader_fail_when_it_is_lost() {
         .await;
 
     // New calls fail at once.
-    let put = PutRequest { key: "a".into(), value: "1".into(), lease: 0 };
+    let put = PutRequest { key: "a".into(), value: "1".into(), ..PutRequest::default() };
     let put =
         raw::unary_with::<_, AnyResponse>(&channel, "/etcdserverpb.KV/Put", requiring_leader(put));
     no_leader(within(SOON, "a put", put).await);

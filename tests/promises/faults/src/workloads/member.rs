@@ -353,7 +353,7 @@ impl<'a> LearnerClient<'a> {
 }
 
 fn member_from_wire(member: wire::Member) -> Member {
-    let wire::Member { id, name, peer_urls: mut urls, is_learner: learner } = member;
+    let wire::Member { id, name, peer_ur_ls: mut urls, is_learner: learner, .. } = member;
     urls.sort_unstable();
     Member { id, urls, learner, started: !name.is_empty() }
 }
