@@ -346,7 +346,7 @@ mod tests {
         let (head, rest) = line.split_once(r#","caller":""#).unwrap();
         assert_eq!(head, r#"{"level":"info","ts":"2024-02-29T23:59:59.007Z""#);
         let (caller, rest) = rest.split_once('"').unwrap();
-        assert!(caller.starts_with("src/telemetry.rs:"), "{caller}");
+        assert!(caller.starts_with("telemetry/mod.rs:"), "{caller}");
         assert_eq!(
             rest,
             concat!(
@@ -420,7 +420,7 @@ mod tests {
         let columns: Vec<&str> = line.split('\t').collect();
         assert_eq!(columns[0], "2024-02-29T23:59:59.007Z");
         assert_eq!(columns[1], "info");
-        assert!(columns[2].starts_with("src/telemetry.rs:"));
+        assert!(columns[2].starts_with("telemetry/mod.rs:"));
         assert_eq!(columns[3..], [r"ready\nforged line", "{\"peers\":3}\n"]);
     }
 

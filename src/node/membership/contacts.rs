@@ -5,6 +5,7 @@
 //! member never receives the entry that removes it, so it finds out from the response to a ping.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, locked, until_true};
 use crate::raft::frame;
 use crate::raft::incarnation::other_incarnation;
-use crate::raft::links::{io_error, is_removed_error};
+use crate::raft::links::is_removed_error;
 use crate::raft::types::PeerNode;
 use crate::types::{CHANGE, Incarnation, MemberId};
 
@@ -179,6 +180,8 @@ impl Node {
             let member = self.member_name(*id);
             match result {
                 Ok(()) => tracing::info!(target: CHANGE, member, "a member answers again"),
+                // This member is about to report its removal.
+                Err(status) if is_removed_error(status) => {}
                 Err(status) => tracing::warn!(
                     target: CHANGE,
                     member,
@@ -218,7 +221,8 @@ impl Node {
 
 /// Why a call failed. The message of a transport error does not say it.
 fn failure_text(status: &Status) -> String {
-    io_error(status).map_or_else(|| status.message().to_owned(), ToString::to_string)
+    let causes = std::iter::successors(status.source(), |error| (*error).source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 #[cfg(test)]

@@ -14,10 +14,11 @@
 //! operations and for records replayed from a file.
 
 use std::collections::VecDeque;
-use std::io;
+use std::{fmt, io};
 
 use openraft::EntryPayload;
 
+use crate::raft::fatal::entry_text;
 use crate::raft::types::{LogEntry, LogId, Payload, Vote};
 
 /// The log's state apart from its entries.
@@ -28,6 +29,14 @@ pub struct LogMeta {
     pub purged: Option<LogId>,
     /// The last entry, or `purged` if there is none.
     pub last: Option<LogId>,
+}
+
+impl fmt::Display for LogMeta {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [last, committed, purged] = [self.last, self.committed, self.purged]
+            .map(|id| id.map_or("none".to_owned(), entry_text));
+        write!(f, "last entry {last}, committed {committed}, purged {purged}")
+    }
 }
 
 impl LogMeta {
@@ -45,7 +54,7 @@ impl LogMeta {
         match self.next_index() {
             Some(next) if next != id.index => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("entry {id} does not follow the last one: expected index {next}"),
+                format!("entry {} does not follow the last one: expected index {next}", id.index),
             )),
             _ => {
                 self.last = Some(id);

@@ -188,8 +188,8 @@ impl Replay<'_> {
                 None => *self.contents = Contents::new(meta, self.cache_limit_bytes),
                 Some(end) if end != previous_end || *self.contents.meta() != meta => {
                     let what = format!(
-                        "the segment before it ends at offset {end} with {:?}, but this one continues \
-                         from offset {previous_end} with {meta:?}",
+                        "the segment before it ends at offset {end} with {}, but this one continues \
+                         from offset {previous_end} with {meta}",
                         self.contents.meta(),
                     );
                     return Err(self.damage(at, &what));
