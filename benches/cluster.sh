@@ -1,33 +1,49 @@
-# Sourced by scripts that measure three members of Holdfast. Starts them, and removes them when the script ends.
-# Reads HOLDFAST_BIN and BASE_PORT; sets holdfast_bin, work_dir, pids and endpoints.
+# Sourced by scripts that run members. It starts tests/harness, which removes all members when the script ends.
+# Reads HOLDFAST_BIN, and HARNESS_BIN, without which cargo builds the harness. Sets holdfast_bin and work_dir.
 
 holdfast_bin=${HOLDFAST_BIN:?set HOLDFAST_BIN to the holdfast binary}
-base_port=${BASE_PORT:-24890}
 work_dir=$(mktemp -d)
-pids=()
-trap 'exec 2>/dev/null; { kill -9 "${pids[@]}"; wait; } || true; rm -rf -- "$work_dir"' EXIT
+# Other processes that end with the script.
+other_pids=()
+
+coproc HARNESS {
+    [ -z "${HARNESS_BIN:-}" ] || exec "$HARNESS_BIN"
+    cd "$(dirname "${BASH_SOURCE[0]}")" && exec cargo run --locked --package holdfast-harness
+}
+harness_pid=$HARNESS_PID
+# Bash hides the descriptors of a coprocess from subshells, but not their copies.
+exec {harness_replies}<&"${HARNESS[0]}" {harness_requests}>&"${HARNESS[1]}"
+trap 'kill "$harness_pid" "${other_pids[@]}" 2>/dev/null || true; wait; rm -rf -- "$work_dir"' EXIT
 trap 'exit 130' INT TERM
 
-client() { echo "http://127.0.0.1:$((base_port + 2 * $1))"; }
-peer() { echo "http://127.0.0.1:$((base_port + 2 * $1 + 1))"; }
+# harness DO [FIELDS]: one request, as in `harness kill '"member": 0'`. Sets reply, and from it the arrays clients,
+# peers, pids, data_dirs and logs.
+harness() {
+    echo "{\"do\": \"$1\"${2:+, $2}}" >&"$harness_requests"
+    read -r reply <&"$harness_replies" || reply='{"error": "the harness has ended"}'
+    if [[ $reply == '{"error"'* ]]; then
+        echo "$1: $reply" >&2
+        exit 1
+    fi
+    mapfile -t clients < <(reply_list endpoints)
+    mapfile -t peers < <(reply_list peer_urls)
+    mapfile -t pids < <(reply_list pids)
+    mapfile -t data_dirs < <(reply_list data_dirs)
+    mapfile -t logs < <(reply_list logs)
+}
 
-endpoints="$(client 0),$(client 1),$(client 2)"
-peers="m0=$(peer 0),m1=$(peer 1),m2=$(peer 2)"
-for member in 0 1 2; do
-    "$holdfast_bin" --name "m$member" --data-dir "$work_dir/m$member" --initial-cluster "$peers" \
-        --listen-client-urls "$(client "$member")" --advertise-client-urls "$(client "$member")" \
-        --listen-peer-urls "$(peer "$member")" --initial-advertise-peer-urls "$(peer "$member")" \
-        >>"$work_dir/m$member.log" 2>&1 &
-    pids+=($!)
-done
-deadline=$((SECONDS + 60))
-for member in 0 1 2; do
-    until "$holdfast_bin" health --endpoints "$(client "$member")" --timeout 1s >/dev/null 2>&1; do
-        if ((SECONDS > deadline)); then
-            echo "the members do not start:" >&2
-            tail -n 5 "$work_dir"/m?.log >&2
-            exit 1
-        fi
-        sleep 0.1
-    done
-done
+reply_list() { sed -n "s/.*\"$1\":\[\([^]]*\)\].*/\1/p" <<<"$reply" | tr -d '"' | tr , '\n'; }
+
+# start_cluster PROGRAM [FIELDS]: three members that serve. Also sets endpoints, their client URLs with commas.
+start_cluster() {
+    local program
+    program=$(realpath "$(command -v "$1" || echo "$1")")
+    harness start "\"members\": 3, \"program\": \"$program\"${2:+, $2}"
+    endpoints=${clients[0]},${clients[1]},${clients[2]}
+}
+
+# The number of the member that leads.
+leader() {
+    harness leader
+    sed 's/.*"leader":\([0-9]*\).*/\1/' <<<"$reply"
+}

@@ -2,14 +2,13 @@
 # Compares holdfast with etcd: three members of each on this machine, the same generator, the
 # cases in turn on both, the medians of several rounds as a Markdown table.
 #
-#   ETCD_BIN=path/to/etcd HOLDFAST_BIN=target/optimized/holdfast benches/compare.sh
+#   ETCD_BIN=path/to/etcd HOLDFAST_BIN=target/release/holdfast benches/compare.sh
 #
 #   ETCD_BIN      the etcd to compare with                                   (required)
 #   HOLDFAST_BIN  the holdfast binary; it is also the load generator         (required)
 #   DURATION      seconds of each measurement                                (5)
 #   WARMUP        seconds under load before each measurement                 (1)
 #   ROUNDS        how often each case is measured on each of the two         (3)
-#   BASE_PORT     the first of the twelve ports used on 127.0.0.1            (23790)
 #   WORK_DIR      where logs and results stay; data is always removed        (a temporary folder)
 #   BENCH_BIN     another binary as load generator                           (HOLDFAST_BIN)
 #   BENCH_FLAGS   further flags of `bench`, such as "--connections 64"       (none)
@@ -23,12 +22,11 @@
 set -euo pipefail
 
 etcd_bin=${ETCD_BIN:?set ETCD_BIN to the etcd binary}
-holdfast_bin=${HOLDFAST_BIN:?set HOLDFAST_BIN to the holdfast binary}
+source "$(dirname "$0")/cluster.sh"
 bench_bin=${BENCH_BIN:-$holdfast_bin}
 duration=${DURATION:-5}
 warmup=${WARMUP:-1}
 rounds=${ROUNDS:-3}
-base_port=${BASE_PORT:-23790}
 read -r -a bench_flags <<<"${BENCH_FLAGS:-}"
 
 # One line for each row of the table: its group, its title, then the arguments of `bench`.
@@ -74,65 +72,20 @@ for binary in "$etcd_bin" "$holdfast_bin" "$bench_bin"; do
     [[ -x $binary ]] || { echo "compare: $binary is not an executable file" >&2; exit 1; }
 done
 
-if [[ -n ${WORK_DIR:-} ]]; then
-    work_dir=$WORK_DIR
-    mkdir -p "$work_dir"
-else
-    work_dir=$(mktemp -d)
-fi
+results=${WORK_DIR:-$work_dir}
+declare -A endpoints_of pids_of logs_of
 
-started=()
-stop_all() {
-    local pid
-    for pid in "${started[@]}"; do kill "$pid" 2>/dev/null || true; done
-    for pid in "${started[@]}"; do wait "$pid" 2>/dev/null || true; done
-    started=()
-}
-clean_up() {
-    stop_all
-    if [[ -z ${WORK_DIR:-} ]]; then rm -rf -- "$work_dir"; fi
-}
-trap clean_up EXIT
-trap 'exit 130' INT TERM
-
-declare -A endpoints pids
-group=""
-
-# start NAME BINARY FIRST_PORT: three members; fills endpoints[NAME] and pids[NAME].
+# start NAME BINARY
 start() {
-    local cluster=$1 binary=$2 port=$3 member peers=""
-    endpoints[$cluster]="" pids[$cluster]=""
-    for member in 0 1 2; do
-        peers+="${peers:+,}$cluster$member=http://127.0.0.1:$((port + 2 * member + 1))"
-    done
-    for member in 0 1 2; do
-        local client="http://127.0.0.1:$((port + 2 * member))"
-        local peer="http://127.0.0.1:$((port + 2 * member + 1))"
-        "$binary" --name "$cluster$member" --data-dir "$work_dir/$group/$cluster$member" \
-            --listen-client-urls "$client" --advertise-client-urls "$client" \
-            --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" \
-            --initial-cluster "$peers" --initial-cluster-state new \
-            --initial-cluster-token "compare-$cluster" \
-            >"$work_dir/$group/$cluster$member.log" 2>&1 &
-        started+=($!)
-        pids[$cluster]+="${pids[$cluster]:+,}$!"
-        endpoints[$cluster]+="${endpoints[$cluster]:+,}$client"
-    done
+    start_cluster "$2" "\"cluster\": \"$1\""
+    endpoints_of[$1]=$endpoints pids_of[$1]=${pids[0]},${pids[1]},${pids[2]} logs_of[$1]=$(dirname "${logs[0]}")
 }
 
-# Succeeds when every member of the cluster answers a write.
-await() {
-    local cluster=$1 attempt
-    for attempt in {1..60}; do
-        if "$bench_bin" bench put --endpoints "${endpoints[$cluster]}" --clients 3 --total 3 \
-            --key-space 3 --warmup 0 --timeout 2 --json 2>/dev/null | grep -q '"errors":0,'; then
-            return 0
-        fi
-        sleep 0.5
-    done
-    echo "compare: $cluster does not answer; the end of a log:" >&2
-    tail -n 20 "$work_dir/$group/${cluster}0.log" >&2
-    return 1
+# end NAME: keeps the logs.
+end() {
+    mkdir -p "$results/$group/$1"
+    cp "${logs_of[$1]}"/*.log "$results/$group/$1"
+    harness end "\"cluster\": \"$1\""
 }
 
 # measure CLUSTER CASE_NUMBER: one line of JSON, appended to the results of both.
@@ -141,8 +94,8 @@ measure() {
     read -r -a arguments <<<"${all_cases[$number]##*|}"
     "$bench_bin" bench "${arguments[@]}" ${bench_flags[@]+"${bench_flags[@]}"} \
         --value-size 256 --duration "$duration" --warmup "$warmup" --json \
-        --endpoints "${endpoints[$cluster]}" --pids "${pids[$cluster]}" \
-        >>"$work_dir/$cluster.$number.json"
+        --endpoints "${endpoints_of[$cluster]}" --pids "${pids_of[$cluster]}" \
+        >>"$results/$cluster.$number.json"
 }
 
 title() {
@@ -152,7 +105,7 @@ title() {
 
 # median CLUSTER CASE_NUMBER FIELD
 median() {
-    sed -n "s/.*\"$3\":\([0-9][0-9.eE+-]*\).*/\1/p" "$work_dir/$1.$2.json" | sort -g |
+    sed -n "s/.*\"$3\":\([0-9][0-9.eE+-]*\).*/\1/p" "$results/$1.$2.json" | sort -g |
         awk '{ all[NR] = $1 }
              END { if (NR) printf "%.9g", NR % 2 ? all[(NR + 1) / 2] : (all[NR / 2] + all[NR / 2 + 1]) / 2 }'
 }
@@ -175,7 +128,7 @@ plain() {
 }
 
 errors() {
-    sed -n 's/.*"errors":\([0-9]*\),.*/\1/p' "$work_dir/$1.$2.json" | awk '{ sum += $1 } END { print sum + 0 }'
+    sed -n 's/.*"errors":\([0-9]*\),.*/\1/p' "$results/$1.$2.json" | awk '{ sum += $1 } END { print sum + 0 }'
 }
 
 # More than the members of both take in any group.
@@ -202,13 +155,11 @@ for group in "${groups[@]}"; do
         if [[ ${all_cases[$number]%%|*} == "$group" ]]; then numbers+=("$number"); fi
     done
     ((${#numbers[@]})) || { echo "compare: there is no group $group" >&2; exit 1; }
-    rm -rf -- "${work_dir:?}/$group"
-    mkdir -p "$work_dir/$group"
-    for number in "${numbers[@]}"; do rm -f "$work_dir"/{etcd,holdfast}."$number".json; done
-    start etcd "$etcd_bin" "$base_port"
-    start holdfast "$holdfast_bin" $((base_port + 6))
-    await etcd
-    await holdfast
+    rm -rf -- "${results:?}/$group"
+    mkdir -p "$results/$group"
+    for number in "${numbers[@]}"; do rm -f "$results"/{etcd,holdfast}."$number".json; done
+    start etcd "$etcd_bin"
+    start holdfast "$holdfast_bin"
     for ((round = 0; round < rounds; round++)); do
         for number in "${numbers[@]}"; do
             echo "round $((round + 1)) of $rounds: $(title "$number")" >&2
@@ -219,8 +170,8 @@ for group in "${groups[@]}"; do
             done
         done
     done
-    stop_all
-    rm -rf -- "${work_dir:?}/$group"/{etcd,holdfast}[0-2]
+    end etcd
+    end holdfast
 done
 
 echo "Three members each, 256 B values, medians of $rounds rounds of $duration s. E: etcd, H: holdfast."

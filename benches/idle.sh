@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # What three members cost that have nothing to do: CPU and memory, without and with a lease. A table in Markdown.
 #
-#   HOLDFAST_BIN=target/optimized/holdfast benches/idle.sh
+#   HOLDFAST_BIN=target/release/holdfast benches/idle.sh
 #
 #   ETCDCTL_BIN  grants the lease; without it that row is left out
 #   SECONDS_EACH  how long each row is measured                        (30)
-#   BASE_PORT    the first of the six ports                            (24890)
 set -euo pipefail
 
 source "$(dirname "$0")/cluster.sh"
+start_cluster "$holdfast_bin"
 seconds=${SECONDS_EACH:-30}
 
 # The time that all threads of the members have run, in ns, and how often they went to sleep.
@@ -38,6 +38,6 @@ echo "| three members | CPU, % of one core | wake-ups a second | memory of the l
 echo "| --- | --: | --: | --: |"
 row "without clients"
 if [ -n "${ETCDCTL_BIN:-}" ]; then
-    "$ETCDCTL_BIN" --endpoints "$(client 0)" lease grant 3600 >/dev/null
+    "$ETCDCTL_BIN" --endpoints "${clients[0]}" lease grant 3600 >/dev/null
     row "with a lease"
 fi

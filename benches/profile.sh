@@ -7,14 +7,14 @@
 #
 #   TOTAL      the number of operations                                 (100000)
 #   PERF_DATA  also record the members with `perf` into this file       (none)
-#   BASE_PORT  the first of the six ports                               (24890)
 set -euo pipefail
 
 source "$(dirname "$0")/cluster.sh"
+start_cluster "$holdfast_bin"
 total=${TOTAL:-100000}
 bench=("$holdfast_bin" bench "$@" --endpoints "$endpoints" --warmup 0)
 
-metric() { curl --silent "$(client "$1")/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
+metric() { curl --silent "${clients[$1]}/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
 
 # A line for each thread: SIGN, role, name, nanoseconds on a CPU, times that it got one, syncs of the log.
 counters() {

@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
 # Compares three members of Holdfast with three servers of ZooKeeper, in turn, with a connection for each client.
 #
-#   HOLDFAST_BIN=target/optimized/holdfast benches/zookeeper.sh
+#   HOLDFAST_BIN=target/release/holdfast benches/zookeeper.sh
 #
 #   CLASSPATH  ZooKeeper and its libraries                    (Debian's package zookeeper)
 #   DURATION   seconds of each measurement                    (3)
-#   BASE_PORT  the first of the fifteen ports                 (24890)
+#   BASE_PORT  the first of ZooKeeper's nine ports            (24890)
 set -euo pipefail
 
 source "$(dirname "$0")/cluster.sh"
+start_cluster "$holdfast_bin"
+base_port=${BASE_PORT:-24890}
 export CLASSPATH=${CLASSPATH:-/usr/share/java/zookeeper.jar}
 duration=${DURATION:-3}
 generator=$work_dir/generator
@@ -19,19 +21,19 @@ for id in 1 2 3; do
     mkdir "$dir"
     echo "$id" >"$dir/myid"
     printf '%s\n' tickTime=2000 initLimit=10 syncLimit=5 maxClientCnxns=0 admin.enableServer=false "dataDir=$dir" \
-        clientPortAddress=127.0.0.1 "clientPort=$((base_port + 5 + id))" >"$dir/zoo.cfg"
+        clientPortAddress=127.0.0.1 "clientPort=$((base_port + id - 1))" >"$dir/zoo.cfg"
     for other in 1 2 3; do
-        echo "server.$other=127.0.0.1:$((base_port + 8 + other)):$((base_port + 11 + other))"
+        echo "server.$other=127.0.0.1:$((base_port + 2 + other)):$((base_port + 5 + other))"
     done >>"$dir/zoo.cfg"
     java org.apache.zookeeper.server.quorum.QuorumPeerMain "$dir/zoo.cfg" >"$dir/log" 2>&1 &
-    pids+=($!)
+    other_pids+=($!)
 done
 
 # Sets `servers`, with the leader first: a lone client uses that one.
 find_leader() {
     local port mode
     servers=()
-    for port in $((base_port + 6)) $((base_port + 7)) $((base_port + 8)); do
+    for port in "$base_port" $((base_port + 1)) $((base_port + 2)); do
         mode=$(exec 2>/dev/null 3<>"/dev/tcp/127.0.0.1/$port" && echo srvr >&3 && timeout 2 grep Mode <&3) || return
         case $mode in
             *leader) servers=("127.0.0.1:$port" "${servers[@]}") ;;
@@ -47,11 +49,11 @@ find_leader || { echo "ZooKeeper does not start:" >&2; cat "$dir/log" >&2; exit 
 
 # row TITLE CASE CLIENTS [FLAG...]: the medians of three rounds.
 row() {
-    local title=$1 case=$2 clients=$3 theirs=() ours=()
+    local title=$1 case=$2 count=$3 theirs=() ours=()
     shift 3
     for _ in 1 2 3; do
-        theirs+=("$("$generator" "$case" "$clients" "$duration" "${servers[@]}")")
-        ours+=("$("$holdfast_bin" bench "$case" --clients "$clients" --connections "$clients" "$@" --json \
+        theirs+=("$("$generator" "$case" "$count" "$duration" "${servers[@]}")")
+        ours+=("$("$holdfast_bin" bench "$case" --clients "$count" --connections "$count" "$@" --json \
             --endpoints "$endpoints" --duration "$duration" | sed 's/.*"ops_per_second":\([0-9]*\).*/\1/')")
     done
     awk -v title="$title" -v theirs="$(median "${theirs[@]}")" -v ours="$(median "${ours[@]}")" \
