@@ -289,6 +289,25 @@ fn only_the_option_decides_whether_a_restored_cluster_skips_revisions() {
 }
 
 #[test]
+fn a_restored_cluster_compacts_by_default_only_if_the_saved_one_did() {
+    let mut scene = Fixture::new();
+    let incarnation = Incarnation::new(1_700_000_000_000, 7);
+    let founded = Machine::new().first_command(incarnation, true);
+    for (first, compacts) in [(founded, true), (Command::name_incarnation(incarnation), false)] {
+        let mut member = Member::new();
+        member.apply(first);
+        member.apply(Command::Put(put("a", "1")));
+        // The second file is from a member that was restored and never started.
+        for _ in 0..2 {
+            let file = scene.file(&snapshot_of(&member.machine));
+            member.machine = scene.restored(&file, DEFAULT).1;
+        }
+        member.apply(member.machine.first_command(incarnation, false));
+        assert_eq!(member.machine.compacts_by_default(), compacts);
+    }
+}
+
+#[test]
 fn members_restored_from_one_file_agree_and_from_two_do_not() {
     let mut scene = Fixture::new();
     let mut member = Member::new();

@@ -96,6 +96,7 @@ pub(super) mod flag {
     pub const LEASE0: &str = "holdfast-lease0";
     pub const UNLOCK: &str = "holdfast-unlock";
     pub const LOCK_PREFIXES: &str = "holdfast-metrics-lock-prefixes";
+    pub const COMPACT_WHEN_FULL: &str = "holdfast-compact-when-full";
     pub const HOLD_VERSION: &str = "holdfast-hold-version";
     pub const WAIT_FOR_FOUNDERS: &str = "holdfast-wait-for-founders";
 }
@@ -312,6 +313,17 @@ pub struct ServerArgs {
     #[arg(long, value_name = "PREFIXES")]
     pub(super) holdfast_metrics_lock_prefixes: Option<String>,
 
+    /// Compact the oldest history before it fills the store [default: true in a cluster that release 0.3.0 or a
+    /// later one has founded, otherwise false]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args(0..=1),
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    pub(super) holdfast_compact_when_full: Option<String>,
+
     /// Keep the cluster version unchanged after an upgrade, so that members can return to the earlier release
     /// [default: false]
     #[arg(
@@ -451,6 +463,7 @@ impl ServerArgs {
             (flag::LEASE0, &mut self.holdfast_lease0),
             (flag::UNLOCK, &mut self.holdfast_unlock),
             (flag::LOCK_PREFIXES, &mut self.holdfast_metrics_lock_prefixes),
+            (flag::COMPACT_WHEN_FULL, &mut self.holdfast_compact_when_full),
             (flag::HOLD_VERSION, &mut self.holdfast_hold_version),
             (flag::WAIT_FOR_FOUNDERS, &mut self.holdfast_wait_for_founders),
         ];

@@ -133,6 +133,8 @@ pub struct Config {
     /// A warning is logged if an entry takes longer to apply.
     pub slow_apply: Duration,
     pub lock_rules: Rules,
+    /// Whether to compact before history fills the store. `None`: as the cluster does by default.
+    pub compact_when_full: Option<bool>,
     /// Whether to keep the cluster version from rising.
     pub holds_version: bool,
     /// The beginnings of lock names that are labels of metrics.
@@ -512,6 +514,10 @@ impl ServerArgs {
                 unlock: choice(flag::UNLOCK, self.holdfast_unlock, "strict, etcd")?,
             },
             lock_prefixes: lock_prefixes(self.holdfast_metrics_lock_prefixes)?,
+            compact_when_full: self
+                .holdfast_compact_when_full
+                .map(|given| switch(flag::COMPACT_WHEN_FULL, Some(given), false))
+                .transpose()?,
             holds_version: switch(flag::HOLD_VERSION, self.holdfast_hold_version, false)?,
             founders_wait: duration(
                 flag::WAIT_FOR_FOUNDERS,

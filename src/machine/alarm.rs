@@ -1,4 +1,4 @@
-//! Alarms: conditions that stop writes until an operator clears them.
+//! Alarms: conditions that stop writes until they are cleared.
 //!
 //! An alarm is raised for one member and applies to all, because a write that one member cannot store must
 //! not happen on any. It is a command like any other, so all members start to refuse writes at the same
@@ -9,6 +9,9 @@
 //! | [`AlarmKind::NoSpace`] | what makes the store larger | deletes, compaction, renewals, the end of leases, and repeated lock calls |
 //! | [`AlarmKind::Corrupt`] | every change of keys, leases and history | renewals of leases |
 //! | [`AlarmKind::Diverged`] | nothing | everything: the majority agrees, and the other member has stopped |
+//!
+//! From cluster version 2 on, a NOSPACE alarm that a member raises on its own is *self-clearing*. Members can clear
+//! only those on their own. So the alarms of operators and of earlier releases stay, whatever entries race.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +26,12 @@ const MAX_ALARMS: usize = 1_000;
 
 /// The cluster version from which NOSPACE does not refuse a [repeated call](Command::repeats_place).
 const REPEAT_WITHOUT_SPACE_SINCE: u32 = 2;
+
+/// The cluster version from which an alarm can be self-clearing.
+pub(crate) const SELF_CLEARING_SINCE: u32 = 2;
+
+/// The stored value of a self-clearing alarm. That of other alarms is empty.
+const SELF_CLEARING: [u8; 1] = [1];
 
 /// The size that [`Machine::used_bytes`] counts for each lease and each row of the other small tables.
 pub(super) const ROW_BYTES: u64 = 256;
@@ -61,9 +70,24 @@ pub enum AlarmAction {
 #[derive(Debug, Default, Clone)]
 pub(super) struct Alarms {
     pub raised: BTreeSet<Alarm>,
+    /// A subset of `raised`.
+    self_clearing: BTreeSet<Alarm>,
 }
 
 impl Alarms {
+    /// Adds a stored alarm.
+    pub fn load(&mut self, alarm: Alarm, value: &[u8]) {
+        self.raised.insert(alarm);
+        if value == SELF_CLEARING {
+            self.self_clearing.insert(alarm);
+        }
+    }
+
+    /// The stored value of a raised alarm.
+    pub fn value(&self, alarm: Alarm) -> &'static [u8] {
+        if self.self_clearing.contains(&alarm) { &SELF_CLEARING } else { &[] }
+    }
+
     pub fn any(&self, kind: AlarmKind) -> bool {
         self.raised.iter().any(|alarm| alarm.kind == kind)
     }
@@ -117,9 +141,19 @@ impl Edit<'_> {
     }
 
     pub(super) fn alarm(&mut self, action: AlarmAction) -> Result<Reply, Rejection> {
+        let is_automatic = |alarm: Alarm| {
+            self.is_by_server
+                && alarm.kind == AlarmKind::NoSpace
+                && self.version.number >= SELF_CLEARING_SINCE
+        };
         Ok(match action {
+            AlarmAction::Clear(alarm)
+                if is_automatic(alarm) && !self.alarms.self_clearing.contains(&alarm) =>
+            {
+                Reply::Alarm(None)
+            }
             AlarmAction::Raise(alarm) => {
-                let raised = &self.alarms.raised;
+                let (raised, is_automatic) = (&self.alarms.raised, is_automatic(alarm));
                 let corrupt = Alarm { kind: AlarmKind::Corrupt, ..alarm };
                 if alarm.kind == AlarmKind::Diverged && raised.contains(&corrupt) {
                     return Ok(Reply::Alarm(Some(corrupt)));
@@ -130,8 +164,14 @@ impl Edit<'_> {
                 if alarm.kind == AlarmKind::Corrupt {
                     self.clear_alarm(Alarm { kind: AlarmKind::Diverged, ..alarm });
                 }
-                if self.alarms.raised.insert(alarm) {
-                    self.writer.batch().put(schema::alarm_key(alarm), []);
+                let is_new = self.alarms.raised.insert(alarm);
+                // An operator can take over a member's alarm, but not the other way round.
+                let is_changed = match is_automatic {
+                    true => is_new && self.alarms.self_clearing.insert(alarm),
+                    false => self.alarms.self_clearing.remove(&alarm),
+                };
+                if is_new || is_changed {
+                    self.writer.batch().put(schema::alarm_key(alarm), self.alarms.value(alarm));
                 }
                 Reply::Alarm(Some(alarm))
             }
@@ -150,6 +190,7 @@ impl Edit<'_> {
     fn clear_alarm(&mut self, alarm: Alarm) -> bool {
         let was_raised = self.alarms.raised.remove(&alarm);
         if was_raised {
+            self.alarms.self_clearing.remove(&alarm);
             self.writer.batch().remove(schema::alarm_key(alarm));
         }
         was_raised
@@ -162,6 +203,11 @@ impl Machine {
         self.alarms.raised.iter().copied()
     }
 
+    /// The members whose NOSPACE alarm is self-clearing.
+    pub(crate) fn self_clearing_alarms(&self) -> impl Iterator<Item = MemberId> {
+        self.alarms.self_clearing.iter().map(|alarm| alarm.member)
+    }
+
     /// Which kinds of alarms are raised.
     pub fn alarm_kinds(&self) -> AlarmKinds {
         self.alarms.kinds()
@@ -171,6 +217,24 @@ impl Machine {
     /// applied the same entries, and does not depend on how much garbage each has removed.
     pub fn used_bytes(&self) -> u64 {
         self.space.used_bytes() + self.rows_bytes()
+    }
+
+    /// What [`Machine::used_bytes`] would be without any overwritten record and any tombstone.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.space.live_bytes() + self.rows_bytes()
+    }
+
+    /// The oldest revision at which a compaction leaves at most `target_bytes` in use, or else the newest one. `None`
+    /// if no compaction is needed or possible.
+    pub(crate) fn compaction_leaving(&self, target_bytes: u64) -> Option<i64> {
+        let excess_bytes = self.used_bytes().checked_sub(target_bytes).filter(|it| *it > 0)?;
+        self.history.revision_freeing(excess_bytes, &self.space)
+    }
+
+    /// Whether [`Command::DropTombstones`] would free anything.
+    pub(crate) fn has_compacted_tombstones(&self) -> bool {
+        let revision = self.history.published();
+        self.history.compacted() == revision && self.space.has_tombstones_of(revision)
     }
 
     /// The part of [`Machine::used_bytes`] that is not history.

@@ -54,6 +54,7 @@ impl Machine {
             #[cfg(feature = "next-release")]
             marks: &mut self.marks,
             user: entry.user(),
+            is_by_server: matches!(entry.principal, Some(super::Principal::Server)),
             joining_client: JoiningClient::default(),
             writer_client: None,
             now: self.now,
@@ -101,6 +102,8 @@ pub(super) struct Edit<'m> {
     marks: &'m mut super::next_release::Marks,
     /// The authenticated user who proposed the entry; empty without one.
     pub(super) user: &'m str,
+    /// Whether a member proposed the entry on its own, although a client could have.
+    pub(super) is_by_server: bool,
     /// The client that joins a queue with the entry.
     pub(super) joining_client: JoiningClient,
     /// The address of the writing client, if the command carries one.
@@ -172,6 +175,10 @@ impl<'m> Edit<'m> {
                 Ok(Reply::Done)
             }
             Command::Tick => Ok(Reply::Done),
+            Command::DropTombstones => {
+                self.writer.drop_tombstones();
+                Ok(Reply::Done)
+            }
             Command::RaiseVersion(version) => {
                 *self.version = (*self.version).max(*version);
                 if Places::uses_registrations(*self.version) && !self.places.has_registrations {

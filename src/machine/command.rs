@@ -150,9 +150,16 @@ pub enum Command {
     WriteFrom(WriteFrom),
     /// [`Release`] with the identity of the client.
     ReleaseFrom(ReleaseFrom),
+    /// If the newest revision deleted keys and is compacted, advances to a revision without changes and compacts
+    /// there. A compaction keeps the tombstones of its own revision, and a full store accepts no put that would make
+    /// another one.
+    DropTombstones,
     #[cfg(feature = "next-release")]
     Mark(super::Mark),
 }
+
+/// The cluster version of [`Command::DropTombstones`].
+pub(crate) const DROP_TOMBSTONES_SINCE: u32 = 2;
 
 /// A lease that has expired according to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

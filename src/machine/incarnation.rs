@@ -9,15 +9,21 @@
 //! A restored cluster skips to a revision that follows from the time in its incarnation. A restore that must keep the
 //! revisions leaves a mark in the same form, under another reserved id. The first leader then chooses an incarnation
 //! without a time, so members of every release apply it alike.
+//!
+//! The same entry records whether the cluster compacts when it is full unless a flag decides: as a mark in place of
+//! client URLs. The first leader sets it if the state is new, or was restored from a cluster that had the mark.
 
 use super::apply::Edit;
 use super::state::PublishedMember;
-use super::{Command, CommandEntry, Machine, Pair, RestoreRebase, codec, schema};
+use super::{Command, CommandEntry, Digest, Machine, Pair, RestoreRebase, codec, schema};
 use crate::mutant;
 use crate::types::{Incarnation, MemberId};
 
 pub(super) const RESERVED_MEMBER: MemberId = MemberId(0);
 const KEEPS_REVISIONS: MemberId = MemberId(u64::MAX);
+/// Carries [`COMPACTS`] from a restore to the first election.
+const RESTORED_MARKS: MemberId = MemberId(u64::MAX - 1);
+const COMPACTS: &str = "compacts";
 
 /// An upper bound on the revisions that a cluster writes per second.
 const REVISIONS_PER_SECOND: i64 = 1_000_000;
@@ -73,7 +79,35 @@ impl RestoreRebase {
     }
 }
 
+/// What a restore keeps of a pair about members: the mark of a cluster that compacts by default.
+pub(super) fn inherited_mark(key: &[u8], value: &[u8]) -> Option<Pair> {
+    schema::member_id(key).filter(|id| [RESERVED_MEMBER, RESTORED_MARKS].contains(id))?;
+    let member = codec::decode_member(value).ok().filter(PublishedMember::has_compacts_mark)?;
+    let marks = PublishedMember { name: String::new(), ..member };
+    Some((schema::member_key(RESTORED_MARKS).into(), codec::encode_member(&marks)))
+}
+
+impl PublishedMember {
+    fn has_compacts_mark(&self) -> bool {
+        self.client_urls.iter().any(|mark| mark == COMPACTS)
+    }
+}
+
 impl Machine {
+    /// The command with which the first leader sets `incarnation`. `has_first_log`: whether the log began empty, and
+    /// not with a restored state.
+    pub(crate) fn first_command(&self, incarnation: Incarnation, has_first_log: bool) -> Command {
+        let is_new = has_first_log && self.digest == Some(Digest::INITIAL);
+        let compacts = is_new || self.members.contains_key(&RESTORED_MARKS);
+        let client_urls = Vec::from_iter(compacts.then(|| COMPACTS.to_owned()));
+        Command::PublishMember { id: RESERVED_MEMBER, name: incarnation.to_string(), client_urls }
+    }
+
+    /// Whether members compact when the store is full, unless their flag decides.
+    pub(crate) fn compacts_by_default(&self) -> bool {
+        self.members.get(&RESERVED_MEMBER).is_some_and(PublishedMember::has_compacts_mark)
+    }
+
     /// The incarnation that the first leader proposes at the time `unix_ms`.
     pub(crate) fn new_incarnation(&self, unix_ms: u64, random: u64) -> Incarnation {
         let keeps_revisions = self.members.contains_key(&KEEPS_REVISIONS);
@@ -99,7 +133,7 @@ mod tests {
         let origin = Origin { member: MemberId(u64::MAX), call: u64::MAX };
         let entry =
             |command| CommandEntry { at: Timestamp(u64::MAX), origin, command, principal: None };
-        let names = entry(Command::name_incarnation(incarnation));
+        let names = entry(Machine::new().first_command(incarnation, true));
         assert_eq!(CommandEntry::incarnation_in(&names.encode()), Some(incarnation));
         assert_eq!(CommandEntry::incarnation_in(&entry(Command::Tick).encode()), None);
 

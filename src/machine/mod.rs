@@ -47,6 +47,7 @@ mod version;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use alarm::SELF_CLEARING_SINCE;
 pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds};
 pub use auth::{
     Access, Auth, AuthChange, AuthRejection, PasswordHash, Permission, PermissionKind, Principal,

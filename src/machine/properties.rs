@@ -75,6 +75,9 @@ impl Command {
                 }
             }
             Command::Compact { .. } => write(Operation::Compaction, 0),
+            Command::DropTombstones => {
+                Properties { since: super::DROP_TOMBSTONES_SINCE, changes_data: true, ..internal }
+            }
             Command::LeaseGrant { .. } => write(Operation::LeaseGrant, ROW_BYTES),
             Command::LeaseRevoke { .. } | Command::LeaseExpire { .. } => {
                 write(Operation::LeaseRevoke, 0)

@@ -84,7 +84,7 @@ pub fn record_revision(key: &[u8]) -> Option<Revision> {
     Revision::from_bytes(key.strip_prefix(&[RECORD_PREFIX])?)
 }
 
-/// An alarm is stored in its key. The value is empty.
+/// An alarm is stored in its key. The value says whether it is self-clearing.
 pub fn alarm_key(alarm: Alarm) -> [u8; 10] {
     let mut key = [0; 10];
     key[..9].copy_from_slice(&encode_u64_key(ALARM_PREFIX, alarm.member.0));

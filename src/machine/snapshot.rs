@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::mvcc::{History, HistoryPin};
 use super::schema::Subject;
 use super::state::Meta;
-use super::{Fault, Record, codec, schema};
+use super::{Fault, Record, codec, incarnation, schema};
 use crate::types::Revision;
 
 /// The size of keys and values in a chunk, unless a single pair is larger.
@@ -60,7 +60,12 @@ impl Image {
         let version = meta.version.of_stored_forms();
         if version != meta.version {
             let first = (key.clone(), codec::encode_meta(&Meta { version, ..meta }));
-            self.tables = std::iter::once(first).chain(self.tables[1..].iter().cloned()).collect();
+            // No alarm is self-clearing in that version. A restore drops alarms in any case.
+            let rest = self.tables[1..].iter().map(|(key, value)| match schema::alarm(key) {
+                Some(_) => (key.clone(), Vec::new()),
+                None => (key.clone(), value.clone()),
+            });
+            self.tables = std::iter::once(first).chain(rest).collect();
         }
         Ok(self)
     }
@@ -185,7 +190,7 @@ impl RestoreRebase {
                 let meta = self.rebase_meta(codec::decode_meta(&value)?)?;
                 Ok(Some((key, codec::encode_meta(&meta))))
             }
-            Some(Subject::Members) => Ok(None),
+            Some(Subject::Members) => Ok(incarnation::inherited_mark(&key, &value)),
             Some(Subject::Leases | Subject::Place | Subject::Auth | Subject::History) => {
                 Ok(Some((key, value)))
             }

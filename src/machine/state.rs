@@ -129,9 +129,9 @@ impl Machine {
             machine.places.forced.push_back((number, codec::decode_forced(value)?));
             Ok(())
         })?;
-        scan(engine, schema::ALARM_PREFIX, |key, _| {
+        scan(engine, schema::ALARM_PREFIX, |key, value| {
             let alarm = schema::alarm(key).ok_or_else(|| codec::bad_key("alarm", key))?;
-            machine.alarms.raised.insert(alarm);
+            machine.alarms.load(alarm, value);
             Ok(())
         })?;
         #[cfg(feature = "next-release")]
@@ -364,7 +364,7 @@ impl Machine {
             hasher.bytes(&codec::encode_forced(forced));
         }
         for alarm in &self.alarms.raised {
-            hasher.bytes(&schema::alarm_key(*alarm));
+            hasher.bytes(&[&schema::alarm_key(*alarm), self.alarms.value(*alarm)].concat());
         }
         for (key, value) in self.auth.pairs() {
             hasher.bytes(&key);
@@ -439,7 +439,8 @@ impl Machine {
         let retired = self.retired.iter().map(|id| (schema::retired_key(*id).into(), vec![1]));
         let alarms = self.alarms.raised.iter();
         let alarms = alarms.filter(|_| !mutant::is("snapshot-without-alarms"));
-        let alarms = alarms.map(|alarm| (schema::alarm_key(*alarm).into(), Vec::new()));
+        let alarms = alarms
+            .map(|alarm| (schema::alarm_key(*alarm).into(), self.alarms.value(*alarm).into()));
         let auth = self.auth.pairs().into_iter();
         #[cfg(feature = "next-release")]
         let auth = auth.chain(self.marks.pairs());

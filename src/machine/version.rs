@@ -17,6 +17,7 @@
 //! | | | snapshots that clients save are in etcd's format |
 //! | | | several commands in one entry of the log (`group.rs`) |
 //! | 2 | 0.3.0 | alarm NOSPACE does not refuse a lock call that only repeats an earlier one (`alarm.rs`) |
+//! | | | members clear the NOSPACE alarms that they raised; the command `DropTombstones` |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -61,7 +62,7 @@ impl ClusterVersion {
         ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } }
     };
 
-    /// The earliest version that stores a state as this one does. Version 2 changes only a rule.
+    /// The earliest version that stores a state as this one does, apart from the values of alarms.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
             2 => ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } },

@@ -47,6 +47,7 @@ use tokio_util::task::TaskTracker;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
+pub(crate) use compaction::when_full::NEARLY_FULL_PERCENT;
 pub use health::certificates::CertificateExpiry;
 pub use health::disk_space::{DiskSpace, DiskState};
 pub use health::locks::{LockCounts, LockMeters};
@@ -306,6 +307,8 @@ pub struct Node {
     health: health::HealthState,
     /// Whether the cluster version must not rise.
     holds_version: bool,
+    /// Whether to compact before history fills the store. `None`: as the cluster does by default.
+    compact_when_full: Option<bool>,
 }
 
 impl Node {

@@ -35,7 +35,7 @@ pub(super) fn observer(
                     shared.lessor.notify_one();
                 }
                 match &entry.command {
-                    Command::Compact { .. } => compacted.notify_one(),
+                    Command::Compact { .. } | Command::DropTombstones => compacted.notify_one(),
                     // Leases may expire again.
                     Command::Alarm(_) => shared.lessor.notify_one(),
                     Command::RaiseVersion(_) => {

@@ -36,6 +36,7 @@ pub fn settings(config: &Config) -> Settings {
         election_range_ms: config.raft_election_range_ms(),
         snapshot_count: config.snapshot_count,
         auto_compaction: config.auto_compaction,
+        compact_when_full: config.compact_when_full,
         slow_apply: config.slow_apply,
         limits: Limits {
             max_request_bytes: config.max_request_bytes,

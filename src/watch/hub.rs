@@ -87,14 +87,14 @@ impl Hub {
     /// Passes the events of `revision` to the live watchers. Wakes idle streams that got events, or defers this
     /// to the next round. Never waits for a client.
     ///
-    /// Only the applier calls this, in the order of revisions, for each entry with events, after the revision
-    /// is visible in the store.
+    /// Only the applier calls this, in the order of revisions, for each entry, after the revision is visible in the
+    /// store. A revision that was skipped to has no events.
     ///
     /// # Panics
     ///
     /// If `revision` is not higher than the last one: watchers would receive it twice.
     pub fn publish(&self, revision: i64, events: &[Event]) {
-        if events.is_empty() {
+        if events.is_empty() && revision <= self.published() {
             return;
         }
         let mut live = self.lock();

@@ -229,6 +229,7 @@ fn later_commands() -> Vec<(&'static str, Command)> {
         ("24-raise-version", Command::RaiseVersion(version)),
         ("25-write-from", Command::WriteFrom(write_from)),
         ("26-release-from", Command::ReleaseFrom(release_from)),
+        ("27-drop-tombstones", Command::DropTombstones),
     ]
 }
 

@@ -191,6 +191,7 @@ impl Kv for KvService {
         let caller = callers::caller(&self.node, &metadata).await?;
         let compact = Command::Compact { revision: request.revision };
         let applied = self.node.propose_for(caller, compact).await?;
+        tracing::info!(revision = request.revision, "compacted the history at a client's request");
         let header = header::at(&self.node, applied.revision);
         Ok(Response::new(CompactionResponse { header: Some(header) }))
     }

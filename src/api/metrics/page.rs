@@ -151,6 +151,18 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     page.gauge(name, help, stats.db_size_in_use_bytes);
     let name = "etcd_server_quota_backend_bytes";
     page.gauge(name, "The quota; zero for none.", stats.quota_bytes.unwrap_or(0));
+    let size = node.store_size();
+    page.gauge("holdfast_store_live_bytes", "Bytes in use without any history.", size.live_bytes);
+    let help = "Bytes in use that this member cannot free by itself.";
+    page.gauge("holdfast_store_needed_bytes", help, size.needed_bytes());
+    if let Some(limit_bytes) = node.store_limit_bytes() {
+        let help = "The smaller of the quota and this member's memory for data.";
+        page.gauge("holdfast_store_limit_bytes", help, limit_bytes);
+    }
+    let help = "Whether this member compacts before history fills the store.";
+    page.gauge("holdfast_compact_when_full", help, u8::from(size.compacts));
+    let help = "Compactions that this member proposed to make room.";
+    page.counter("holdfast_space_compactions_total", help, meters.space_compactions.get());
     let name = "holdfast_state_disk_bytes";
     page.gauge(name, "Compressed size of the state on disk.", stats.disk_bytes);
     let help = "1 for each alarm that is raised, with the member it was raised for.";

@@ -303,6 +303,7 @@ impl Auth {
             Command::LeaseRenew { .. }
             | Command::LeaseExpire { .. }
             | Command::Tick
+            | Command::DropTombstones
             | Command::PublishMember { .. }
             | Command::AckReleaseRequest { .. }
             | Command::Alarm(AlarmAction::BeginDigest)

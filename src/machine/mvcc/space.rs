@@ -84,6 +84,11 @@ impl Space {
     pub fn used_bytes(&self) -> u64 {
         self.added_bytes - self.compacted_bytes
     }
+
+    /// The size of the current pairs.
+    pub fn live_bytes(&self) -> u64 {
+        self.added_bytes - self.obsolete_at(i64::MAX)
+    }
 }
 
 /// Records are added in groups of this size, so that the memory that they need is prefetched together.
@@ -225,6 +230,20 @@ impl History {
         // Records that were removed physically are not found any more, but were counted before.
         space.compact(space.compacted_bytes.max(self.obsolete_at(revision)));
         Ok(())
+    }
+
+    /// The oldest revision at which a compaction frees `bytes`, or else the newest one. `None` if that is compacted.
+    pub fn revision_freeing(&self, bytes: u64, space: &Space) -> Option<i64> {
+        let (mut low, mut high) = (self.compacted().max(0) + 1, self.published());
+        while low < high {
+            let middle = low + (high - low) / 2;
+            let obsolete_bytes = self.journal.obsolete_at(middle).map_or(0, |(_, bytes)| bytes);
+            match obsolete_bytes >= space.compacted_bytes + bytes {
+                true => high = middle,
+                false => low = middle + 1,
+            }
+        }
+        (low == high).then_some(low)
     }
 
     /// The size of the existing records that a compaction at `revision` removes.

@@ -78,6 +78,13 @@ impl<'a> Writer<'a> {
         self.compact(revision).expect("the newest revision can be compacted");
     }
 
+    /// Skips one revision, if that frees tombstones which a compaction at the newest revision has kept.
+    pub fn drop_tombstones(&mut self) {
+        if self.space.has_tombstones_of(self.base_revision) {
+            self.skip_to(self.base_revision + 1);
+        }
+    }
+
     /// Puts a pair. `prev` is the current pair of the key.
     pub fn put(
         &mut self,

@@ -269,3 +269,92 @@ fn from_cluster_version_2_on_a_full_store_serves_a_lock_call_that_adds_no_key_an
     member.ok(raise(1, AlarmKind::Corrupt));
     assert_eq!(member.apply(call(enqueue("m", 1))).reply, Err(Rejection::Corrupt));
 }
+
+fn by_server(member: &mut Member, command: Command) -> Reply {
+    let (at, principal) = (member.machine.now(), Some(Principal::Server));
+    member
+        .apply_entry(&CommandEntry { at, origin: Origin::default(), command, principal })
+        .reply
+        .unwrap()
+}
+
+#[test]
+fn members_clear_only_the_alarms_that_members_raised_from_cluster_version_2_on() {
+    let no_space = AlarmKind::NoSpace;
+    let mut member = Member::new();
+    by_server(&mut member, raise(1, no_space));
+    member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+    member.ok(raise(2, no_space));
+    for id in 1..=5 {
+        by_server(&mut member, raise(id, no_space));
+    }
+    member.ok(raise(3, no_space));
+    member.ok(clear(4, no_space));
+    member.ok(raise(4, no_space));
+    member.restart();
+    let mut copy = Member::new();
+    copy.install(member.machine.image());
+    assert_eq!(copy.machine.hash(), member.machine.hash());
+    for id in 1..=5 {
+        by_server(&mut copy, clear(id, no_space));
+    }
+    assert_eq!(Vec::from_iter(copy.machine.alarms().map(|it| it.member.0)), [1, 2, 3, 4]);
+
+    copy.install(member.machine.image().for_backup().unwrap());
+    assert_eq!(
+        (copy.machine.version().number, copy.machine.self_clearing_alarms().count()),
+        (1, 0)
+    );
+}
+
+#[test]
+fn the_chosen_compaction_is_the_smallest_that_reaches_a_size() {
+    let written = || {
+        let (mut member, mut random) = (Member::new(), Random(7));
+        for round in 0..60 {
+            let name = format!("k{}", random.below(5));
+            member.ok(match random.one_in(3) {
+                true => Command::DeleteRange(delete(one(&name))),
+                false => Command::Put(put(&name, &"v".repeat(random.below(900) as usize))),
+            });
+            if round == 20 {
+                member.ok(Command::Compact { revision: 9 });
+                member.scrub_all();
+            }
+        }
+        member.ok(Command::Put(put("last", "")));
+        member
+    };
+    let left_by = |revision| {
+        let mut member = written();
+        member.apply(Command::Compact { revision });
+        member.machine.used_bytes()
+    };
+    let machine = written().machine;
+    let newest = machine.store().revision();
+    assert_eq!(machine.live_bytes(), left_by(newest));
+    assert_eq!(machine.compaction_leaving(machine.used_bytes()), None);
+    assert_eq!(machine.compaction_leaving(0), Some(newest));
+    for target in (machine.live_bytes()..machine.used_bytes()).step_by(500) {
+        let revision = machine.compaction_leaving(target).expect("there is history");
+        assert!(left_by(revision) <= target && left_by(revision - 1) > target, "{target}");
+    }
+}
+
+#[test]
+fn the_tombstones_of_the_newest_revision_are_dropped_only_after_its_compaction() {
+    let mut member = Member::new();
+    member.ok(Command::Put(put("a", "")));
+    member.ok(Command::Put(put("b", "")));
+    let revision = member.apply(Command::DeleteRange(delete(one("a")))).revision;
+    assert_eq!(member.apply(Command::DropTombstones).revision, revision);
+    member.ok(Command::Compact { revision });
+    assert!(member.machine.used_bytes() > member.machine.live_bytes());
+    for _ in 0..2 {
+        assert_eq!(member.apply(Command::DropTombstones).revision, revision + 1);
+        assert_eq!(member.machine.used_bytes(), member.machine.live_bytes());
+        member.restart();
+    }
+    member.scrub_all();
+    assert_eq!((member.stored_records(), member.pairs()), (1, "b=".to_owned()));
+}

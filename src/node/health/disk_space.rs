@@ -35,6 +35,8 @@ const LOW_BYTES: u64 = 256 << 20;
 const FULL_BYTES: u64 = 128 << 20;
 /// Hysteresis: the extra space needed to leave the low or full state, so that the state does not flap.
 const MARGIN_BYTES: u64 = 32 << 20;
+/// Below this, history is compacted if that makes the room, before writes would be refused.
+pub(in crate::node) const COMPACT_BELOW_BYTES: u64 = LOW_BYTES + 2 * MARGIN_BYTES;
 
 /// How often the free space is checked. In this time a member writes far less than the difference between the
 /// limits.

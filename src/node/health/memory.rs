@@ -67,7 +67,7 @@ pub fn prepare_for_load(bytes: u64) {
 }
 
 /// Whether memory usage exceeds `max_process_bytes` even after unused memory is returned to the operating system.
-fn is_full(used_bytes: Option<u64>, max_process_bytes: u64) -> bool {
+pub(super) fn is_full(used_bytes: Option<u64>, max_process_bytes: u64) -> bool {
     let exceeds_limit =
         |used_bytes: Option<u64>| used_bytes.is_some_and(|bytes| bytes > max_process_bytes);
     if !exceeds_limit(used_bytes) {
@@ -95,11 +95,13 @@ impl Node {
             if has_huge_pages.replace(wanted) != Some(wanted) {
                 use_huge_pages(wanted);
             }
-            if self.leader().is_some()
-                && !self.shared.space.is_alarmed()
-                && (self.used_bytes() > memory_bytes || is_full(used_bytes, process_bytes))
-            {
-                self.raise_no_space(memory_bytes).await;
+            if self.leader().is_some() && !self.shared.space.is_alarmed() {
+                if is_full(used_bytes, process_bytes) {
+                    self.on_memory_full(process_bytes).await;
+                } else if self.used_bytes() > memory_bytes {
+                    // Fails if it has raised the alarm. After other failures, the next check repeats it.
+                    _ = self.with_timeout(self.make_room(0, memory_bytes)).await;
+                }
             }
             if entries > 0 {
                 tokio::time::sleep(INTERVAL).await;

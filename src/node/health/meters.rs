@@ -32,6 +32,8 @@ pub struct Meters {
     pub slow_reads: Counter,
     /// Linearizable reads that no leader confirmed in time.
     pub reads_failed: Counter,
+    /// Compactions that this member proposed to make room.
+    pub(crate) space_compactions: Counter,
     pub health_successes: Counter,
     pub health_failures: Counter,
     /// The open Hold streams.
@@ -72,6 +74,7 @@ impl Default for Meters {
             installing: Arc::default(),
             slow_reads: Counter::default(),
             reads_failed: Counter::default(),
+            space_compactions: Counter::default(),
             health_successes: Counter::default(),
             health_failures: Counter::default(),
             sessions: Gauge::default(),

@@ -1,6 +1,7 @@
 //! A member's self-monitoring and statistics.
 //!
 //! - [`disk_space`], [`memory`]: refuse writes before either runs out;
+//! - [`no_space`]: raises and clears alarm NOSPACE;
 //! - [`disk_stall`]: a disk that hangs;
 //! - [`divergence`]: whether all members computed the same state;
 //! - [`locks`], [`certificates`], [`last_backup`]: what operators are alerted about;
@@ -14,6 +15,7 @@ pub(super) mod last_backup;
 pub(super) mod locks;
 pub(super) mod memory;
 pub(super) mod meters;
+pub(super) mod no_space;
 pub(super) mod stats;
 
 use std::sync::{Arc, Mutex};

@@ -235,6 +235,7 @@ async fn assemble(
         leadership: LeadershipState { failover: failover.clone(), has_leader },
         health: HealthState { locks, certificates: Mutex::default(), last_backup, disk, stall },
         holds_version: settings.holds_version,
+        compact_when_full: settings.compact_when_full,
     });
     let mut tasks = Tasks::default();
     let (decided, participation) = watch::channel(Participation::Pending);
@@ -296,6 +297,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().remove_compacted_history(compacted));
     tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
     tasks.spawn(node.clone().run_memory_check());
+    tasks.spawn(node.clone().run_space_check());
     tasks.spawn(node.clone().run_contact_check());
     tasks.spawn(node.clone().promote_added_voters());
     tasks.spawn(node.clone().run_divergence_check());

@@ -45,8 +45,10 @@ pub struct Settings {
     pub election_range_ms: (u64, u64),
     /// The number of entries between two snapshots, and so between two purges of the log.
     pub snapshot_count: u64,
-    /// `None`: all history is kept until a client compacts it.
+    /// `None`: history is not compacted by its age or length.
     pub auto_compaction: Option<AutoCompaction>,
+    /// Whether to compact before history fills the store. `None`: as the cluster does by default.
+    pub compact_when_full: Option<bool>,
     /// If an entry takes longer to apply, a warning is logged.
     pub slow_apply: Duration,
     pub limits: Limits,

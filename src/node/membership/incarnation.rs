@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::machine::{Command, CommandEntry, Origin};
+use crate::machine::{CommandEntry, Origin};
 use crate::node::{Failure, Node};
 use crate::raft::types::{OnRefused, Payload, ProposalResponder};
 
@@ -36,7 +36,9 @@ impl Node {
         let incarnation =
             self.machine().new_incarnation(self.clock.wall_ms(), self.entropy.random_u64());
         self.shared.incarnation.record_logged(incarnation);
-        let command = Command::name_incarnation(incarnation);
+        let has_first_log =
+            self.shared.membership.borrow().log_id().is_none_or(|log_id| log_id.index == 0);
+        let command = self.machine().first_command(incarnation, has_first_log);
         let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
         let entry = CommandEntry { at, origin: Origin { member, call }, command, principal: None };
         self.membership.incarnation_proposal.term.store(term, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Checks commands against the alarms, the quota and the memory of this member before they are proposed.
 //!
-//! A command that exceeds the quota or the memory raises alarm NOSPACE. Both limits are checked only here: each member
-//! has its own, so the replicated state must not depend on them, except for the alarm.
+//! A command that exceeds the quota or the memory waits for a compaction, or raises alarm NOSPACE
+//! (`health/no_space.rs`). Each member has its own limits, so the replicated state must not depend on them, except for the alarm.
 //!
 //! The state machine itself enforces the alarms, at the same entry on every member. The check here only keeps commands
 //! that it would reject out of the log. Commands that are in flight when the alarm is raised can still exceed the
@@ -9,10 +9,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::machine::{
-    Alarm, AlarmAction, AlarmKind, AlarmKinds, Command, Machine, Principal, Rejection,
-};
-use crate::metrics::anonymous_memory_bytes;
+use crate::machine::{AlarmKinds, Command, Machine, Rejection};
+use crate::node::health::no_space::Pressure;
 use crate::node::{Failure, Node};
 
 /// The size and the alarms of the state machine, readable without locking it.
@@ -21,8 +19,7 @@ pub struct Space {
     used_bytes: AtomicU64,
     no_space: AtomicBool,
     corrupt: AtomicBool,
-    /// Locked by the call that raises the alarm.
-    raising: tokio::sync::Mutex<()>,
+    pub(in crate::node) pressure: tokio::sync::Mutex<Pressure>,
 }
 
 impl Space {
@@ -74,12 +71,11 @@ enum Obstacle {
 }
 
 impl Node {
-    /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member. The latter
-    /// raises alarm NOSPACE.
+    /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
+    /// and no compaction makes room. The latter raises alarm NOSPACE.
     pub(super) async fn check_space(&self, command: &Command) -> Result<(), Failure> {
         let space = &self.shared.space;
-        let limit_bytes =
-            [self.limits.quota_bytes, self.limits.memory_bytes].into_iter().flatten().min();
+        let limit_bytes = self.store_limit_bytes();
         if space.obstacle(command, limit_bytes).is_none() {
             return Ok(());
         }
@@ -96,8 +92,8 @@ impl Node {
             }
             Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
             Some(Obstacle::Quota { limit_bytes }) => {
-                self.raise_no_space(limit_bytes).await;
-                Err(Rejection::NoSpace.into())
+                // Boxed, so that the future of every write stays small.
+                Box::pin(self.make_room(command.growth_bytes(), limit_bytes)).await
             }
         }
     }
@@ -105,39 +101,6 @@ impl Node {
     /// [`Command::repeats_place`] in the state of this member.
     pub(super) fn repeats_place(&self, command: &Command) -> bool {
         command.repeats_place(|key| self.view().get(key))
-    }
-
-    /// Raises alarm NOSPACE, unless it is raised already. `limit_bytes`: the exceeded limit, which is the quota or the
-    /// memory of this member.
-    pub(in crate::node) async fn raise_no_space(&self, limit_bytes: u64) {
-        // One call raises the alarm. The others are refused without waiting for it.
-        let Ok(_raising) = self.shared.space.raising.try_lock() else { return };
-        if self.shared.space.alarm_kinds().no_space {
-            return;
-        }
-        let used_bytes = self.shared.space.used_bytes();
-        if self.limits.memory_bytes == Some(limit_bytes) {
-            tracing::warn!(
-                used_bytes,
-                process_bytes = anonymous_memory_bytes(),
-                memory_bytes = limit_bytes,
-                "the store nearly fills the memory of this member: raising alarm NOSPACE; compact the history or \
-                 delete keys and compact, or give this member more memory, then disarm the alarm"
-            );
-        } else {
-            tracing::warn!(
-                used_bytes,
-                quota_bytes = limit_bytes,
-                "the store is larger than --quota-backend-bytes: raising alarm NOSPACE; compact the \
-                 history or delete keys and compact, then disarm the alarm"
-            );
-        }
-        let alarm = Alarm { member: self.identity.member_id, kind: AlarmKind::NoSpace };
-        let raise = Command::Alarm(AlarmAction::Raise(alarm));
-        // After a failure, the next write that exceeds the limit raises the alarm.
-        if let Err(failure) = Box::pin(self.call(Some(Principal::Server), raise)).await {
-            tracing::warn!(%failure, "raising alarm NOSPACE failed; the next write that exceeds the limit repeats it");
-        }
     }
 }
 

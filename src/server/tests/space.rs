@@ -7,9 +7,12 @@ use crate::pb::etcdserverpb::alarm_request::AlarmAction;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::pb::etcdserverpb::request_op::Request;
+use crate::pb::etcdserverpb::watch_client::WatchClient;
+use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-    PutRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest,
+    PutRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use crate::pb::holdfastpb::AcquireRequest;
 use crate::pb::holdfastpb::locks_client::LocksClient;
@@ -17,6 +20,8 @@ use crate::pb::v3lockpb::LockRequest;
 use crate::pb::v3lockpb::lock_client::LockClient;
 
 const QUOTA_BYTES: i64 = 1 << 20;
+const QUOTA: &str = "--quota-backend-bytes=1048576";
+const KEEPS_HISTORY: &str = "--holdfast-compact-when-full=false";
 
 fn put(key: impl Into<bytes::Bytes>, value_bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![7; value_bytes].into(), ..Default::default() }
@@ -35,8 +40,11 @@ fn request(action: AlarmAction, member_id: u64, alarm: AlarmType) -> AlarmReques
 }
 
 #[tokio::test]
-async fn a_full_store_refuses_writes_until_it_is_compacted_and_the_alarm_disarmed() {
-    let cluster = cluster(3, &["--quota-backend-bytes=1048576"]).await;
+async fn a_full_store_refuses_writes_until_it_is_compacted() {
+    let cluster = cluster(3, &[QUOTA, KEEPS_HISTORY]).await;
+    for member in &cluster {
+        latest(member).await;
+    }
     let mut channels = Vec::new();
     for member in &cluster {
         channels.push(member.connect().await);
@@ -83,17 +91,13 @@ async fn a_full_store_refuses_writes_until_it_is_compacted_and_the_alarm_disarme
         assert_eq!(member.node().used_bytes(), cluster[asked].node().used_bytes());
     }
 
-    // Commands that free space work immediately. The alarm stays active.
+    // Commands that free space work immediately.
     let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
     let deleted = kv.delete_range(delete).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;
     kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
     assert!(status(&channels[asked]).await.db_size_in_use < 10_000);
-    assert_eq!(code_and_message(kv.put(put("k", 0)).await.unwrap_err()), no_space);
-    let mut alarms = MaintenanceClient::new(channels[asked].clone());
-    alarms.defragment(DefragmentRequest {}).await.unwrap();
-    let disarm = request(AlarmAction::Deactivate, raised.member_id, AlarmType::Nospace);
-    assert_eq!(alarms.alarm(disarm).await.unwrap().into_inner().alarms, [raised]);
+    alarm_ends(&cluster[asked]).await;
     for channel in &channels {
         KvClient::new(channel.clone())
             .put(put("k", 50_000))
@@ -101,6 +105,106 @@ async fn a_full_store_refuses_writes_until_it_is_compacted_and_the_alarm_disarme
             .expect("writes are accepted again");
     }
     assert!(status(&channels[asked]).await.errors.is_empty());
+}
+
+async fn alarm_ends(member: &Running) {
+    let node = member.node();
+    eventually(node, "the alarm ends", || node.alarms().is_empty().then_some(())).await;
+}
+
+/// Writes distinct keys with empty values until the store is full.
+async fn fill(member: &Running) -> KvClient<Channel> {
+    latest(member).await;
+    let mut kv = KvClient::new(member.connect().await);
+    for round in 0.. {
+        let operation = |n| RequestOp {
+            request: Some(Request::RequestPut(put(format!("live/{round}/{n}"), 0))),
+        };
+        let txn = TxnRequest { success: (0..100).map(operation).collect(), ..Default::default() };
+        if kv.txn(txn).await.is_err() {
+            break;
+        }
+    }
+    assert_eq!(member.node().alarms().len(), 1);
+    kv
+}
+
+/// Deletes the keys of [`fill`] in one revision, and returns it. Their tombstones are as large as they were.
+async fn delete_all(kv: &mut KvClient<Channel>) -> i64 {
+    let (key, range_end) = ("live/".into(), "live0".into());
+    let deleted = kv.delete_range(DeleteRangeRequest { key, range_end, ..Default::default() });
+    deleted.await.unwrap().into_inner().header.unwrap().revision
+}
+
+#[tokio::test]
+async fn a_burst_of_large_writes_on_all_members_waits_for_compactions() {
+    let cluster = cluster(3, &[QUOTA]).await;
+    let writers = (0..6).map(async |writer| {
+        let mut kv = KvClient::new(cluster[writer % 3].connect().await);
+        for _ in 0..20 {
+            kv.put(put(format!("k{writer}"), 60_000)).await.expect("history makes way");
+        }
+    });
+    futures::future::join_all(writers).await;
+    let node = cluster[0].node();
+    node.read_barrier().await.unwrap();
+    assert_eq!(node.alarms(), []);
+    let is_below = || (node.used_bytes() < QUOTA_BYTES as u64 * 8 / 10).then_some(());
+    eventually(node, "the leader compacts below 80 %", is_below).await;
+    assert!(node.used_bytes() > QUOTA_BYTES as u64 / 2, "recent history is kept");
+}
+
+#[tokio::test]
+async fn deleting_keys_ends_the_alarm_and_watches_follow() {
+    let cluster = cluster(1, &[QUOTA]).await;
+    let mut kv = fill(&cluster[0]).await;
+    let revision = delete_all(&mut kv).await;
+    alarm_ends(&cluster[0]).await;
+    // A progress request waits until the watches have reached the revision of the store.
+    let request = |union| WatchRequest { request_union: Some(union) };
+    let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let requests =
+        [RequestUnion::CreateRequest(create), RequestUnion::ProgressRequest(Default::default())];
+    let requests = stream::iter(requests.map(request)).chain(stream::pending());
+    let mut watch = WatchClient::new(cluster[0].connect().await);
+    let mut responses = watch.watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    let progress = within("progress", responses.message()).await.unwrap().unwrap();
+    assert_eq!(progress.header.unwrap().revision, revision + 1);
+    kv.put(put("k", 500_000)).await.expect("there is room");
+}
+
+#[tokio::test]
+async fn a_cluster_that_keeps_its_history_has_room_after_a_compaction_at_a_large_delete() {
+    let cluster = cluster(1, &[QUOTA, KEEPS_HISTORY]).await;
+    let mut kv = fill(&cluster[0]).await;
+    let revision = delete_all(&mut kv).await;
+    kv.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    alarm_ends(&cluster[0]).await;
+    kv.put(put("k", 500_000)).await.expect("there is room");
+}
+
+#[tokio::test]
+async fn the_leader_clears_the_alarm_of_a_dead_member_and_leaves_that_of_an_operator() {
+    let mut cluster = cluster(3, &[QUOTA]).await;
+    fill(&cluster[2]).await;
+    cluster.pop().unwrap().kill().await;
+    let (node, channel) = (cluster[0].node(), cluster[0].connect().await);
+    let raise = request(AlarmAction::Activate, node.identity().member_id.0, AlarmType::Nospace);
+    let mut maintenance = MaintenanceClient::new(channel.clone());
+    within("a leader", async { while maintenance.alarm(raise).await.is_err() {} }).await;
+    delete_all(&mut KvClient::new(channel)).await;
+    let only = || <[_; 1]>::try_from(node.alarms()).ok();
+    let [left] = eventually(node, "one alarm ends", only).await;
+    assert_eq!(left.member, node.identity().member_id);
+}
+
+#[tokio::test]
+async fn a_write_that_can_never_fit_is_refused_without_an_alarm() {
+    let cluster = cluster(1, &[QUOTA]).await;
+    let mut kv = KvClient::new(cluster[0].connect().await);
+    assert_eq!(kv.put(put("k", 1 << 20)).await.unwrap_err().code(), Code::ResourceExhausted);
+    assert_eq!(cluster[0].node().alarms(), []);
 }
 
 #[tokio::test]

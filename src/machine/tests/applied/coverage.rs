@@ -12,6 +12,7 @@ const UNRELEASED: &[&str] = &[
     "command Alarm Raise Diverged",
     "command WriteFrom",
     "command ReleaseFrom",
+    "command DropTombstones",
     "reply ReleasedByOther",
     "effect Released",
 ];
@@ -76,6 +77,7 @@ kinds!(command, COMMANDS: Command {
     Command::RaiseVersion(_) => "command RaiseVersion",
     Command::WriteFrom(_) => "command WriteFrom",
     Command::ReleaseFrom(_) => "command ReleaseFrom",
+    Command::DropTombstones => "command DropTombstones",
 });
 
 kinds!(principal, PRINCIPALS: Option<Principal> {

@@ -84,6 +84,7 @@ async fn open(members: usize, fill: impl Fn(usize, &Path)) -> Vec<Running> {
 async fn compare(members: &[Running], recorded: &Path) {
     let expected = std::fs::read_to_string(recorded).unwrap();
     for member in members {
+        assert!(!member.node().store_size().compacts, "it keeps its history");
         let found = answers::read(&member.connect().await).await;
         let differs =
             expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
