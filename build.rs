@@ -12,7 +12,7 @@ use std::path::Path;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
     "etcd/header.proto",
@@ -28,6 +28,7 @@ const FILES: [&str; 15] = [
     "holdfast/v1/locks.proto",
     "holdfast/v1/elections.proto",
     "holdfast/v1/upgrade.proto",
+    "holdfast/v1/monitor.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -43,7 +43,7 @@ Without a command it runs a server, as etcd does: without any flag a cluster of 
 Examples:
   holdfast lock deploy -- ./deploy.sh    run a command while holding a lock
   holdfast locks                         who holds locks, and how many wait
-  holdfast health                        whether the members can answer
+  holdfast status                        the cluster at a glance
   holdfast COMMAND --help                flags, variables and more examples
 
 Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl's other variables too.

@@ -44,6 +44,7 @@ use crate::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::pb::etcdserverpb::watch_server::WatchServer;
 use crate::pb::holdfastpb::elections_server::ElectionsServer;
 use crate::pb::holdfastpb::locks_server::LocksServer;
+use crate::pb::holdfastpb::monitor_server::MonitorServer;
 use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
 use crate::pb::v3electionpb::election_server::ElectionServer;
 use crate::pb::v3lockpb::lock_server::LockServer;
@@ -221,6 +222,8 @@ client_services! {
     locks: LocksServer<holdfast::locks::LocksService> = |api| holdfast::locks::LocksService::new(api.queues.clone());
     elections: ElectionsServer<holdfast::elections::ElectionsService> =
         |api| holdfast::elections::ElectionsService::new(api.queues.clone());
+    monitor: MonitorServer<holdfast::monitor::MonitorService> =
+        |api| holdfast::monitor::MonitorService::new(api.node.clone());
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());

@@ -1,7 +1,7 @@
-//! `health`: checks whether members can answer requests, for container health checks and for people.
+//! `health`: checks whether a lock can be taken through each member, for container health checks and for people.
 //!
-//! A member is healthy if it answers a linearizable read. This proves that it is running, has a leader with a
-//! quorum, and has applied all entries that were committed when the read began.
+//! A linearizable read proves that a member is running, has a leader with a quorum, and has applied all entries that
+//! were committed when the read began. Then the member is asked whether anything prevents writes.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -16,11 +16,15 @@ use tonic::{Code, Status};
 use super::duration;
 use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
+use super::status::by_etcd_api;
 use super::table::aligned;
 use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, NO_USER, within};
-use crate::pb::etcdserverpb::RangeRequest;
+use crate::client::endpoints::{Endpoints, NO_USER, reason, within};
 use crate::pb::etcdserverpb::kv_client::KvClient;
+use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::pb::etcdserverpb::{RangeRequest, StatusRequest};
+use crate::pb::holdfastpb::HealthRequest;
+use crate::pb::holdfastpb::monitor_client::MonitorClient;
 use crate::types::text::printable;
 
 /// The key of the test read, which need not exist. etcdctl reads the same key.
@@ -110,9 +114,39 @@ async fn check_health(member: &Endpoints, limit: Duration) -> Result<Duration, S
     let started_at = Instant::now();
     let request = RangeRequest { key: KEY.into(), count_only: true, ..RangeRequest::default() };
     let result = within(limit, KvClient::new(member.channel()).range(request)).await;
-    match result {
-        Err(status) if !is_healthy_rejection(&status) => Err(member.explain(&status).await),
-        _ => Ok(started_at.elapsed()),
+    if let Some(status) = result.err().filter(|status| !is_healthy_rejection(status)) {
+        return Err(member.explain(&status).await);
+    }
+    let took = started_at.elapsed();
+    match tokio::time::timeout_at(started_at + limit, write_problem(member)).await {
+        Ok(None) => Ok(took),
+        Ok(Some(problem)) => Err(format!("no lock can be taken: {problem}")),
+        Err(_) => Err(format!("it answers reads, but confirmed no write within {limit:?}")),
+    }
+}
+
+/// Why a member that answers reads refuses writes.
+async fn write_problem(member: &Endpoints) -> Option<String> {
+    match MonitorClient::new(member.channel()).health(HealthRequest {}).await {
+        Ok(health) => Some(health.into_inner().problem).filter(|problem| !problem.is_empty()),
+        Err(status) if status.code() == Code::Unimplemented => reported_problem(member).await,
+        Err(status) => Some(reason(&status)),
+    }
+}
+
+/// As [`write_problem`], for etcd and earlier releases. Only `/health` needs no login, but etcd does not serve it on a
+/// connection for gRPC, and it ignores the disk.
+async fn reported_problem(member: &Endpoints) -> Option<String> {
+    let health = member.health_reason().await;
+    if let Some(alarm) = health.as_ref().and_then(|reason| reason.strip_prefix("ALARM ")) {
+        return Some(format!("alarm {alarm} is raised"));
+    }
+    let status = MaintenanceClient::new(member.channel()).status(StatusRequest {}).await.ok()?;
+    let report = by_etcd_api::report(status.get_ref(), String::new());
+    // An alarm that `/health` ignores is that of a diverged member, which refuses nothing.
+    match report.alarms.first().filter(|_| health.is_none()) {
+        Some(alarm) => Some(format!("alarm {} is raised", alarm.name)),
+        None => report.is_disk_low.then(|| "its disk is nearly full".to_owned()),
     }
 }
 

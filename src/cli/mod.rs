@@ -23,6 +23,7 @@ mod restore;
 mod session;
 mod snapshot;
 mod snapshot_target;
+mod status;
 mod table;
 mod version;
 
@@ -44,7 +45,9 @@ pub enum Command {
     Locks(locks::Options),
     /// Show who leads elections, and the values that leaders proclaim
     Elections(locks::ElectionsOptions),
-    /// Check whether members can answer requests
+    /// Show the cluster at a glance: members, quorum, store, alarms, certificates, backups and locks
+    Status(status::Options),
+    /// Check whether a lock can be taken through each member
     Health(health::Options),
     /// Print the release of this program or of each member, and whether an upgrade can continue
     Version(version::Options),
@@ -82,6 +85,7 @@ pub fn run(command: Command) -> ExitCode {
     match command {
         Command::Bench(options) => bench::run(&options),
         Command::Health(options) => run_single_threaded(health::run(options)),
+        Command::Status(options) => run_single_threaded(status::run(options)),
         Command::Lock(options) => lock::lock(options),
         Command::Elect(options) => lock::elect(options),
         Command::Locks(options) => run_single_threaded(locks::run(options)),

@@ -42,32 +42,3 @@ impl OutputOptions {
 pub fn json_line(value: &impl Serialize) -> String {
     format!("{}\n", text::json(value))
 }
-
-/// Bytes as etcd's tools print them: `20 kB`, `1.2 MB`.
-pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 1_000 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64;
-    let mut unit = "";
-    for next in UNITS {
-        if value < 1_000.0 {
-            break;
-        }
-        value /= 1_000.0;
-        unit = next;
-    }
-    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_are_formatted_like_in_etcds_tools() {
-        let sizes = [0, 999, 1_000, 20_512, 1_234_567, 123_456_789].map(size);
-        assert_eq!(sizes, ["0 B", "999 B", "1.0 kB", "21 kB", "1.2 MB", "123 MB"]);
-    }
-}

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::output::size;
+use crate::types::text::byte_size;
 
 /// The interval between two updates, and the time before the first.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -32,10 +32,10 @@ impl Progress {
         (self.shown_at, self.is_shown) = (Instant::now(), true);
         let of = match self.total_bytes {
             0 => String::new(),
-            total => format!(" of {}", size(total)),
+            total => format!(" of {}", byte_size(total)),
         };
         // Errors do not matter here.
-        let _ = write!(io::stderr(), "\r\x1b[K{}: {}{of}", self.task, size(bytes));
+        let _ = write!(io::stderr(), "\r\x1b[K{}: {}{of}", self.task, byte_size(bytes));
     }
 }
 

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::download::{DownloadError, download};
 use super::notice;
-use super::output::{OutputOptions, json_line, size};
+use super::output::{OutputOptions, json_line};
 use super::session::cluster::ClusterOptions;
 use super::snapshot_target::Target;
 use crate::backup::offline;
@@ -20,6 +20,7 @@ use crate::backup::restore::{Contents, check, inspect};
 use crate::backup::scratch::ScratchDir;
 use crate::backup::summary::StateSummary;
 use crate::client::ClientError;
+use crate::types::text::byte_size;
 
 /// The command line of `snapshot`.
 #[derive(Debug, Clone, Args)]
@@ -241,7 +242,7 @@ fn table(contents: &Contents) -> String {
         ("HASH", format!("{:x}", contents.hash.hash)),
         ("REVISION", contents.summary.revision.to_string()),
         ("TOTAL KEYS", contents.summary.keys.to_string()),
-        ("TOTAL SIZE", size(contents.bytes)),
+        ("TOTAL SIZE", byte_size(contents.bytes)),
         ("VERSION", contents.header.release.clone()),
     ];
     let widths = columns.each_ref().map(|(title, value)| title.len().max(value.len()));

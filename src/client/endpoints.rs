@@ -169,6 +169,11 @@ impl Endpoints {
         diagnosis.unwrap_or_else(|| reason(status))
     }
 
+    /// Why `/health` of the current member fails; empty if it succeeds. `None` without such an answer.
+    pub async fn health_reason(&self) -> Option<String> {
+        self.members[self.current].health_reason().await
+    }
+
     /// Succeeds if the current member answers on its present connection, and reaches its leader.
     pub async fn probe(&self) -> Result<(), Status> {
         self.members[self.current].probe().await
@@ -301,6 +306,10 @@ impl Member {
 
     /// Whether the member reports that it has no leader. etcd does not report this way.
     async fn is_leaderless(&self) -> bool {
+        self.health_reason().await.is_some_and(|reason| reason == "RAFT NO LEADER")
+    }
+
+    async fn health_reason(&self) -> Option<String> {
         let request = Request::get("/health").body(Body::empty()).expect("a valid request");
         let probe = async {
             let mut channel = self.channel.clone();
@@ -310,7 +319,7 @@ impl Member {
             serde_json::from_slice::<serde_json::Value>(&body).ok()
         };
         let health = tokio::time::timeout(DIAGNOSIS_TIMEOUT, probe).await.ok().flatten();
-        health.is_some_and(|health| health["reason"] == "RAFT NO LEADER")
+        Some(health?["reason"].as_str()?.to_owned())
     }
 
     /// Whether the member uses TLS. `None` if there is no connection.

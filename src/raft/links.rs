@@ -37,6 +37,7 @@ use crate::pb::peer::introduction_client::IntroductionClient;
 use crate::pb::peer::membership_client::MembershipClient;
 use crate::pb::peer::queue_client::QueueClient;
 use crate::pb::peer::raft_client::RaftClient;
+use crate::pb::peer::reports_client::ReportsClient;
 use crate::types::{ClusterId, MemberId};
 
 /// Metadata keys of every peer call: the caller's cluster id and the target's member id. The receiver rejects
@@ -340,6 +341,10 @@ impl Peer {
     /// Cancelled when the member was removed. These connections must not be used any more.
     pub fn closed(&self) -> &CancellationToken {
         &self.closed
+    }
+
+    pub(crate) fn reports(&self) -> ReportsClient<PeerChannel> {
+        ReportsClient::with_interceptor(self.control.clone(), self.identity.clone())
     }
 
     pub fn membership(&self) -> MembershipClient<PeerChannel> {

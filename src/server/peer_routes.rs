@@ -2,6 +2,7 @@
 
 use tonic::service::Routes;
 
+use crate::api::holdfast::monitor::ReportService;
 use crate::concurrency::peer_service::QueueService;
 use crate::node::{ForwardService, IntroductionService, MembersService, RunningMember};
 use crate::pb::peer::forward_server::ForwardServer;
@@ -9,6 +10,7 @@ use crate::pb::peer::introduction_server::IntroductionServer;
 use crate::pb::peer::membership_server::MembershipServer;
 use crate::pb::peer::queue_server::QueueServer;
 use crate::pb::peer::raft_server::RaftServer;
+use crate::pb::peer::reports_server::ReportsServer;
 use crate::raft::frame::MAX_FRAME_BYTES;
 use crate::raft::incarnation::Purpose;
 use crate::raft::links::PeerCheck;
@@ -34,6 +36,7 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
     let membership = MembershipServer::new(MembersService { node: member.node.clone() });
+    let reports = ReportsServer::new(ReportService { node: member.node.clone() });
     let introduction = IntroductionServer::new(IntroductionService { node: member.node.clone() });
     let traffic = member.node.traffic();
     let checked = |check: PeerCheck| tonic::service::InterceptorLayer::new(check);
@@ -41,9 +44,11 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let forward = Incoming::new(forward, traffic.clone());
     let queue = Incoming::new(queue, traffic.clone());
     let membership = Incoming::new(membership, traffic.clone());
+    let reports = Incoming::new(reports, traffic.clone());
     let routes = Routes::new(tower::Layer::layer(&checked(check_raft), raft))
         .add_service(tower::Layer::layer(&checked(check.clone()), forward))
         .add_service(tower::Layer::layer(&checked(check.clone()), queue))
+        .add_service(tower::Layer::layer(&checked(check.clone()), reports))
         .add_service(tower::Layer::layer(&checked(check), membership))
         // This service takes unsigned calls: a joining member cannot sign yet.
         .add_service(introduction);

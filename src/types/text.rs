@@ -71,9 +71,43 @@ pub fn json(value: &(impl serde::Serialize + ?Sized)) -> String {
     safe
 }
 
+/// Bytes as etcd's tools print them: `20 kB`, `1.2 MB`.
+pub(crate) fn byte_size(bytes: u64) -> String {
+    const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
+    if bytes < 1_000 {
+        return format!("{bytes} B");
+    }
+    let mut value = bytes as f64;
+    let mut unit = "";
+    for next in UNITS {
+        if value < 1_000.0 {
+            break;
+        }
+        value /= 1_000.0;
+        unit = next;
+    }
+    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
+}
+
+/// A time in its largest unit of which there are at least two: `90 seconds`, `47 hours`, `3 days`.
+pub(crate) fn time_span(seconds: u64) -> String {
+    let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
+    match units.into_iter().find(|(length, _)| seconds >= 2 * length) {
+        Some((length, unit)) => format!("{} {unit}", seconds / length),
+        None if seconds == 1 => "1 second".to_owned(),
+        None => format!("{seconds} seconds"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_are_formatted_like_in_etcds_tools() {
+        let sizes = [0, 999, 1_000, 20_512, 1_234_567, 123_456_789].map(byte_size);
+        assert_eq!(sizes, ["0 B", "999 B", "1.0 kB", "21 kB", "1.2 MB", "123 MB"]);
+    }
 
     const HOSTILE: &str = "a\n\x1b\x7f\u{9B}\u{2028}\u{202E}\u{2066}b";
 

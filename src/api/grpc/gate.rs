@@ -40,10 +40,11 @@ use crate::node::Failure;
 const REQUIRES_LEADER: &str = "hasleader";
 
 /// The methods that a learner answers, as in etcd. For Range, `kv.rs` rejects linearizable ones.
-const OPEN_TO_LEARNERS: [&str; 3] = [
+const OPEN_TO_LEARNERS: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
+    "/holdfast.v1.Monitor/Overview",
 ];
 
 /// A generated server `S` behind the gate.

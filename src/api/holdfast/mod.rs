@@ -1,6 +1,7 @@
-//! The services of `holdfast.v1`: [`locks`], [`elections`] and [`upgrade`]. [`convert`] makes their messages.
+//! The services of `holdfast.v1`: [`locks`], [`elections`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 mod convert;
 pub mod elections;
 pub mod locks;
+pub(crate) mod monitor;
 pub mod upgrade;

@@ -139,6 +139,7 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
             ("Observe", RpcKind::ServerStream),
         ],
     ),
+    ("holdfast.v1.Monitor", &[("Health", RpcKind::Unary), ("Overview", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
 ];

@@ -408,7 +408,7 @@ impl Node {
     }
 
     /// The voters according to this member's log, committed or not.
-    pub(super) fn voters_in_log(&self) -> Vec<MemberId> {
+    pub(crate) fn voters_in_log(&self) -> Vec<MemberId> {
         let metrics = self.raft.server_metrics();
         let membership = metrics.borrow_watched().membership_config.clone();
         membership.voter_ids().map(MemberId).collect()

@@ -18,6 +18,7 @@ use super::{Failure, Node, until_true};
 use crate::machine::{ClusterVersion, Command};
 use crate::mutant;
 use crate::raft::frame;
+use crate::raft::links::Peer;
 use crate::raft::types::PeerNode;
 use crate::types::{MemberId, Release};
 
@@ -46,6 +47,15 @@ impl Support {
         version: ClusterVersion::FIRST,
         holds: false,
     };
+
+    /// Asks another member.
+    pub(crate) async fn fetch(peer: &Peer) -> Result<Support, Status> {
+        match peer.membership().support(frame::encode(&())?).await {
+            Ok(response) => frame::decode(response.get_ref()),
+            Err(status) if status.code() == Code::Unimplemented => Ok(Support::BEFORE_VERSIONS),
+            Err(status) => Err(status),
+        }
+    }
 }
 
 /// Why the version cannot rise.
@@ -165,12 +175,7 @@ impl Node {
     }
 
     async fn fetch_support(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {
-        let mut client = self.links.peer(id, node)?.membership();
-        match client.support(frame::encode(&())?).await {
-            Ok(response) => frame::decode(response.get_ref()),
-            Err(status) if status.code() == Code::Unimplemented => Ok(Support::BEFORE_VERSIONS),
-            Err(status) => Err(status),
-        }
+        Support::fetch(&self.links.peer(id, node)?).await
     }
 
     fn report_obstacle(&self, obstacle: &Obstacle) {

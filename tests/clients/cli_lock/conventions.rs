@@ -22,12 +22,13 @@ fn text(output: &Output) -> String {
 }
 
 /// All commands that ask members, in a form that succeeds.
-const CLIENT_COMMANDS: [&[&str]; 7] = [
+const CLIENT_COMMANDS: [&[&str]; 8] = [
     &["lock", "a", "--", "true"],
     &["elect", "a", "v", "--", "true"],
     &["locks"],
     &["elections"],
     &["health"],
+    &["status"],
     &["version"],
     &["bench", "put", "--total=10", "--warmup=0", "--clients=1", "--key-space=1"],
 ];

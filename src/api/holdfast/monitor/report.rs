@@ -1,0 +1,87 @@
+//! What a member reports about itself, and how another member asks for that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use tonic::{Code, Request, Response, Status};
+
+use crate::api::etcd::convert::alarm_name;
+use crate::node::{DiskSpace, Node};
+use crate::pb::holdfastpb as pb;
+use crate::pb::peer::{Frame, reports_server};
+use crate::raft::frame;
+use crate::types::MemberId;
+
+/// A member that takes longer counts as not answering.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Answers the other members.
+pub(crate) struct ReportService {
+    pub node: Arc<Node>,
+}
+
+#[tonic::async_trait]
+impl reports_server::Reports for ReportService {
+    async fn report(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        frame::decode::<()>(request.get_ref())?;
+        frame::encode(&own_report(&self.node).encode_to_vec()).map(Response::new)
+    }
+}
+
+fn own_report(node: &Node) -> pb::MemberReport {
+    let (size, locks) = (node.store_size(), node.lock_counts());
+    let alarms = node.alarms().into_iter().map(|alarm| pb::RaisedAlarm {
+        name: alarm_name(alarm.kind).to_owned(),
+        member_id: alarm.member.0,
+    });
+    let certificates = node.certificates().into_iter().map(|it| pb::CertificateExpiry {
+        file: it.file,
+        expires_unix_seconds: it.expires_at,
+        warn_unix_seconds: it.warn_at,
+    });
+    pb::MemberReport {
+        release: node.support().release.to_string(),
+        leader_id: node.leader().map_or(0, |leader| leader.0),
+        applied_index: node.applied_index(),
+        used_bytes: size.used_bytes,
+        needed_bytes: size.needed_bytes(),
+        limit_bytes: node.store_limit_bytes().unwrap_or(0),
+        compacts_when_full: size.compacts,
+        is_disk_low: node.disk().room < DiskSpace::Enough,
+        alarms: alarms.collect(),
+        certificates: certificates.collect(),
+        last_backup_unix_seconds: node.last_backup().unwrap_or(0),
+        locks_held: Some(locks.held),
+        lock_waiters: Some(locks.waiters),
+    }
+}
+
+/// Whether `member` answers, its release and its report. The other fields are not set.
+pub(super) async fn ask(node: &Node, member: MemberId) -> pb::MemberOverview {
+    let answer = match member == node.identity().member_id {
+        true => Some(with_release(own_report(node))),
+        false => tokio::time::timeout(TIMEOUT, ask_peer(node, member)).await.ok().flatten(),
+    };
+    let answers = answer.is_some();
+    let (release, report) = answer.unwrap_or_default();
+    pb::MemberOverview { answers, release, report, ..Default::default() }
+}
+
+fn with_release(report: pb::MemberReport) -> (String, Option<pb::MemberReport>) {
+    (report.release.clone(), Some(report))
+}
+
+async fn ask_peer(node: &Node, member: MemberId) -> Option<(String, Option<pb::MemberReport>)> {
+    let peer = node.links_to(member)?;
+    match peer.reports().report(frame::encode(&()).ok()?).await {
+        Ok(response) => {
+            let encoded: Vec<u8> = frame::decode(response.get_ref()).ok()?;
+            pb::MemberReport::decode(&encoded[..]).ok().map(with_release)
+        }
+        Err(status) if status.code() == Code::Unimplemented => {
+            Some((crate::node::Support::fetch(&peer).await.ok()?.release.to_string(), None))
+        }
+        Err(_) => None,
+    }
+}

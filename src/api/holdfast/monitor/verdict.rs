@@ -1,0 +1,181 @@
+//! Derives the condition of a cluster from the reports of its members.
+
+use crate::node::NEARLY_FULL_PERCENT;
+use crate::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
+use crate::types::text::{byte_size, time_span};
+
+/// Members are asked at slightly different times, so under load a smaller lag means nothing.
+const MAX_LAG_ENTRIES: u64 = 5_000;
+
+pub(super) const NO_LEADER: &str =
+    "it has no leader: a majority of the members must run and reach each other";
+pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
+
+impl MemberOverview {
+    /// The name, or the id of a member that has none yet.
+    pub(crate) fn label(&self) -> String {
+        if self.name.is_empty() { format!("{:x}", self.id) } else { self.name.clone() }
+    }
+
+    /// Whether the cluster can count on its vote and its disk.
+    fn is_sound_voter(&self) -> bool {
+        let is_sound = |report: &MemberReport| report.leader_id != 0 && !report.is_disk_low;
+        self.is_voter && self.answers && self.report.as_ref().is_none_or(is_sound)
+    }
+
+    fn problems(&self, has_quorum: bool, now_unix_seconds: u64) -> Vec<String> {
+        let Some(report) = &self.report else {
+            return Vec::from_iter((!self.answers).then(|| "it does not answer".to_owned()));
+        };
+        let lag = self.lag_entries.filter(|lag| *lag > MAX_LAG_ENTRIES);
+        let conditions = [
+            (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
+            lag.map(|lag| format!("it is {lag} entries behind")),
+            report.is_disk_low.then(|| DISK_LOW.to_owned()),
+        ];
+        let ending =
+            report.certificates.iter().filter(|it| it.warn_unix_seconds <= now_unix_seconds);
+        let ending = ending.map(|it| match it.expires_unix_seconds.checked_sub(now_unix_seconds) {
+            Some(left) => format!("its certificate {} expires in {}", it.file, time_span(left)),
+            None => format!("its certificate {} has expired", it.file),
+        });
+        conditions.into_iter().flatten().chain(ending).collect()
+    }
+}
+
+/// The size of a store for people. A limit of zero means none.
+pub(crate) fn usage(bytes: u64, limit_bytes: u64) -> String {
+    match (u128::from(bytes) * 100).checked_div(u128::from(limit_bytes)) {
+        Some(share) => format!("{} of {} ({share} %)", byte_size(bytes), byte_size(limit_bytes)),
+        None => byte_size(bytes),
+    }
+}
+
+/// Sorts `members` by name, sets their lag, and judges them.
+pub(crate) fn overview(
+    mut members: Vec<MemberOverview>,
+    now_unix_seconds: u64,
+) -> OverviewResponse {
+    members.sort_by_key(MemberOverview::label);
+    let reports = || members.iter().filter_map(|member| member.report.as_ref());
+    let newest = reports().max_by_key(|report| report.applied_index).cloned();
+    let voters = members.iter().filter(|member| member.is_voter).count();
+    let answering = members.iter().filter(|member| member.is_voter && member.answers).count();
+    let quorum = voters / 2 + 1;
+    // For an election timeout, members still name a leader that has lost its quorum.
+    let led = reports().filter(|report| report.leader_id != 0 && answering >= quorum);
+    let leader_id = led.max_by_key(|report| report.applied_index).map_or(0, |it| it.leader_id);
+
+    let mut problems = Vec::new();
+    if answering < quorum {
+        problems.push(format!(
+            "no quorum: {answering} of {voters} voters answer, and {quorum} are needed"
+        ));
+    } else if leader_id == 0 {
+        problems.push("no member leads".to_owned());
+    }
+    for alarm in newest.iter().flat_map(|newest| &newest.alarms) {
+        let member = members.iter().find(|member| member.id == alarm.member_id);
+        let member = member.map_or_else(|| format!("{:x}", alarm.member_id), |it| it.label());
+        problems.push(format!("alarm {} is raised for member {member}", alarm.name));
+    }
+    problems.extend(nearly_full(reports()));
+    for member in &mut members {
+        let indexes = newest.as_ref().zip(member.report.as_ref());
+        member.lag_entries = indexes.map(|(newest, own)| newest.applied_index - own.applied_index);
+        let own = member.problems(leader_id != 0, now_unix_seconds);
+        problems.extend(own.iter().map(|problem| format!("{}: {problem}", member.label())));
+    }
+    let sound = members.iter().filter(|member| member.is_sound_voter()).count();
+    let failure_tolerance = sound.saturating_sub(quorum) as u32;
+    OverviewResponse { members, leader_id, failure_tolerance, problems, newest }
+}
+
+/// The problem of the member whose limit is nearest, if it is near.
+fn nearly_full<'a>(reports: impl Iterator<Item = &'a MemberReport>) -> Option<String> {
+    let shares = reports.filter_map(|it| {
+        Some(((u128::from(it.needed_bytes) * 100).checked_div(u128::from(it.limit_bytes))?, it))
+    });
+    let (share, report) = shares.max_by_key(|(share, _)| *share)?;
+    let what = if report.compacts_when_full { "live data" } else { "data and history" };
+    let usage = usage(report.needed_bytes, report.limit_bytes);
+    (share >= u128::from(NEARLY_FULL_PERCENT))
+        .then(|| format!("the store is nearly full: {what} take {usage}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb::holdfastpb::{CertificateExpiry, RaisedAlarm};
+
+    const NOW: u64 = 1_000_000;
+
+    /// The verdict on the voters `m1` to `m3` and the learner `m4`, all well before `change`.
+    fn judge(change: impl FnOnce(&mut [MemberOverview])) -> (u32, Vec<String>) {
+        let report = MemberReport {
+            leader_id: 1,
+            applied_index: 9_000,
+            used_bytes: 990,
+            needed_bytes: 799,
+            limit_bytes: 1_000,
+            compacts_when_full: true,
+            certificates: vec![CertificateExpiry {
+                file: "peer.pem".to_owned(),
+                expires_unix_seconds: NOW + 3 * 86_400,
+                warn_unix_seconds: NOW + 1,
+            }],
+            ..Default::default()
+        };
+        let mut members = Vec::from_iter((1..=4).map(|id| MemberOverview {
+            id,
+            name: format!("m{id}"),
+            is_voter: id < 4,
+            answers: true,
+            report: Some(report.clone()),
+            ..Default::default()
+        }));
+        change(&mut members);
+        let overview = overview(members, NOW);
+        (overview.failure_tolerance, overview.problems)
+    }
+
+    fn kill(member: &mut MemberOverview) {
+        (member.answers, member.report) = (false, None);
+    }
+
+    #[test]
+    fn only_voters_that_work_add_to_the_tolerance() {
+        assert_eq!(judge(|_| {}), (1, vec![]));
+        assert_eq!(judge(|all| all[1].report = None), (1, vec![]), "an earlier release");
+        assert_eq!(judge(|all| kill(&mut all[3])), (1, vec!["m4: it does not answer".into()]));
+        assert_eq!(judge(|all| kill(&mut all[2])), (0, vec!["m3: it does not answer".into()]));
+        let (tolerance, problems) = judge(|all| all[1..3].iter_mut().for_each(kill));
+        assert_eq!(tolerance, 0);
+        assert_eq!(problems[0], "no quorum: 1 of 3 voters answer, and 2 are needed");
+    }
+
+    #[test]
+    fn each_trouble_of_a_member_is_a_problem() {
+        let check = |change: fn(&mut MemberReport), tolerance, problem: &str| {
+            let judged = judge(|all| change(all[2].report.as_mut().unwrap()));
+            assert_eq!(judged, (tolerance, vec![problem.to_owned()]));
+        };
+        check(|it| it.leader_id = 0, 0, "m3: it has no leader");
+        check(|it| it.applied_index = 3_999, 1, "m3: it is 5001 entries behind");
+        check(|it| it.is_disk_low = true, 0, &format!("m3: {DISK_LOW}"));
+        let full = "the store is nearly full: live data take 799 B of 900 B (88 %)";
+        check(|it| it.limit_bytes = 900, 1, full);
+        let soon = "m3: its certificate peer.pem expires in 3 days";
+        check(|it| it.certificates[0].warn_unix_seconds = NOW, 1, soon);
+        let expire = |it: &mut MemberReport| {
+            it.certificates[0].warn_unix_seconds = 0;
+            it.certificates[0].expires_unix_seconds = NOW - 1;
+        };
+        check(expire, 1, "m3: its certificate peer.pem has expired");
+        let raise = |it: &mut MemberReport| {
+            it.applied_index += 1;
+            it.alarms = vec![RaisedAlarm { name: "NOSPACE".to_owned(), member_id: 2 }];
+        };
+        check(raise, 1, "alarm NOSPACE is raised for member m2");
+    }
+}

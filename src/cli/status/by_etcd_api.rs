@@ -1,0 +1,126 @@
+//! Collects an overview from etcd, or from releases before 0.3.0: the list of members, and the status of each.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tonic::Code;
+
+use crate::api::holdfast::monitor::overview;
+use crate::cli::session::cluster::ClusterOptions;
+use crate::client::ClientError;
+use crate::client::endpoints::{Endpoints, within};
+use crate::machine::ClusterVersion;
+use crate::pb::etcdserverpb::cluster_client::ClusterClient;
+use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::pb::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use crate::pb::holdfastpb::locks_client::LocksClient;
+use crate::pb::holdfastpb::upgrade_client::UpgradeClient;
+use crate::pb::holdfastpb::{
+    CheckRequest, MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
+};
+
+/// Asks `endpoints`, and then the other members at the URLs that they advertise.
+pub(super) async fn collect(
+    cluster: &ClusterOptions,
+    endpoints: &[String],
+    limit: Duration,
+    now_unix_seconds: u64,
+) -> Result<OverviewResponse, ClientError> {
+    let open = |endpoint: &String| cluster.open_only(std::slice::from_ref(endpoint));
+    let given = endpoints.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    let answers = given.iter().map(async |it| (list(it, limit).await, ask(it, limit).await));
+    let (mut members, mut reports, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+    for (endpoint, (listed, report)) in endpoints.iter().zip(join_all(answers).await) {
+        match report {
+            Ok(report) => reports.push(report),
+            Err(why) => problems.push(format!("{endpoint}: {why}")),
+        }
+        members.push(listed.map_err(|why| format!("{endpoint}: {why}")));
+    }
+    let Some(listed) = members.iter().flatten().next() else {
+        problems.extend(members.into_iter().filter_map(Result::err));
+        problems.sort_unstable();
+        problems.dedup();
+        return Ok(OverviewResponse { problems, ..Default::default() });
+    };
+    // The password must not travel without TLS unless the user has chosen that.
+    let (urls, _) = cluster.login.tls.open(endpoints)?;
+    let needs_tls = urls.iter().all(|url| url.starts_with("https:"));
+    let members = listed.iter().map(async |member| {
+        let mut report = reports.iter().find(|(id, _)| *id == member.id).cloned();
+        let urls = member.client_ur_ls.iter().filter(|url| !needs_tls || url.starts_with("https:"));
+        for advertised in urls.filter_map(|url| open(url).ok()) {
+            if report.is_none() {
+                report = ask(&advertised, limit).await.ok().filter(|(id, _)| *id == member.id);
+            }
+        }
+        let report = report.map(|(_, report)| report);
+        MemberOverview {
+            id: member.id,
+            name: member.name.clone(),
+            is_voter: !member.is_learner,
+            answers: report.is_some(),
+            release: report.as_ref().map(|it| it.release.clone()).unwrap_or_default(),
+            lag_entries: None,
+            report,
+        }
+    });
+    let mut overview = overview(join_all(members).await, now_unix_seconds);
+    overview.problems.extend(problems);
+    Ok(overview)
+}
+
+async fn list(member: &Endpoints, limit: Duration) -> Result<Vec<Member>, String> {
+    let mut cluster = ClusterClient::new(member.channel());
+    match within(limit, cluster.member_list(MemberListRequest { linearizable: false })).await {
+        Ok(listed) => Ok(listed.into_inner().members),
+        Err(status) => Err(member.explain(&status).await),
+    }
+}
+
+/// The id of the member, and its report.
+async fn ask(member: &Endpoints, limit: Duration) -> Result<(u64, MemberReport), String> {
+    let mut maintenance = MaintenanceClient::new(member.channel());
+    let status = match within(limit, maintenance.status(StatusRequest {})).await {
+        Ok(status) => status.into_inner(),
+        Err(status) => return Err(member.explain(&status).await),
+    };
+    let header = status.header.as_ref().ok_or("it shows its status only to the role root")?;
+    Ok((header.member_id, report(&status, release(member, &status, limit).await)))
+}
+
+/// Empty if it cannot be determined, as for a learner of an earlier release.
+async fn release(member: &Endpoints, status: &StatusResponse, limit: Duration) -> String {
+    match within(limit, UpgradeClient::new(member.channel()).support(SupportRequest {})).await {
+        Ok(support) => return support.into_inner().release,
+        Err(status) if status.code() == Code::Unimplemented => {}
+        Err(_) => return String::new(),
+    }
+    // Release 0.1.0 lacks that method too, but refuses this empty request as invalid.
+    match within(limit, LocksClient::new(member.channel()).check(CheckRequest::default())).await {
+        Err(refused) if refused.code() == Code::Unimplemented => format!("etcd {}", status.version),
+        _ => ClusterVersion::FIRST.release.to_string(),
+    }
+}
+
+/// What etcd's status says, as a report.
+pub(in crate::cli) fn report(status: &StatusResponse, release: String) -> MemberReport {
+    let alarm = |error: &String| {
+        let (member, name) = error.split_once("alarm:")?;
+        // The id is left out if it is zero.
+        let member_id = member.trim().trim_start_matches("memberID:").parse().unwrap_or(0);
+        Some(RaisedAlarm { name: name.trim().to_owned(), member_id })
+    };
+    let bytes = |size: i64| u64::try_from(size).unwrap_or(0);
+    MemberReport {
+        release,
+        leader_id: status.leader,
+        applied_index: status.raft_applied_index,
+        used_bytes: bytes(status.db_size_in_use),
+        needed_bytes: bytes(status.db_size_in_use),
+        limit_bytes: bytes(status.db_size_quota),
+        is_disk_low: status.errors.iter().any(|it| it.contains("the disk of this member")),
+        alarms: status.errors.iter().filter_map(alarm).collect(),
+        ..Default::default()
+    }
+}

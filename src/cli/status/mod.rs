@@ -1,0 +1,105 @@
+//! `status`: shows the cluster at a glance.
+//!
+//! One member collects the reports of all, so one endpoint is enough and no login is needed. Against etcd and earlier
+//! releases, [`by_etcd_api`] collects what they offer. [`print`] formats the result.
+
+pub(super) mod by_etcd_api;
+mod print;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use futures::future::join_all;
+use tonic::Code;
+
+use super::duration;
+use super::output::{OutputOptions, json_line};
+use super::session::cluster::ClusterOptions;
+use crate::client::ClientError;
+use crate::client::endpoints::within;
+use crate::clock::{Clock, SystemClock};
+use crate::pb::holdfastpb::monitor_client::MonitorClient;
+use crate::pb::holdfastpb::{OverviewRequest, OverviewResponse};
+
+/// Longer than a member waits for the others.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The command line of `status`.
+#[derive(Debug, Clone, Args)]
+#[command(
+    after_help = "One endpoint is enough. Neither a quorum nor a login is required, except that etcd and \
+        releases before 0.3.0 need a login if authentication is on.\n\nExit codes: 0 when all is well, 1 \
+        otherwise, 2 wrong usage."
+)]
+pub struct Options {
+    #[command(flatten)]
+    cluster: ClusterOptions,
+
+    /// Maximum time for a member to answer, as in 3s [default: 5s, or --command-timeout]
+    #[arg(long, value_parser = duration::parse)]
+    timeout: Option<Duration>,
+
+    #[command(flatten)]
+    output: OutputOptions,
+}
+
+pub async fn run(options: Options) -> ExitCode {
+    let cluster = &options.cluster;
+    let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
+    let now_unix_seconds = SystemClock::new().wall_ms() / 1_000;
+    let overview = match collect(cluster, limit, now_unix_seconds).await {
+        Ok(overview) => overview,
+        Err(error) => {
+            eprintln!("holdfast: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    let text = match options.output.is_json() {
+        true => json_line(&print::json(&overview)),
+        false => print::text(&overview, now_unix_seconds),
+    };
+    // A closed output is not an error, because the exit code contains the result.
+    let _ = io::stdout().write_all(text.as_bytes());
+    if overview.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// The overview from the endpoint that reaches the most members. An endpoint that fails is a problem.
+async fn collect(
+    cluster: &ClusterOptions,
+    limit: Duration,
+    now_unix_seconds: u64,
+) -> Result<OverviewResponse, ClientError> {
+    let answers = cluster.endpoints().into_iter().map(async |endpoint| {
+        let member = cluster.open_without_login(std::slice::from_ref(&endpoint))?;
+        let mut monitor = MonitorClient::new(member.channel());
+        let answer = match within(limit, monitor.overview(OverviewRequest {})).await {
+            Ok(overview) => Ok(Some(overview.into_inner())),
+            Err(status) if lacks_method(&status) => Ok(None),
+            Err(status) => Err(format!("{endpoint}: {}", member.explain(&status).await)),
+        };
+        Ok::<_, ClientError>((endpoint, answer))
+    });
+    let (mut overviews, mut others, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    for answer in join_all(answers).await {
+        match answer? {
+            (_, Ok(Some(overview))) => overviews.push(overview),
+            (endpoint, Ok(None)) => others.push(endpoint),
+            (_, Err(failure)) => failures.push(failure),
+        }
+    }
+    let answering = |it: &OverviewResponse| it.members.iter().filter(|it| it.answers).count();
+    let best = overviews.into_iter().max_by_key(answering);
+    let mut overview = match best {
+        Some(overview) => overview,
+        None => by_etcd_api::collect(cluster, &others, limit, now_unix_seconds).await?,
+    };
+    overview.problems.extend(failures);
+    Ok(overview)
+}
+
+/// Whether the endpoint may be etcd or an earlier release. Their learners refuse unknown methods like most others.
+fn lacks_method(status: &tonic::Status) -> bool {
+    status.code() == Code::Unimplemented || crate::client::endpoints::is_learner_error(status)
+}
