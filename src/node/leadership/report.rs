@@ -16,6 +16,9 @@ impl Node {
     /// Logs each change of the leader that a quorum follows. Runs as long as the member.
     pub(in crate::node) async fn report_leaders(self: Arc<Self>, contact: Arc<LeaderContact>) {
         let me = self.identity.member_id;
+        // A new member knows the names of the others once it has applied the entry that adds it.
+        let mut membership = self.shared.membership.subscribe();
+        _ = membership.wait_for(|it| it.membership().get_node(&me.0).is_some()).await.map(drop);
         let (mut has_leader, mut leaderless) = (self.has_leader(), self.watch_leaderless());
         // The name is kept, because a leader may be removed from the cluster.
         let mut previous: Option<(MemberId, u64, String)> = None;

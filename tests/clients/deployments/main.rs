@@ -7,6 +7,7 @@
 
 mod member;
 mod names;
+mod observed;
 mod restored;
 mod starting;
 
