@@ -5,6 +5,7 @@ use std::process::Output;
 use holdfast_harness::Cluster;
 use holdfast_harness::certificates::Authority;
 use holdfast_harness::ports::Port;
+use holdfast_harness::wait::eventually;
 
 use crate::{LIMIT, Running, WAITS, code, is_etcd, member, run};
 
@@ -119,6 +120,8 @@ async fn commands_report_a_lost_quorum() {
     }
     let mut cluster = Cluster::start(2).await;
     cluster.kill(1);
+    let has_leader = || cluster.metric(0, "etcd_server_has_leader");
+    eventually(LIMIT, "no leader", || async { has_leader().await.filter(|has| *has == 0.0) }).await;
     let at = format!("127.0.0.1:{}", cluster.client_port(0));
     for (arguments, expected) in [
         (&["lock", "a", "--try", "--", "true"][..], 76),
@@ -140,7 +143,9 @@ async fn tls_mistakes_get_a_hint() {
     secure.start_all().await;
     let variables =
         [("ETCDCTL_ENDPOINTS", at.as_str()), ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true")];
-    assert_eq!(code(&with(&variables, &["health"]).await), Some(0));
+    let is_healthy =
+        || async { with(&variables, &["health"]).await.status.success().then_some(()) };
+    eventually(LIMIT, "it serves over TLS", is_healthy).await;
     let ca = authority.file("ca");
     let (_cluster, plain) = member().await;
     for arguments in CLIENT_COMMANDS {
