@@ -56,9 +56,7 @@ pub enum ServerError {
     #[error("stopped before it was ready")]
     NotReady,
     /// The new state is on the disk, and only a new process has enough memory to load it.
-    #[error(
-        "restart required: this member received a state that does not fit into its memory beside the old one"
-    )]
+    #[error("restart required: start this member again")]
     Restart,
     /// A fault: this member cannot continue.
     #[error("this member stops: {0}")]

@@ -116,11 +116,8 @@ impl<S: Stream + 'static> Server<S> {
             } else {
                 Err(ServerError::Start(StartError::Removed))
             },
-            () = self.member.wants_restart() => {
-                tracing::info!(
-                    "this member received a snapshot that does not fit into memory beside its current \
-                     state: restarting with the new state"
-                );
+            reason = self.member.wants_restart() => {
+                tracing::info!("{reason}");
                 // Clients have only read the old state, which is valid, so their calls can finish normally.
                 self.clients.drain().await;
                 Err(ServerError::Restart)

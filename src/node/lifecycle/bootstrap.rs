@@ -24,6 +24,7 @@ use crate::node::health::memory::second_state_fits;
 use crate::node::leadership::LeadershipState;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
+use crate::node::membership::replacement::ReplacementCheck;
 use crate::node::membership::{MembershipState, joining};
 use crate::node::observer::observer;
 use crate::node::proposals::ProposalState;
@@ -64,20 +65,27 @@ pub struct Member {
     pub(in crate::node) tasks: Tasks,
     pub(in crate::node) log: LogStore,
     restart: watch::Receiver<bool>,
+    participation: watch::Receiver<Participation>,
     /// Locked until the member has stopped.
     pub(in crate::node) _data_dir: DataDir,
 }
 
 impl Member {
-    /// Resolves when the process must restart to load a snapshot that does not fit in memory alongside the
-    /// current state. No more entries are applied after that.
-    pub fn wants_restart(&self) -> impl Future<Output = ()> + use<> {
-        let mut restart = self.restart.clone();
+    /// Resolves, with the line for the log, when the process must restart. No more entries are applied after that.
+    pub fn wants_restart(&self) -> impl Future<Output = &'static str> + use<> {
+        let (mut restart, mut participation) = (self.restart.clone(), self.participation.clone());
         async move {
-            // The channel closes when the member stops.
-            if restart.wait_for(|wanted| *wanted).await.is_err() {
-                std::future::pending().await
+            tokio::select! {
+                biased;
+                Ok(_) = restart.wait_for(|wanted| *wanted) => return
+                    "this member received a snapshot that does not fit into memory beside its current \
+                     state: restarting with the new state",
+                Ok(_) = participation.wait_for(|it| *it == Participation::Replaced) => return
+                    "this member was removed and added again: restarting as the new member",
+                else => {}
             }
+            // The channels close when the member stops.
+            std::future::pending().await
         }
     }
 }
@@ -110,9 +118,7 @@ pub async fn start(
         data_dir.rename_member(&identity.name)?;
     }
     let identity = if was_started_before && !has_raft_state {
-        // The member has never voted or acknowledged an entry, and may have been replaced since its last start,
-        // so resolve its identity again.
-        joining::identity(settings, None, &platform).await?
+        joining::renewed_identity(settings, &platform).await?
     } else {
         identity
     };
@@ -134,14 +140,23 @@ pub async fn start(
         log: log.watch_fault(),
         state: writer.fault(),
         divergence: node.watch_divergence(),
-        participation,
+        participation: participation.clone(),
         lost_acked_entries: peer_service.lost_acked_entries.subscribe(),
         consistency: peer_service.consistency.watch_fault(),
         tasks: tasks.watch_fault(),
         raft: raft.clone(),
     };
-    let member =
-        Member { node, peer_service, raft, writer, tasks, log, restart, _data_dir: data_dir };
+    let member = Member {
+        node,
+        peer_service,
+        raft,
+        writer,
+        tasks,
+        log,
+        restart,
+        participation,
+        _data_dir: data_dir,
+    };
     Ok((member, faults))
 }
 
@@ -201,8 +216,11 @@ async fn assemble(
     };
     let stall = StallMonitor::new(log.work());
     let task_log = log.clone();
+    // Without Raft state, another id than that of the flags comes from the cluster, which has replaced this founder.
+    let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
+    let joins = settings.joins || (!has_raft_state && me != settings.identity.member_id);
     let raft = RaftHandle::new(me.0, config, network, log, applier).await?;
-    let data_loss_check = data_loss_check(settings, me, &links, &platform, &raft).await?;
+    let data_loss_check = data_loss_check(settings, me, joins, &links, &platform, &raft).await?;
 
     let contact = Arc::new(LeaderContact::new(platform.clock.clone()));
     let max_wait = settings.limits.election_timeout / LEADER_CHECKS_PER_ELECTION_TIMEOUT;
@@ -340,12 +358,13 @@ fn earlier_copy_check(
 async fn data_loss_check(
     settings: &Settings,
     me: MemberId,
+    joins: bool,
     links: &Arc<Links>,
     platform: &Platform,
     raft: &RaftHandle,
 ) -> Result<Option<DataLossCheck>, StartError> {
     let is_initialized = raft.is_initialized().await?;
-    if !is_initialized && settings.joins {
+    if !is_initialized && joins {
         // The peers have just confirmed that this joining member never participated, so it has no data to lose.
         return Ok(None);
     }
@@ -364,6 +383,7 @@ async fn data_loss_check(
         founders: if is_initialized { found } else { settings.initial_members.clone() },
         data_dir: settings.data_dir.clone(),
         is_founded: is_initialized,
+        replacement: ReplacementCheck::new(settings, &platform.dial),
         max_wait: settings.founders_wait,
         response_timeout: settings.limits.election_timeout.max(RESPONSE_TIMEOUT),
         links: links.clone(),

@@ -27,10 +27,15 @@ pub enum StartError {
     )]
     LostMember { data_dir: PathBuf },
     #[error(
-        "the member has been permanently removed from the cluster: add it again as a new one, and \
-         give it an empty data dir"
+        "the member has been permanently removed from the cluster: add it again with \
+         `etcdctl member add`, then start it with an empty data dir"
     )]
     Removed,
+    #[error(
+        "this member was added again, but no majority of the others answers to confirm that it is \
+         new: start them, then this member"
+    )]
+    ReplacementUnconfirmed,
     #[error(
         "--initial-cluster-state=existing, but none of the members in --initial-cluster answers: \
          start them first, or correct their URLs"

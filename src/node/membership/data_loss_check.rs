@@ -14,7 +14,7 @@
 //!
 //! If another member has a record of this one, this one has lost its data, and stops. It must not return
 //! under its old id, because a leader that did not restart still counts the entries that this member had
-//! confirmed.
+//! confirmed. It can return as a [new member](super::replacement).
 //!
 //! A founder that refuses this member's certificate counts as missing. Bootstrapping is blocked while a member
 //! of another cluster is at a founder's address: that may be this member's own cluster, restored from a
@@ -35,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
+use super::replacement::ReplacementCheck;
 use crate::clock::Clock;
 use crate::machine::Command;
 use crate::mutant;
@@ -170,6 +171,8 @@ pub(in crate::node) enum Participation {
     Pending,
     Allowed,
     Refused(String),
+    /// The cluster has added this founder as a new member. It must restart to take that id.
+    Replaced,
 }
 
 /// Returns the reason why this member must not participate. Does not return for a member that may.
@@ -204,6 +207,7 @@ pub(in crate::node) struct DataLossCheck {
     /// Whether the initial membership is already stored: the member was restored, or stopped before its first
     /// vote.
     pub is_founded: bool,
+    pub replacement: ReplacementCheck,
     /// How long a majority without data waits for the missing founders.
     pub max_wait: Duration,
     /// The limit for one answer. The other member may have to commit an entry first, which can take an
@@ -218,8 +222,11 @@ impl DataLossCheck {
     /// Reports in `participation` when this member may participate, or why it must not.
     pub async fn run(self, participation: watch::Sender<Participation>) {
         let check = async {
-            self.wait_until_safe().await?;
-            participation.send_replace(Participation::Allowed);
+            let decided = self.wait_until_safe().await?;
+            participation.send_replace(decided.clone());
+            if decided == Participation::Replaced {
+                return Ok(());
+            }
             allow_elections(self.me, &self.raft).await
         };
         if let Err(refusal) = check.await {
@@ -227,12 +234,13 @@ impl DataLossCheck {
         }
     }
 
-    /// Returns when this member may participate. Its log then begins with the list of founders.
+    /// Returns when this member may participate, or was replaced. In the first case its log begins with the list of
+    /// founders.
     ///
     /// # Errors
     ///
     /// If it must not participate at all.
-    async fn wait_until_safe(&self) -> Result<(), StartError> {
+    async fn wait_until_safe(&self) -> Result<Participation, StartError> {
         let started_at = self.clock.monotonic();
         // The time when a majority without data was first found.
         let mut majority_since = None;
@@ -240,6 +248,9 @@ impl DataLossCheck {
         let mut absent = BTreeMap::new();
         while !mutant::is("newcomer-at-once") {
             let others = self.probe_all().await;
+            if self.is_replaced(&others).await? {
+                return Ok(Participation::Replaced);
+            }
             self.check(&others)?;
             self.report_refusals(&others, &mut absent);
             let now = self.clock.monotonic();
@@ -266,7 +277,25 @@ impl DataLossCheck {
                 None => StartError::Raft("this member cannot begin the cluster".to_owned()),
             })?;
         }
-        Ok(())
+        Ok(Participation::Allowed)
+    }
+
+    /// Whether the cluster, which does not accept this founder, expects a new member in its place.
+    ///
+    /// # Errors
+    ///
+    /// If this member was refused, and cannot be that new member either.
+    async fn is_replaced(&self, others: &BTreeMap<u64, ProbeResult>) -> Result<bool, StartError> {
+        if self.is_founded {
+            return Ok(false);
+        }
+        if self.check(others).is_err() {
+            return Ok(self.replacement.identity().await?.is_some());
+        }
+        // A restored cluster has another id than the flags give. Until it has added this member, the wait continues.
+        let other_cluster = ProbeResult::Missing(Absence::OtherCluster);
+        Ok(others.values().any(|other| *other == other_cluster)
+            && matches!(self.replacement.identity().await, Ok(Some(_))))
     }
 
     /// # Errors

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use super::replacement::ReplacementCheck;
 use crate::dial::Dial;
 use crate::node::lifecycle::bootstrap::{Platform, Settings, StartError};
 use crate::node::{Identity, Member};
@@ -33,6 +34,14 @@ pub(in crate::node) struct Introduction {
     pub voters: Vec<MemberId>,
 }
 
+impl Introduction {
+    /// Whether `id` has participated: it has published its name, or received enough of the log to be a voter.
+    pub(super) fn has_started(&self, id: MemberId) -> bool {
+        self.voters.contains(&id)
+            || self.members.iter().any(|member| member.id == id && !member.name.is_empty())
+    }
+}
+
 /// Returns this member's identity: from its data directory (`stored`) if it has started before; otherwise
 /// from the other members if it joins a cluster, or from the flags if not.
 ///
@@ -52,6 +61,25 @@ pub(in crate::node) async fn identity(
         None if settings.joins => fetch_identity(settings, &platform.dial).await,
         None => Ok(configured.clone()),
     }
+}
+
+/// Returns the identity of a member that has started before, but has no Raft state. It has never voted or
+/// acknowledged an entry, and may have been replaced since.
+///
+/// # Errors
+///
+/// As [`identity`].
+pub(in crate::node) async fn renewed_identity(
+    settings: &Settings,
+    platform: &Platform,
+) -> Result<Identity, StartError> {
+    if !settings.joins
+        // Otherwise the founder's own check follows, and reports any error.
+        && let Ok(Some(added)) = ReplacementCheck::new(settings, &platform.dial).identity().await
+    {
+        return Ok(added);
+    }
+    identity(settings, None, platform).await
 }
 
 /// Compares the flags of a member that starts again with `node`, its entry in the membership. As in etcd, the
@@ -102,8 +130,7 @@ pub(in crate::node) async fn fetch_identity(
     let own_urls = own_urls.map(|node| node.peer_urls.clone()).unwrap_or_default();
     let others = settings.initial_members.iter().filter(|(id, _)| **id != me.member_id.0);
     let requests = others.map(|(_, node)| async {
-        let result = tokio::time::timeout(DEADLINE, fetch_introduction(&node.peer_urls, dial)).await;
-        let response = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+        let response = fetch_introduction(&node.peer_urls, dial).await;
         if let Err(status) = &response {
             let urls = node.peer_urls.join(",");
             tracing::warn!(%urls, reason = status.message(), "cannot get the list of members from this address");
@@ -134,27 +161,20 @@ pub(in crate::node) async fn fetch_identity(
             members: text(known),
         });
     }
-    // Check every response, because some peers may not have applied this member's published name yet. Being a
-    // voter also proves that it has received the log.
-    let started = |response: &Introduction| {
-        response.voters.contains(&found.id)
-            || response
-                .members
-                .iter()
-                .any(|member| member.id == found.id && !member.name.is_empty())
-    };
-    if responses.iter().any(started) {
+    // Check every response, because some peers may not have applied this member's published name yet.
+    if responses.iter().any(|response| response.has_started(found.id)) {
         return Err(StartError::LostMember { data_dir: settings.data_dir.clone() });
     }
     Ok(Identity { cluster_id: newest.cluster, member_id: found.id, name: me.name.clone() })
 }
 
-async fn fetch_introduction(
+pub(super) async fn fetch_introduction(
     peer_urls: &[String],
     dial: &Arc<dyn Dial>,
 ) -> Result<Introduction, Status> {
     let mut client = links::join_client(peer_urls, dial)?;
-    let response = client.introduce(frame::encode(&())?).await?;
+    let response = tokio::time::timeout(DEADLINE, client.introduce(frame::encode(&())?)).await;
+    let response = response.map_err(|_| Status::deadline_exceeded("no answer"))??;
     frame::decode(response.get_ref())
 }
 

@@ -15,7 +15,7 @@
 //! Other parts of this module:
 //!
 //! - [`contacts`]: which of the other members answer;
-//! - [`joining`]: how a new member finds the cluster;
+//! - [`joining`], [`replacement`]: how a new member finds the cluster;
 //! - [`data_loss_check`], [`earlier_copy`]: whether a member that has started may participate;
 //! - [`incarnation`]: distinguishes clusters that were started with the same flags;
 //! - [`service`]: the calls that other members make.
@@ -25,6 +25,7 @@ pub(super) mod data_loss_check;
 pub(super) mod earlier_copy;
 pub(super) mod incarnation;
 pub(super) mod joining;
+pub(super) mod replacement;
 mod rules;
 pub(super) mod service;
 

@@ -645,3 +645,52 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
     report(&format!("of 8 changes {made} were made, {reported} were acknowledged"));
     report(&format!("{:?}", load.finish(&cluster).await));
 }
+
+/// All Pods of a StatefulSet share their flags, so none can be told to join.
+#[tokio::test]
+async fn a_founder_that_was_removed_and_added_joins_with_its_flags_but_only_once() {
+    if target_is_etcd() {
+        // etcd needs --initial-cluster-state=existing.
+        return;
+    }
+    let mut cluster = Cluster::start(3).await;
+    put(&mut cluster.client(0).await, "before").await;
+    let founder = id(&cluster, 0, 2).await;
+    let lose_data = |cluster: &mut Cluster| {
+        cluster.kill(2);
+        std::fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
+    };
+    let is_refused = async |cluster: &Cluster, reason| {
+        refuses(run_to_end(cluster.dir(), cluster.arguments(2), REFUSAL_TIMEOUT).await, reason);
+    };
+    lose_data(&mut cluster);
+    is_refused(&cluster, "has lost its data").await;
+    remove(&cluster, 0, founder).await;
+    is_refused(&cluster, "permanently removed").await;
+    add(&cluster, 0, 2, false).await;
+    let added = id(&cluster, 0, 2).await;
+
+    // One of two voters cannot know whether the new member has voted.
+    cluster.kill(1);
+    is_refused(&cluster, "no majority of the others answers").await;
+    cluster.restart(1).await;
+
+    // With an empty directory it learns only from the refusal that it is no founder.
+    std::fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
+    cluster.restart(2).await;
+    cluster.kill(2);
+    cluster.restart(2).await;
+    let mut client = cluster.client(2).await;
+    let read = client.get("before", None).await.expect("read");
+    assert_eq!((read.count(), read.header().map(|header| header.member_id())), (1, Some(added)));
+    assert_ne!(added, founder);
+
+    // The new member has confirmed entries, so it cannot return without them either.
+    lose_data(&mut cluster);
+    for _ in 0..2 {
+        is_refused(&cluster, "has lost its data").await;
+    }
+    remove(&cluster, 0, added).await;
+    add(&cluster, 0, 2, false).await;
+    cluster.restart(2).await;
+}
