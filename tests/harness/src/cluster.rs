@@ -35,7 +35,7 @@ pub struct Cluster {
     members: Vec<Member>,
     dir: TempDir,
     watchdog: Watchdog,
-    _permit: Option<MemberPermit>,
+    permit: Option<MemberPermit>,
 }
 
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl Cluster {
     /// As [`Cluster::prepare`], with another program.
     pub fn prepare_program(program: &Path, size: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster {
-            _permit: MemberPermit::take(size),
+            permit: Some(MemberPermit::take(size)),
             addresses: Addresses::new(Vec::new()),
             members: Vec::new(),
             dir: TempDir::with_prefix("holdfast-test-").expect("a temporary directory can be made"),
@@ -232,6 +232,11 @@ impl Cluster {
     /// Lets the cluster live this long from now, for a test that takes longer than two minutes.
     pub fn extend_deadline(&self, time: Duration) {
         self.watchdog.postpone(time);
+    }
+
+    /// Lets other tests start their clusters while this one runs, for a long test that tolerates a busy machine.
+    pub fn share_machine(&mut self) {
+        self.permit = None;
     }
 
     /// The port that a member serves clients on.

@@ -63,24 +63,23 @@ static RUNNING: Mutex<Vec<(ThreadId, usize)>> = Mutex::new(Vec::new());
 static FREED: Condvar = Condvar::new();
 
 impl MemberPermit {
-    /// Blocks until `wanted` more members may run, or until none runs at all. Each test has a thread of its own.
+    /// Blocks until `size` more members may run, or until none runs at all. Each test has a thread of its own.
     ///
-    /// A single member needs no permit, because it cannot lose an election. A test's second cluster does not
-    /// wait, because two such tests would wait for each other.
-    pub fn take(wanted: usize) -> Option<MemberPermit> {
-        if wanted == 1 {
-            return None;
-        }
+    /// A single member neither waits nor counts, because it cannot lose an election. A test's second cluster does
+    /// not wait either: the deadlines of its first one would pass, and two such tests would wait for each other.
+    pub fn take(size: usize) -> MemberPermit {
+        let wanted = if size == 1 { 0 } else { size };
         let thread = std::thread::current().id();
         let must_wait = |running: &mut Vec<(ThreadId, usize)>| {
             let members: usize = running.iter().map(|(_, members)| members).sum();
-            members > 0
+            wanted > 0
+                && members > 0
                 && members + wanted > MAX_RUNNING_MEMBERS
                 && running.iter().all(|(holder, _)| *holder != thread)
         };
         let running = RUNNING.lock().expect("not poisoned");
         FREED.wait_while(running, must_wait).expect("not poisoned").push((thread, wanted));
-        Some(MemberPermit(thread, wanted))
+        MemberPermit(thread, wanted)
     }
 }
 

@@ -50,7 +50,8 @@ pub struct Side {
 
 impl Side {
     pub async fn start(program: &Path, members: usize) -> Side {
-        let cluster = Cluster::start_program(program, members, &[]).await;
+        let mut cluster = Cluster::start_program(program, members, &[]).await;
+        cluster.share_machine();
         // The number of operations has no limit, and each call has a deadline of its own.
         cluster.extend_deadline(Duration::MAX);
         Side { cluster, keep_alive: None, keep_alive_at: 0, picked: Vec::new(), caught_up: 0 }

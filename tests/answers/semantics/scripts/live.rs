@@ -71,7 +71,8 @@ macro_rules! client {
 }
 
 impl Live {
-    pub fn new(cluster: Cluster) -> Live {
+    pub fn new(mut cluster: Cluster) -> Live {
+        cluster.share_machine();
         // One cluster may serve all scripts.
         cluster.extend_deadline(Duration::from_secs(900));
         Live {
