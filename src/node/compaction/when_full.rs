@@ -10,6 +10,11 @@
 //! ```
 //!
 //! With more than 60 % of live data both marks move up, so that recent history stays readable for watchers.
+//!
+//! How much memory and disk a store takes depends on its values, and a compaction frees them only after seconds. So
+//! when either runs short, a member takes the size of the store as a further limit ([`Shortage`]).
+
+use std::time::Duration;
 
 use crate::machine::{Command, DROP_TOMBSTONES_SINCE, Principal, Rejection, Reply};
 use crate::metrics::anonymous_memory_bytes;
@@ -24,6 +29,21 @@ const STEP_PERCENT: u64 = 10;
 const MIN_STEP_PERCENT: u64 = 1;
 /// The share of its memory limit above which a process has no room for more data.
 pub(in crate::node) const PROCESS_FULL_PERCENT: u64 = 90;
+/// The shares of its memory limit from which a process is short of memory, and below which it has plenty.
+const PROCESS_SHORT_PERCENT: u64 = 75;
+const PROCESS_AMPLE_PERCENT: u64 = 50;
+/// The time to remove compacted records and to return their space.
+const RELIEF_PAUSE: Duration = Duration::from_secs(15);
+
+/// The state of a member that history has made short of memory or disk.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::node) struct Shortage {
+    resource: &'static str,
+    /// Stops history from growing back. It causes compactions only, and refuses no write.
+    limit_bytes: u64,
+    /// When the last measure has had its effect, on the monotonic clock.
+    next_check: Duration,
+}
 
 pub(in crate::node) fn percent(bytes: u64, share: u64) -> u64 {
     (u128::from(bytes) * u128::from(share) / 100) as u64
@@ -79,7 +99,7 @@ impl StoreSize {
         let history_bytes = self.used_bytes - self.live_bytes;
         let helps = missing_bytes > 0
             && history_bytes > excess.max(percent(self.used_bytes, MIN_STEP_PERCENT));
-        let step = excess.max(percent(self.used_bytes, STEP_PERCENT)).min(history_bytes);
+        let step = excess.max(percent(self.used_bytes, STEP_PERCENT).min(history_bytes / 2));
         (self.compacts && helps).then(|| self.used_bytes - step)
     }
 }
@@ -108,19 +128,43 @@ impl Node {
         }
     }
 
-    /// Compacts if history is about to fill the memory of this process, or its disk. Returns whether it did. The
-    /// effect shows only when the records are removed, so the caller must pause after that.
-    pub(in crate::node) async fn compact_for_memory_or_disk(&self) -> Result<bool, Failure> {
-        let size = self.store_size();
-        let for_memory = self.limits.process_bytes.and_then(|limit_bytes| {
-            let taken_bytes = anonymous_memory_bytes()?;
-            let missing = taken_bytes.checked_sub(percent(limit_bytes, PROCESS_FULL_PERCENT))?;
-            Some((size.relieving(missing, taken_bytes)?, "memory"))
-        });
-        let missing = COMPACT_BELOW_BYTES.saturating_sub(self.disk().free_bytes);
-        let for_disk = size.relieving(missing, self.writer.size_bytes()).map(|it| (it, "disk"));
-        let Some((target_bytes, resource)) = for_memory.or(for_disk) else { return Ok(false) };
-        self.compact_to(target_bytes, resource).await.map(|()| true)
+    /// Compacts if history is about to fill the memory of this process, or its disk. `shortage` is kept between calls.
+    pub(in crate::node) async fn compact_for_memory_or_disk(
+        &self,
+        shortage: &mut Option<Shortage>,
+    ) -> Result<(), Failure> {
+        let (size, now) = (self.store_size(), self.clock.monotonic());
+        if let Some(known) = shortage
+            && let Some(target_bytes) = size.due(known.limit_bytes)
+        {
+            self.compact_to(target_bytes, known.resource).await?;
+        }
+        if !size.compacts || shortage.is_some_and(|known| now < known.next_check) {
+            return Ok(());
+        }
+        let (size, free_disk_bytes) = (self.store_size(), self.disk().free_bytes);
+        let memory = self.limits.process_bytes.and_then(|it| Some((anonymous_memory_bytes()?, it)));
+        let above = |share| {
+            let (taken_bytes, limit_bytes) = memory?;
+            Some((taken_bytes.checked_sub(percent(limit_bytes, share))?, taken_bytes))
+        };
+        // History that cannot end the shortage may still prevent the alarm.
+        let for_memory =
+            [PROCESS_SHORT_PERCENT, PROCESS_FULL_PERCENT].into_iter().filter_map(above);
+        let for_memory = for_memory.map(|(missing, taken)| (missing, taken, "memory"));
+        let missing = COMPACT_BELOW_BYTES.saturating_sub(free_disk_bytes);
+        let relief = for_memory.chain([(missing, self.writer.size_bytes(), "disk")]).find_map(
+            |(missing, taken, resource)| Some((size.relieving(missing, taken)?, resource)),
+        );
+        if let Some((target_bytes, resource)) = relief {
+            let limit_bytes = target_bytes / NEARLY_FULL_PERCENT * 100;
+            *shortage = Some(Shortage { resource, limit_bytes, next_check: now + RELIEF_PAUSE });
+            return self.compact_to(target_bytes, resource).await;
+        }
+        if above(PROCESS_AMPLE_PERCENT).is_none() && free_disk_bytes > 2 * COMPACT_BELOW_BYTES {
+            *shortage = None;
+        }
+        Ok(())
     }
 
     /// Compacts as little as brings the store down to `target_bytes`, or else everything. `nearly_full` names the
@@ -201,7 +245,7 @@ mod tests {
     fn history_makes_way_in_memory_and_on_disk_only_if_that_is_enough() {
         assert_eq!(size(0, 1_000).relieving(0, 2_000), None);
         assert_eq!(size(0, 1_000).relieving(2, 2_000), Some(900));
-        assert_eq!(size(950, 1_000).relieving(2, 2_000), Some(950));
+        assert_eq!(size(950, 1_000).relieving(2, 2_000), Some(975));
         assert_eq!(size(0, 1_000).relieving(600, 2_000), Some(700));
         assert_eq!(size(800, 1_000).relieving(600, 2_000), None);
         assert_eq!(size(0, 1_000).relieving(600, 0), None);

@@ -19,8 +19,6 @@ use crate::node::{Failure, Node};
 use crate::types::{CHANGE, MemberId};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a compaction for memory or disk: the time to remove the records and to return their space.
-const RELIEF_PAUSE: Duration = Duration::from_secs(15);
 /// The leader clears the alarm of a member that has not answered for this many election timeouts.
 const ABSENT_TIMEOUTS: u32 = 10;
 /// The warning is repeated only after the store was below this share of its limit.
@@ -158,7 +156,7 @@ impl Node {
 
     /// Warns, compacts and clears the alarm when each is due. Runs as long as the member.
     pub(in crate::node) async fn run_space_check(self: Arc<Self>) {
-        let (mut absent_since, mut next_relief) = (BTreeMap::new(), Duration::ZERO);
+        let (mut absent_since, mut shortage) = (BTreeMap::new(), None);
         loop {
             tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), INTERVAL)).await;
             // Alarm CORRUPT refuses compactions.
@@ -169,11 +167,7 @@ impl Node {
                 let mut pressure = self.shared.space.pressure.lock().await;
                 self.warn_if_nearly_full(&mut pressure);
                 self.compact_if_nearly_full().await?;
-                if self.clock.monotonic() >= next_relief
-                    && self.compact_for_memory_or_disk().await?
-                {
-                    next_relief = self.clock.monotonic() + RELIEF_PAUSE;
-                }
+                self.compact_for_memory_or_disk(&mut shortage).await?;
                 let members = self.alarms_to_clear(&mut absent_since);
                 self.clear_if_room(members, &mut pressure).await
             };
