@@ -3,6 +3,7 @@
 //! All code that needs the time or an unpredictable number takes a [`Clock`] or an [`Entropy`]. A simulation
 //! passes its own and determines both.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -29,6 +30,19 @@ pub fn time_to_aligned_tick(clock: &dyn Clock, interval: Duration) -> Duration {
     // A timer may fire just before the wall clock reaches the tick. Do not run the same tick twice.
     let is_early = rest_ms < interval_ms / 8;
     Duration::from_millis(if is_early { rest_ms + interval_ms } else { rest_ms })
+}
+
+/// Milliseconds since the epoch, printed as RFC 3339 in UTC.
+pub(crate) struct Rfc3339(pub u64);
+
+impl fmt::Display for Rfc3339 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let since_epoch = time::Duration::milliseconds(i64::try_from(self.0).unwrap_or(i64::MAX));
+        let at = time::UtcDateTime::UNIX_EPOCH.saturating_add(since_epoch);
+        // etcd always prints three decimals. The library's own RFC 3339 format omits zeros at the end.
+        let (hour, minute, second, ms) = at.as_hms_milli();
+        write!(f, "{}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", at.date())
+    }
 }
 
 /// A source of unpredictable numbers.
@@ -148,6 +162,20 @@ fn whole_ms(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn times_are_printed_as_rfc_3339() {
+        for (ms, text) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
+            (1_709_251_200_000, "2024-03-01T00:00:00.000Z"),
+            (1_767_225_599_999, "2025-12-31T23:59:59.999Z"),
+            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+            (u64::MAX, "9999-12-31T23:59:59.999Z"),
+        ] {
+            assert_eq!(Rfc3339(ms).to_string(), text);
+        }
+    }
 
     #[test]
     fn a_manual_clock_moves_only_when_advanced() {

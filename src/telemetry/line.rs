@@ -6,6 +6,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
 use super::LogFormat;
+use crate::clock::Rfc3339;
 use crate::types::CHANGE;
 use crate::types::text::{is_unprintable, json as json_string};
 
@@ -143,19 +144,6 @@ impl Visit for Line {
     }
 }
 
-/// Milliseconds since the epoch, printed as RFC 3339 in UTC.
-pub struct Rfc3339(pub u64);
-
-impl fmt::Display for Rfc3339 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let since_epoch = time::Duration::milliseconds(i64::try_from(self.0).unwrap_or(i64::MAX));
-        let at = time::UtcDateTime::UNIX_EPOCH.saturating_add(since_epoch);
-        // etcd always prints three decimals. The library's own RFC 3339 format omits zeros at the end.
-        let (hour, minute, second, ms) = at.as_hms_milli();
-        write!(f, "{}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", at.date())
-    }
-}
-
 /// Text with escaped unprintable characters, so that a logged value cannot forge a line.
 struct OneLine<'a>(&'a str);
 
@@ -194,20 +182,6 @@ fn is_measurement(field_name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn times_are_printed_as_rfc_3339() {
-        for (ms, text) in [
-            (0, "1970-01-01T00:00:00.000Z"),
-            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
-            (1_709_251_200_000, "2024-03-01T00:00:00.000Z"),
-            (1_767_225_599_999, "2025-12-31T23:59:59.999Z"),
-            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
-            (u64::MAX, "9999-12-31T23:59:59.999Z"),
-        ] {
-            assert_eq!(Rfc3339(ms).to_string(), text);
-        }
-    }
 
     #[test]
     fn the_caller_field_omits_the_build_path() {

@@ -25,7 +25,6 @@ use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use crate::clock::Clock;
 
 use line::Line;
-pub(crate) use line::Rfc3339;
 use outputs::Outputs;
 pub use outputs::{LogOutput, Rotation};
 use repeats::Repeats;

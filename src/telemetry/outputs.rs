@@ -11,8 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use super::Rfc3339;
-use crate::clock::Clock;
+use crate::clock::{Clock, Rfc3339};
 use crate::metrics::DROPPED_LOG_LINES;
 
 /// Lines are dropped while this many bytes wait for an output.

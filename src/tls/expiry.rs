@@ -7,6 +7,7 @@ use sha2::{Digest, Sha256};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::certificate::CertificateInfo;
+use crate::clock::Rfc3339;
 
 /// A certificate expires soon in this time before its end, or in the last quarter of its life if that is shorter.
 /// Automatic renewal usually leaves a third.
@@ -65,7 +66,7 @@ impl Expiry {
 
     /// The end, for people.
     pub fn date(&self) -> String {
-        crate::telemetry::Rfc3339(self.expires_at.saturating_mul(1_000)).to_string()
+        Rfc3339(self.expires_at.saturating_mul(1_000)).to_string()
     }
 }
 
