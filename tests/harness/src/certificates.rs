@@ -1,9 +1,12 @@
 //! Test certificates, signed by a private authority.
 
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
+
+const LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -36,8 +39,14 @@ impl Authority {
 
     /// Signs a certificate with this common name, for programs on this machine.
     pub fn sign(&self, name: &str) {
-        let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
+        self.sign_for(name, &["localhost", "127.0.0.1"], SystemTime::now() + LIFETIME);
+    }
+
+    /// Signs a certificate with this common name for `hosts`, which is valid until `end`.
+    pub fn sign_for(&self, name: &str, hosts: &[&str], end: SystemTime) {
+        let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("they are hosts");
+        params.not_after = end.into();
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");

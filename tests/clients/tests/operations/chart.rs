@@ -1,0 +1,221 @@
+//! The Helm chart and the plain manifests: a real API server stores them, and real members run with their settings.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use holdfast_harness::certificates::Authority;
+use holdfast_harness::program::{program, releases};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::api_server::{ApiServer, Namespace};
+use crate::pods::Pods;
+use crate::{attempt, items, read, repository, run};
+
+const CHART: &str = "deploy/helm/holdfast";
+const MANIFESTS: [&str; 2] = ["holdfast.yaml", "backup.yaml"];
+const RELEASE_0_2_0: &str = "6d7d8d7";
+const ALL: [usize; 3] = [0, 1, 2];
+
+#[test]
+#[ignore = "needs Helm"]
+fn the_plain_manifests_are_those_of_the_chart_and_name_this_release() {
+    run(Command::new("helm").args(["lint", "--strict"]).arg(repository(CHART)));
+    let fresh = TempDir::new().expect("a directory");
+    run(Command::new(repository("deploy/kubernetes/generate")).arg(fresh.path()));
+    let version = run(Command::new(program()).arg("--version"));
+    let image = format!("image: \"{}\"", version.trim().replace(' ', ":"));
+    for file in MANIFESTS {
+        let generated = fs::read_to_string(fresh.path().join(file)).expect("generated");
+        let is_current = generated == read(&format!("deploy/kubernetes/{file}"));
+        assert!(is_current, "{file} differs from the chart: run deploy/kubernetes/generate");
+        assert!(generated.contains(&image), "Chart.yaml does not give {image}");
+    }
+}
+
+#[test]
+#[ignore = "needs Helm"]
+fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
+    let render = |values: &str| {
+        let mut helm = Command::new("helm");
+        attempt(helm.args(["template", "locks"]).arg(repository(CHART)).args(["--set", values]))
+    };
+    let large = render("quota=8Gi,storage.size=20Gi").expect("rendered");
+    for part in ["\"8589934592\"", "memory: 10496Mi", "memory: 24576Mi"] {
+        assert!(large.contains(part), "{part}: {large}");
+    }
+    for (values, reason) in [
+        ("members=2", "1, 3, 5, 7"),
+        ("quota=2G", "Mi|Gi|Ti"),
+        ("replicas=5", "replicas"),
+        ("backup.keep=0", "keep"),
+        ("quota=8Gi", "the volumes have 10Gi, but a member needs 17664Mi"),
+        ("memory.limit=2Gi", "a member needs 2816Mi for a quota of 2Gi"),
+        ("memory.limit=3Gi,memory.request=4Gi", "more than memory.limit"),
+        ("tls.peers.enabled=false,tls.peers.secretName=own", "tls.peers.enabled is false"),
+        ("tls.clients.requireCertificate=true", "needs tls.clients.secretName"),
+        ("env.ETCD_QUOTA_BACKEND_BYTES=1", "the chart derives it"),
+        ("podLabels.app=other", "the chart sets it"),
+    ] {
+        let refusal = render(values).expect_err(values);
+        assert!(refusal.contains(reason), "{values}: {refusal}");
+    }
+}
+
+/// One test, because an API server takes long to start.
+#[tokio::test]
+#[ignore = "needs Docker, Helm and Kubernetes"]
+async fn clusters_run_with_the_settings_that_kubernetes_stores() {
+    let server = ApiServer::start().await;
+    the_plain_manifests_upgrade_those_of_0_2_0(server.namespace("plain"));
+    let snapshot =
+        the_default_chart_is_upgraded_and_loses_a_volume(server.namespace("default-values"));
+    a_chart_with_own_secrets_begins_from_a_snapshot(server.namespace("own-values"), &snapshot);
+}
+
+fn the_plain_manifests_upgrade_those_of_0_2_0(namespace: Namespace) {
+    let apply = |file: &Path| {
+        run(namespace.kubectl().args(["apply", "--validate=strict", "--filename"]).arg(file))
+    };
+    let released = TempDir::new().expect("a directory");
+    for file in MANIFESTS {
+        let object = format!("{RELEASE_0_2_0}:deploy/kubernetes/{file}");
+        let manifest = run(Command::new("git").current_dir(repository("")).args(["show", &object]));
+        fs::write(released.path().join(file), manifest).expect("written");
+    }
+    apply(released.path());
+    let pods = Pods::new(namespace, "holdfast");
+    ALL.into_iter().for_each(|member| pods.start(member, releases()[1]));
+    pods.wait_until_ready(&ALL);
+    pods.eventually(0, &["etcdctl", "put", "key", "kept"]);
+
+    let applied = apply(&repository("deploy/kubernetes"));
+    assert!(applied.contains("statefulset.apps/holdfast configured"), "{applied}");
+    for member in ALL.into_iter().rev() {
+        pods.stop(member);
+        pods.start(member, program());
+        pods.wait_until_ready(&[member]);
+    }
+    assert_has_the_key(&pods, 0);
+    pods.back_up(program());
+}
+
+/// Returns a snapshot that the CronJob has saved.
+fn the_default_chart_is_upgraded_and_loses_a_volume(namespace: Namespace) -> Vec<u8> {
+    helm(namespace, "quota=2Gi").expect("installed");
+    let pods = Pods::new(namespace, "locks-holdfast");
+    ALL.into_iter().for_each(|member| pods.start(member, program()));
+    pods.wait_until_ready(&ALL);
+    pods.eventually(0, &["etcdctl", "put", "key", "kept"]);
+    let peer_port = ["curl", "--insecure", "https://127.0.0.1:2380"];
+    let certificate =
+        ["--cert", "/etc/holdfast/peers/tls.crt", "--key", "/etc/holdfast/peers/tls.key"];
+    run(pods.exec(0, &peer_port).args(certificate));
+    attempt(&mut pods.exec(0, &peer_port)).expect_err("a caller without a certificate is refused");
+
+    let secret = || namespace.get("secret/locks-holdfast-peers")["data"].clone();
+    let before = secret();
+    helm(namespace, "quota=1Gi").expect("upgraded");
+    assert!(secret() == before, "the upgrade has replaced the certificates");
+    for values in ["members=5", "tls.peers.enabled=false"] {
+        let refusal = helm(namespace, values).expect_err(values);
+        assert!(refusal.contains("cannot change, because the cluster was founded as"), "{refusal}");
+    }
+
+    pods.stop(2);
+    fs::remove_dir_all(pods.volume("data-locks-holdfast-2")).expect("removed");
+    pods.start(2, program());
+    let (code, log) = pods.end(2);
+    assert!(code == 2 && log.contains("it has lost its data"), "{log}");
+    remove_and_add(&pods, 2);
+    pods.start(2, program());
+    pods.wait_until_ready(&[2]);
+    assert_has_the_key(&pods, 2);
+    fs::read(pods.back_up(program())).expect("a snapshot")
+}
+
+fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapshot: &[u8]) {
+    let clients = format!("*.locks-holdfast-peers.{}.svc", namespace.name);
+    create_tls_secret(namespace, "peers", &["*.locks-holdfast-peers"]);
+    create_tls_secret(namespace, "clients", &["locks-holdfast", &clients]);
+    let login = ["--from-literal=username=root", "--from-literal=password=for a test"];
+    run(namespace.kubectl().args(["create", "secret", "generic", "login"]).args(login));
+    let values = "tls.peers.secretName=peers,tls.clients.secretName=clients,tls.clients.requireCertificate=true,\
+        backup.userSecretName=login,env.ETCD_BCRYPT_COST=4,restore.enabled=true,restore.flags={--forget-leases},\
+        networkPolicy.clientsFrom[0].podSelector.matchLabels.app=web,nodeSelector.disk=fast,\
+        tolerations[0].operator=Exists,image.pullSecrets={registry},podLabels.team=a";
+    helm(namespace, values).expect("installed");
+    // Helm ignores warnings.
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&file, run(namespace.helm().args(["get", "manifest", "locks"]))).expect("written");
+    let dry_run = ["apply", "--server-side", "--force-conflicts", "--dry-run=server", "--filename"];
+    run(namespace.kubectl().args(dry_run).arg(file.path()));
+    let policy = namespace.get("networkpolicy/locks-holdfast");
+    let rules = items(&policy["spec"]["ingress"]).iter();
+    let admitted = rules.map(|rule| (rule["ports"][0]["port"].clone(), items(&rule["from"]).len()));
+    assert!(admitted.eq([(json!(2380), 1), (json!(2379), 2), (json!(2381), 0)]), "{policy}");
+
+    let pods = Pods::new(namespace, "locks-holdfast");
+    let earlier = pods.volume("data-locks-holdfast-0");
+    fs::create_dir_all(earlier.join("data/log")).expect("made");
+    for member in ALL {
+        pods.start_init_container(member, 0, program());
+        let received = pods.volume(&format!("restore-locks-holdfast-{member}"));
+        fs::write(received.join("snapshot.db"), snapshot).expect("written");
+        run(&mut pods.exec(member, &["touch", "/restore/go"]));
+    }
+    for member in ALL {
+        assert_eq!(pods.end(member).0, 0);
+        pods.start_init_container(member, 1, program());
+        let (code, log) = pods.end(member);
+        assert_eq!(code, 0, "{log}");
+        pods.start(member, program());
+    }
+    pods.wait_until_ready(&ALL);
+    assert_has_the_key(&pods, 0);
+    assert_eq!(fs::read_dir(earlier).expect("the volume").count(), 2, "the earlier data are kept");
+
+    // A restored cluster has another id than the flags give.
+    helm(namespace, "restore.enabled=false").expect("upgraded");
+    pods.stop(2);
+    fs::remove_dir_all(pods.volume("data-locks-holdfast-2")).expect("removed");
+    pods.start(2, program());
+    remove_and_add(&pods, 2);
+    pods.wait_until_ready(&[2]);
+    assert_has_the_key(&pods, 2);
+
+    run(&mut pods.exec(0, &["holdfast", "health"]));
+    run(&mut pods.exec(0, &["etcdctl", "user", "add", "root:for a test"]));
+    run(&mut pods.exec(0, &["etcdctl", "user", "grant-role", "root", "root"]));
+    run(&mut pods.exec(0, &["etcdctl", "auth", "enable"]));
+    pods.back_up(program());
+}
+
+/// Installs or upgrades the release `locks`.
+fn helm(namespace: Namespace, values: &str) -> Result<String, String> {
+    let upgrade = ["upgrade", "--install", "--reuse-values", "--set", values, "locks"];
+    attempt(namespace.helm().args(upgrade).arg(repository(CHART)))
+}
+
+fn create_tls_secret(namespace: Namespace, name: &str, hosts: &[&str]) {
+    let authority = Authority::new();
+    authority.sign_for("member", hosts, SystemTime::now() + Duration::from_secs(100 * 86_400));
+    let files = [("ca.crt", "ca"), ("tls.crt", "member"), ("tls.key", "member.key")];
+    let files = files.map(|(key, file)| format!("--from-file={key}={}", authority.file(file)));
+    run(namespace.kubectl().args(["create", "secret", "generic", name]).args(files));
+}
+
+fn remove_and_add(pods: &Pods, member: usize) {
+    let members = pods.eventually(0, &["etcdctl", "member", "list"]);
+    let name = format!(", locks-holdfast-{member},");
+    let lost = members.lines().find(|line| line.contains(&name)).expect("listed");
+    let fields: Vec<&str> = lost.split(", ").collect();
+    pods.eventually(0, &["etcdctl", "member", "remove", fields[0]]);
+    pods.eventually(0, &["etcdctl", "member", "add", fields[2], "--peer-urls", fields[3]]);
+}
+
+fn assert_has_the_key(pods: &Pods, member: usize) {
+    assert_eq!(pods.eventually(member, &["etcdctl", "get", "key"]), "key\nkept\n");
+}

@@ -1,0 +1,53 @@
+//! What operators run around a cluster: the Helm chart, the plain manifests, the alerts and the dashboard.
+//!
+//! The ignored tests need root, Docker, Helm, kubectl, kube-apiserver and Prometheus. `.ci/operator-tools` installs
+//! all but Docker.
+
+mod api_server;
+mod chart;
+mod night;
+mod pods;
+mod prometheus;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// A file of the repository.
+fn repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(repository(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Runs `command` to its end. Returns its output, or everything that it printed if it fails.
+fn attempt(command: &mut Command) -> Result<String, String> {
+    let output = command.output();
+    let output =
+        output.unwrap_or_else(|error| panic!("{command:?}: {error}: see .ci/operator-tools"));
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    if output.status.success() {
+        Ok(printed)
+    } else {
+        Err(printed + &String::from_utf8_lossy(&output.stderr))
+    }
+}
+
+/// The output of a command that must succeed.
+#[track_caller]
+fn run(command: &mut Command) -> String {
+    match attempt(command) {
+        Ok(output) => output,
+        Err(printed) => panic!("{command:?} failed: {printed}"),
+    }
+}
+
+fn items(list: &serde_json::Value) -> &[serde_json::Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+#[track_caller]
+fn text(value: &serde_json::Value) -> &str {
+    value.as_str().expect("a string")
+}
