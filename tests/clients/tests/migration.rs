@@ -120,7 +120,6 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
     assert!(status.status.success(), "{status:?}");
 
     let etcdutl = etcdutl.display().to_string();
-    std::fs::remove_dir_all(cluster.dir().join("etcd-data")).expect("a folder");
     let back = [etcdutl.as_str(), "snapshot", "restore", &from_holdfast];
     let new = Etcd::start(program, &back).await;
     let compared = ["compare", &from_holdfast, &new.endpoint, root[0], root[1]];
