@@ -294,7 +294,9 @@ impl Member {
 
     /// Looks for the reason why a member does not answer calls.
     async fn diagnose(&self) -> Option<String> {
-        let (is_leaderless, uses_tls) = tokio::join!(self.is_leaderless(), self.speaks_tls());
+        // TLS first, because its preparation blocks, which must not count against the other limit.
+        let (uses_tls, is_leaderless) =
+            tokio::join!(speaks_tls(&self.url, DIAGNOSIS_TIMEOUT), self.is_leaderless());
         let address = self.address();
         match (crate::dial::is_secure(&self.url), uses_tls) {
             _ if is_leaderless => Some(NO_LEADER.to_owned()),
@@ -320,11 +322,6 @@ impl Member {
         };
         let health = tokio::time::timeout(DIAGNOSIS_TIMEOUT, probe).await.ok().flatten();
         Some(health?["reason"].as_str()?.to_owned())
-    }
-
-    /// Whether the member uses TLS. `None` if there is no connection.
-    async fn speaks_tls(&self) -> Option<bool> {
-        tokio::time::timeout(DIAGNOSIS_TIMEOUT, speaks_tls(&self.url)).await.ok().flatten()
     }
 }
 

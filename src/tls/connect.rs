@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use http::Uri;
@@ -109,23 +110,27 @@ fn config(client_tls: &ClientTls) -> Result<Loaded<ClientConfig>, TlsError> {
     Ok((config, certificates))
 }
 
-/// Whether the server at `url` uses TLS. `None` if there is no connection.
+/// Whether the server at `url` uses TLS. `None` if there is no connection, or no answer within `limit`.
 ///
 /// This only begins a handshake. A complete one without a certificate would be logged as a rejected connection.
-pub async fn speaks_tls(url: &Uri) -> Option<bool> {
+pub async fn speaks_tls(url: &Uri, limit: Duration) -> Option<bool> {
     /// The first bytes of an alert and of a handshake message.
     const RECORD_TYPES: [u8; 2] = [0x15, 0x16];
     let (config, _) = config(&ClientTls { skip_verify: true, ..ClientTls::default() }).ok()?;
     let name = ServerName::try_from(host(url).ok()?.to_owned()).ok()?;
     let mut hello = Vec::new();
     ClientConnection::new(Arc::new(config), name).ok()?.write_tls(&mut hello).ok()?;
-    let mut stream = Tcp::connect(url).await.ok()?;
-    stream.write_all(&hello).await.ok()?;
-    match stream.read_u8().await {
-        Ok(first) => Some(RECORD_TYPES.contains(&first)),
-        // An etcd without TLS closes the connection.
-        Err(error) => (error.kind() == io::ErrorKind::UnexpectedEof).then_some(false),
-    }
+    // The limit begins only now: on a busy machine, the first use of the random generator can take all of it.
+    let answer = async {
+        let mut stream = Tcp::connect(url).await.ok()?;
+        stream.write_all(&hello).await.ok()?;
+        match stream.read_u8().await {
+            Ok(first) => Some(RECORD_TYPES.contains(&first)),
+            // An etcd without TLS closes the connection.
+            Err(error) => (error.kind() == io::ErrorKind::UnexpectedEof).then_some(false),
+        }
+    };
+    tokio::time::timeout(limit, answer).await.ok().flatten()
 }
 
 /// Accepts any server certificate, for callers that asked for it.
