@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use clap::Args;
 use serde::Serialize;
 
+use super::cluster::ClusterOptions;
 use super::download::download;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use super::table::aligned;
 use crate::backup::archive::Archive;
 use crate::backup::compare::{self, Comparison, Counts};

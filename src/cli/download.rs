@@ -15,8 +15,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
 use super::notice;
+use super::outage::Outage;
 use super::progress::Progress;
-use super::session::outage::Outage;
 use crate::api::etcd::maintenance::NO_BACKUP;
 use crate::client::ClientError;
 use crate::client::endpoints::{

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::{Arg, Args, Subcommand};
 
 use super::Command;
+use super::cluster::ClusterOptions;
 use super::output::OutputOptions;
-use super::session::cluster::ClusterOptions;
 
 /// Moves flags that precede a command or its subcommand behind it. Returns any other line unchanged, such as that
 /// of a server.

@@ -13,9 +13,9 @@ use serde_json::json;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use super::status::by_etcd_api;
 use super::table::aligned;
 use crate::client::ClientError;

@@ -11,10 +11,10 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::boot_time::BootTime;
+use super::cluster::ClusterOptions;
 use super::job::{self, Job, OnLost, Outcome, Signals, StopPolicy};
 use super::locks::waiting;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use super::session::{
     AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, ReleaseResult, Waiter, fence,
     wait_until,

@@ -8,6 +8,7 @@
 
 mod bench;
 mod boot_time;
+mod cluster;
 mod compare;
 mod download;
 mod duration;
@@ -17,6 +18,7 @@ mod job;
 mod lock;
 mod locks;
 mod notice;
+mod outage;
 mod output;
 mod progress;
 mod restore;

@@ -10,10 +10,10 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
+use super::cluster::ClusterOptions;
 use super::download::{DownloadError, download};
 use super::notice;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use super::snapshot_target::Target;
 use crate::backup::offline;
 use crate::backup::restore::{Contents, check, inspect};

@@ -15,9 +15,9 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use super::table::aligned;
 use crate::client::ClientError;
 use crate::client::endpoints::{Endpoints, within};

@@ -36,9 +36,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
 
+use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use crate::client::ClientError;
 use crate::client::endpoints::{reason, root_cause};
 use channels::Channels;

@@ -17,11 +17,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use tonic::Code;
 
+use super::cluster::ClusterOptions;
 use super::lock::default_owner;
 use super::notice;
+use super::outage::Outage;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
-use super::session::outage::Outage;
 use super::session::owner_text;
 use crate::client::ClientError;
 use crate::client::endpoints::{Endpoints, reason, with_leader};

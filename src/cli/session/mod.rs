@@ -1,18 +1,16 @@
 //! Holds a place in the queue of a lock or an election while a command runs.
 //!
 //! This process owns a [`lease`] and renews it while it waits. If the waiting call fails, it is repeated with the
-//! same lease on a healthy endpoint ([`outage`]), so the place stays the same. [`hold`] is for locks of Holdfast, and
+//! same lease on a healthy endpoint, so the place stays the same. [`hold`] is for locks of Holdfast, and
 //! [`unary`] for elections and for locks of a plain etcd.
 //!
 //! Both report through [`HoldState`]. Its time starts at the *sending* of the last confirmed renewal. So a confirmed
 //! hold ends before the lease does, whatever happens to the members or the network. Neither gives up by itself, and
 //! neither ends the lease before [`HeldPlace::release`].
 
-pub mod cluster;
 pub mod fence;
 mod hold;
 mod lease;
-pub mod outage;
 mod unary;
 mod waiter;
 
@@ -26,8 +24,7 @@ use super::boot_time::BootTime;
 use super::notice;
 use crate::client::endpoints::Endpoints;
 use crate::pb::holdfastpb::Place;
-use crate::types::text::escaped;
-pub use crate::types::text::printable;
+use crate::types::text::{escaped, printable};
 
 pub use waiter::Waiter;
 

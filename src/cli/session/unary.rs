@@ -9,10 +9,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::lease::{self, Lease};
-use super::outage::Outage;
 use super::{
     Grant, PlaceRequest, ReleaseResult, WaitCall, WaitResult, holder_text, publish_loss, released,
 };
+use crate::cli::outage::Outage;
 use crate::client::RETRY_PAUSE;
 use crate::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
 use crate::client::login::Channel;

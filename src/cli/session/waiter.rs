@@ -8,12 +8,12 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::lease::{self, Lease};
-use super::outage::Outage;
 use super::{
     AcquireResult, Grant, HeldPlace, HoldState, PlaceRequest, ReleaseResult, WaitCall, WaitResult,
     hold, unary,
 };
 use crate::cli::notice;
+use crate::cli::outage::Outage;
 use crate::client::endpoints::{
     Endpoints, is_refused_for_now, is_retryable, is_session_ended, reason,
 };

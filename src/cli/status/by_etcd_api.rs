@@ -6,7 +6,7 @@ use futures::future::join_all;
 use tonic::Code;
 
 use crate::api::holdfast::monitor::overview;
-use crate::cli::session::cluster::ClusterOptions;
+use crate::cli::cluster::ClusterOptions;
 use crate::client::ClientError;
 use crate::client::endpoints::{Endpoints, within};
 use crate::machine::ClusterVersion;

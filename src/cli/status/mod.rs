@@ -14,9 +14,9 @@ use clap::Args;
 use futures::future::join_all;
 use tonic::Code;
 
+use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use super::session::cluster::ClusterOptions;
 use crate::client::ClientError;
 use crate::client::endpoints::within;
 use crate::clock::{Clock, SystemClock};
