@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use super::archive::Archive;
 use super::format::HASH_BYTES;
 use super::summary::StateSummary;
-use crate::machine::RestoreRebase;
+use crate::machine::{RestoreRebase, SESSIONS_SINCE};
 use crate::node::Identity;
 use crate::node::restore::{BuildError, DataDirBuilder};
 use crate::raft::types::PeerNode;
@@ -51,8 +51,12 @@ pub fn finish(
     rebase: RestoreRebase,
 ) -> Result<RestoredMember, BuildError> {
     let configured_id = member.identity.cluster_id;
-    let cluster_id =
-        cluster_id(configured_id, archive.content_hash(), archive.is_from_etcd(), rebase);
+    let mut content_hash = *archive.content_hash();
+    // Release 0.2.0 restores a different state from a file with places of sessions: they are all exclusive.
+    if summary.version.number >= SESSIONS_SINCE {
+        content_hash = Sha256::digest(content_hash).into();
+    }
+    let cluster_id = cluster_id(configured_id, &content_hash, archive.is_from_etcd(), rebase);
     let identity = Identity { cluster_id, ..member.identity.clone() };
     // The log continues after this index. Zero would mean an empty log.
     let index = archive.header().applied_index.max(1);

@@ -7,22 +7,27 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 
-use crate::machine::{Range, RangeReply, Record, names_lease, queue_name, queue_range};
+use crate::machine::{
+    Candidacy, Range, RangeReply, Record, names_lease, names_request, queue_name, queue_range,
+};
 use crate::node::{Failure, Node, until_true};
 use crate::watch::{Delivery, WatchSpec, WatchStream};
 
-/// The leader of election `name`, which is the first key of its queue, and the revision of the store.
+/// The leader of election `name`, which is the first key of its queue unless that is shared, and the revision of the store.
 pub async fn leader(node: &Node, name: &[u8]) -> Result<(Option<Record>, i64), Failure> {
     node.read_barrier().await?;
     let queue = node.queue_position(name, None);
-    Ok((queue.first.map(|first| first.record), queue.view.revision()))
+    Ok((
+        queue.first.filter(|first| first.is_exclusive()).map(|first| first.record),
+        queue.view.revision(),
+    ))
 }
 
 /// The candidates of one election, ordered by age.
 struct Candidates {
     name: Bytes,
     /// Keyed by create revision and then key, because one transaction may create several keys.
-    by_create_revision: BTreeMap<(i64, Bytes), Record>,
+    by_create_revision: BTreeMap<(i64, Bytes), (Record, Candidacy)>,
     /// The create revision of each key.
     create_revisions: BTreeMap<Bytes, i64>,
 }
@@ -35,30 +40,37 @@ impl Candidates {
             let view = node.view();
             // Fails only if the view's revision has just been compacted. Retry with a newer view.
             let Ok(reply) = view.range(&query) else { continue };
-            return (Candidates::from_range(node, name, reply), view.revision());
+            if let Some(candidates) = Candidates::from_range(node, name.clone(), reply) {
+                return (candidates, view.revision());
+            }
         }
     }
 
     /// The candidates at `revision`; `None` if that is unreadable.
     fn at(node: &Node, name: Bytes, revision: i64) -> Option<Candidates> {
         let query = Range { revision, ..Range::all(queue_range(&name)) };
-        Some(Candidates::from_range(node, name, node.view().range(&query).ok()?))
+        Candidates::from_range(node, name, node.view().range(&query).ok()?)
     }
 
-    fn from_range(node: &Node, name: Bytes, reply: RangeReply) -> Candidates {
+    fn from_range(node: &Node, name: Bytes, reply: RangeReply) -> Option<Candidates> {
         let (by_create_revision, create_revisions) = Default::default();
         let mut candidates = Candidates { name, by_create_revision, create_revisions };
-        reply.records.iter().for_each(|record| candidates.apply(node, record));
-        candidates
+        reply.records.iter().try_for_each(|record| candidates.apply(node, record))?;
+        Some(candidates)
     }
 
-    fn leader(&self) -> Option<&Record> {
+    fn first(&self) -> Option<&(Record, Candidacy)> {
         self.by_create_revision.values().next()
     }
 
-    fn apply(&mut self, node: &Node, record: &Record) {
+    fn leader(&self) -> Option<&Record> {
+        self.first().filter(|(_, it)| *it == Candidacy::Exclusive).map(|(record, _)| record)
+    }
+
+    /// Fails if this member no longer has the role of the record.
+    fn apply(&mut self, node: &Node, record: &Record) -> Option<()> {
         if queue_name(record.key()) != Some(&self.name[..]) {
-            return;
+            return Some(());
         }
         let create_revision = record.create_revision();
         // The most frequent change: the leader proclaims a value, and its key is known.
@@ -69,15 +81,23 @@ impl Candidates {
         if let Some(place) =
             known.filter(|(known, _)| *known == create_revision && !record.is_tombstone())
         {
-            self.by_create_revision.insert(place, record.clone());
-            return;
+            // Only a place of a session can become shared.
+            let candidacy = match names_request(record.key(), record.lease()) {
+                true => node.candidacy(record)?,
+                false => self.by_create_revision[&place].1,
+            };
+            self.by_create_revision.insert(place, (record.clone(), candidacy));
+            return Some(());
         }
         self.remove(record.key());
-        if !record.is_tombstone() && node.is_place(record) {
+        let candidacy =
+            if record.is_tombstone() { Candidacy::Data } else { node.candidacy(record)? };
+        if candidacy != Candidacy::Data {
             let key = Bytes::copy_from_slice(record.key());
             self.create_revisions.insert(key.clone(), create_revision);
-            self.by_create_revision.insert((create_revision, key), record.clone());
+            self.by_create_revision.insert((create_revision, key), (record.clone(), candidacy));
         }
+        Some(())
     }
 
     fn remove(&mut self, key: &[u8]) {
@@ -167,7 +187,7 @@ impl Observer {
         }
     }
 
-    /// The next state; `None` if the history that it needs is compacted.
+    /// The next state; `None` if the history that it needs is compacted or forgotten.
     async fn next(&mut self, node: &Node) -> Option<ElectionState> {
         loop {
             if let Some(election) = self.pending.pop_front() {
@@ -175,7 +195,12 @@ impl Observer {
             }
             // If the key at the head of the queue is detached from its lease, it can leave the queue without being
             // deleted, so no watch event reports it.
-            let detached = self.candidates.leader().filter(|leader| !is_attached(leader)).cloned();
+            let detached = self
+                .candidates
+                .first()
+                .map(|(first, _)| first)
+                .filter(|first| !is_attached(first))
+                .cloned();
             let delivery = tokio::select! {
                 biased;
                 delivery = self.watch.next() => delivery,
@@ -191,7 +216,7 @@ impl Observer {
                     for events in events.chunk_by(|a, b| main(a) == main(b)) {
                         let before = self.candidates.leader().cloned();
                         for event in events {
-                            self.candidates.apply(node, &event.record);
+                            self.candidates.apply(node, &event.record)?;
                         }
                         let leader = self.candidates.leader().cloned();
                         let written = |it: &Option<Record>| it.as_ref().map(Record::mod_revision);
@@ -218,9 +243,9 @@ fn term(leader: &Option<Record>) -> Option<(i64, &[u8])> {
     leader.as_ref().map(|leader| (leader.create_revision(), leader.key()))
 }
 
-/// Whether the key is attached to the lease whose id is its suffix. A detached candidate cannot lead.
+/// Whether the key is attached to the lease that it names. A detached candidate cannot lead.
 pub fn is_attached(record: &Record) -> bool {
-    names_lease(record.key(), record.lease())
+    names_lease(record.key(), record.lease()) || names_request(record.key(), record.lease())
 }
 
 /// Waits until the key leaves its queue without being deleted. Never returns if `record` is `None`.

@@ -98,7 +98,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    fn with_reason(self, reason: &str) -> Loss {
+    pub(super) fn with_reason(self, reason: &str) -> Loss {
         Loss { cause: self, reason: reason.to_owned(), user: String::new() }
     }
 }
@@ -475,7 +475,7 @@ fn find_loss(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -
 }
 
 /// The message for a holder whose lock was released by another client.
-fn loss_from_release(forced: &ForcedRelease) -> Loss {
+pub(super) fn loss_from_release(forced: &ForcedRelease) -> Loss {
     let ForcedRelease { by, reason, releaser, .. } = forced;
     let mut text = match by.as_str() {
         "" => format!("taken by force: {reason}"),

@@ -9,10 +9,11 @@ use tokio::sync::oneshot;
 
 use super::QueueServices;
 use super::call::{self, EnterFailure, GrantUndo, Granted};
+use super::election::is_attached;
 use super::request::{IfTaken, JoinInfo, Request};
 use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
-    names_lease, queue_key, queue_name, queue_range,
+    queue_key, queue_name, queue_range,
 };
 use crate::node::{Caller, Failure, LockQuery, Node, QueueFront, QueuePosition};
 use crate::types::{KeyRange, LeaseId, Timestamp};
@@ -39,6 +40,8 @@ pub struct LockState {
     pub queue: Vec<QueueKey>,
     /// The length of the whole queue.
     pub length: usize,
+    /// How many places have their turn, and the sum of their weights.
+    pub turns: (usize, u64),
     /// Newest first.
     pub forced: Vec<ForcedRelease>,
     /// Cluster time.
@@ -46,14 +49,16 @@ pub struct LockState {
 }
 
 impl LockState {
+    /// The first holder.
     pub fn holder(&self) -> Option<&QueueKey> {
-        self.queue.first().filter(|key| key.holds)
+        self.queue.iter().take(self.turns.0).find(|key| key.holds)
     }
 
     /// The state of the lock on this member.
     pub fn read_local(node: &Node, name: &Bytes, max_waiters: usize) -> LockState {
-        let QueueFront { keys: queue, length, now } = node.queue_front(name, 1 + max_waiters);
-        LockState { name: name.clone(), queue, length, forced: Vec::new(), now }
+        let QueueFront { keys: queue, length, turns, now } =
+            node.queue_front(name, 1 + max_waiters);
+        LockState { name: name.clone(), queue, length, turns, forced: Vec::new(), now }
     }
 }
 
@@ -82,10 +87,11 @@ pub async fn list(
     let (max_queues, max_keys) = (MAX_QUEUES_SCANNED, 1 + MAX_WAITERS_LISTED);
     let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
     let now = read_at.max(node.cluster_time());
-    let state = |(name, QueueFront { keys: queue, length, .. })| LockState {
+    let state = |(name, QueueFront { keys: queue, length, turns, .. })| LockState {
         name,
         queue,
         length,
+        turns,
         forced: Vec::new(),
         now,
     };
@@ -207,21 +213,25 @@ pub enum TokenStatus {
     Stale,
     Future,
     Unknown,
+    /// It is that of a holder whose limit is above 1.
+    Shared,
 }
 
 pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus, Failure> {
     node.read_barrier().await?;
-    let QueuePosition { first, ahead, view, .. } = node.queue_position(name, Some(token));
-    if let Some(first) = first {
-        let create_revision = first.record.create_revision();
-        if create_revision == token {
-            // A first key that is not attached to its lease holds nothing, and never will again.
-            let is_current = first.holds && first.has_token();
-            return Ok(if is_current { TokenStatus::Current } else { TokenStatus::Stale });
-        }
-        if create_revision > token {
-            return Ok(TokenStatus::Stale);
-        }
+    let QueuePosition { first, own, ahead, view, .. } = node.queue_position(name, Some(token));
+    let has_turn =
+        |own: &QueueKey| ahead == Some(0) || own.share().is_some_and(|it| it.slot.is_some());
+    if let Some(own) = own.filter(has_turn) {
+        // A key that is not attached to its lease holds nothing, and never will again.
+        return Ok(match own.holds && own.has_token() {
+            true if own.is_exclusive() => TokenStatus::Current,
+            true => TokenStatus::Shared,
+            false => TokenStatus::Stale,
+        });
+    }
+    if first.is_some_and(|first| first.record.create_revision() > token) {
+        return Ok(TokenStatus::Stale);
     }
     if ahead.is_some() || token > view.revision() {
         return Ok(TokenStatus::Future);
@@ -235,8 +245,7 @@ pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus,
     };
     let existed = view.range(&created_at_token).is_ok_and(|reply| {
         let mut records = reply.records.iter();
-        records
-            .any(|it| queue_name(it.key()) == Some(&name[..]) && names_lease(it.key(), it.lease()))
+        records.any(|it| queue_name(it.key()) == Some(&name[..]) && is_attached(it))
     });
     Ok(if existed { TokenStatus::Stale } else { TokenStatus::Unknown })
 }
@@ -298,13 +307,13 @@ pub async fn release_hold(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseRequestResult {
     pub token: i64,
-    /// Whether the holder has received the request over a Hold stream, or has already left the queue.
+    /// Whether the holder has received the request over a stream, or has already left the queue.
     pub delivered: bool,
     /// `None` if it has left the queue.
     pub holder: Option<QueueKey>,
 }
 
-/// Asks the holder to release the lock; `None` if no place with this token holds it.
+/// Asks a holder, or a waiter of a session, to leave; `None` if no such place has this token.
 pub async fn request_release(
     node: &Node,
     caller: Caller,
@@ -320,8 +329,7 @@ pub async fn request_release(
     let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
     loop {
         waiter.key_status.borrow_and_update();
-        let first = node.first_in_queue(&name);
-        let Some(holder) = first.filter(|it| it.record.create_revision() == token) else {
+        let Some(holder) = node.queue_position(&name, Some(token)).own else {
             return Ok(Some(ReleaseRequestResult { token, delivered: true, holder: None }));
         };
         let request = holder.info.as_ref().and_then(|info| info.release_request.as_ref());

@@ -13,6 +13,7 @@
 //! - [`shared_claims`]: which calls of this member depend on the same key;
 //! - [`locks`]: the operations of our own Locks API;
 //! - [`hold`]: a lease, a lock and its notifications in one stream;
+//! - [`session`]: all locks of a client in one stream, which the leader serves;
 //! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
 //! - [`election`]: reads and observes the leader of an election.
 
@@ -24,6 +25,7 @@ pub mod locks;
 pub mod peer_service;
 pub mod request;
 pub mod rules;
+pub(crate) mod session;
 mod shared_claims;
 
 #[doc(hidden)]

@@ -241,7 +241,8 @@ impl Machine {
     pub(super) fn rows_bytes(&self) -> u64 {
         let places = &self.places;
         let places = places.by_key.len() + places.claims.len() + places.forced.len();
-        let rows = self.leases.len() + self.members.len() + places + self.auth.rows();
+        let leases = self.leases.len() + self.sessions.by_lease.len();
+        let rows = leases + self.members.len() + places + self.auth.rows();
         rows as u64 * ROW_BYTES
     }
 }

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use super::alarm::Alarms;
 use super::auth::Auth;
 use super::lease::{self, Lease};
-use super::locks::{JoiningClient, Place, Places, Queues};
+use super::locks::{JoiningClient, Place, Places, Queues, Sessions};
 use super::mvcc::Writer;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
 use super::{
     ClusterVersion, Command, CommandEntry, DeleteRange, DeleteReply, Digest, Effect, Event,
-    ExpiredLease, Fault, Fenced, KvWrite, LeaseTable, Machine, Outcome, Position, Put, PutReply,
-    Record, Rejection, Reply, Txn, TxnOp, TxnOpReply, TxnReply, WriteFrom, codec, digest,
+    ExpiredLease, Fault, Fence, Fenced, KvWrite, LeaseTable, Machine, Outcome, Position, Put,
+    PutReply, Record, Rejection, Reply, Txn, TxnOp, TxnOpReply, TxnReply, WriteFrom, codec, digest,
     incarnation, schema,
 };
 use crate::mutant;
@@ -46,6 +46,7 @@ impl Machine {
             leases: &mut self.leases,
             queues: &mut self.queues,
             places: &mut self.places,
+            sessions: &mut self.sessions,
             members: &mut self.members,
             retired: &self.retired,
             alarms: &mut self.alarms,
@@ -71,6 +72,9 @@ impl Machine {
             (None, Command::Compact { revision }) => {
                 edit.writer.compact(*revision).map(|()| Reply::Compacted)
             }
+            (None, Command::Session(command)) => {
+                edit.check_session_user(entry, command).and_then(|()| edit.session(command))
+            }
             (None, command) => edit.run(command),
         };
         let (revision, events, effects) = edit.finish();
@@ -93,6 +97,7 @@ pub(super) struct Edit<'m> {
     pub(super) leases: &'m mut LeaseTable,
     pub(super) queues: &'m mut Queues,
     pub(super) places: &'m mut Places,
+    pub(super) sessions: &'m mut Sessions,
     members: &'m mut BTreeMap<MemberId, PublishedMember>,
     retired: &'m BTreeSet<MemberId>,
     pub(super) alarms: &'m mut Alarms,
@@ -113,7 +118,7 @@ pub(super) struct Edit<'m> {
     pub(super) effects: Vec<Effect>,
     /// The places that the entry has removed from their queues.
     pub(super) removed_places: Vec<Place>,
-    /// The previous head of each queue that the entry has removed a key from.
+    /// The previous head of each queue in which a waiter may get its turn.
     pub(super) previous_heads: BTreeMap<Bytes, Place>,
 }
 
@@ -125,6 +130,11 @@ impl<'m> Edit<'m> {
             Command::Txn(txn) => self.txn(txn).map(Reply::Txn),
             Command::Fenced(fenced) => self.fenced(fenced),
             Command::WriteFrom(WriteFrom { client, write }) => {
+                self.writer_client = Some(client);
+                self.fenced(write)
+            }
+            Command::FencedShared { shared, write: WriteFrom { client, write } } => {
+                self.check_fences(shared, true)?;
                 self.writer_client = Some(client);
                 self.fenced(write)
             }
@@ -193,7 +203,7 @@ impl<'m> Edit<'m> {
             }
             Command::Alarm(action) => self.alarm(*action),
             Command::Auth(change) => self.change_auth(change),
-            Command::Compact { .. } => unreachable!("compaction is not an edit"),
+            Command::Compact { .. } | Command::Session(_) => unreachable!("`apply` runs these"),
         }
     }
 
@@ -203,12 +213,15 @@ impl<'m> Edit<'m> {
         Ok(Reply::Put(self.put(put)))
     }
 
+    fn check_fences(&self, fences: &[Fence], may_share: bool) -> Result<(), Rejection> {
+        let stale = fences.iter().find(|fence| !self.holds_lock(fence, may_share));
+        let stale = stale.filter(|_| !mutant::is("fence-unchecked"));
+        stale.map_or(Ok(()), |stale| Err(Rejection::StaleFence { token: stale.token }))
+    }
+
     /// The fences are checked against the state before the write.
     fn fenced(&mut self, fenced: &Fenced) -> Result<Reply, Rejection> {
-        let stale = fenced.fences.iter().find(|fence| !self.holds_lock(fence));
-        if let Some(stale) = stale.filter(|_| !mutant::is("fence-unchecked")) {
-            return Err(Rejection::StaleFence { token: stale.token });
-        }
+        self.check_fences(&fenced.fences, false)?;
         match &fenced.write {
             KvWrite::Put(put) => self.checked_put(put),
             KvWrite::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
@@ -278,7 +291,7 @@ impl<'m> Edit<'m> {
         TxnReply { succeeded: path.succeeded, responses }
     }
 
-    fn grant(&mut self, id: LeaseId, ttl_seconds: i64) -> Result<Reply, Rejection> {
+    pub(super) fn grant(&mut self, id: LeaseId, ttl_seconds: i64) -> Result<Reply, Rejection> {
         // Zero is not a valid id. It is never proposed, and is refused like an id in use.
         if id.is_none() || self.leases.contains(id) {
             return Err(Rejection::LeaseExists(id));
@@ -297,7 +310,7 @@ impl<'m> Edit<'m> {
     }
 
     /// Returns the granted TTL; `None` if the lease does not exist.
-    fn renew(&mut self, id: LeaseId) -> Option<i64> {
+    pub(super) fn renew(&mut self, id: LeaseId) -> Option<i64> {
         let lease = self.leases.renew(id, self.now, self.index)?;
         store_lease(&mut self.effects, self.writer.batch(), id, lease);
         Some(lease.ttl_seconds)
@@ -318,6 +331,7 @@ impl<'m> Edit<'m> {
             let Some(lease) = self.leases.remove(id) else { continue };
             self.writer.batch().remove(schema::lease_key(id));
             self.effects.push(Effect::LeaseEnded { id });
+            self.end_session(id);
             self.end_detached_places(id);
             keys.extend(lease.keys);
             ended += 1;
@@ -357,6 +371,7 @@ impl<'m> Edit<'m> {
             self.places.lease_changed(key, lease);
             // The client may have lost the lock that it holds by this key.
             self.effects.push(Effect::PlaceChanged { key: Bytes::copy_from_slice(key) });
+            self.report_request(key);
         }
         record
     }
@@ -369,24 +384,14 @@ impl<'m> Edit<'m> {
     }
 
     /// Publishes the changes. The order of effects is: leases; keys that left their queues, in the order of
-    /// the deletes; new queue heads, by queue name.
+    /// the deletes; places that get their turn, by queue name.
     fn finish(mut self) -> (i64, Vec<Event>, Vec<Effect>) {
-        for (create_revision, key) in std::mem::take(&mut self.removed_places) {
-            self.effects.push(Effect::QueueLeft { key, create_revision });
-        }
-        for (name, before) in std::mem::take(&mut self.previous_heads) {
-            if self.queues.contains(&name, &before) {
-                continue;
+        loop {
+            for (create_revision, key) in std::mem::take(&mut self.removed_places) {
+                self.effects.push(Effect::QueueLeft { key, create_revision });
             }
-            let holders = self.holders(&name);
-            let next = holders.turns().next().cloned();
-            if let Some((create_revision, key)) = next {
-                let record = self.writer.get(&key).expect("a queued key exists");
-                let lease_alive = holders.holds(&record);
-                let now = self.now;
-                self.places.update(&key, self.writer.batch(), |info| info.granted_at = Some(now));
-                self.effects.push(Effect::QueueHead { key, create_revision, lease_alive });
-            }
+            let Some((name, previous_head)) = self.previous_heads.pop_first() else { break };
+            self.extend_turns(&name, &previous_head);
         }
         let (revision, events) = self.writer.publish();
         (revision, events, self.effects)

@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::lease::Lease;
-use super::locks::{ForcedRelease, PlaceInfo};
+use super::locks::{ForcedRelease, MAX_HOLDERS, PlaceInfo, Registration, Session, Share};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
@@ -31,6 +31,8 @@ const FORMAT_VERSIONED_COMMAND: u8 = 3;
 /// A [`PlaceInfo`] or [`ForcedRelease`] of cluster version 1 or later: the registration or the releaser
 /// follows the rest.
 const FORMAT_WITH_TRAILER: u8 = 2;
+/// The [`PlaceInfo`] of a session: the registration and the share follow the rest.
+const FORMAT_WITH_SHARE: u8 = 3;
 /// The meta record with a digest.
 const FORMAT_WITH_DIGEST: u8 = 2;
 /// The meta record from cluster version 1 on. In this format and all later ones the version follows the
@@ -260,19 +262,40 @@ pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
 }
 
 pub(super) fn encode_place(info: &PlaceInfo) -> Vec<u8> {
-    match &info.registration {
-        Some(registration) => encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96),
-        None => encode(info, 64),
+    match (&info.registration, &info.share) {
+        (Some(registration), Some(share)) => {
+            encode_as(FORMAT_WITH_SHARE, &(info, registration, share), 128)
+        }
+        (Some(registration), None) => encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96),
+        (None, _) => encode(info, 64),
     }
+}
+
+pub(super) fn has_share(place: &[u8]) -> bool {
+    place.first() == Some(&FORMAT_WITH_SHARE)
 }
 
 pub(super) fn decode_place(bytes: &[u8]) -> Result<PlaceInfo, Fault> {
     let decoded = match bytes.first() {
         Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
             .map(|(info, registration)| PlaceInfo { registration: Some(registration), ..info }),
+        Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(
+            |(info, registration, share): (PlaceInfo, Registration, Share)| match share.slot {
+                Some(MAX_HOLDERS..) => Err("its slot is too high".to_owned()),
+                _ => Ok(PlaceInfo { registration: Some(registration), share: Some(share), ..info }),
+            },
+        ),
         _ => decode(bytes),
     };
     decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
+}
+
+pub(super) fn encode_session(session: &Session) -> Vec<u8> {
+    encode(session, 96)
+}
+
+pub(super) fn decode_session(bytes: &[u8]) -> Result<Session, Fault> {
+    decode(bytes).map_err(|reason| corrupt("session".into(), reason))
 }
 
 pub(super) fn encode_claims(claims: &BTreeSet<Claim>) -> Vec<u8> {
@@ -384,6 +407,7 @@ mod tests {
             let _ = decode_meta(&bytes);
             let _ = decode_member(&bytes);
             let _ = decode_place(&bytes);
+            let _ = decode_session(&bytes);
             let _ = decode_claims(&bytes);
             let _ = decode_forced(&bytes);
         }

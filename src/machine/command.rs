@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AlarmAction, AuthChange, Claim, ClusterVersion, JoinWithClaim, Principal, ReleaseHold,
+    SessionCommand,
 };
 use crate::types::{KeyRange, LeaseId, MemberId, Timestamp};
 
@@ -154,6 +155,12 @@ pub enum Command {
     /// there. A compaction keeps the tombstones of its own revision, and a full store accepts no put that would make
     /// another one.
     DropTombstones,
+    Session(SessionCommand),
+    /// A write with fences that any holder passes, also a shared one, beside its other fences.
+    FencedShared {
+        shared: Vec<Fence>,
+        write: WriteFrom,
+    },
     #[cfg(feature = "next-release")]
     Mark(super::Mark),
 }
@@ -240,7 +247,7 @@ impl ReleaseFrom {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestRelease {
     pub name: Bytes,
-    /// Zero: the current holder, whatever its token.
+    /// Zero: all current holders, whatever their tokens.
     pub token: i64,
     pub by: String,
     pub reason: String,

@@ -107,6 +107,11 @@ fn add_effect(hasher: &mut Hasher, effect: &Effect) {
             hasher.bytes(key);
             hasher.number(*create_revision as u64);
         }
+        Effect::RequestChanged { lease, id } => {
+            hasher.number(8);
+            hasher.number(lease.0 as u64);
+            hasher.number(*id);
+        }
         Effect::Released { key, create_revision } => {
             hasher.number(7);
             hasher.bytes(key);
@@ -213,6 +218,7 @@ fn add_rejection(hasher: &mut Hasher, rejection: &Rejection) {
         Rejection::TooManyAlarms(max) => (10, *max as i64),
         Rejection::Auth(refusal) => (11, refusal.number()),
         Rejection::TooManyHolds(max) => (12, *max as i64),
+        Rejection::Session(refusal) => (13, *refusal as i64),
     };
     hasher.number(1_000 + kind);
     hasher.number(number as u64);

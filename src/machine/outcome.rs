@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Alarm, AuthRejection, ClusterVersion, Record};
+use super::{Alarm, AuthRejection, ClusterVersion, Record, SessionRejection};
 use crate::types::{LeaseId, Release, Timestamp};
 
 /// One change that watchers see. The kind is the record's: a put or a tombstone.
@@ -131,8 +131,8 @@ pub enum Effect {
     LeaseEnded {
         id: LeaseId,
     },
-    /// `key` has become the first of its queue because the previous one left. `lease_alive`: whether the
-    /// key is attached to the lease that it names.
+    /// `key` has got its turn: because an earlier place left, or as a new place of a session. `lease_alive`: whether
+    /// the key is attached to the lease that it names.
     QueueHead {
         key: Bytes,
         create_revision: i64,
@@ -151,6 +151,11 @@ pub enum Effect {
     QueueLeft {
         key: Bytes,
         create_revision: i64,
+    },
+    /// A place of request `id` of a session has changed. With id zero, the session was attached or has ended.
+    RequestChanged {
+        lease: LeaseId,
+        id: u64,
     },
 }
 
@@ -187,6 +192,8 @@ pub enum Rejection {
     Corrupt,
     #[error(transparent)]
     Auth(#[from] AuthRejection),
+    #[error(transparent)]
+    Session(#[from] SessionRejection),
 }
 
 /// Why this member must stop: it cannot compute the same state as the others.

@@ -7,7 +7,7 @@ use super::alarm::ROW_BYTES;
 use super::mvcc::RECORD_OVERHEAD_BYTES;
 use super::{
     AlarmAction, AlarmKind, Command, Enqueue, Fenced, Join, KvWrite, Proclaim, Put, ReleaseFrom,
-    Txn, TxnOp, WriteFrom,
+    SESSIONS_SINCE, SessionAction, Txn, TxnOp, WriteFrom,
 };
 
 /// The operation of etcd that a command corresponds to. etcd's lock and election services use transactions.
@@ -73,6 +73,28 @@ impl Command {
                     since: WriteFrom::SINCE,
                     ..write(operation, fenced_growth(&from.write))
                 }
+            }
+            Command::FencedShared { write: from, .. } => Properties {
+                since: SESSIONS_SINCE,
+                ..write(Operation::Txn, fenced_growth(&from.write))
+            },
+            Command::Session(command) => {
+                let properties = match &command.action {
+                    SessionAction::Open { .. } => write(Operation::LeaseGrant, 2 * ROW_BYTES),
+                    SessionAction::Attach { .. } | SessionAction::Detach => internal,
+                    SessionAction::Enter(enter) => {
+                        let wants = enter.wants.iter();
+                        let growth =
+                            wants.map(|it| request_growth(&it.name, &it.value) + ROW_BYTES);
+                        write(Operation::Txn, growth.sum())
+                    }
+                    SessionAction::Relax(relax) => {
+                        write(Operation::Txn, request_growth(&relax.name, &[]))
+                    }
+                    SessionAction::Leave { .. } => write(Operation::Txn, 0),
+                    SessionAction::Close => write(Operation::LeaseRevoke, 0),
+                };
+                Properties { since: SESSIONS_SINCE, ..properties }
             }
             Command::Compact { .. } => write(Operation::Compaction, 0),
             Command::DropTombstones => {
@@ -146,6 +168,11 @@ fn branch_growth(operations: &[TxnOp]) -> u64 {
         TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
     });
     growth.sum()
+}
+
+fn request_growth(name: &[u8], value: &[u8]) -> u64 {
+    const LEASE_AND_ID_BYTES: usize = 38;
+    pair_growth(name.len() + LEASE_AND_ID_BYTES, value.len())
 }
 
 fn place_growth(enqueue: &Enqueue) -> u64 {

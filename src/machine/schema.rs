@@ -12,6 +12,7 @@
 //! 'p' member id (8)     the name and client URLs of a member
 //! 'q' key               the claims on a queue key, unless only the creating call has one
 //! 'r' revision (12)     one record of the key history
+//! 's' lease id (8)      a session
 //! 'u' name              a user
 //! 'x' member id (8)     a removed member, whose id is never used again
 //! ```
@@ -35,6 +36,7 @@ pub const MEMBER_PREFIX: u8 = b'p';
 pub const CLAIMS_PREFIX: u8 = b'q';
 /// The engine packs these pairs into blocks, because new ones are only added at the end.
 pub const RECORD_PREFIX: u8 = crate::storage::RECORD_PREFIX;
+pub const SESSION_PREFIX: u8 = b's';
 pub const USER_PREFIX: u8 = b'u';
 pub const RETIRED_PREFIX: u8 = b'x';
 
@@ -43,7 +45,7 @@ pub const RETIRED_PREFIX: u8 = b'x';
 pub enum Subject {
     /// The position in the log. Not part of the machine.
     Raft,
-    /// Members of this cluster. A restore drops these pairs.
+    /// Members of this cluster, and the sessions that they serve. A restore drops these pairs.
     Members,
     Leases,
     /// A place in a queue. The pair's key is the prefix and the key of the place.
@@ -60,7 +62,7 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
     const META_PREFIX: u8 = META_KEY[0];
     match *key.first()? {
         RAFT_PREFIX => Some(Subject::Raft),
-        ALARM_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX => Some(Subject::Members),
+        ALARM_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX | SESSION_PREFIX => Some(Subject::Members),
         #[cfg(feature = "next-release")]
         super::next_release::MARKS_PREFIX => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
@@ -115,6 +117,15 @@ pub fn lease_key(id: LeaseId) -> [u8; 9] {
 /// The inverse of [`lease_key`].
 pub fn lease_id(key: &[u8]) -> Option<LeaseId> {
     Some(LeaseId(decode_u64_key(LEASE_PREFIX, key)? as i64))
+}
+
+pub fn session_key(lease: LeaseId) -> [u8; 9] {
+    encode_u64_key(SESSION_PREFIX, lease.0 as u64)
+}
+
+/// The inverse of [`session_key`].
+pub fn session_lease(key: &[u8]) -> Option<LeaseId> {
+    Some(LeaseId(decode_u64_key(SESSION_PREFIX, key)? as i64))
 }
 
 pub fn forced_key(number: u64) -> [u8; 9] {

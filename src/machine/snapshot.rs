@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::mvcc::{History, HistoryPin};
 use super::schema::Subject;
 use super::state::Meta;
-use super::{Fault, Record, codec, incarnation, schema};
+use super::{Fault, PlaceInfo, Record, codec, incarnation, schema};
 use crate::types::Revision;
 
 /// The size of keys and values in a chunk, unless a single pair is larger.
@@ -51,23 +51,38 @@ impl Image {
 
     /// The image for a backup: with the earliest cluster version that has the same stored forms. Earlier releases
     /// verify a file while they save it, and would refuse a later version. A restored cluster raises it again.
-    pub(crate) fn for_backup(mut self) -> Result<Image, Fault> {
-        let Some((key, value)) = self.tables.first().filter(|(key, _)| *key == schema::META_KEY)
-        else {
-            return Ok(self);
+    ///
+    /// It has no sessions, and their places are exclusive. The pairs beside it replace those with the same keys for a
+    /// release that can read them. There are none unless a place belongs to a session.
+    pub(crate) fn for_backup(mut self) -> Result<(Image, Vec<Pair>), Fault> {
+        let Some(first) = self.tables.first().filter(|(key, _)| *key == schema::META_KEY) else {
+            return Ok((self, Vec::new()));
         };
-        let meta = codec::decode_meta(value)?;
+        let meta = codec::decode_meta(&first.1)?;
         let version = meta.version.of_stored_forms();
-        if version != meta.version {
-            let first = (key.clone(), codec::encode_meta(&Meta { version, ..meta }));
-            // No alarm is self-clearing in that version. A restore drops alarms in any case.
-            let rest = self.tables[1..].iter().map(|(key, value)| match schema::alarm(key) {
-                Some(_) => (key.clone(), Vec::new()),
-                None => (key.clone(), value.clone()),
-            });
-            self.tables = std::iter::once(first).chain(rest).collect();
+        if version == meta.version {
+            return Ok((self, Vec::new()));
         }
-        Ok(self)
+        let mut tables = vec![(first.0.clone(), codec::encode_meta(&Meta { version, ..meta }))];
+        let mut newer = Vec::new();
+        for pair @ (key, value) in &self.tables[1..] {
+            let value = match key.first() {
+                Some(&schema::SESSION_PREFIX) => continue,
+                // No alarm is self-clearing in that version. A restore drops alarms in any case.
+                Some(&schema::ALARM_PREFIX) => Vec::new(),
+                Some(&schema::PLACE_PREFIX) if codec::has_share(value) => {
+                    newer.push(pair.clone());
+                    codec::encode_place(&PlaceInfo { share: None, ..codec::decode_place(value)? })
+                }
+                _ => value.clone(),
+            };
+            tables.push((key.clone(), value));
+        }
+        if !newer.is_empty() {
+            newer.push(first.clone());
+        }
+        self.tables = tables.into();
+        Ok((self, newer))
     }
 
     /// The revision of the state.

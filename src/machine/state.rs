@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alarm::Alarms;
 use super::auth;
-use super::locks::{Places, Queues};
+use super::locks::{Places, Queues, Sessions};
 use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space};
 use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
@@ -34,6 +34,7 @@ pub struct Machine {
     pub(super) leases: LeaseTable,
     pub(super) queues: Queues,
     pub(super) places: Places,
+    pub(super) sessions: Sessions,
     pub(super) members: BTreeMap<MemberId, PublishedMember>,
     /// The removed members.
     pub(super) retired: BTreeSet<MemberId>,
@@ -118,6 +119,14 @@ impl Machine {
             machine.places.by_key.insert(Bytes::copy_from_slice(&key[1..]), info);
             Ok(())
         })?;
+        scan(engine, schema::SESSION_PREFIX, |key, value| {
+            let lease = schema::session_lease(key).ok_or_else(|| codec::bad_key("session", key))?;
+            if !machine.leases.contains(lease) {
+                return Err(codec::corrupt(format!("session {lease}"), "its lease is missing"));
+            }
+            machine.sessions.by_lease.insert(lease, codec::decode_session(value)?);
+            Ok(())
+        })?;
         scan(engine, schema::CLAIMS_PREFIX, |key, value| {
             let claims = codec::decode_claims(value)?;
             machine.places.claims.insert(Bytes::copy_from_slice(&key[1..]), claims);
@@ -183,6 +192,7 @@ impl Machine {
             leases: LeaseTable::default(),
             queues: Queues::default(),
             places: Places::default(),
+            sessions: Sessions::default(),
             members: BTreeMap::new(),
             retired: BTreeSet::new(),
             alarms: Alarms::default(),
@@ -264,7 +274,7 @@ impl Machine {
         self.marks.get(member)
     }
 
-    /// The first key that has its turn in the queue `name`: the lock's holder, the election's leader.
+    /// The first key that has its turn in the queue `name`: the lock's first holder.
     pub fn queue_head(&self, name: &[u8]) -> Option<Record> {
         let (_, key) = self.holders(name).turns().next()?;
         self.keys.get(key)
@@ -354,6 +364,10 @@ impl Machine {
         for (key, info) in &self.places.by_key {
             hasher.bytes(key);
             hasher.bytes(&codec::encode_place(info));
+        }
+        for (lease, session) in &self.sessions.by_lease {
+            hasher.number(lease.0 as u64);
+            hasher.bytes(&codec::encode_session(session));
         }
         for (key, claims) in &self.places.claims {
             hasher.bytes(key);
@@ -445,7 +459,11 @@ impl Machine {
         #[cfg(feature = "next-release")]
         let auth = auth.chain(self.marks.pairs());
         let auth = auth.filter(|_| !mutant::is("snapshot-without-auth"));
-        let tables = std::iter::once(meta).chain(leases).chain(members).chain(retired);
+        let sessions = self.sessions.by_lease.iter().map(|(lease, session)| {
+            (schema::session_key(*lease).into(), codec::encode_session(session))
+        });
+        let tables =
+            std::iter::once(meta).chain(leases).chain(sessions).chain(members).chain(retired);
         tables.chain(alarms).chain(place_infos).chain(claims).chain(forced).chain(auth).collect()
     }
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use super::auth::{StoredAuth, StoredUser, compare_ranges};
 use super::state::Meta;
 use super::{
-    ClusterVersion, Fault, Lease, Machine, Pair, PasswordHash, Permission, Record, codec, schema,
+    ClusterVersion, Fault, Lease, Machine, Pair, PasswordHash, Permission, PlaceInfo, Record,
+    codec, schema,
 };
 use crate::types::{LeaseId, Timestamp};
 
@@ -48,6 +49,21 @@ pub struct StateMeta {
 }
 
 impl StatePart {
+    /// The pair that makes `key` an exclusive place in an imported state, whatever its form.
+    pub(crate) fn imported_place(key: &[u8]) -> Pair {
+        let info = PlaceInfo {
+            owner: String::new(),
+            client: String::new(),
+            session: false,
+            joined_at: Timestamp(0),
+            granted_at: None,
+            release_request: None,
+            registration: None,
+            share: None,
+        };
+        (schema::place_key(key), codec::encode_place(&info))
+    }
+
     /// # Errors
     ///
     /// A pair that this release cannot read.

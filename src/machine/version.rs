@@ -18,6 +18,7 @@
 //! | | | several commands in one entry of the log (`group.rs`) |
 //! | 2 | 0.3.0 | alarm NOSPACE does not refuse a lock call that only repeats an earlier one (`alarm.rs`) |
 //! | | | members clear the NOSPACE alarms that they raised; the command `DropTombstones` |
+//! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -62,7 +63,7 @@ impl ClusterVersion {
         ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } }
     };
 
-    /// The earliest version that stores a state as this one does, apart from the values of alarms.
+    /// The earliest version that stores a state as this one does, apart from the values of alarms, and sessions.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
             2 => ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } },

@@ -9,6 +9,7 @@
 //! | [`reads`] | linearizable reads, and reads of queues and alarms |
 //! | [`leases`] | keep-alives and expiry of leases |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
+//! | [`session_changes`] | wakes the streams of sessions |
 //! | [`auth`] | logins, tokens, and calls in the name of a user |
 //! | [`membership`] | changes of the members, and whether this one may participate |
 //! | [`leadership`] | elections, heartbeats, transfer of leadership |
@@ -31,6 +32,7 @@ mod membership;
 mod observer;
 mod proposals;
 mod reads;
+mod session_changes;
 mod upgrade;
 mod waiters;
 
@@ -70,6 +72,7 @@ pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
 pub use reads::lock_list::LockQuery;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
+pub(crate) use session_changes::ChangedRequests;
 pub use upgrade::Support;
 #[cfg(feature = "next-release")]
 pub use upgrade::next_release::NextReleaseService;
@@ -201,6 +204,7 @@ pub(crate) struct Shared {
     /// Wakes the lessor, because a lease may end earlier than expected, or this member has become the leader.
     pub lessor: Notify,
     pub waiters: Waiters,
+    sessions: session_changes::SessionChanges,
     lock_lister: reads::lock_list::LockLister,
     pub meters: Arc<Meters>,
     /// As of the newest change applied here.
@@ -241,6 +245,7 @@ impl Shared {
             unsent: Notify::new(),
             lessor: Notify::new(),
             waiters: Waiters::default(),
+            sessions: Default::default(),
             lock_lister: Default::default(),
             meters,
             membership: watch::Sender::new(state.membership.clone()),

@@ -31,6 +31,7 @@ pub(super) fn observer(
                 shared.hub.publish(outcome.revision, &outcome.events);
                 shared.lock_lister.on_outcome(&outcome);
                 shared.waiters.on_effects(&outcome.effects, outcome.revision);
+                shared.sessions.on_effects(&outcome.effects);
                 if outcome.effects.iter().any(|effect| matches!(effect, Effect::LeaseHeld { .. })) {
                     shared.lessor.notify_one();
                 }

@@ -75,7 +75,9 @@ impl Waiters {
                 Effect::QueueLeft { key, .. }
                 | Effect::PlaceChanged { key }
                 | Effect::Released { key, .. } => (key, None),
-                Effect::LeaseHeld { .. } | Effect::LeaseEnded { .. } => continue,
+                Effect::LeaseHeld { .. }
+                | Effect::LeaseEnded { .. }
+                | Effect::RequestChanged { .. } => continue,
             };
             if let Some((_, sender)) = by_key.get(key) {
                 sender.send_modify(|key_status| {

@@ -38,6 +38,7 @@ use crate::pb::peer::membership_client::MembershipClient;
 use crate::pb::peer::queue_client::QueueClient;
 use crate::pb::peer::raft_client::RaftClient;
 use crate::pb::peer::reports_client::ReportsClient;
+use crate::pb::peer::sessions_client::SessionsClient;
 use crate::types::{ClusterId, MemberId};
 
 /// Metadata keys of every peer call: the caller's cluster id and the target's member id. The receiver rejects
@@ -127,6 +128,8 @@ impl Urls {
 pub struct Peer {
     control: Outgoing<Channel>,
     bulk: Outgoing<Channel>,
+    /// Its clients decide how much is sent and how fast it is read, which must not delay Raft.
+    sessions: Outgoing<Channel>,
     identity: PeerIdentity,
     urls: Urls,
     closed: CancellationToken,
@@ -200,6 +203,7 @@ impl Links {
         let peer = Peer {
             control: Outgoing::new(open(&urls, &self.watched_dial())?, traffic.clone()),
             bulk: Outgoing::new(open(&urls, &self.dial)?, traffic.clone()),
+            sessions: Outgoing::new(open(&urls, &self.dial)?, traffic.clone()),
             identity: self.identity_for(target),
             urls,
             closed: CancellationToken::new(),
@@ -363,6 +367,12 @@ impl Peer {
 
     pub fn queue(&self) -> QueueClient<PeerChannel> {
         QueueClient::with_interceptor(self.control.clone(), self.identity.clone())
+            .max_decoding_message_size(MAX_FRAME_BYTES)
+            .max_encoding_message_size(MAX_FRAME_BYTES)
+    }
+
+    pub(crate) fn sessions(&self) -> SessionsClient<PeerChannel> {
+        SessionsClient::with_interceptor(self.sessions.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES)
     }

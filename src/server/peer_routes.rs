@@ -3,6 +3,7 @@
 use tonic::service::Routes;
 
 use crate::api::holdfast::monitor::ReportService;
+use crate::api::holdfast::session::ForwardedSessions;
 use crate::concurrency::peer_service::QueueService;
 use crate::node::{ForwardService, IntroductionService, MembersService, RunningMember};
 use crate::pb::peer::forward_server::ForwardServer;
@@ -11,6 +12,7 @@ use crate::pb::peer::membership_server::MembershipServer;
 use crate::pb::peer::queue_server::QueueServer;
 use crate::pb::peer::raft_server::RaftServer;
 use crate::pb::peer::reports_server::ReportsServer;
+use crate::pb::peer::sessions_server::SessionsServer;
 use crate::raft::frame::MAX_FRAME_BYTES;
 use crate::raft::incarnation::Purpose;
 use crate::raft::links::PeerCheck;
@@ -35,6 +37,9 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let queue = QueueServer::new(QueueService { node: member.node.clone() })
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
+    let sessions = SessionsServer::new(ForwardedSessions { node: member.node.clone() })
+        .max_decoding_message_size(MAX_FRAME_BYTES)
+        .max_encoding_message_size(MAX_FRAME_BYTES);
     let membership = MembershipServer::new(MembersService { node: member.node.clone() });
     let reports = ReportsServer::new(ReportService { node: member.node.clone() });
     let introduction = IntroductionServer::new(IntroductionService { node: member.node.clone() });
@@ -43,11 +48,13 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let raft = Incoming::new(raft, traffic.clone());
     let forward = Incoming::new(forward, traffic.clone());
     let queue = Incoming::new(queue, traffic.clone());
+    let sessions = Incoming::new(sessions, traffic.clone());
     let membership = Incoming::new(membership, traffic.clone());
     let reports = Incoming::new(reports, traffic.clone());
     let routes = Routes::new(tower::Layer::layer(&checked(check_raft), raft))
         .add_service(tower::Layer::layer(&checked(check.clone()), forward))
         .add_service(tower::Layer::layer(&checked(check.clone()), queue))
+        .add_service(tower::Layer::layer(&checked(check.clone()), sessions))
         .add_service(tower::Layer::layer(&checked(check.clone()), reports))
         .add_service(tower::Layer::layer(&checked(check), membership))
         // This service takes unsigned calls: a joining member cannot sign yet.

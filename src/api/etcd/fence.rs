@@ -4,6 +4,8 @@
 //! holder. The last `=` separates them, so a name may contain others. Names that are not printable ASCII use
 //! `holdfast-fence-bin` with the same format. All fences are checked when the write is applied.
 //!
+//! Only an exclusive holder passes these. `holdfast-fence-shared` and `holdfast-fence-shared-bin` let any holder pass.
+//!
 //! etcd ignores the metadata, and a proxy may remove it. So the answer says how many fences were checked.
 
 use base64::Engine as _;
@@ -19,6 +21,8 @@ use crate::api::grpc::status;
 /// Metadata keys for text and for binary values.
 pub(crate) const FENCE: &str = "holdfast-fence";
 pub(crate) const FENCE_BINARY: &str = "holdfast-fence-bin";
+pub(crate) const SHARED_FENCE: &str = "holdfast-fence-shared";
+pub(crate) const SHARED_FENCE_BINARY: &str = "holdfast-fence-shared-bin";
 /// The metadata key of an answer for the number of checked fences.
 const FENCE_CHECKED: &str = "holdfast-fence-checked";
 
@@ -31,18 +35,50 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// The maximum number of fences for one write.
 const MAX_FENCES: usize = 16;
 
-/// Parses the fences in the metadata. Without any, allocates nothing.
+/// The fences of one write.
+pub(super) struct Fences {
+    pub exclusive: Vec<Fence>,
+    pub shared: Vec<Fence>,
+}
+
+impl Fences {
+    /// # Errors
+    ///
+    /// As [`from_metadata`].
+    pub fn from_metadata(metadata: &MetadataMap) -> Result<Fences, Status> {
+        let shared = parse_all(metadata, SHARED_FENCE, SHARED_FENCE_BINARY)?;
+        let fences = Fences { exclusive: from_metadata(metadata)?, shared };
+        if fences.count() > MAX_FENCES {
+            return Err(status::too_many_fences(MAX_FENCES));
+        }
+        Ok(fences)
+    }
+
+    pub fn count(&self) -> usize {
+        self.exclusive.len() + self.shared.len()
+    }
+}
+
+/// Parses the exclusive fences in the metadata. Without any, allocates nothing.
 ///
 /// # Errors
 ///
 /// INVALID_ARGUMENT for a malformed value, and for too many of them.
 pub fn from_metadata(metadata: &MetadataMap) -> Result<Vec<Fence>, Status> {
+    parse_all(metadata, FENCE, FENCE_BINARY)
+}
+
+fn parse_all(
+    metadata: &MetadataMap,
+    text_key: &str,
+    binary_key: &str,
+) -> Result<Vec<Fence>, Status> {
     let mut fences = Vec::new();
-    for value in metadata.get_all(FENCE) {
+    for value in metadata.get_all(text_key) {
         fences.push(parse(value.as_bytes())?);
     }
     // gRPC allows a client or proxy to join the values of a binary key with commas.
-    let joined = metadata.get_all_bin(FENCE_BINARY).into_iter();
+    let joined = metadata.get_all_bin(binary_key).into_iter();
     for value in joined.flat_map(|it| it.as_encoded_bytes().split(|byte| *byte == b',')) {
         let bytes = BASE64.decode(value.trim_ascii());
         let bytes = bytes.map_err(|_| status::malformed_fence("it is not base64"))?;

@@ -11,9 +11,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use crate::machine::{
-    Command, Fence, KvWrite, Reply, Right, SortTarget, Txn, TxnOp, TxnReply, View,
-};
+use crate::machine::{Command, KvWrite, Reply, Right, SortTarget, Txn, TxnOp, TxnReply, View};
 use crate::node::{Applied, Caller, Failure, Node};
 use crate::pb::etcdserverpb::kv_server::Kv;
 use crate::pb::etcdserverpb::{
@@ -110,8 +108,8 @@ impl Kv for KvService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::from_metadata(&metadata)?;
-        let fence_count = fences.len();
+        let fences = fence::Fences::from_metadata(&metadata)?;
+        let fence_count = fences.count();
         let request_bytes = request.encoded_len();
         let put = convert::put(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -129,8 +127,8 @@ impl Kv for KvService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::from_metadata(&metadata)?;
-        let fence_count = fences.len();
+        let fences = fence::Fences::from_metadata(&metadata)?;
+        let fence_count = fences.count();
         let request_bytes = request.encoded_len();
         let delete = convert::delete_range(request)?;
         let caller = callers::caller(&self.node, &metadata).await?;
@@ -149,14 +147,14 @@ impl Kv for KvService {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::from_metadata(&metadata)?;
-        let fence_count = fences.len();
+        let fences = fence::Fences::from_metadata(&metadata)?;
+        let fence_count = fences.count();
         let request_bytes = request.encoded_len();
         let serializable = convert::is_serializable(&request);
         let txn = convert::txn(request, self.node.limits().max_txn_ops)?;
         // With a fence even a read needs a log entry, because only the log determines who holds the lock at the
         // time of the read.
-        if txn.is_read_only() && fences.is_empty() {
+        if txn.is_read_only() && fence_count == 0 {
             self.wait_for_revision(newest_revision(&txn), serializable).await?;
             let caller = callers::caller(&self.node, &metadata).await?;
             caller.check_reads(&txn)?;
@@ -235,12 +233,12 @@ impl KvService {
         &self,
         caller: Caller,
         extensions: &http::Extensions,
-        fences: Vec<Fence>,
+        fences: fence::Fences,
         write: KvWrite,
         request_bytes: usize,
     ) -> Result<Applied, Status> {
         convert::check_size(request_bytes, self.node.limits().max_request_bytes)?;
-        let command = writes::command(&self.node, fences, write, client(extensions));
+        let command = writes::fenced_command(&self.node, fences, write, client(extensions));
         Ok(self.node.propose_for(caller, command).await?)
     }
 

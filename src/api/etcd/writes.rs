@@ -5,10 +5,34 @@
 
 use std::net::SocketAddr;
 
-use crate::machine::{Command, Fence, Fenced, KvWrite, Put, Txn, TxnOp, WriteFrom, names_lease};
+use crate::machine::{
+    Command, Fence, Fenced, KvWrite, Put, SESSIONS_SINCE, Txn, TxnOp, WriteFrom, names_lease,
+};
 use crate::node::Node;
 
-use super::fence;
+use super::fence::{self, Fences};
+
+/// Like [`command`], with fences of both kinds.
+pub(super) fn fenced_command(
+    node: &Node,
+    fences: Fences,
+    write: KvWrite,
+    client: Option<SocketAddr>,
+) -> Command {
+    let Fences { mut exclusive, mut shared } = fences;
+    // Without sessions every holder is exclusive.
+    if !node.supports(SESSIONS_SINCE) {
+        exclusive.append(&mut shared);
+    }
+    if shared.is_empty() {
+        return command(node, exclusive, write, client);
+    }
+    let client = client.map(|client| client.to_string()).unwrap_or_default();
+    Command::FencedShared {
+        shared,
+        write: WriteFrom { client, write: Fenced { fences: exclusive, write } },
+    }
+}
 
 /// The command for `write` by `client`, with `fences`.
 pub fn command(

@@ -29,7 +29,7 @@ pub fn set_certificate_user<B>(request: &mut Request<B>) {
     }
 }
 
-fn credentials(metadata: &MetadataMap) -> Credentials<'_> {
+pub(crate) fn credentials(metadata: &MetadataMap) -> Credentials<'_> {
     let certified = metadata.get(CERTIFICATE_USER.as_str());
     let certified = certified.map(|user| std::str::from_utf8(user.as_bytes()).unwrap_or_default());
     Credentials { token: token(metadata), certified }

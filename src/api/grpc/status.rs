@@ -1,21 +1,25 @@
 //! All errors of the API as gRPC codes and texts.
 //!
 //! Clients of etcd compare these texts literally, so each is part of the API. No other file contains them: the
-//! rest of `api` uses a [`Refusal`], a [`Failure`], or one of the functions below.
+//! rest of `api` uses a [`Refusal`], a [`Failure`], or one of the functions below. [`own`] has those of `holdfast.v1`.
+
+mod own;
 
 use http::HeaderValue;
 use tonic::{Code, Status};
 
-use crate::concurrency::call::EnterFailure;
-use crate::concurrency::locks::WatchFailure;
 use crate::machine::{Alarm, AuthRejection, Rejection};
 use crate::node::{
     ChangeFailure, ChangeRefusal, DiskSpace, DiskState, Failure, LoginFailure, MoveFailure,
     PasswordFailure,
 };
+use crate::pb::holdfastpb::Reason;
 use crate::types::LeaseId;
 
 use crate::api::etcd::convert;
+
+pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
+pub(crate) use own::{reason_of, session_status, with_reason};
 
 /// Errors that are found before a proposal or a read, and errors that only the lock and election services use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +96,8 @@ impl From<Refusal> for Status {
                 (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")
             }
             Refusal::LearnerUnavailable => {
-                (Code::Unavailable, "etcdserver: rpc not supported for learner")
+                let status = Status::unavailable("etcdserver: rpc not supported for learner");
+                return with_reason(status, Reason::NoLeader);
             }
             Refusal::PermissionNotGiven => {
                 (Code::InvalidArgument, "etcdserver: permission not given")
@@ -221,6 +226,7 @@ impl From<Rejection> for Status {
             }
             Rejection::TooManyHolds(max) => return LockRefusal::TooManyHolds(max).into(),
             Rejection::Auth(refusal) => return refusal.into(),
+            Rejection::Session(rejection) => return rejection.into(),
         };
         Status::new(code, text)
     }
@@ -316,156 +322,6 @@ impl From<MoveFailure> for Status {
             MoveFailure::Failed(failure) => return failure.into(),
         };
         Status::new(code, text)
-    }
-}
-
-/// Errors of Holdfast's own services.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LockRefusal {
-    EmptyName,
-    TextTooLong {
-        what: &'static str,
-        max: usize,
-    },
-    Ttl {
-        max: i64,
-    },
-    RequestTooLarge {
-        max: usize,
-    },
-    NoToken,
-    NoReason,
-    /// The first message of a Hold stream is not Open.
-    NotOpened,
-    /// The lock has no holder.
-    NotHeld,
-    /// The lock has another holder, or none.
-    StaleToken,
-    /// The key or the lease of a waiter no longer exists.
-    SessionEnded,
-    LeaseNotFound,
-    TooManyStreams(usize),
-    TooManyLocks(usize),
-    /// Too many reentrant holds of one lock.
-    TooManyHolds(usize),
-    TooManyRequests,
-    /// The NOSPACE alarm is raised.
-    NoSpace,
-    /// The CORRUPT alarm is raised.
-    Corrupt,
-    DiskFull,
-    NoLeader,
-    TimedOut,
-    /// The caller's deadline is near, so its place in the queue was removed.
-    DeadlineNear,
-    OutcomeUnknown,
-    Stopping,
-    Internal,
-}
-
-impl From<LockRefusal> for Status {
-    fn from(refusal: LockRefusal) -> Status {
-        let (code, text) = match refusal {
-            LockRefusal::EmptyName => (Code::InvalidArgument, "the name is empty"),
-            LockRefusal::TextTooLong { what, max } => {
-                let text = format!("holdfast: {what} is longer than {max} bytes");
-                return Status::invalid_argument(text);
-            }
-            LockRefusal::Ttl { max } => {
-                let text = format!("holdfast: the TTL is not between 1 and {max} seconds");
-                return Status::invalid_argument(text);
-            }
-            LockRefusal::RequestTooLarge { max } => {
-                let text = format!("holdfast: the request is larger than {max} bytes");
-                return Status::invalid_argument(text);
-            }
-            LockRefusal::NoToken => (Code::InvalidArgument, "a token is a positive number"),
-            LockRefusal::NoReason => (Code::InvalidArgument, "a reason is required"),
-            LockRefusal::NotOpened => (Code::InvalidArgument, "the first message must be open"),
-            LockRefusal::NotHeld => (Code::NotFound, "nobody holds the lock"),
-            LockRefusal::StaleToken => (Code::FailedPrecondition, "stale token"),
-            LockRefusal::SessionEnded => (
-                Code::FailedPrecondition,
-                "the session ended: its key or its lease is gone, or the key is another's",
-            ),
-            LockRefusal::LeaseNotFound => (Code::NotFound, "lease not found"),
-            LockRefusal::TooManyStreams(max) => {
-                return Status::resource_exhausted(format!("holdfast: more than {max} streams"));
-            }
-            LockRefusal::TooManyLocks(max) => {
-                let text = format!("holdfast: more than {max} locks; watch a longer prefix");
-                return Status::resource_exhausted(text);
-            }
-            LockRefusal::TooManyHolds(max) => {
-                return Status::resource_exhausted(format!("holdfast: more than {max} holds"));
-            }
-            LockRefusal::TooManyRequests => (Code::ResourceExhausted, "too many requests"),
-            LockRefusal::NoSpace => {
-                (Code::ResourceExhausted, "the store is larger than its quota: alarm NOSPACE")
-            }
-            LockRefusal::Corrupt => (Code::DataLoss, "the members' states differ: alarm CORRUPT"),
-            LockRefusal::DiskFull => (Code::ResourceExhausted, "the disk is nearly full"),
-            LockRefusal::NoLeader => (Code::Unavailable, "no leader"),
-            LockRefusal::TimedOut => (Code::DeadlineExceeded, "timed out"),
-            LockRefusal::DeadlineNear => {
-                (Code::DeadlineExceeded, "not granted before the deadline")
-            }
-            LockRefusal::OutcomeUnknown => (Code::Unavailable, "the outcome is not known"),
-            LockRefusal::Stopping => (Code::Unavailable, "the member stops"),
-            LockRefusal::Internal => (Code::Internal, "unexpected refusal"),
-        };
-        Status::new(code, format!("holdfast: {text}"))
-    }
-}
-
-/// Converts `failure` into an error of Holdfast's own services.
-pub fn holdfast_status(failure: Failure) -> Status {
-    Status::from(match failure {
-        Failure::Rejected(Rejection::LeaseNotFound(_)) => LockRefusal::LeaseNotFound,
-        Failure::Rejected(Rejection::Detached(_)) => LockRefusal::SessionEnded,
-        Failure::Rejected(Rejection::TooManyHolds(max)) => LockRefusal::TooManyHolds(max),
-        Failure::Rejected(Rejection::NoSpace) => LockRefusal::NoSpace,
-        Failure::Rejected(Rejection::Corrupt) => LockRefusal::Corrupt,
-        Failure::InvalidToken
-        | Failure::RequestTooLarge
-        | Failure::Rejected(Rejection::Auth(_)) => {
-            return with_holdfast_prefix(failure);
-        }
-        Failure::Rejected(_) => LockRefusal::Internal,
-        Failure::NoLeader => LockRefusal::NoLeader,
-        Failure::TimedOut | Failure::ReadTimedOut => LockRefusal::TimedOut,
-        Failure::Unknown => LockRefusal::OutcomeUnknown,
-        Failure::Stopping => LockRefusal::Stopping,
-        Failure::TooManyRequests => LockRefusal::TooManyRequests,
-        Failure::DiskFull => LockRefusal::DiskFull,
-        Failure::NotYetSupported => return failure.into(),
-    })
-}
-
-/// Converts one of etcd's errors into an error of Holdfast's own services.
-fn with_holdfast_prefix(failure: Failure) -> Status {
-    let status = Status::from(failure);
-    let text = status.message();
-    Status::new(status.code(), format!("holdfast: {}", text.trim_start_matches("etcdserver: ")))
-}
-
-/// Converts an error of taking a lock.
-pub fn from_enter_failure(failure: EnterFailure) -> Status {
-    match failure {
-        EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
-        EnterFailure::Expired => LockRefusal::SessionEnded.into(),
-        // Calls that can get this result return it in a normal response.
-        EnterFailure::Busy => LockRefusal::Internal.into(),
-        EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
-        EnterFailure::Failed(failure) => holdfast_status(failure),
-    }
-}
-
-/// Converts an error of watching locks.
-pub fn from_watch_failure(failure: WatchFailure) -> Status {
-    match failure {
-        WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
-        WatchFailure::Failed(failure) => holdfast_status(failure),
     }
 }
 

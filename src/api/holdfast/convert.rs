@@ -17,6 +17,9 @@ use crate::types::Timestamp;
 /// is for the header and the framing of a thousand items.
 const MAX_LISTED_BYTES: usize = (4 << 20) - (16 << 10);
 
+/// A longer value of a place is left out.
+const MAX_SHOWN_VALUE_BYTES: usize = 1_024;
+
 /// Creates the messages of one response.
 pub struct ResponseBuilder<'a> {
     pub node: &'a Node,
@@ -50,6 +53,7 @@ pub fn wire_token_status(status: TokenStatus) -> i32 {
     use check_response::Standing as Wire;
     i32::from(match status {
         TokenStatus::Current => Wire::Current,
+        TokenStatus::Shared => Wire::Shared,
         TokenStatus::Stale => Wire::Stale,
         TokenStatus::Future => Wire::Future,
         TokenStatus::Unknown => Wire::Unknown,
@@ -91,20 +95,29 @@ impl ResponseBuilder<'_> {
         pb::ListResponse { header, locks, next: next.unwrap_or_default() }
     }
 
-    /// A lock with its holder, and as many waiters as fit into a response. Each of their keys repeats the name.
+    /// A lock with its first holder, and as many other places as fit into a response. Each of their keys repeats the name.
     pub fn lock(&self, state: &LockState) -> pb::Lock {
-        let holders = usize::from(state.holder().is_some());
+        let (turns, turns_weight) = state.turns;
+        let detached = state.queue.iter().take(turns).filter(|key| !key.holds);
+        let holding = turns - detached.clone().count();
+        let detached_weight: u64 =
+            detached.map(|key| key.share().map_or(1, |it| u64::from(it.weight))).sum();
+        let place = |(ahead, key)| self.place(key, ahead, state.now);
+        let places = state.queue.iter().enumerate();
         let mut lock = pb::Lock {
             name: state.name.clone(),
-            holder: state.holder().map(|holder| self.place(holder, 0, state.now)),
-            waiters: Vec::new(),
-            waiting: count(state.length - holders),
+            holder: places.clone().find(|(_, key)| key.holds).map(place),
+            waiting: count(state.length - holding),
             forced: state.forced.iter().map(|forced| wire_forced(forced, state.now)).collect(),
+            holding: count(holding),
+            held_weight: i64::try_from(turns_weight - detached_weight).unwrap_or(i64::MAX),
+            ..pb::Lock::default()
         };
-        let waiters = state.queue.iter().enumerate().skip(holders);
-        let waiters = waiters.map(|(ahead, key)| self.place(key, ahead, state.now));
         // A list may repeat the name in `next`.
-        lock.waiters = fitting(waiters, lock.encoded_len() + lock.name.len());
+        let holders = places.clone().filter(|(_, key)| key.holds && !key.is_exclusive());
+        lock.holders = fitting(holders.map(place), lock.encoded_len() + lock.name.len());
+        let waiters = places.filter(|(_, key)| !key.holds);
+        lock.waiters = fitting(waiters.map(place), lock.encoded_len() + lock.name.len());
         lock
     }
 
@@ -118,6 +131,9 @@ impl ResponseBuilder<'_> {
         let waited = joined_at.map(|joined| granted_at.unwrap_or(now).since(joined));
         let held = granted_at.map(|granted| now.since(granted));
         let wall_ms = i64::try_from(self.node.clock().wall_ms()).unwrap_or(i64::MAX);
+        let share = key.share();
+        let value = Some(key.record.value())
+            .filter(|it| share.is_some() && it.len() <= MAX_SHOWN_VALUE_BYTES);
         pb::Place {
             position: count(ahead),
             key: bytes::Bytes::copy_from_slice(key.record.key()),
@@ -136,6 +152,10 @@ impl ResponseBuilder<'_> {
                 .and_then(|label| label.release_request.as_ref())
                 .map(|asked| wire_release_request(asked, now)),
             user: registration.map(|it| it.user.clone()).unwrap_or_default(),
+            weight: share.map_or(1, |share| share.weight),
+            limit: share.map_or(1, |share| share.limit),
+            slot: share.map_or(key.holds.then_some(0), |share| share.slot),
+            value: bytes::Bytes::copy_from_slice(value.unwrap_or_default()),
         }
     }
 
@@ -180,7 +200,7 @@ impl ResponseBuilder<'_> {
     }
 }
 
-fn wire_cause(cause: Cause) -> i32 {
+pub(super) fn wire_cause(cause: Cause) -> i32 {
     use hold_response::lost::Cause as Wire;
     i32::from(match cause {
         Cause::LeaseEnded => Wire::LeaseEnded,

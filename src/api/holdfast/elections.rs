@@ -116,10 +116,11 @@ impl Elections for ElectionsService {
         let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
         check_auth_unchanged(&self.queues.node, &caller)?;
         let responses = self.responses();
-        let leaders = usize::from(state.holder().is_some());
+        let leader = state.holder().filter(|holder| holder.is_exclusive());
+        let leaders = usize::from(leader.is_some());
         let waiting = state.queue.iter().enumerate().skip(leaders);
         let waiting = waiting.map(|(ahead, key)| candidate(&responses, key, ahead, state.now));
-        let leader = state.holder().map(|leader| candidate(&responses, leader, 0, state.now));
+        let leader = leader.map(|leader| candidate(&responses, leader, 0, state.now));
         Ok(Response::new(pb::CandidatesResponse {
             header: responses.header(),
             waiting: convert::fitting(waiting, leader.as_ref().map_or(0, Message::encoded_len)),

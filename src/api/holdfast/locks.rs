@@ -48,7 +48,7 @@ const LIST_DEFAULT: usize = 100;
 const LIST_MAX: usize = 1_000;
 /// A list with more than this many holders and waiters is encoded on the blocking pool.
 const MAX_INLINE_PLACES: usize = 256;
-/// The maximum number of concurrent Hold and Watch streams on one member.
+/// The maximum number of concurrent Session, Hold and Watch streams on one member.
 const MAX_STREAMS: usize = 100_000;
 /// How long a new Hold stream may take to send its first message.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -119,7 +119,7 @@ pub(super) fn check_auth_unchanged(node: &Node, caller: &Caller) -> Result<(), S
 }
 
 /// Rejects a request that is larger than the cluster allows.
-fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
+pub(super) fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
     let max = node.limits().max_request_bytes;
     if request.encoded_len() > max {
         return Err(LockRefusal::RequestTooLarge { max }.into());
@@ -141,7 +141,7 @@ pub(super) fn checked_name(name: Bytes) -> Result<Bytes, Status> {
     if name.is_empty() { Err(LockRefusal::EmptyName.into()) } else { Ok(name) }
 }
 
-fn checked_text(what: &'static str, text: String) -> Result<String, Status> {
+pub(super) fn checked_text(what: &'static str, text: String) -> Result<String, Status> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(LockRefusal::TextTooLong { what, max: MAX_TEXT_BYTES }.into());
     }
@@ -152,7 +152,7 @@ pub(super) fn checked_token(token: i64) -> Result<i64, Status> {
     if token > 0 { Ok(token) } else { Err(LockRefusal::NoToken.into()) }
 }
 
-fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
+pub(super) fn checked_ttl(ttl_seconds: i64) -> Result<i64, Status> {
     match ttl_seconds {
         0 => Ok(SESSION_TTL_SECONDS),
         1..=MAX_TTL_SECONDS => Ok(ttl_seconds),
@@ -226,6 +226,17 @@ fn parse_wait(wait_ms: Option<i64>) -> Wait {
 
 #[tonic::async_trait]
 impl Locks for LocksService {
+    type SessionStream = BoxStream<'static, Result<pb::SessionResponse, Status>>;
+
+    async fn session(
+        &self,
+        request: Request<Streaming<pb::SessionRequest>>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        super::session::start(self.queues.node.clone(), request, self.stream()?)
+            .await
+            .map(Response::new)
+    }
+
     async fn acquire(
         &self,
         request: Request<pb::AcquireRequest>,

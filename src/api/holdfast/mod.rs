@@ -4,4 +4,5 @@ mod convert;
 pub mod elections;
 pub mod locks;
 pub(crate) mod monitor;
+pub(crate) mod session;
 pub mod upgrade;

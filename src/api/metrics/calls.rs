@@ -121,6 +121,7 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
             ("Acquire", RpcKind::Unary),
             ("Release", RpcKind::Unary),
             ("Hold", RpcKind::BidiStream),
+            ("Session", RpcKind::BidiStream),
             ("Check", RpcKind::Unary),
             ("List", RpcKind::Unary),
             ("Get", RpcKind::Unary),

@@ -9,7 +9,7 @@
 //! bucket "auth"       "authEnabled": a byte. "authRevision": u64, big-endian
 //! bucket "authUsers"  name -> User
 //! bucket "authRoles"  name -> Role
-//! bucket "holdfast"   specific to Holdfast: `writer.rs`
+//! bucket "holdfast", "holdfast2"  specific to Holdfast: `writer.rs`
 //! ```
 //!
 //! Bucket and field names are those of etcd 3.4 to 3.7.
@@ -46,6 +46,7 @@ const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";
 
 const HOLDFAST: &str = "holdfast";
+const HOLDFAST_NEWER: &str = "holdfast2";
 
 /// The transaction id of a new bbolt file. A higher id means that etcd has written to the file, so its bucket
 /// "holdfast" is stale.

@@ -1,7 +1,7 @@
 //! Reads a file of etcd as the pairs of a state. A file that Holdfast has written in this format gives back exactly
 //! the state that was saved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Seek};
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use super::super::bolt::{Bolt, BoltError};
 use super::super::format::{Header, decode_pairs};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED_COMPACTION, HOLDFAST,
-    INITIAL_TRANSACTION_ID, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, StoredKeyValue,
-    StoredLease, StoredPermission, StoredRole, StoredUser, TERM, USERS, parse_revision,
+    HOLDFAST_NEWER, INITIAL_TRANSACTION_ID, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION,
+    StoredKeyValue, StoredLease, StoredPermission, StoredRole, StoredUser, TERM, USERS,
+    parse_revision,
 };
 use crate::machine::{
     ClusterVersion, NEVER_COMPACTED, Pair, PasswordHash, Permission, PermissionKind, Record,
-    RecordParts, StateMeta, StatePart,
+    RecordParts, StateMeta, StatePart, names_request,
 };
 use crate::types::text::escaped;
 use crate::types::{KeyRange, LeaseId, Revision, Timestamp};
@@ -178,6 +179,16 @@ fn read_holdfast_tables<R: Read + Seek>(
         tables.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
         Ok::<(), EtcdError>(())
     })?;
+    let mut newer = BTreeMap::new();
+    bolt.read_bucket(HOLDFAST_NEWER.as_bytes(), |_, value| {
+        newer.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
+        Ok::<(), EtcdError>(())
+    })?;
+    for (key, value) in &mut tables {
+        if let Some(replacement) = newer.remove(key) {
+            *value = replacement;
+        }
+    }
     Ok((header.ok_or(damaged("there is no header"))?, tables))
 }
 
@@ -256,9 +267,20 @@ impl ImportedTables {
         self.read_leases(bolt)?;
         self.read_auth(bolt)?;
         let mut newest = 0;
+        // etcd keeps the bucket of a file that came from Holdfast. The keys of its sessions must still block their locks.
+        let (had_sessions, mut places) =
+            (bolt.has_bucket(HOLDFAST_NEWER.as_bytes()), BTreeSet::new());
         read_records(bolt, |revision, record| {
             newest = revision.main;
             let Some(record) = record else { return Ok(()) };
+            if had_sessions
+                && self.leases.contains(&record.lease())
+                && names_request(record.key(), record.lease())
+            {
+                places.insert(record.key().to_vec());
+            } else {
+                places.remove(record.key());
+            }
             if record.lease().is_none() || self.leases.contains(&record.lease()) {
                 self.orphans.remove(record.key());
             } else {
@@ -269,6 +291,7 @@ impl ImportedTables {
         if newest == 0 && !has_metadata {
             return Err(EtcdError::NoState);
         }
+        self.tables.extend(places.iter().map(|key| StatePart::imported_place(key)));
         // An etcd without a write is at revision 1.
         let revision = newest.max(compacted).max(1);
         self.header.revision = revision;

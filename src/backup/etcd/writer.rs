@@ -6,6 +6,7 @@
 //! ```text
 //! bucket "holdfast"   0 -> Header, in JSON
 //!                     1 and up -> pairs of the state, all but the records, as in a block of `format.rs`
+//! bucket "holdfast2"  0 and up -> pairs that replace some of those, in forms that release 0.2.0 cannot read
 //! ```
 //!
 //! The work is divided into steps, so that a running member can yield between them. It takes two
@@ -19,8 +20,9 @@ use super::super::bolt::{Plan, Writer};
 use super::super::format::{HASH_BYTES, Header, encode_header, encode_pairs, payload_bytes};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONF_STATE, CONSISTENT_INDEX, EMPTY_BUCKETS,
-    FINISHED_COMPACTION, HOLDFAST, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, StoredLease,
-    StoredPermission, StoredRole, StoredUser, StoredUserOptions, TERM, USERS, revision_key,
+    FINISHED_COMPACTION, HOLDFAST, HOLDFAST_NEWER, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION,
+    StoredLease, StoredPermission, StoredRole, StoredUser, StoredUserOptions, TERM, USERS,
+    revision_key,
 };
 use crate::machine::{
     Fault, Image, Pair, Permission, PermissionKind, Record, StateMeta, StatePart, schema,
@@ -34,6 +36,8 @@ const PAIRS_PER_STEP: usize = 500;
 pub struct Encoder {
     writer: Writer,
     image: Image,
+    /// See [`Image::for_backup`].
+    newer: Vec<Pair>,
     header: Header,
     numbers: StateMeta,
     next: Step,
@@ -53,6 +57,10 @@ enum Step {
     Internal {
         pair: usize,
         entries: u64,
+    },
+    /// The bucket "holdfast2": the index of the next pair.
+    Newer {
+        pair: usize,
     },
     /// The leases with ids of one sign, starting at the index `pair`.
     Leases {
@@ -86,7 +94,7 @@ impl Encoder {
     }
 
     fn new(writer: Writer, image: Image, header: Header) -> Result<Encoder, Fault> {
-        let image = image.for_backup()?;
+        let (image, newer) = image.for_backup()?;
         let mut numbers = None;
         for pair in image.tables().iter().take(1) {
             if let StatePart::Meta(found) = StatePart::decode(pair)? {
@@ -102,6 +110,7 @@ impl Encoder {
         Ok(Encoder {
             writer,
             image,
+            newer,
             header,
             numbers,
             next,
@@ -118,6 +127,7 @@ impl Encoder {
     pub fn advance(&mut self) -> Result<Option<Plan>, Fault> {
         self.next = match self.next {
             Step::Internal { pair, entries } => self.put_internal(pair, entries),
+            Step::Newer { pair } => self.put_newer(pair),
             Step::Leases { pair, negative } => self.put_leases(pair, negative)?,
             Step::Auth => {
                 self.put_auth()?;
@@ -158,11 +168,24 @@ impl Encoder {
         let pairs = &tables[pair..tables.len().min(pair + PAIRS_PER_STEP)];
         if pairs.is_empty() {
             self.writer.end_bucket(HOLDFAST);
-            return Step::Leases { pair: 0, negative: false };
+            return Step::Newer { pair: 0 };
         }
         let key = entries.to_be_bytes();
         self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
         Step::Internal { pair: pair + pairs.len(), entries: entries + 1 }
+    }
+
+    fn put_newer(&mut self, pair: usize) -> Step {
+        let pairs = &self.newer[pair..self.newer.len().min(pair + PAIRS_PER_STEP)];
+        if pairs.is_empty() {
+            if pair > 0 {
+                self.writer.end_bucket(HOLDFAST_NEWER);
+            }
+            return Step::Leases { pair: 0, negative: false };
+        }
+        let key = (pair as u64).to_be_bytes();
+        self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
+        Step::Newer { pair: pair + pairs.len() }
     }
 
     /// Writes the next batch of leases. etcd sorts lease ids as unsigned numbers, so negative ids come last.

@@ -193,7 +193,7 @@ fn group_into_locks(found: Vec<KeyValue>) -> Vec<Lock> {
         let holder = places.next();
         let waiters: Vec<Place> = places.collect();
         let waiting = i64::try_from(waiters.len()).unwrap_or(i64::MAX);
-        Lock { name, holder, waiters, waiting, forced: Vec::new() }
+        Lock { name, holder, waiters, waiting, ..Lock::default() }
     };
     queues.into_iter().map(lock).collect()
 }

@@ -193,7 +193,7 @@ mod tests {
         };
         let waiter = Place { position: 1, token: 50, waited_ms: 1_500, ..holder.clone() };
         let waiters = vec![Place { held_ms: 0, owner: "a\x1bb".into(), ..waiter }];
-        Lock { name: "jobs".into(), holder: Some(holder), waiters, waiting: 1, forced: Vec::new() }
+        Lock { name: "jobs".into(), holder: Some(holder), waiters, waiting: 1, ..Lock::default() }
     }
 
     #[test]

@@ -8,8 +8,8 @@ use super::single_key;
 use super::{Auth, AuthChange, AuthRejection, Permission, PermissionKind, Principal, ROOT, Role};
 use crate::machine::{
     AlarmAction, Command, CommandEntry, DeleteRange, Enqueue, Fence, Join, KvWrite, LeaseTable,
-    Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease, Txn, TxnOp,
-    WriteFrom, queue_key, queue_range,
+    Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease, SessionAction,
+    SessionCommand, Txn, TxnOp, WriteFrom, queue_key, queue_range,
 };
 use crate::types::{KeyRange, LeaseId};
 
@@ -272,6 +272,23 @@ impl Auth {
             Command::Fenced(fenced) | Command::WriteFrom(WriteFrom { write: fenced, .. }) => {
                 access()?.fenced(&fenced.fences, &fenced.write, leases)
             }
+            Command::FencedShared { shared, write: WriteFrom { write: fenced, .. } } => {
+                let access = access()?;
+                shared.iter().try_for_each(|fence| access.queue(Right::Read, &fence.name))?;
+                access.fenced(&fenced.fences, &fenced.write, leases)
+            }
+            // The session's user is checked in addition, which stands for the rights on the other keys of its lease.
+            Command::Session(SessionCommand { lease, action, .. }) => match action {
+                SessionAction::Detach => Ok(()),
+                SessionAction::Enter(enter) => {
+                    let access = access()?;
+                    enter.wants.iter().try_for_each(|want| {
+                        access.key(Right::Write, &enter.key(*lease, &want.name))?;
+                        access.queue(Right::Read, &want.name)
+                    })
+                }
+                _ => access().map(drop),
+            },
             Command::LeaseGrant { .. } => self.check_user(principal),
             Command::LeaseRevoke { id } => access()?.lease(Right::Write, leases, *id),
             Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {

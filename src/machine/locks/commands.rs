@@ -1,13 +1,12 @@
-//! The commands of locks and elections, and the rule for who holds a lock.
+//! The commands of locks and elections, other than those of sessions.
 //!
-//! The first key of a queue holds the lock if it is attached to the lease that it names. If an application
-//! has overwritten that key without the lease, the key is *detached*: it does not hold the lock, but still
-//! blocks the queue. From cluster version 1 on, it blocks the queue only until the lease ends.
+//! If an application has overwritten the key of a place without its lease, the key is *detached*: it does not hold
+//! the lock, but still blocks the queue. From cluster version 1 on, it blocks the queue only until the lease ends.
 
 use bytes::Bytes;
 
 use super::key::{queue_key, queue_name};
-use super::{ForcedRelease, JoiningClient, PlaceInfo, ReleaseRequest, Releaser};
+use super::{ForcedRelease, JoiningClient, Place, PlaceInfo, ReleaseRequest, Releaser};
 use crate::machine::apply::Edit;
 use crate::machine::{
     Effect, Enqueue, Enqueued, Fence, Force, Join, Proclaim, Record, Rejection, Release,
@@ -57,6 +56,7 @@ impl Edit<'_> {
         let leads = |record: &Record| {
             record.create_revision() == *create_revision
                 && queue_name(key).is_some_and(|name| self.holders(name).has_turn(key))
+                && self.places.is_exclusive(key)
         };
         let Some(record) = self.writer.get(key).filter(leads) else {
             return Ok(Reply::Proclaimed(false));
@@ -74,12 +74,12 @@ impl Edit<'_> {
         Ok(Reply::Proclaimed(true))
     }
 
-    pub fn holds_lock(&self, fence: &Fence) -> bool {
-        let holders = self.holders(&fence.name);
-        holders.turns().any(|(create_revision, key)| {
-            *create_revision == fence.token
-                && self.writer.get(key).is_some_and(|record| holders.holds(&record))
+    /// Whether the token is that of a holder, and of the only one unless `may_share`.
+    pub fn holds_lock(&self, fence: &Fence, may_share: bool) -> bool {
+        self.queues.at(&fence.name, fence.token).is_some_and(|(_, key)| {
+            self.writer.get(key).is_some_and(|record| self.holders(&fence.name).holds(&record))
                 && !self.places.shares_token(key)
+                && (may_share || self.places.is_exclusive(key))
         })
     }
 
@@ -152,6 +152,7 @@ impl Edit<'_> {
             granted_at: queued.first.then_some(self.now),
             release_request: None,
             registration: None,
+            share: None,
         };
         self.places.insert(queued.key.clone(), info, self.writer.batch());
     }
@@ -226,22 +227,29 @@ impl Edit<'_> {
         }
     }
 
+    /// Asks all holders, or the place with the token if it holds or belongs to a session.
     pub fn request_release(&mut self, request: &RequestRelease) -> Reply {
         let RequestRelease { name, token, by, reason } = request;
-        let asked = self.holders(name).turns().find(|(it, _)| *token == 0 || token == it);
-        let Some((create_revision, key)) = asked.cloned() else {
-            return Reply::ReleaseRequested(None);
+        let holders = self.holders(name);
+        let may_be_asked = |key| holders.has_turn(key) || self.places.share(key).is_some();
+        let asked: Vec<Place> = match token {
+            0 => holders.turns().cloned().collect(),
+            _ => {
+                let place = self.queues.at(name, *token).filter(|(_, key)| may_be_asked(key));
+                place.into_iter().cloned().collect()
+            }
         };
         let at = self.now;
-        let release_request =
-            ReleaseRequest { by: by.clone(), reason: reason.clone(), at, delivered: false };
-        if self
-            .places
-            .update(&key, self.writer.batch(), |info| info.release_request = Some(release_request))
-        {
-            self.effects.push(Effect::PlaceChanged { key: key.clone() });
+        for (_, key) in &asked {
+            let request =
+                ReleaseRequest { by: by.clone(), reason: reason.clone(), at, delivered: false };
+            let store = |info: &mut PlaceInfo| info.release_request = Some(request);
+            if self.places.update(key, self.writer.batch(), store) {
+                self.effects.push(Effect::PlaceChanged { key: key.clone() });
+                self.report_request(key);
+            }
         }
-        Reply::ReleaseRequested(Some((key, create_revision)))
+        Reply::ReleaseRequested(asked.into_iter().next().map(|(token, key)| (key, token)))
     }
 
     pub fn ack_release_request(&mut self, key: &Bytes, create_revision: i64) -> Reply {

@@ -1,6 +1,6 @@
-//! The keys of places in queues: `NAME/LEASE`.
+//! The keys of places in queues: `NAME/LEASE`, and `NAME/LEASE.ID` for the requests of sessions.
 //!
-//! NAME is the queue and may contain slashes. LEASE is the id of a lease, see [`names_lease`].
+//! NAME is the queue and may contain slashes. LEASE is the id of a lease, see [`names_lease`]. ID is decimal.
 
 use bytes::Bytes;
 
@@ -25,6 +25,22 @@ pub fn names_lease(key: &[u8], lease: LeaseId) -> bool {
     !id.starts_with('+')
         && (i64::from_str_radix(id, 16) == Ok(lease.0)
             || id.parse() == Ok(lease.0) && !mutant::is("decimal-leases-ignored"))
+}
+
+/// Whether `key` has the form of [`request_key`] for `lease`. Only a session makes such a key a place.
+pub fn names_request(key: &[u8], lease: LeaseId) -> bool {
+    let Some(name) = queue_name(key).filter(|_| !lease.is_none()) else { return false };
+    let last = &key[name.len() + 1..];
+    let Some(dot) = last.iter().position(|byte| *byte == b'.') else { return false };
+    let id = &last[dot + 1..];
+    LeaseId::from_hex(&last[..dot]) == Some(lease)
+        && !id.is_empty()
+        && id.iter().all(u8::is_ascii_digit)
+}
+
+/// Builds the key `NAME/LEASE.ID`.
+pub(super) fn request_key(name: &[u8], lease: LeaseId, id: u64) -> Bytes {
+    [name, format!("/{}.{id}", lease.to_hex()).as_bytes()].concat().into()
 }
 
 /// Splits `key` into its queue name and lease id, by the rule of cluster version 0.

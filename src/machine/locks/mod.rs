@@ -1,8 +1,8 @@
 //! The replicated state of locks and elections.
 //!
-//! A lock and an election are the same thing: a queue of keys `NAME/LEASE`, ordered by create revision. The
-//! first key holds the lock, or leads, if it is attached to the lease that it names. Its create revision is
-//! the fencing token. Each key in a queue, whether of the holder or of a waiter, is called a *place*.
+//! A lock, a semaphore and an election are the same thing: a queue of keys `NAME/LEASE` or `NAME/LEASE.ID`, ordered
+//! by create revision. The first keys hold the lock, if they are attached to the leases that they name. The create
+//! revision is the fencing token. Each key in a queue, whether of a holder or of a waiter, is called a *place*.
 //!
 //! - [`key`]: the form of these keys;
 //! - [`registration`]: which keys are places in a queue, and when they leave it;
@@ -10,8 +10,9 @@
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`]: what is stored about a place besides its key;
 //! - [`claims`]: how many calls depend on a key;
-//! - [`commands`]: what entries do to queues;
-//! - [`queries`]: read-only queries.
+//! - [`shares`]: the weights, limits and slots of places;
+//! - [`commands`], [`sessions`]: what entries do to queues;
+//! - [`queries`], [`requests`]: read-only queries.
 
 mod claims;
 mod commands;
@@ -21,15 +22,25 @@ mod places;
 mod queries;
 mod queue;
 mod registration;
+mod requests;
+mod sessions;
+mod shares;
 
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
-pub use key::{names_lease, queue_key, queue_name, queue_range};
+pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use places::{ForcedRelease, PlaceInfo, ReleaseRequest, Releaser};
 pub use queries::{PlaceRole, QueueKey};
 pub use registration::Registration;
+pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState};
+pub use sessions::{
+    Enter, Relax, SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Want,
+};
+pub use shares::Share;
 
 pub(super) use places::Places;
 pub(super) use queue::{Place, Queues};
 pub(super) use registration::JoiningClient;
+pub(super) use sessions::Sessions;
+pub(super) use shares::MAX_HOLDERS;
 
 use registration::DetachedKeys;

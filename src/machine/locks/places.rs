@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, DetachedKeys, Registration};
+use super::shares::Shares;
+use super::{Claim, DetachedKeys, Registration, Share};
 use crate::machine::{codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Timestamp};
@@ -32,6 +33,9 @@ pub struct PlaceInfo {
     /// Set from cluster version 1 on; stored after the other fields.
     #[serde(skip)]
     pub registration: Option<Registration>,
+    /// Set for the places of sessions; stored last.
+    #[serde(skip)]
+    pub share: Option<Share>,
 }
 
 /// A request to the holder to release its lock.
@@ -40,7 +44,7 @@ pub struct ReleaseRequest {
     pub by: String,
     pub reason: String,
     pub at: Timestamp,
-    /// Whether the holder has received it over a Hold stream.
+    /// Whether the client has received it over a stream.
     pub delivered: bool,
 }
 
@@ -76,6 +80,7 @@ pub struct Places {
     pub has_registrations: bool,
     pub detached: DetachedKeys,
     pub by_key: BTreeMap<Bytes, PlaceInfo>,
+    pub shares: Shares,
     /// The calls that refer to each key. A key has no entry if only its creator refers to it.
     pub claims: BTreeMap<Bytes, BTreeSet<Claim>>,
     /// Forced releases with their sequence numbers, oldest first.
@@ -101,20 +106,36 @@ impl Places {
         true
     }
 
-    /// Removes everything that is stored about `key`. Returns whether it had a [`PlaceInfo`].
-    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> bool {
+    /// Removes everything that is stored about `key`. Returns its [`PlaceInfo`].
+    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<PlaceInfo> {
         let info = self.by_key.remove(key);
-        let had_info = info.is_some();
-        if let Some(info) = info {
+        if let Some(info) = &info {
             batch.remove(schema::place_key(key));
-            if let Some(registration) = info.registration {
+            if let Some(registration) = &info.registration {
                 self.remove_detached(registration.lease, key);
             }
         }
         if self.claims.remove(key).is_some() {
             batch.remove(schema::claims_key(key));
         }
-        had_info
+        info
+    }
+
+    /// The session and the share of `key`, if it is a place of a session.
+    pub(super) fn share(&self, key: &[u8]) -> Option<(LeaseId, Share)> {
+        // Saves the lookup in clusters that only have clients of etcd.
+        if self.shares.is_empty() {
+            return None;
+        }
+        self.by_key.get(key)?.session_share()
+    }
+
+    pub(super) fn has_slot(&self, key: &[u8]) -> bool {
+        self.share(key).is_some_and(|(_, share)| share.slot.is_some())
+    }
+
+    pub(super) fn is_exclusive(&self, key: &[u8]) -> bool {
+        self.share(key).is_none_or(|(_, share)| share.is_exclusive())
     }
 
     pub fn record_release(&mut self, forced: ForcedRelease, batch: &mut Batch) {
@@ -130,6 +151,10 @@ impl Places {
 }
 
 impl PlaceInfo {
+    pub(super) fn session_share(&self) -> Option<(LeaseId, Share)> {
+        Some((self.registration.as_ref()?.lease, self.share?))
+    }
+
     /// Whether a caller with this lease, address and authenticated user is the client of the place. A
     /// caller that does not name its lease is recognised by its address.
     pub fn belongs_to(&self, lease: LeaseId, client: &str, user: &str) -> bool {

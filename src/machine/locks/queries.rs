@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{ForcedRelease, PlaceInfo};
+use super::{ForcedRelease, PlaceInfo, Share};
 use crate::machine::{Machine, Record};
 use crate::types::Timestamp;
 
@@ -25,6 +25,16 @@ pub struct QueueKey {
 }
 
 impl QueueKey {
+    /// `None` unless it is a place of a session.
+    pub fn share(&self) -> Option<Share> {
+        self.info.as_ref()?.share
+    }
+
+    /// Whether its limit is 1, so that it holds alone and can lead an election.
+    pub fn is_exclusive(&self) -> bool {
+        self.share().is_none_or(|share| share.is_exclusive())
+    }
+
     /// Whether this place has a valid fencing token once it is first in its queue.
     pub fn has_token(&self) -> bool {
         let registration = self.info.as_ref().and_then(|info| info.registration.as_ref());
@@ -55,19 +65,32 @@ impl Machine {
 
     /// The first `limit` keys of the queue `name`, in order, and the length of the queue.
     pub fn queue(&self, name: &[u8], limit: usize) -> (Vec<QueueKey>, usize) {
-        let holders = self.holders(name);
-        let keys = self.queues.places(name).take(limit).map(|(_, key)| {
-            let record = self.keys.get(key).expect("a queued key exists");
-            let lease = self.leases.get(record.lease());
-            QueueKey {
-                attached: self.places.is_attached(&record),
-                holds: holders.holds(&record),
-                lease: lease.map(|lease| (lease.ttl_seconds, lease.deadline)),
-                info: self.places.by_key.get(key).cloned(),
-                record,
-            }
-        });
+        let keys = self.queues.places(name).take(limit).map(|(_, key)| self.queue_key(name, key));
         (keys.collect(), self.queues.length(name))
+    }
+
+    /// The place with this create revision in the queue `name`.
+    pub fn place_at(&self, name: &[u8], create_revision: i64) -> Option<QueueKey> {
+        self.queues.at(name, create_revision).map(|(_, key)| self.queue_key(name, key))
+    }
+
+    fn queue_key(&self, name: &[u8], key: &[u8]) -> QueueKey {
+        let record = self.keys.get(key).expect("a queued key exists");
+        let lease = self.leases.get(record.lease());
+        QueueKey {
+            attached: self.places.is_attached(&record),
+            holds: self.holders(name).holds(&record),
+            lease: lease.map(|lease| (lease.ttl_seconds, lease.deadline)),
+            info: self.places.by_key.get(key).cloned(),
+            record,
+        }
+    }
+
+    /// How many places of the queue `name` have their turn, and the sum of their weights.
+    pub fn turns_taken(&self, name: &[u8]) -> (usize, u64) {
+        let prefix = self.places.shares.prefix(name);
+        let first = self.queues.length(name).min(1);
+        (first.max(prefix.count as usize), prefix.weight.max(first as u64))
     }
 
     /// The number of places before the one with this create revision in the queue `name`; `None` if it is

@@ -36,6 +36,13 @@ impl Queues {
         self.by_name.get(name).into_iter().flat_map(Queue::iter)
     }
 
+    /// The place with `ahead` others before it.
+    pub(super) fn nth(&self, name: &[u8], ahead: usize) -> Option<&Place> {
+        let blocks = &self.by_name.get(name)?.blocks;
+        let block = blocks.get(blocks.partition_point(|block| block.end() <= ahead))?;
+        block.places.get(ahead - block.before)
+    }
+
     pub fn length(&self, name: &[u8]) -> usize {
         self.by_name.get(name).map_or(0, Queue::len)
     }

@@ -12,7 +12,8 @@
 //! ```
 //!
 //! Ordinary keys under a lock's prefix are therefore not places. An existing key never becomes a place,
-//! because it would be ahead of clients that already hold the lock.
+//! because it would be ahead of clients that already hold the lock. A key `NAME/LEASE.ID` is a place only if a
+//! session has created it.
 //!
 //! In cluster version 0, every key `NAME/HEX` is a place, where HEX is any lease id as [`LeaseId::to_hex`]
 //! prints it.
@@ -22,7 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::key::{is_attached_v0, names_lease, parse_v0, queue_name};
+use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_name};
+use super::shares::Shares;
 use super::{Place, PlaceInfo, Places};
 use crate::machine::apply::Edit;
 use crate::machine::{ClusterVersion, Effect, Machine, Record};
@@ -62,12 +64,10 @@ impl Places {
         version.number >= SINCE
     }
 
-    /// Whether a key is a place. In cluster version 0 the key need not exist.
+    /// Whether a key is a place. In cluster version 0 the key need not exist, and only an import from etcd stores a
+    /// [`PlaceInfo`] for a key of another form.
     pub fn is_place(&self, key: &[u8]) -> bool {
-        match self.has_registrations {
-            true => self.by_key.contains_key(key),
-            false => parse_v0(key).is_some(),
-        }
+        !self.has_registrations && parse_v0(key).is_some() || self.by_key.contains_key(key)
     }
 
     /// Whether the pair is attached to the lease of its place, and so ends with it.
@@ -151,6 +151,7 @@ impl Edit<'_> {
             granted_at: self.holders(name).has_turn(key).then_some(self.now),
             release_request: None,
             registration: Some(registration),
+            share: None,
         };
         self.places.insert(Bytes::copy_from_slice(key), info, self.writer.batch());
     }
@@ -158,13 +159,18 @@ impl Edit<'_> {
     /// Removes a key from its queue, if it is in one: because it is deleted or is no longer a place.
     pub fn remove_from_queue(&mut self, record: &Record) {
         let (key, create_revision) = (record.key(), record.create_revision());
-        if !self.places.has_registrations && parse_v0(key).is_none() {
+        if !self.places.has_registrations && !self.places.is_place(key) {
             return;
         }
         // Most keys are in no queue and return early here.
-        let had_info = self.places.remove(key, self.writer.batch());
-        if self.places.has_registrations && !had_info {
+        let info = self.places.remove(key, self.writer.batch());
+        if self.places.has_registrations && info.is_none() {
             return;
+        }
+        if let Some((lease, share)) = info.as_ref().and_then(PlaceInfo::session_share) {
+            self.places.shares.remove(lease, key, &share);
+            self.places.shares.remember_ended(key, create_revision, &share);
+            self.effects.push(Effect::RequestChanged { lease, id: share.id });
         }
         if let Some((name, first)) = self.queues.remove(key, create_revision) {
             self.removed_places.push((create_revision, Bytes::copy_from_slice(key)));
@@ -202,7 +208,8 @@ impl Edit<'_> {
         for (_, key) in &all {
             let record = self.writer.get(key).expect("a queued key exists");
             let named_lease = parse_v0(key).map(|(_, lease)| lease);
-            if !named_lease.is_some_and(|lease| self.leases.contains(lease)) {
+            let is_imported = names_request(key, record.lease());
+            if !is_imported && !named_lease.is_some_and(|lease| self.leases.contains(lease)) {
                 self.remove_from_queue(&record);
             }
         }
@@ -228,10 +235,11 @@ impl Edit<'_> {
         }
         for (key, has_turn, shares_token) in places {
             let record = self.writer.get(&key).expect("a queued key exists");
-            let lease = match names_lease(&key, record.lease()) {
-                true => record.lease(),
-                false => parse_v0(&key).map_or(LeaseId::NONE, |(_, lease)| lease),
-            };
+            let lease =
+                match names_lease(&key, record.lease()) || names_request(&key, record.lease()) {
+                    true => record.lease(),
+                    false => parse_v0(&key).map_or(LeaseId::NONE, |(_, lease)| lease),
+                };
             let existing = self.places.by_key.get(&key).cloned();
             let registration = Registration {
                 lease,
@@ -247,6 +255,7 @@ impl Edit<'_> {
                 granted_at: has_turn.then_some(self.now),
                 release_request: None,
                 registration: None,
+                share: None,
             });
             let info = PlaceInfo { registration: Some(registration), ..info };
             self.places.insert(key.clone(), info, self.writer.batch());
@@ -261,17 +270,23 @@ impl Machine {
         for record in pairs.iter().filter(|record| self.places.is_place(record.key())) {
             self.queues.add(record.key(), record.create_revision());
         }
+        self.places.shares = Shares::after(self.history.published());
+        for (key, info) in &self.places.by_key {
+            if let Some((lease, share)) = info.session_share() {
+                self.places.shares.add(lease, key, &share);
+            }
+        }
         if self.places.has_registrations {
             pairs.iter().for_each(|record| self.places.lease_changed(record.key(), record.lease()));
         }
     }
 
     /// Whether `record`, current or of an earlier revision, is or was a place in a queue. For a deleted key
-    /// this follows from its lease.
+    /// this follows from its lease, except for those of sessions: see [`Machine::candidacy`].
     pub fn is_place(&self, record: &Record) -> bool {
         let key = record.key();
         if !self.places.has_registrations {
-            return parse_v0(key).is_some();
+            return self.places.is_place(key);
         }
         let current =
             self.keys.get(key).filter(|it| it.create_revision() == record.create_revision());

@@ -12,6 +12,7 @@ mod places;
 mod ranges;
 mod replicas;
 mod semantics;
+pub(crate) mod sessions;
 
 use bytes::Bytes;
 

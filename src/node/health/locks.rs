@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::machine::{
     Command, CommandEntry, Effect, Machine, Origin, Outcome, PlaceRole, Rejection, Release,
-    ReleaseFrom, Reply, names_lease, queue_name,
+    ReleaseFrom, Reply, names_lease, names_request, queue_name,
 };
 use crate::metrics::{Counter, Histogram, LOCK_BOUNDS_US};
 use crate::node::{Node, locked};
@@ -197,12 +197,17 @@ impl LockLedger {
         }
         let created = outcome.events.iter().filter(|event| event.prev.is_none());
         let joined = created.map(|event| &event.record);
-        let joined = joined.filter(|record| names_lease(record.key(), record.lease()));
+        let joined = joined.filter(|record| {
+            names_lease(record.key(), record.lease()) || names_request(record.key(), record.lease())
+        });
         let changed = outcome.effects.iter().filter_map(|effect| match effect {
             Effect::QueueLeft { key, .. }
             | Effect::QueueHead { key, .. }
             | Effect::PlaceChanged { key } => Some(&key[..]),
-            Effect::LeaseHeld { .. } | Effect::LeaseEnded { .. } | Effect::Released { .. } => None,
+            Effect::LeaseHeld { .. }
+            | Effect::LeaseEnded { .. }
+            | Effect::Released { .. }
+            | Effect::RequestChanged { .. } => None,
         });
         let mut losses = 0;
         for key in changed.chain(joined.map(|record| record.key())) {
@@ -267,7 +272,8 @@ impl LockLedger {
             fence,
             owner: holder.map(|info| info.owner.clone()).unwrap_or_default(),
             client: holder.map(|info| info.client.clone()).unwrap_or_default(),
-            uses_own_api: holder.is_some_and(|info| info.session || !info.owner.is_empty()),
+            uses_own_api: holder
+                .is_some_and(|info| info.session || info.share.is_some() || !info.owner.is_empty()),
         })
     }
 
@@ -296,6 +302,7 @@ fn loss(entry: &CommandEntry, outcome: &Outcome, holder: &Place, is_queued: bool
         | Command::DeleteRange(_)
         | Command::Txn(_)
         | Command::Fenced(_)
+        | Command::FencedShared { .. }
         | Command::WriteFrom(_) => match is_queued {
             true => Some(Loss::Detached),
             false => holder.uses_own_api.then_some(Loss::Deleted),

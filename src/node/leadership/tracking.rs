@@ -27,7 +27,7 @@ impl Node {
     }
 
     /// Returns when the term or the leader differs from those of `role`.
-    pub(in crate::node) async fn other_leader_than(&self, role: Role) {
+    pub(crate) async fn other_leader_than(&self, role: Role) {
         let is_other = |now: &Role| now.term != role.term || now.leader != role.leader;
         // The sender lives as long as this node.
         let _ = self.shared.role.subscribe().wait_for(is_other).await;

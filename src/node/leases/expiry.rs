@@ -12,6 +12,8 @@ use crate::types::Timestamp;
 
 /// The maximum of leases that expire in one entry.
 const EXPIRED_PER_ENTRY: usize = 1000;
+/// No further lease expires in an entry that deletes this many keys, so that other entries are not held up for long.
+const EXPIRED_KEYS_PER_ENTRY: usize = 10_000;
 /// How far cluster time may lag behind the leader's clock while leases exist. A change of leader can extend leases by
 /// this time.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,10 +83,15 @@ impl Node {
                 _ => Due::Tick,
             };
         }
+        let mut keys = 0;
         let expired: Vec<ExpiredLease> = leases
             .iter_by_deadline()
             .take_while(|(_, lease)| has_passed(lease.deadline, now))
             .take(EXPIRED_PER_ENTRY)
+            .take_while(|(_, lease)| {
+                keys += lease.keys.len();
+                keys - lease.keys.len() < EXPIRED_KEYS_PER_ENTRY
+            })
             .map(|(id, lease)| ExpiredLease { id, renewed_at_index: lease.renewed_at_index })
             .collect();
         if !expired.is_empty() {

@@ -369,7 +369,7 @@ impl Node {
     }
 
     /// Waits until this member leads `term`. Returns false if a later term has begun, or after [`PROMOTION_TIMEOUT`].
-    pub(in crate::node) async fn wait_until_leading(&self, term: u64) -> bool {
+    pub(crate) async fn wait_until_leading(&self, term: u64) -> bool {
         let decided =
             |role: &Role| role.term > term || (role.term == term && role.leading.is_some());
         if decided(&self.shared.role.get()) {

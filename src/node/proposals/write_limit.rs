@@ -191,7 +191,9 @@ fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
     let write = match command {
         Command::DeleteRange(delete) => return !deletes_one(delete, &has_lease),
         Command::Txn(txn) => return !releases(txn, &has_lease),
-        Command::Fenced(write) | Command::WriteFrom(WriteFrom { write, .. }) => write,
+        Command::Fenced(write)
+        | Command::WriteFrom(WriteFrom { write, .. })
+        | Command::FencedShared { write: WriteFrom { write, .. }, .. } => write,
         Command::JoinWithClaim(claimed) => return !exists(claimed.enqueue()),
         Command::Join(Join { enqueue, .. }) | Command::Enqueue(enqueue) => return !exists(enqueue),
         _ => return command.growth_bytes() > 0,

@@ -131,7 +131,9 @@ impl Scan {
             | Effect::PlaceChanged { key }
             | Effect::Released { key, .. }
             | Effect::QueueLeft { key, .. } => Some(&key[..]),
-            Effect::LeaseHeld { .. } | Effect::LeaseEnded { .. } => None,
+            Effect::LeaseHeld { .. }
+            | Effect::LeaseEnded { .. }
+            | Effect::RequestChanged { .. } => None,
         });
         // A call that finds its place already queued may change the client's address.
         let joined = match &outcome.reply {

@@ -6,7 +6,8 @@
 
 use crate::blocking::blocking;
 use crate::machine::{
-    Alarm, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest, View,
+    Alarm, Candidacy, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest,
+    RequestState, View, Want,
 };
 use crate::node::{Failure, Node};
 use crate::types::{LeaseId, Timestamp};
@@ -16,6 +17,8 @@ pub struct QueueFront {
     pub keys: Vec<QueueKey>,
     /// The length of the whole queue.
     pub length: usize,
+    /// How many places have their turn, and the sum of their weights.
+    pub turns: (usize, u64),
     /// Cluster time.
     pub now: Timestamp,
 }
@@ -23,13 +26,15 @@ pub struct QueueFront {
 impl QueueFront {
     pub(super) fn read(machine: &Machine, name: &[u8], limit: usize) -> QueueFront {
         let (keys, length) = machine.queue(name, limit);
-        QueueFront { keys, length, now: machine.now() }
+        QueueFront { keys, length, turns: machine.turns_taken(name), now: machine.now() }
     }
 }
 
 /// The position of a fencing token in a queue.
 pub struct QueuePosition {
     pub first: Option<QueueKey>,
+    /// The place that has the token.
+    pub own: Option<QueueKey>,
     /// The number of places before the token's. `None` if no place has it.
     pub ahead: Option<usize>,
     pub length: usize,
@@ -90,7 +95,15 @@ impl Node {
         let machine = self.machine();
         let (mut keys, length) = machine.queue(name, 1);
         let ahead = token.and_then(|token| machine.queue_ahead(name, token));
-        QueuePosition { first: keys.pop(), ahead, length, now: machine.now(), view: self.view() }
+        let own = token.and_then(|token| machine.place_at(name, token));
+        QueuePosition {
+            first: keys.pop(),
+            own,
+            ahead,
+            length,
+            now: machine.now(),
+            view: self.view(),
+        }
     }
 
     /// The state of the `key` that was created at `create_revision`, with the present revision and its index in the log.
@@ -112,6 +125,38 @@ impl Node {
     /// Whether `record` is a place in a queue, or was one before it was deleted.
     pub fn is_place(&self, record: &Record) -> bool {
         self.machine().is_place(record)
+    }
+
+    /// See [`Machine::candidacy`].
+    pub(crate) fn candidacy(&self, record: &Record) -> Option<Candidacy> {
+        self.machine().candidacy(record)
+    }
+
+    /// `None` if the lease has no session.
+    pub(crate) fn session_epoch(&self, lease: LeaseId) -> Option<u64> {
+        self.machine().session(lease).map(|session| session.epoch)
+    }
+
+    /// The id and the token of each request of a session.
+    pub(crate) fn request_tokens(&self, lease: LeaseId) -> Vec<(u64, i64)> {
+        self.machine().request_tokens(lease).collect()
+    }
+
+    pub(crate) fn request_state(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
+        self.machine().request(lease, id)
+    }
+
+    pub(crate) fn request_has_name(&self, lease: LeaseId, id: u64, name: &[u8]) -> bool {
+        self.machine().request_has_name(lease, id, name)
+    }
+
+    pub(crate) fn is_busy_for(&self, want: &Want) -> bool {
+        self.machine().is_busy_for(want)
+    }
+
+    /// The newest release of a place with this token by another client.
+    pub(crate) fn forced_release_of(&self, token: i64) -> Option<ForcedRelease> {
+        self.machine().forced_releases().find(|it| it.token == token).cloned()
     }
 
     /// The request to release the lock that `key` holds.

@@ -10,6 +10,8 @@ pub(super) mod next_release;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -97,6 +99,28 @@ impl Node {
         since <= self.cluster_version().number
     }
 
+    /// Like [`Node::supports`], but waits a little if all members allow the version to rise, as in a new cluster.
+    pub(crate) async fn supports_soon(&self, since: u32) -> bool {
+        if self.supports(since) {
+            return true;
+        }
+        let mut version = self.shared.version.subscribe();
+        let impossible = async {
+            let mut responses: FuturesUnordered<_> = self.support_requests().collect();
+            while let Some((_, support)) = responses.next().await {
+                if support.is_some_and(|it| it.holds || it.version.number < since) {
+                    return;
+                }
+            }
+            tokio::time::sleep(2 * INTERVAL).await;
+        };
+        tokio::select! {
+            biased;
+            risen = version.wait_for(|version| since <= version.number) => risen.is_ok(),
+            () = impossible => false,
+        }
+    }
+
     pub fn support(&self) -> Support {
         let (release, version) = (Release::CURRENT, ClusterVersion::SUPPORTED);
         Support { release, version, holds: self.holds_version }
@@ -157,21 +181,27 @@ impl Node {
     }
 
     async fn collect_support(&self) -> Vec<(MemberId, Option<Support>)> {
-        let membership = {
+        futures::future::join_all(self.support_requests()).await
+    }
+
+    /// One future for each member, with its answer if it gives one.
+    fn support_requests(
+        &self,
+    ) -> impl Iterator<Item = impl Future<Output = (MemberId, Option<Support>)>> {
+        let members: Vec<(u64, PeerNode)> = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
-            metrics.membership_config.clone()
+            metrics.membership_config.nodes().map(|(id, node)| (*id, node.clone())).collect()
         };
-        let requests = membership.nodes().map(async |(id, node)| {
-            let member = MemberId(*id);
+        members.into_iter().map(move |(id, node)| async move {
+            let member = MemberId(id);
             if member == self.identity.member_id {
                 return (member, Some(self.support()));
             }
             let result =
-                tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_support(*id, node)).await;
+                tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_support(id, &node)).await;
             (member, result.ok().and_then(Result::ok))
-        });
-        futures::future::join_all(requests).await
+        })
     }
 
     async fn fetch_support(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {

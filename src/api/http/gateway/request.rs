@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Version};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::etcd::fence::{FENCE, FENCE_BINARY};
+use crate::api::etcd::fence::{FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY};
 use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::status;
 use crate::api::metrics::calls::timeout;
@@ -105,7 +105,11 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
             // The transport sets these headers itself.
             Some(name) if name.starts_with("grpc-") => continue,
             Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
-            None if name == FENCE || name == FENCE_BINARY => Some(name.clone()),
+            None if [FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY]
+                .contains(&name.as_str()) =>
+            {
+                Some(name.clone())
+            }
             None => [AUTHORIZATION, TIMEOUT].into_iter().find(|passed| passed == name),
         };
         if let Some(name) = name {

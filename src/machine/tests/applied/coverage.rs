@@ -15,6 +15,10 @@ const UNRELEASED: &[&str] = &[
     "command DropTombstones",
     "reply ReleasedByOther",
     "effect Released",
+    "command Session",
+    "command FencedShared",
+    "rejection Session",
+    "effect RequestChanged",
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -77,6 +81,8 @@ kinds!(command, COMMANDS: Command {
     Command::RaiseVersion(_) => "command RaiseVersion",
     Command::WriteFrom(_) => "command WriteFrom",
     Command::ReleaseFrom(_) => "command ReleaseFrom",
+    Command::Session(_) => "command Session",
+    Command::FencedShared { .. } => "command FencedShared",
     Command::DropTombstones => "command DropTombstones",
 });
 
@@ -147,6 +153,7 @@ kinds!(rejection, REJECTIONS: Rejection {
     Rejection::TooManyAlarms(_) => "rejection TooManyAlarms",
     Rejection::Corrupt => "rejection Corrupt",
     Rejection::Auth(_) => "rejection Auth",
+    Rejection::Session(_) => "rejection Session",
 });
 
 kinds!(refusal, REFUSALS: AuthRejection {
@@ -179,6 +186,7 @@ kinds!(effect, EFFECTS: Effect {
     Effect::PlaceChanged { .. } => "effect PlaceChanged",
     Effect::QueueLeft { .. } => "effect QueueLeft",
     Effect::Released { .. } => "effect Released",
+    Effect::RequestChanged { .. } => "effect RequestChanged",
 });
 
 /// All variants that the recorded entries of the releases must contain.

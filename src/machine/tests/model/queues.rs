@@ -250,6 +250,7 @@ impl Model {
             granted_at: queued.first.then_some(now),
             release_request: None,
             registration: None,
+            share: None,
         });
         info.client = client.to_owned();
         info

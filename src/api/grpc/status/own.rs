@@ -1,0 +1,249 @@
+//! The errors of `holdfast.v1`. Each has a gRPC code, a text for people, and a [`Reason`] for programs.
+
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use crate::concurrency::call::EnterFailure;
+use crate::concurrency::locks::WatchFailure;
+use crate::machine::{AuthRejection, Rejection, SessionRejection};
+use crate::node::Failure;
+use crate::pb::holdfastpb::Reason;
+
+/// The trailer with the name of the reason.
+const REASON: &str = "holdfast-reason";
+
+pub(crate) fn with_reason(mut status: Status, reason: Reason) -> Status {
+    status.metadata_mut().insert(REASON, MetadataValue::from_static(reason.as_str_name()));
+    status
+}
+
+pub(crate) fn reason_of(status: &Status) -> Option<Reason> {
+    Reason::from_str_name(status.metadata().get(REASON)?.to_str().ok()?)
+}
+
+fn own_status(code: Code, reason: Reason, text: impl std::fmt::Display) -> Status {
+    with_reason(Status::new(code, format!("holdfast: {text}")), reason)
+}
+
+/// Errors of Holdfast's own services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockRefusal {
+    EmptyName,
+    TextTooLong {
+        what: &'static str,
+        max: usize,
+    },
+    Ttl {
+        max: i64,
+    },
+    RequestTooLarge {
+        max: usize,
+    },
+    NoToken,
+    NoReason,
+    /// The first message of a Hold stream is not Open.
+    NotOpened,
+    /// The lock has no holder.
+    NotHeld,
+    /// The lock has another holder, or none.
+    StaleToken,
+    /// The key or the lease of a waiter no longer exists.
+    SessionEnded,
+    LeaseNotFound,
+    TooManyStreams(usize),
+    TooManyLocks(usize),
+    /// Too many reentrant holds of one lock.
+    TooManyHolds(usize),
+    TooManyRequests,
+    /// The NOSPACE alarm is raised.
+    NoSpace,
+    /// The CORRUPT alarm is raised.
+    Corrupt,
+    DiskFull,
+    NoLeader,
+    TimedOut,
+    /// The caller's deadline is near, so its place in the queue was removed.
+    DeadlineNear,
+    OutcomeUnknown,
+    Stopping,
+    Internal,
+    /// A message of a session that is wrong in this way.
+    Session(&'static str),
+    Weight {
+        weight: u32,
+        limit: u32,
+    },
+    Names {
+        given: usize,
+        max: usize,
+    },
+    /// The cluster version is too low for sessions.
+    NoSessions,
+    /// The client does not read its stream.
+    SlowClient,
+}
+
+impl From<LockRefusal> for Status {
+    fn from(refusal: LockRefusal) -> Status {
+        let bad = |text: &str| own_status(Code::InvalidArgument, Reason::BadRequest, text);
+        let many = |text: &str| own_status(Code::ResourceExhausted, Reason::TooManyRequests, text);
+        let full = |text| own_status(Code::ResourceExhausted, Reason::NoSpace, text);
+        let unavailable = |reason, text| own_status(Code::Unavailable, reason, text);
+        let late = |reason, text| own_status(Code::DeadlineExceeded, reason, text);
+        match refusal {
+            LockRefusal::EmptyName => bad("the name is empty"),
+            LockRefusal::TextTooLong { what, max } => {
+                bad(&format!("{what} is longer than {max} bytes"))
+            }
+            LockRefusal::Ttl { max } => bad(&format!("the TTL is not between 1 and {max} seconds")),
+            LockRefusal::RequestTooLarge { max } => {
+                bad(&format!("the request is larger than {max} bytes"))
+            }
+            LockRefusal::NoToken => bad("a token is a positive number"),
+            LockRefusal::NoReason => bad("a reason is required"),
+            LockRefusal::NotOpened => bad("the first message must be open"),
+            LockRefusal::Session(text) => bad(text),
+            LockRefusal::Weight { weight, limit } => {
+                bad(&format!("the weight {weight} is not between 1 and the limit {limit}"))
+            }
+            LockRefusal::Names { given, max } => {
+                bad(&format!("a request has 1 to {max} names, not {given}"))
+            }
+            LockRefusal::NotHeld => {
+                own_status(Code::NotFound, Reason::NotHeld, "nobody holds the lock")
+            }
+            LockRefusal::StaleToken => {
+                own_status(Code::FailedPrecondition, Reason::StaleToken, "stale token")
+            }
+            LockRefusal::SessionEnded => own_status(
+                Code::FailedPrecondition,
+                Reason::PlaceLost,
+                "the session ended: its key or its lease is gone, or the key is another's",
+            ),
+            LockRefusal::LeaseNotFound => {
+                own_status(Code::NotFound, Reason::LeaseNotFound, "lease not found")
+            }
+            LockRefusal::TooManyStreams(max) => many(&format!("more than {max} streams")),
+            LockRefusal::TooManyLocks(max) => {
+                many(&format!("more than {max} locks; watch a longer prefix"))
+            }
+            LockRefusal::TooManyHolds(max) => many(&format!("more than {max} holds")),
+            LockRefusal::TooManyRequests => many("too many requests"),
+            LockRefusal::NoSpace => full("the store is larger than its quota: alarm NOSPACE"),
+            LockRefusal::DiskFull => full("the disk is nearly full"),
+            LockRefusal::Corrupt => own_status(
+                Code::DataLoss,
+                Reason::Corrupt,
+                "the members' states differ: alarm CORRUPT",
+            ),
+            LockRefusal::NoLeader => unavailable(Reason::NoLeader, "no leader"),
+            LockRefusal::OutcomeUnknown => {
+                unavailable(Reason::OutcomeUnknown, "the outcome is not known")
+            }
+            LockRefusal::Stopping => unavailable(Reason::Stopping, "the member stops"),
+            LockRefusal::SlowClient => unavailable(
+                Reason::OutcomeUnknown,
+                "the client does not read its stream: attach again",
+            ),
+            LockRefusal::TimedOut => late(Reason::OutcomeUnknown, "timed out"),
+            LockRefusal::DeadlineNear => {
+                late(Reason::NotGrantedInTime, "not granted before the deadline")
+            }
+            LockRefusal::Internal => {
+                own_status(Code::Internal, Reason::Unknown, "unexpected refusal")
+            }
+            LockRefusal::NoSessions => own_status(
+                Code::Unimplemented,
+                Reason::ClusterVersion,
+                "sessions need cluster version 2: run release 0.3.0 or later on every member, and check \
+                 `holdfast version`",
+            ),
+        }
+    }
+}
+
+impl From<SessionRejection> for Status {
+    fn from(rejection: SessionRejection) -> Status {
+        let (code, reason) = match rejection {
+            SessionRejection::Ended => (Code::NotFound, Reason::SessionEnded),
+            SessionRejection::Superseded => (Code::Aborted, Reason::Superseded),
+            SessionRejection::UnknownId => (Code::NotFound, Reason::UnknownId),
+            SessionRejection::IdInUse => (Code::AlreadyExists, Reason::IdInUse),
+            SessionRejection::TooManyPlaces => (Code::ResourceExhausted, Reason::TooManyPlaces),
+            SessionRejection::NotRelaxed => (Code::InvalidArgument, Reason::BadRequest),
+        };
+        own_status(code, reason, rejection)
+    }
+}
+
+/// The error that ends the stream of a session. Its client attaches again after UNAVAILABLE, and logs in again after
+/// UNAUTHENTICATED.
+pub(crate) fn session_status(failure: Failure) -> Status {
+    let status = holdfast_status(failure);
+    match reason_of(&status) {
+        Some(Reason::OutcomeUnknown) => LockRefusal::OutcomeUnknown.into(),
+        Some(reason @ Reason::TooManyRequests) => {
+            with_reason(Status::unavailable(status.message()), reason)
+        }
+        Some(reason @ Reason::Unauthenticated) => {
+            with_reason(Status::unauthenticated(status.message()), reason)
+        }
+        _ => status,
+    }
+}
+
+/// Converts `failure` into an error of Holdfast's own services.
+pub fn holdfast_status(failure: Failure) -> Status {
+    Status::from(match failure {
+        Failure::Rejected(Rejection::LeaseNotFound(_)) => LockRefusal::LeaseNotFound,
+        Failure::Rejected(Rejection::Detached(_)) => LockRefusal::SessionEnded,
+        Failure::Rejected(Rejection::TooManyHolds(max)) => LockRefusal::TooManyHolds(max),
+        Failure::Rejected(Rejection::NoSpace) => LockRefusal::NoSpace,
+        Failure::Rejected(Rejection::Corrupt) => LockRefusal::Corrupt,
+        Failure::Rejected(Rejection::Session(rejection)) => return rejection.into(),
+        Failure::InvalidToken
+        | Failure::Rejected(Rejection::Auth(
+            AuthRejection::UserEmpty | AuthRejection::OldRevision,
+        )) => {
+            return from_etcd(failure, Reason::Unauthenticated);
+        }
+        Failure::Rejected(Rejection::Auth(_)) => {
+            return from_etcd(failure, Reason::PermissionDenied);
+        }
+        Failure::RequestTooLarge => return from_etcd(failure, Reason::BadRequest),
+        Failure::Rejected(_) => LockRefusal::Internal,
+        Failure::NoLeader => LockRefusal::NoLeader,
+        Failure::TimedOut | Failure::ReadTimedOut => LockRefusal::TimedOut,
+        Failure::Unknown => LockRefusal::OutcomeUnknown,
+        Failure::Stopping => LockRefusal::Stopping,
+        Failure::TooManyRequests => LockRefusal::TooManyRequests,
+        Failure::DiskFull => LockRefusal::DiskFull,
+        Failure::NotYetSupported => return with_reason(failure.into(), Reason::ClusterVersion),
+    })
+}
+
+/// Converts one of etcd's errors into an error of Holdfast's own services.
+fn from_etcd(failure: Failure, reason: Reason) -> Status {
+    let status = Status::from(failure);
+    own_status(status.code(), reason, status.message().trim_start_matches("etcdserver: "))
+}
+
+/// Converts an error of taking a lock.
+pub fn from_enter_failure(failure: EnterFailure) -> Status {
+    match failure {
+        EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
+        EnterFailure::Expired => LockRefusal::SessionEnded.into(),
+        // Calls that can get this result return it in a normal response.
+        EnterFailure::Busy => LockRefusal::Internal.into(),
+        EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
+        EnterFailure::Failed(failure) => holdfast_status(failure),
+    }
+}
+
+/// Converts an error of watching locks.
+pub fn from_watch_failure(failure: WatchFailure) -> Status {
+    match failure {
+        WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
+        WatchFailure::Failed(failure) => holdfast_status(failure),
+    }
+}

@@ -1,0 +1,116 @@
+//! What the client of a stream has been told about each request, and what it has to be told next.
+//!
+//! Messages follow from the present state of a request, not from its changes. So a slow client receives only the
+//! latest state, and a new stream needs nothing from the old one.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::messages::ToClient;
+use crate::concurrency::hold::{Cause, loss_from_release};
+use crate::machine::{Command, RequestStanding, RequestState};
+use crate::node::Node;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Told {
+    Nothing,
+    Queued,
+    Granted,
+    Lost,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    Never,
+    /// The entry that records the delivery is in flight.
+    Recording,
+    Told,
+}
+
+struct Request {
+    token: i64,
+    told: Told,
+    asked: Asked,
+}
+
+/// The requests that have places, as far as the client has been told.
+#[derive(Default)]
+pub(super) struct Reports(BTreeMap<u64, Request>);
+
+impl Reports {
+    /// Begins to report on a request.
+    pub fn add(&mut self, id: u64, token: i64) {
+        self.0.insert(id, Request { token, told: Told::Nothing, asked: Asked::Never });
+    }
+
+    pub fn remove(&mut self, id: u64) {
+        self.0.remove(&id);
+    }
+
+    pub fn has_waiter(&self) -> bool {
+        self.0.values().any(|request| request.told == Told::Queued)
+    }
+
+    /// The message about the standing of request `id` in `state`, if that is news. `None` as state: it has no places.
+    pub fn standing(
+        &mut self,
+        node: &Node,
+        id: u64,
+        state: Option<&RequestState>,
+    ) -> Option<ToClient> {
+        let request = self.0.get_mut(&id)?;
+        let (token, told) = (request.token, request.told);
+        let lost = |cause: Cause, reason| {
+            let forced = node.forced_release_of(token);
+            let loss =
+                forced.map_or_else(|| cause.with_reason(reason), |it| loss_from_release(&it));
+            (Told::Lost, ToClient::Lost { id, loss })
+        };
+        let news = match (told, state.map(|state| &state.standing)) {
+            (Told::Lost, _)
+            | (Told::Queued | Told::Granted, Some(RequestStanding::Waiting))
+            | (Told::Granted, Some(RequestStanding::Granted { .. })) => None,
+            (_, None | Some(RequestStanding::Incomplete)) => {
+                Some(lost(Cause::KeyDeleted, "the key was deleted"))
+            }
+            (_, Some(RequestStanding::Detached)) => {
+                Some(lost(Cause::Detached, "the key was taken from its lease"))
+            }
+            (_, Some(RequestStanding::Waiting)) => {
+                Some((Told::Queued, ToClient::Queued { id, token }))
+            }
+            (_, Some(RequestStanding::Granted { revision, places })) => {
+                let (revision, places) = (*revision, places.clone());
+                Some((Told::Granted, ToClient::Granted { id, token, revision, places }))
+            }
+        };
+        request.told = news.as_ref().map_or(told, |(told, _)| *told);
+        if state.is_none() {
+            self.0.remove(&id);
+        }
+        news.map(|(_, message)| message)
+    }
+
+    /// The message about a request to release, if that is news, and the command that records its delivery. Each stream
+    /// repeats the latest one, because the previous stream may have lost it.
+    pub fn asked(&mut self, id: u64, state: &RequestState) -> Option<(ToClient, Command)> {
+        let request = self.0.get_mut(&id).filter(|request| request.told != Told::Lost)?;
+        let (key, wish) = state.asked.as_ref()?;
+        if request.asked == Asked::Recording || request.asked == Asked::Told && wish.delivered {
+            return None;
+        }
+        request.asked = Asked::Recording;
+        let message = ToClient::Asked { id, by: wish.by.clone(), reason: wish.reason.clone() };
+        Some((
+            message,
+            Command::AckReleaseRequest { key: Bytes::clone(key), create_revision: state.token },
+        ))
+    }
+
+    pub fn delivery_recorded(&mut self, id: u64) {
+        if let Some(request) = self.0.get_mut(&id) {
+            request.asked = Asked::Told;
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Read-only queries on sessions and their requests.
+
+use bytes::Bytes;
+
+use super::shares::Ended;
+use super::{ReleaseRequest, Session, Want, names_lease, names_request, queue_name};
+use crate::machine::{Machine, Record};
+use crate::mutant;
+use crate::types::LeaseId;
+
+/// A request that has places.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestState {
+    /// The create revision of its keys.
+    pub token: i64,
+    pub standing: RequestStanding,
+    /// The latest request to release one of its places, with the key of that place. An undelivered one goes first.
+    pub asked: Option<(Bytes, ReleaseRequest)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RequestStanding {
+    Waiting,
+    /// All its places hold at `revision`.
+    Granted {
+        revision: i64,
+        places: Vec<HeldPlace>,
+    },
+    /// One of its keys was deleted.
+    Incomplete,
+    /// One of its keys was put without the lease.
+    Detached,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HeldPlace {
+    pub key: Bytes,
+    pub weight: u32,
+    pub limit: u32,
+    pub slot: u32,
+    /// The token of the first place of the queue.
+    pub floor: i64,
+}
+
+/// What a record of the key history was for an election.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Candidacy {
+    /// No place.
+    Data,
+    /// A place that leads when it is first.
+    Exclusive,
+    /// A place that never leads, and that later ones wait for.
+    Shared,
+}
+
+impl Machine {
+    pub fn session(&self, lease: LeaseId) -> Option<&Session> {
+        self.sessions.by_lease.get(&lease)
+    }
+
+    /// The id and the token of each request on `lease` that has places.
+    pub fn request_tokens(&self, lease: LeaseId) -> impl Iterator<Item = (u64, i64)> {
+        let token = |key: &Bytes| self.keys.get(key).expect("a place has a key").create_revision();
+        self.places.shares.requests(lease).map(move |(id, keys)| (id, token(&keys[0])))
+    }
+
+    pub fn request_has_name(&self, lease: LeaseId, id: u64, name: &[u8]) -> bool {
+        self.places.shares.keys(lease, id).iter().any(|key| queue_name(key) == Some(name))
+    }
+
+    /// `None` if the request has no place.
+    pub fn request(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
+        let keys = self.places.shares.keys(lease, id);
+        let token = self.keys.get(keys.first()?)?.create_revision();
+        let (mut places, mut asked) = (Vec::new(), None::<(&Bytes, &ReleaseRequest)>);
+        let (mut is_detached, mut is_complete) = (false, true);
+        for key in keys {
+            let info = self.places.by_key.get(key)?;
+            let share = info.share?;
+            is_complete &= usize::from(share.places) == keys.len();
+            is_detached |= self.keys.get(key)?.lease() != lease;
+            let requests = asked.into_iter().chain(info.release_request.iter().map(|it| (key, it)));
+            asked = requests.max_by_key(|(_, it)| (!it.delivered, it.at));
+            if let Some(slot) = share.slot {
+                let floor = self.holders_beside(key)?.floor()?;
+                let floor = if mutant::is("floor-is-token") { token } else { floor };
+                let (key, weight, limit) = (key.clone(), share.weight, share.limit);
+                places.push(HeldPlace { key, weight, limit, slot, floor });
+            }
+        }
+        let is_granted =
+            places.len() == keys.len() || !places.is_empty() && mutant::is("granted-by-one-name");
+        let standing = match () {
+            () if !is_complete => RequestStanding::Incomplete,
+            () if is_detached => RequestStanding::Detached,
+            () if is_granted => {
+                RequestStanding::Granted { revision: self.history.published(), places }
+            }
+            () => RequestStanding::Waiting,
+        };
+        let asked = asked.map(|(key, request)| (key.clone(), request.clone()));
+        Some(RequestState { token, standing, asked })
+    }
+
+    /// Whether a new place for `want` would have to wait.
+    pub fn is_busy_for(&self, want: &Want) -> bool {
+        !self.holders(&want.name).admits(&want.name, want.weight, want.limit)
+    }
+
+    /// What `record`, current or of an earlier revision, is or was. `None` if this member no longer has the answer for
+    /// a deleted key.
+    pub fn candidacy(&self, record: &Record) -> Option<Candidacy> {
+        let (key, create_revision) = (record.key(), record.create_revision());
+        let exists =
+            || self.keys.get(key).is_some_and(|it| it.create_revision() == create_revision);
+        let shared_since = if !names_request(key, record.lease()) || exists() {
+            if !self.is_place(record) {
+                return Some(Candidacy::Data);
+            }
+            let share = self.places.share(key).filter(|_| !names_lease(key, record.lease()));
+            share.and_then(|(_, share)| share.shared_since)
+        } else {
+            match self.places.shares.ended(key, create_revision) {
+                Ended::Place { shared_since } => shared_since,
+                Ended::Data => return Some(Candidacy::Data),
+                Ended::Forgotten => return None,
+            }
+        };
+        let is_shared = shared_since.is_some_and(|since| since <= record.mod_revision().main);
+        Some(if is_shared { Candidacy::Shared } else { Candidacy::Exclusive })
+    }
+}
+
+impl HeldPlace {
+    pub fn name(&self) -> Bytes {
+        self.key.slice(..queue_name(&self.key).map_or(0, <[u8]>::len))
+    }
+}

@@ -1,0 +1,323 @@
+//! Sessions: a lease whose client takes any number of places, and the commands that it sends.
+//!
+//! A *request* has an id and one place in each of several queues, all created at one revision. All queues are ordered
+//! by revision, so the oldest request is first in each of its queues, and requests cannot deadlock.
+//!
+//! Each command carries the *epoch* of its stream, and has no effect unless that is the stored one. So once a client
+//! has attached with a higher epoch, nothing that it sent earlier can still be applied.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::key::{queue_key, queue_name, request_key};
+use super::{PlaceInfo, Registration, Share, names_lease};
+use crate::machine::apply::Edit;
+use crate::machine::{AuthRejection, CommandEntry, Effect, Rejection, Reply, Right, codec, schema};
+use crate::mutant;
+use crate::types::LeaseId;
+
+/// The first cluster version with sessions.
+pub const SESSIONS_SINCE: u32 = 2;
+/// The most keys on the lease of a session after an [`Enter`].
+pub const MAX_SESSION_PLACES: usize = 10_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionCommand {
+    pub lease: LeaseId,
+    pub epoch: u64,
+    pub action: SessionAction,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionAction {
+    /// Grants the lease and creates the session.
+    Open {
+        ttl_seconds: i64,
+        owner: String,
+        client: String,
+    },
+    /// Raises the epoch and renews the lease.
+    Attach {
+        client: String,
+    },
+    Enter(Enter),
+    /// Deletes the remaining places of a request.
+    Leave {
+        id: u64,
+    },
+    Relax(Relax),
+    /// The client has closed its stream and has not come back. Until it does, its waiters get no turn.
+    Detach,
+    /// Revokes the lease.
+    Close,
+}
+
+/// Creates all places of a request, or none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Enter {
+    /// Not zero.
+    pub id: u64,
+    /// At least one and fewer than 256, with distinct names.
+    pub wants: Vec<Want>,
+    /// Replies [`Reply::Busy`] unless all places have their turn at once.
+    pub only_if_free: bool,
+    /// The keys are `NAME/LEASE`. Only for exclusive places.
+    pub plain_keys: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Want {
+    pub name: Bytes,
+    /// At least 1, and at most `limit`.
+    pub weight: u32,
+    pub limit: u32,
+    pub value: Bytes,
+}
+
+/// Lowers the weight or raises the limit of a place.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relax {
+    pub id: u64,
+    pub name: Bytes,
+    /// At least 1.
+    pub weight: u32,
+    pub limit: u32,
+}
+
+impl Enter {
+    pub fn key(&self, lease: LeaseId, name: &[u8]) -> Bytes {
+        if self.plain_keys { queue_key(name, lease) } else { request_key(name, lease, self.id) }
+    }
+}
+
+/// Why a command of a session has no effect. The order is part of the digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SessionRejection {
+    #[error("the session has ended")]
+    Ended,
+    #[error("the session is attached to a newer stream")]
+    Superseded,
+    #[error("the session has no such place")]
+    UnknownId,
+    #[error("the id is in use, or its key exists")]
+    IdInUse,
+    #[error("a session has at most {MAX_SESSION_PLACES} places")]
+    TooManyPlaces,
+    #[error(
+        "a place can only lower its weight or raise its limit, and a plain key stays exclusive"
+    )]
+    NotRelaxed,
+}
+
+/// The stored part of a session. Deleted with its lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    pub epoch: u64,
+    /// Set by [`SessionAction::Detach`], until the next epoch.
+    pub is_absent: bool,
+    /// Empty if it was opened without authentication and has not been attached with it since.
+    pub user: String,
+    pub owner: String,
+    pub client: String,
+}
+
+#[derive(Debug, Default)]
+pub struct Sessions {
+    pub by_lease: BTreeMap<LeaseId, Session>,
+}
+
+impl Sessions {
+    /// A restored cluster has no sessions, and none counts as absent: the client of a waiter may have been granted
+    /// the lock after the backup, and may still work.
+    pub(super) fn is_absent(&self, lease: LeaseId) -> bool {
+        self.by_lease.get(&lease).is_some_and(|session| session.is_absent)
+    }
+}
+
+impl Edit<'_> {
+    pub(in crate::machine) fn session(
+        &mut self,
+        command: &SessionCommand,
+    ) -> Result<Reply, Rejection> {
+        let &SessionCommand { lease, epoch, ref action } = command;
+        if let SessionAction::Open { ttl_seconds, owner, client } = action {
+            let granted = self.grant(lease, *ttl_seconds)?;
+            let (user, owner, client) = (self.user.to_owned(), owner.clone(), client.clone());
+            self.store_session(lease, Session { epoch, is_absent: false, user, owner, client });
+            return Ok(granted);
+        }
+        let session = self.sessions.by_lease.get(&lease).ok_or(SessionRejection::Ended)?;
+        let is_current = match action {
+            SessionAction::Attach { .. } => epoch > session.epoch,
+            _ => epoch == session.epoch && !session.is_absent || mutant::is("epoch-unchecked"),
+        };
+        if !is_current {
+            return Err(SessionRejection::Superseded.into());
+        }
+        match action {
+            SessionAction::Open { .. } => unreachable!("it needs no session"),
+            SessionAction::Attach { client } => {
+                let user = if self.user.is_empty() { &session.user } else { self.user }.to_owned();
+                let (owner, client) = (session.owner.clone(), client.clone());
+                self.store_session(lease, Session { epoch, is_absent: false, user, owner, client });
+                self.effects.push(Effect::RequestChanged { lease, id: 0 });
+                Ok(Reply::LeaseRenewed(vec![self.renew(lease)]))
+            }
+            SessionAction::Enter(enter) => self.enter(lease, enter),
+            SessionAction::Leave { id } => match self.delete_request(lease, *id) {
+                true => Ok(Reply::Left(true)),
+                false => Err(SessionRejection::UnknownId.into()),
+            },
+            SessionAction::Relax(relax) => self.relax(lease, relax),
+            SessionAction::Detach => {
+                self.store_session(lease, Session { is_absent: true, ..session.clone() });
+                Ok(Reply::Done)
+            }
+            SessionAction::Close => {
+                self.end_leases([lease]);
+                Ok(Reply::LeaseRevoked)
+            }
+        }
+    }
+
+    /// Refuses a command in the name of another user than the session's. A session from before authentication was
+    /// enabled goes to the first user who attaches and may write all its keys.
+    pub(in crate::machine) fn check_session_user(
+        &self,
+        entry: &CommandEntry,
+        command: &SessionCommand,
+    ) -> Result<(), Rejection> {
+        let session = self.sessions.by_lease.get(&command.lease).filter(|_| self.auth.is_enabled());
+        let Some(session) = session else { return Ok(()) };
+        match &command.action {
+            SessionAction::Open { .. } | SessionAction::Detach => Ok(()),
+            _ if session.user == self.user => Ok(()),
+            _ if !session.user.is_empty() => Err(AuthRejection::PermissionDenied.into()),
+            SessionAction::Attach { .. } => {
+                let access = self.auth.access(entry.principal.as_ref())?;
+                access.lease(Right::Write, self.leases, command.lease)
+            }
+            _ => Err(AuthRejection::UserEmpty.into()),
+        }
+    }
+
+    fn store_session(&mut self, lease: LeaseId, session: Session) {
+        self.writer.batch().put(schema::session_key(lease), codec::encode_session(&session));
+        self.sessions.by_lease.insert(lease, session);
+    }
+
+    /// Ends the session of a lease that ends, if it has one.
+    pub(in crate::machine) fn end_session(&mut self, lease: LeaseId) {
+        if self.sessions.by_lease.remove(&lease).is_some() {
+            self.writer.batch().remove(schema::session_key(lease));
+            self.effects.push(Effect::RequestChanged { lease, id: 0 });
+        }
+    }
+
+    fn enter(&mut self, lease: LeaseId, enter: &Enter) -> Result<Reply, Rejection> {
+        let Enter { id, wants, .. } = enter;
+        if mutant::is("id-entered-twice") {
+            self.delete_request(lease, *id);
+        }
+        let keys: Vec<Bytes> = wants.iter().map(|want| enter.key(lease, &want.name)).collect();
+        if !self.places.shares.keys(lease, *id).is_empty()
+            || keys.iter().any(|key| self.writer.get(key).is_some())
+        {
+            return Err(SessionRejection::IdInUse.into());
+        }
+        if self.leases.get(lease).map_or(0, |it| it.keys.len()) + keys.len() > MAX_SESSION_PLACES {
+            return Err(SessionRejection::TooManyPlaces.into());
+        }
+        let fits =
+            |want: &Want| self.holders(&want.name).admits(&want.name, want.weight, want.limit);
+        if enter.only_if_free && !wants.iter().all(fits) {
+            return Ok(Reply::Busy);
+        }
+        for (want, key) in wants.iter().zip(keys) {
+            self.create_place(lease, enter, want, key);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn create_place(&mut self, lease: LeaseId, enter: &Enter, want: &Want, key: Bytes) {
+        let &Want { ref name, weight, limit, ref value } = want;
+        let create_revision = self.writer.put(&key, value, lease, None).create_revision();
+        self.leases.attach(lease, key.clone());
+        self.queues.add(&key, create_revision);
+        let (id, places) = (enter.id, enter.wants.len() as u8);
+        let shared_since = (limit > 1).then_some(create_revision);
+        let share = Share { id, places, weight, limit, slot: None, shared_since };
+        self.places.shares.add(lease, &key, &share);
+        let (session, user) = (&self.sessions.by_lease[&lease], self.user.to_owned());
+        let registration = Registration { lease, user, is_retroactive: false, shares_token: false };
+        let info = PlaceInfo {
+            owner: session.owner.clone(),
+            client: session.client.clone(),
+            session: false,
+            joined_at: self.now,
+            granted_at: None,
+            release_request: None,
+            registration: Some(registration),
+            share: Some(share),
+        };
+        self.places.insert(key.clone(), info, self.writer.batch());
+        self.note_changed_queue(name);
+        let prefix = self.places.shares.prefix(name);
+        if mutant::is("session-overtakes")
+            && let Some(slot) = prefix.admits(weight, limit).filter(|_| prefix.count > 0)
+        {
+            self.give_slot((create_revision, key), slot);
+        }
+    }
+
+    /// Deletes the places of a request. Returns whether it had any.
+    pub(super) fn delete_request(&mut self, lease: LeaseId, id: u64) -> bool {
+        let keys = self.places.shares.keys(lease, id).to_vec();
+        for key in &keys {
+            let record = self.writer.get(key).expect("a place has a key");
+            self.delete(record);
+        }
+        !keys.is_empty()
+    }
+
+    fn relax(&mut self, lease: LeaseId, relax: &Relax) -> Result<Reply, Rejection> {
+        let &Relax { id, ref name, weight, limit } = relax;
+        let mut keys = self.places.shares.keys(lease, id).iter();
+        let key = keys.find(|key| queue_name(key) == Some(name)).cloned();
+        let record = key.and_then(|key| self.writer.get(&key));
+        let record = record.filter(|it| self.places.is_attached(it));
+        let record = record.ok_or(SessionRejection::UnknownId)?;
+        let key = record.key();
+        let (_, share) = self.places.share(key).expect("a place of a request has a share");
+        if (weight, limit) == (share.weight, share.limit) {
+            return Ok(Reply::Done);
+        }
+        // Clients of etcd, and the key history, take a plain key for an exclusive place.
+        if weight > share.weight || limit < share.limit || names_lease(key, lease) {
+            return Err(SessionRejection::NotRelaxed.into());
+        }
+        // The key is written again, so that the change has a revision and watchers see it.
+        let revision =
+            self.write(key, record.value(), lease, Some(record.clone())).mod_revision().main;
+        let shared_since = share.shared_since.or(Some(revision));
+        self.change_share(key, |share| Share { weight, limit, shared_since, ..share });
+        self.note_changed_queue(name);
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn change_share(&mut self, key: &[u8], change: impl FnOnce(Share) -> Share) {
+        let Some((_, before)) = self.places.share(key) else { return };
+        let after = change(before);
+        self.places.update(key, self.writer.batch(), |info| info.share = Some(after));
+        self.places.shares.replace(key, &before, &after);
+    }
+
+    /// Wakes the stream of the session that has the place `key`, if one does.
+    pub(in crate::machine) fn report_request(&mut self, key: &[u8]) {
+        if let Some((lease, share)) = self.places.share(key) {
+            self.effects.push(Effect::RequestChanged { lease, id: share.id });
+        }
+    }
+}

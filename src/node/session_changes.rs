@@ -1,0 +1,89 @@
+//! Tells the stream of each session which of its requests an entry has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::Notify;
+
+use super::{Node, locked};
+use crate::machine::Effect;
+use crate::types::LeaseId;
+
+/// The streams of sessions on this member, by lease and a number of their own.
+#[derive(Default)]
+pub(crate) struct SessionChanges {
+    streams: Mutex<BTreeMap<(LeaseId, u64), Arc<Inbox>>>,
+    next_number: AtomicU64,
+}
+
+#[derive(Default)]
+struct Inbox {
+    /// Each request is here at most once, however often it has changed.
+    ids: Mutex<BTreeSet<u64>>,
+    filled: Notify,
+    session_changed: Notify,
+}
+
+/// The requests of one session that have changed. It stops collecting when dropped.
+pub(crate) struct ChangedRequests<'a> {
+    all: &'a SessionChanges,
+    key: (LeaseId, u64),
+    inbox: Arc<Inbox>,
+}
+
+impl SessionChanges {
+    pub(super) fn on_effects(&self, effects: &[Effect]) {
+        let mut streams = None;
+        for effect in effects {
+            let &Effect::RequestChanged { lease, id } = effect else { continue };
+            let streams = streams.get_or_insert_with(|| locked(&self.streams));
+            for (_, inbox) in streams.range((lease, 0)..=(lease, u64::MAX)) {
+                match id {
+                    0 => inbox.session_changed.notify_one(),
+                    id => inbox.add(id),
+                }
+            }
+        }
+    }
+}
+
+impl Inbox {
+    fn add(&self, id: u64) {
+        locked(&self.ids).insert(id);
+        self.filled.notify_one();
+    }
+}
+
+impl Node {
+    /// Collects the changes from now on. It misses those of an installed snapshot, which a leader never receives.
+    pub(crate) fn changed_requests(&self, lease: LeaseId) -> ChangedRequests<'_> {
+        let all = &self.shared.sessions;
+        let key = (lease, all.next_number.fetch_add(1, Ordering::Relaxed));
+        let inbox = Arc::<Inbox>::default();
+        locked(&all.streams).insert(key, inbox.clone());
+        ChangedRequests { all, key, inbox }
+    }
+}
+
+impl ChangedRequests<'_> {
+    pub fn take(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut locked(&self.inbox.ids))
+    }
+
+    /// Returns when [`ChangedRequests::take`] may have something.
+    pub async fn any(&self) {
+        self.inbox.filled.notified().await;
+    }
+
+    /// Returns when the session was attached or has ended since the last call.
+    pub async fn session_changed(&self) {
+        self.inbox.session_changed.notified().await;
+    }
+}
+
+impl Drop for ChangedRequests<'_> {
+    fn drop(&mut self) {
+        locked(&self.all.streams).remove(&self.key);
+    }
+}
