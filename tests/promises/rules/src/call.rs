@@ -60,6 +60,21 @@ pub enum Request {
         may_repeat: bool,
     },
 
+    /// Requests one place in each of several queues, on a session with this TTL. All its keys have `value`, which no
+    /// other request has. If the client has to enter it again, it gets other keys.
+    Enter { wants: Vec<(String, Share)>, value: String, only_if_free: bool, ttl_seconds: i64 },
+    /// Changes the share of a place. Each place is relaxed at most once.
+    Relax { key: String, share: Share },
+    /// Not an RPC: the program no longer wants the request with `value`, granted or not.
+    Leave { value: String },
+    /// Not an RPC: the process that made the request with `value` has died.
+    Abandon { value: String },
+    /// Not an RPC: for the duration of this record, the guard of `key` was valid, and the program used `share`.
+    Valid { key: String, share: Share },
+    /// A write of a present or former holder to the [`Database`](crate::Database): to the row of a slot, or to that of
+    /// the whole lock. Such writes are recorded in the order of their effect.
+    Store { key: String, slot: Option<u32> },
+
     /// Grants a lease. Leases without a recorded grant must outlast the run, unless they are revoked.
     Grant { ttl_seconds: i64 },
     /// Renews a lease once.
@@ -85,6 +100,34 @@ pub enum Request {
     MoveLeader { to: u64 },
 }
 
+/// What a place takes of its lock, and how much all holders together may take while it holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Share {
+    pub weight: u32,
+    pub limit: u32,
+}
+
+impl Share {
+    pub const EXCLUSIVE: Share = Share { weight: 1, limit: 1 };
+    pub const READER: Share = Share { weight: 1, limit: u32::MAX };
+
+    /// Whether places with these shares may hold a lock together.
+    pub(crate) fn fit(shares: impl IntoIterator<Item = Share>) -> bool {
+        let (weight, limit) = shares.into_iter().fold((0, u32::MAX), |(weight, limit), share| {
+            (weight + u64::from(share.weight), limit.min(share.limit))
+        });
+        weight <= u64::from(limit)
+    }
+}
+
+/// One place of a granted [`Request::Enter`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    pub key: String,
+    pub slot: u32,
+    pub floor: i64,
+}
+
 /// How an [`Request::Acquire`] waits for its turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wait {
@@ -108,6 +151,14 @@ pub enum Response {
     Found { revision: i64, pairs: Vec<Pair> },
     /// `token` is set if the grant carried it; `revision`, if known, is one at which the client holds the lock.
     Granted { key: String, token: Option<i64>, revision: Option<i64> },
+    /// All places of a request hold at `revision`.
+    Entered { token: i64, revision: i64, places: Vec<Held> },
+    /// A request that was not to wait has found one of its locks taken.
+    Busy,
+    /// The guard became invalid while the program still wanted it.
+    Lost,
+    /// Whether the database has accepted the write.
+    Stored { accepted: bool },
     /// The leader's key at `revision`.
     Leader { revision: i64, key: String, create_revision: i64, mod_revision: i64, value: String },
     /// The lease exists.
@@ -161,6 +212,9 @@ impl Call {
             Response::Refused { .. }
             | Response::Conflict { .. }
             | Response::LeaseNotFound
+            | Response::Busy
+            | Response::Lost
+            | Response::Stored { accepted: false }
             | Response::Rejected { .. }
             | Response::Cancelled => Outcome::Refused,
             _ => Outcome::Done,
@@ -195,6 +249,18 @@ impl Request {
         Request::Txn { compares: vec![(key.to_owned(), mod_revision)], puts }
     }
 
+    /// Whether the request is sent to a member. The others record what a client did by itself.
+    pub fn is_sent(&self) -> bool {
+        !matches!(
+            self,
+            Request::Work { .. }
+                | Request::Leave { .. }
+                | Request::Abandon { .. }
+                | Request::Valid { .. }
+                | Request::Store { .. }
+        )
+    }
+
     /// The keys and values that the request writes if it is applied.
     pub(crate) fn puts(&self) -> Vec<(&str, &str)> {
         match self {
@@ -223,6 +289,7 @@ impl Response {
             | Response::Refused { revision }
             | Response::Conflict { revision, .. }
             | Response::Found { revision, .. }
+            | Response::Entered { revision, .. }
             | Response::Leader { revision, .. } => Some(*revision),
             Response::Granted { revision, .. } => *revision,
             _ => None,

@@ -1,4 +1,4 @@
-//! The reported leader is the first key of its queue. [`crate::locks`] checks the campaigns themselves.
+//! The reported leader is the first key of its queue, if that is exclusive. [`crate::locks`] checks the campaigns.
 //!
 //! 1. Only the leader's proclamations are applied.
 //! 2. Leader returns the leader and its value at the revision in the header.
@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use crate::{Call, History, Request, Response, Rule, Violation, queue_of};
+use crate::{Call, History, Request, Response, Rule, Share, Violation, queue_of};
 
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Summary {
@@ -69,6 +69,9 @@ fn leading_revisions(history: &History, name: &str, call: &Call) -> Option<Range
     };
     let leader =
         history.with_token(key, *create_revision).filter(|_| queue_of(key) == Some(name))?;
+    if leader.share_at(*mod_revision) != Share::EXCLUSIVE {
+        return None;
+    }
     let index =
         leader.puts.iter().position(|put| put.revision == *mod_revision && put.value == *value)?;
     let replaced = leader.puts.get(index + 1).map(|next| next.revision).or(leader.deleted);

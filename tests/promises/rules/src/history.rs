@@ -1,7 +1,7 @@
 //! The calls and changes of one run, indexed for the rules.
 //!
 //! A *generation* is one life of a key, from its first put to its delete. The *queue* of a lock or election `NAME`
-//! consists of the generations of the keys `NAME/LEASE`, ordered by create revision:
+//! consists of the generations of the keys `NAME/LEASE` and `NAME/LEASE.ID`, ordered by create revision:
 //!
 //! ```text
 //! revision   2    3    4    5    6    7
@@ -10,7 +10,9 @@
 //! NAME/c                         [====)
 //! ```
 //!
-//! `assign_turns` alone decides which key holds a lock; all rules build on its result.
+//! The holders are the longest prefix of a queue whose weights add up to at most the smallest limit in that prefix.
+//! Weights and limits come from the recorded calls, and are 1 for all keys but those of [`Request::Enter`].
+//! `assign_turns` alone applies this rule; all checks build on its result.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -18,7 +20,7 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Call, Request, Response};
+use crate::{Call, Request, Response, Share};
 
 /// One put or delete, as a watch reports it. A delete has only a revision and a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +45,12 @@ pub struct Generation<'a> {
     /// The revision from which the key held its lock; `None` if it never did.
     pub turn: Option<i64>,
     pub puts: Vec<&'a Change>,
+    /// The [`Request::Enter`] that created the key.
+    pub(crate) entered_by: Option<&'a Call>,
+    /// The share of a queue key when it was created.
+    pub(crate) share: Share,
+    /// The revision of its [`Request::Relax`], and its share from then on.
+    pub(crate) relaxed: Option<(i64, Share)>,
 }
 
 /// The input of the rules.
@@ -61,11 +69,12 @@ pub struct History<'a> {
 
 impl<'a> History<'a> {
     pub fn new(calls: &'a [Call], changes: &'a [Change]) -> History<'a> {
-        let queues = calls.iter().filter_map(|call| match &call.request {
+        let names = calls.iter().flat_map(|call| match &call.request {
             Request::Acquire { name, .. }
             | Request::Leader { name }
-            | Request::Observe { name, .. } => Some((name.as_str(), Vec::new())),
-            _ => None,
+            | Request::Observe { name, .. } => vec![name.as_str()],
+            Request::Enter { wants, .. } => wants.iter().map(|(name, _)| name.as_str()).collect(),
+            _ => Vec::new(),
         });
         let mut history = History {
             calls,
@@ -73,12 +82,13 @@ impl<'a> History<'a> {
             generations: Vec::new(),
             is_untracked: |_| false,
             keys: BTreeMap::new(),
-            queues: queues.collect(),
+            queues: names.map(|name| (name, Vec::new())).collect(),
             puts: HashMap::new(),
         };
         for change in changes {
             history.index(change);
         }
+        assign_shares(calls, &mut history.generations);
         for queue in history.queues.values() {
             assign_turns(queue, &mut history.generations);
         }
@@ -116,6 +126,9 @@ impl<'a> History<'a> {
                     deleted: None,
                     turn: None,
                     puts: vec![change],
+                    entered_by: None,
+                    share: Share::EXCLUSIVE,
+                    relaxed: None,
                 });
             }
         }
@@ -182,15 +195,47 @@ impl<'a> History<'a> {
     }
 }
 
-/// Sets [`Generation::turn`] along one queue: a key holds the lock once all older keys are deleted.
+/// Finds the keys of each [`Request::Enter`] by their value. A [`Request::Relax`] takes effect with the second put.
+fn assign_shares<'a>(calls: &'a [Call], generations: &mut [Generation<'a>]) {
+    let (mut wanted, mut relaxed) = (HashMap::new(), HashMap::new());
+    for call in calls {
+        match &call.request {
+            Request::Enter { wants, value, .. } => wanted.extend(
+                wants.iter().map(|(name, share)| ((name.as_str(), value.as_str()), (call, *share))),
+            ),
+            Request::Relax { key, share } => relaxed.extend([(key.as_str(), *share)]),
+            _ => {}
+        }
+    }
+    for generation in generations {
+        let Some(name) = queue_of(generation.key) else { continue };
+        let value = generation.puts[0].value.as_str();
+        let Some((call, share)) = wanted.get(&(name, value)) else { continue };
+        (generation.entered_by, generation.share) = (Some(*call), *share);
+        let rewritten = generation.puts.get(1).map(|put| put.revision);
+        generation.relaxed = rewritten.zip(relaxed.get(generation.key).copied());
+    }
+}
+
+/// Sets [`Generation::turn`] along one queue: a key holds the lock once it fits together with all older keys.
 fn assign_turns(queue: &[usize], generations: &mut [Generation]) {
-    let mut free_since = 0;
-    for index in queue {
-        let generation = &mut generations[*index];
-        let turn = generation.created.max(free_since);
-        generation.turn = generation.exists_at(turn).then_some(turn);
-        let Some(deleted) = generation.deleted else { return };
-        free_since = free_since.max(deleted);
+    // The key and the older ones that exist when it is created.
+    let mut prefix: Vec<usize> = Vec::new();
+    for &index in queue {
+        let created = generations[index].created;
+        prefix.retain(|older| generations[*older].exists_at(created));
+        prefix.push(index);
+        let places = || prefix.iter().map(|place| &generations[*place]);
+        let changes = places().flat_map(|place| [place.deleted, place.relaxed.map(|(at, _)| at)]);
+        let mut revisions: Vec<i64> = changes.flatten().filter(|at| *at > created).collect();
+        revisions.push(created);
+        revisions.sort_unstable();
+        // Deletes and relaxations only make room, so what fits once fits from then on.
+        let first = revisions.partition_point(|&at| {
+            !Share::fit(places().filter(|it| it.exists_at(at)).map(|it| it.share_at(at)))
+        });
+        let turn = revisions.get(first).copied();
+        generations[index].turn = turn.filter(|turn| generations[index].exists_at(*turn));
     }
 }
 
@@ -202,6 +247,10 @@ pub fn queue_of(key: &str) -> Option<&str> {
 impl Generation<'_> {
     pub(crate) fn exists_at(&self, revision: i64) -> bool {
         self.created <= revision && self.deleted.is_none_or(|deleted| revision < deleted)
+    }
+
+    pub(crate) fn share_at(&self, revision: i64) -> Share {
+        self.relaxed.filter(|(at, _)| *at <= revision).map_or(self.share, |(_, share)| share)
     }
 
     pub(crate) fn holds_at(&self, revision: i64) -> bool {

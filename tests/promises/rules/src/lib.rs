@@ -9,6 +9,7 @@
 //! | [`revisions`] | revisions form one sequence that respects real time, and reads match it |
 //! | [`transactions`] | a write is applied at most once, atomically, and only if its compares hold |
 //! | [`locks`] | one holder at a time, in queue order, until it releases the lock or its lease ends |
+//! | [`sessions`] | the same for readers, semaphores and requests for several locks, as the client library reports them |
 //! | [`waiters`] | waiters are woken in time, and abandoned calls leave no key |
 //! | [`elections`] | the reported leader is the first key of the queue |
 //! | [`fencing`] | a fenced write is applied only during its hold |
@@ -29,14 +30,16 @@ pub mod leases;
 pub mod locks;
 pub mod membership;
 pub mod revisions;
+pub mod sessions;
 pub mod transactions;
 mod violation;
 pub mod waiters;
 pub mod watches;
 
-pub use call::{Call, Member, Outcome, Pair, Request, Response, Wait};
+pub use call::{Call, Held, Member, Outcome, Pair, Request, Response, Share, Wait};
 pub use environment::{Environment, Limits, Tolerances, WallClock};
 pub use history::{Change, Generation, History, queue_of};
+pub use sessions::Database;
 pub use violation::{Rule, Violation};
 
 /// Counts of what a run exercised. A test uses them to reject a run that proved nothing.
@@ -44,6 +47,7 @@ pub use violation::{Rule, Violation};
 pub struct Summary {
     pub keys: transactions::Summary,
     pub locks: locks::Summary,
+    pub sessions: sessions::Summary,
     pub waiters: waiters::Summary,
     pub elections: elections::Summary,
     pub fencing: fencing::Summary,
@@ -64,6 +68,7 @@ pub fn check(history: &History, environment: &dyn Environment) -> (Summary, Vec<
     let summary = Summary {
         keys,
         locks: locks::check(history, environment, &mut violations),
+        sessions: sessions::check(history, environment, &mut violations),
         elections: elections::check(history, &mut violations),
         fencing: fencing::check(history, &mut violations),
         leases: leases::check(history, environment, &mut violations),

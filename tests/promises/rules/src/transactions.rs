@@ -102,12 +102,23 @@ fn check_causes(history: &History, violations: &mut Vec<Violation>) {
         let has_cause = match change.deleted {
             // The rules about locks and leases check the time of the delete.
             true => history.get(&change.key, change.revision - 1).is_some_and(|put| put.lease != 0),
-            false => requested.contains(&(change.key.as_str(), change.value.as_str())),
+            false => {
+                requested.contains(&(change.key.as_str(), change.value.as_str()))
+                    || is_of_a_session(history, change)
+            }
         };
         if !has_cause {
             violations.push(Rule::Write.violated(format!("no client requested {change:?}")));
         }
     }
+}
+
+/// Whether `put` creates or relaxes a place of a recorded [`Request::Enter`].
+fn is_of_a_session(history: &History, put: &Change) -> bool {
+    history.generation_at(&put.key, put.revision).is_some_and(|place| {
+        let relaxed = place.relaxed.map(|(at, _)| at);
+        place.entered_by.is_some() && [Some(place.created), relaxed].contains(&Some(put.revision))
+    })
 }
 
 /// The number at the start of a counter's or an account's value; 0 if it has none.

@@ -37,6 +37,18 @@ pub enum Rule {
     WaitEnds,
     /// The reported leader is the first key of its queue.
     Leader,
+    /// A grant names a revision at which all places of its request hold.
+    AllHold,
+    /// The weights of the holders add up to at most the limit of each.
+    WithinLimit,
+    /// Slots are distinct and below the limit, and the tokens of one slot only grow.
+    Slot,
+    /// An id has one token, and a place for each name of its request.
+    OneToken,
+    /// The guards that are valid at one time fit together.
+    ValidTogether,
+    /// A fenced database accepts all holders, and no former holder after a conflicting successor.
+    Database,
 }
 
 impl Rule {

@@ -171,7 +171,7 @@ impl<'a> Checker<'a> {
             }
         }
         for (name, entry) in history.queued() {
-            let is_orphan = !owned.contains(entry.key);
+            let is_orphan = !owned.contains(entry.key) && entry.entered_by.is_none();
             self.summary.queue_keys += 1;
             self.summary.orphans += usize::from(is_orphan);
             let created = environment.committed_by(entry.created);

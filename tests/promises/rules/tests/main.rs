@@ -8,4 +8,5 @@ mod membership;
 mod order;
 mod renewals;
 mod scenario;
+mod sessions;
 mod watches;
