@@ -1,0 +1,118 @@
+// Calls the member that served the page, in JSON, and keeps the login for this tab.
+
+/** Longer than a member waits for a leader. */
+const CALL_TIMEOUT_MS = 10_000;
+const TOKEN = "holdfast-token";
+
+/** The gRPC codes that the page tells apart. `noAnswer` is its own. */
+export const Code = {
+  noAnswer: -1,
+  unknown: 2,
+  invalid: 3,
+  deadline: 4,
+  denied: 7,
+  precondition: 9,
+  unimplemented: 12,
+  unavailable: 14,
+};
+
+export class CallError extends Error {
+  /**
+   * @param {number} code
+   * @param {string} message
+   */
+  constructor(code, message) {
+    const text = message.replace(/^(holdfast|etcdserver): /, "").trim();
+    super(text.charAt(0).toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : "."));
+    this.code = code;
+  }
+
+  /** Whether the member gave no verdict: a write may have taken effect, and a read may work later. */
+  get isOutage() {
+    return [Code.noAnswer, Code.deadline, Code.unavailable].includes(this.code);
+  }
+}
+
+export const login = {
+  isNeeded: false,
+  /** Whether the member has stopped accepting an earlier login. */
+  hasEnded: false,
+};
+
+/**
+ * @param {string} path Below the member's root, as in `v3/kv/range`.
+ * @param {object} request
+ * @param {Record<string, string>} [headers]
+ * @returns {Promise<unknown>}
+ * @throws {CallError}
+ */
+export async function call(path, request, headers) {
+  const token = sessionStorage.getItem(TOKEN);
+  let response;
+  let text;
+  try {
+    response = await fetch(`../${path}`, {
+      method: "POST",
+      headers: {
+        "Content-Type": "application/json",
+        ...(token && { Authorization: token }),
+        ...headers,
+      },
+      body: JSON.stringify(request),
+      signal: AbortSignal.timeout(CALL_TIMEOUT_MS),
+    });
+    text = await response.text();
+  } catch {
+    throw new CallError(Code.noAnswer, "This member does not answer");
+  }
+  const answer = parse(text);
+  if (response.ok && answer) return answer;
+  // An answer that is not JSON comes from a proxy, or from a check of the host or origin.
+  const error = new CallError(
+    answer?.code ?? (response.status >= 500 ? Code.noAnswer : Code.unknown),
+    answer?.message ?? `HTTP status ${response.status}: ${text.slice(0, 200)}`,
+  );
+  if (response.status === 401 && token === sessionStorage.getItem(TOKEN)) {
+    sessionStorage.removeItem(TOKEN);
+    login.isNeeded = true;
+    login.hasEnded ||= token !== null;
+  }
+  throw error;
+}
+
+/**
+ * Like `call`, but fails at once while the member has no leader.
+ * @param {string} path
+ * @param {object} request
+ */
+export function read(path, request) {
+  return call(path, request, { "Grpc-Metadata-Hasleader": "true" });
+}
+
+/**
+ * @param {string} text
+ * @returns {{ code?: number, message?: string } | undefined}
+ */
+function parse(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * Logs in, and loads the page again, so that nothing of another user remains.
+ * @param {string} name
+ * @param {string} password
+ */
+export async function logIn(name, password) {
+  const answer = await call("v3/auth/authenticate", { name, password });
+  sessionStorage.setItem(TOKEN, /** @type {{ token: string }} */ (answer).token);
+  location.reload();
+}
+
+export function logOut() {
+  sessionStorage.removeItem(TOKEN);
+  location.reload();
+}

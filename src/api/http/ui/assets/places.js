@@ -1,0 +1,77 @@
+// Shows the parts of a place in a queue: its client, its lease, its times, and how it ended.
+
+import { h } from "./dom.js";
+import { duration, id } from "./format.js";
+import { badge, faint, meter, NONE } from "./parts.js";
+import { words } from "./text.js";
+
+/** @import { Tone } from "./parts.js" */
+/** @import { Client, Lock, PastPlace, Place } from "./read-locks.js" */
+
+/** @type {Record<string, [text: string, tone: Tone] | undefined>} */
+const ENDS = {
+  RELEASED: ["Released", "neutral"],
+  REVOKED: ["Lease revoked", "neutral"],
+  ABANDONED: ["Disconnected", "neutral"],
+  EXPIRED: ["Lease expired", "bad"],
+  FORCED: ["Forced", "bad"],
+  RELEASED_BY_OTHER: ["Released by another client", "bad"],
+  DELETED: ["Key deleted", "bad"],
+  DETACHED: ["Key overwritten", "bad"],
+};
+
+/** @param {PastPlace} place */
+export function ending(place) {
+  const [text, tone] = ENDS[place.end] ?? ["Ended", "neutral"];
+  const gaveUp = !place.wasGranted && ["RELEASED", "REVOKED"].includes(place.end);
+  return { text: gaveUp ? "Gave up" : text, tone };
+}
+
+/** @param {Lock} lock */
+export function kindBadge({ kind }) {
+  return badge("neutral", kind ?? "Free");
+}
+
+/**
+ * The client's name, and its user if that is another.
+ * @param {Client} client
+ */
+export function who({ label, user }) {
+  return [words(label), user !== "" && user !== label && faint(" as ", words(user))];
+}
+
+/**
+ * The time until the lease expires. Clients renew after a third of the TTL, so less than half is
+ * a sign of trouble.
+ * @param {Place} place
+ * @param {number} elapsedMs
+ */
+export function lease(place, elapsedMs) {
+  if (place.isDetached) return badge("bad", "Key overwritten");
+  if (place.ttlMs <= 0) return NONE;
+  const leftMs = Math.max(0, place.leftMs - elapsedMs);
+  // The tone follows the member's figure: a renewal may have happened since.
+  const share = place.leftMs / place.ttlMs;
+  const tone = share < 0.2 ? "bad" : share < 0.45 ? "warn" : "accent";
+  const title = `Lease ${id(place.lease)}, with a TTL of ${duration(place.ttlMs)}`;
+  return h("span.lease", { title }, meter(leftMs / place.ttlMs, tone), duration(leftMs));
+}
+
+/**
+ * A time of `place` that is still running.
+ * @param {Place | undefined} place
+ * @param {"heldMs" | "waitedMs"} time
+ * @param {number} elapsedMs
+ */
+export function running(place, time, elapsedMs) {
+  return place?.hasTimes ? duration(place[time] + elapsedMs) : NONE;
+}
+
+/**
+ * Who did something, and why.
+ * @param {string} action
+ * @param {{ by?: string | undefined, reason?: string | undefined }} request
+ */
+export function byWhom(action, { by, reason }) {
+  return [action, by && " by ", by && words(by), reason && ": ", reason && words(reason)];
+}

@@ -1,0 +1,151 @@
+// Reads locks and their history, and turns the JSON of `holdfast.v1` into what the views show.
+//
+// In that JSON, 64-bit numbers are strings, bytes are base64, and default values are absent.
+
+import { CallError, Code, read } from "./api.js";
+
+/** @import { Bytes } from "./bytes.js" */
+
+const PAGE_LOCKS = 50;
+/** The limit of a read lock. */
+const UNLIMITED = 2 ** 32 - 1;
+
+/**
+ * @typedef {Partial<Record<"token" | "owner" | "user" | "client" | "waited_ms" | "held_ms", string>
+ *   & Record<"weight" | "limit" | "slot", number>>} WireClient
+ * @typedef {WireClient & Partial<Record<"lease" | "ttl_seconds" | "left_ms" | "value", string>
+ *   & Record<"live" | "inferred", boolean>
+ *   & { asked: { by?: string, reason?: string, told?: boolean } }>} WirePlace
+ * @typedef {WireClient & Partial<Record<"granted" | "asked", boolean> & Record<"ended_at_ms" | "end"
+ *   | "by" | "reason" | "by_user" | "by_client" | "asked_by" | "asked_reason", string>>} WirePast
+ * @typedef {Partial<Record<"name" | "waiting" | "holding" | "held_weight", string>
+ *   & Record<"holders" | "waiters", WirePlace[]> & { holder: WirePlace }>} WireLock
+ * @typedef {Partial<Record<"locks" | "contended" | "holders" | "waiters", string>>} WireTotals
+ */
+
+/** @typedef {ReturnType<typeof client>} Client What present and past places have in common. */
+/** @typedef {ReturnType<typeof place>} Place */
+/** @typedef {ReturnType<typeof pastPlace>} PastPlace */
+/** @typedef {ReturnType<typeof lock>} Lock */
+
+/**
+ * One page of the locks under `prefix` that the user may read, and the totals of all pages.
+ * @param {Bytes} prefix
+ * @param {"LONGEST_WAIT" | "NAME"} order
+ * @param {string | undefined} after `next` of the page before.
+ */
+export async function readLocks(prefix, order, after) {
+  const request = { prefix: btoa(prefix), order, after, limit: PAGE_LOCKS };
+  const { locks, next, totals } =
+    /** @type {{ locks?: WireLock[], next?: string, totals?: WireTotals }} */
+    (await read("holdfast.v1.Inspector/Survey", request));
+  return {
+    locks: (locks ?? []).map(lock),
+    next,
+    total: Number(totals?.locks ?? 0),
+    contended: Number(totals?.contended ?? 0),
+    holders: Number(totals?.holders ?? 0),
+    waiters: Number(totals?.waiters ?? 0),
+  };
+}
+
+/**
+ * One lock, and the places that have left it, newest first. `past` is absent while the cluster's
+ * version has no history.
+ * @param {Bytes} name
+ */
+export async function readLock(name) {
+  const request = { name: btoa(name) };
+  const answer = /** @type {{ lock: WireLock }} */ (await read("holdfast.v1.Locks/Get", request));
+  // In this order, a place that ends between the calls is in both answers, and not in neither.
+  return { lock: lock(answer.lock), past: await readHistory(request) };
+}
+
+/** @param {{ name: string }} request */
+async function readHistory(request) {
+  try {
+    const { places, now_ms, now_unix_ms } =
+      /** @type {{ places?: WirePast[], now_ms?: string, now_unix_ms?: string }} */
+      (await read("holdfast.v1.Inspector/History", request));
+    return (places ?? []).map((it) => pastPlace(it, Number(now_ms ?? 0), Number(now_unix_ms)));
+  } catch (error) {
+    if (error instanceof CallError && error.code === Code.unimplemented) return undefined;
+    throw error;
+  }
+}
+
+/** @param {WireLock} wire */
+function lock(wire) {
+  const holders = (wire.holders ?? (wire.holder ? [wire.holder] : [])).map(place);
+  const waiters = (wire.waiters ?? []).map(place);
+  const first = holders[0] ?? waiters[0];
+  return {
+    name: atob(wire.name ?? ""),
+    kind: first && kind(first),
+    holders,
+    waiters,
+    holding: Number(wire.holding ?? holders.length),
+    heldWeight: Number(wire.held_weight ?? holders.length),
+    waiting: Number(wire.waiting ?? 0),
+    limit: Math.min(...holders.map((it) => it.limit), first?.limit ?? 1),
+  };
+}
+
+/** @param {Place} first */
+function kind({ limit, value }) {
+  if (limit === UNLIMITED) return "Read lock";
+  if (limit > 1) return "Semaphore";
+  return value ? "Election" : "Lock";
+}
+
+/** @param {WireClient} wire */
+function client(wire) {
+  return {
+    token: wire.token ?? "0",
+    /** The best name that is known. Clients of etcd's API have no owner. */
+    label: wire.owner || wire.user || wire.client || "unknown client",
+    user: wire.user ?? "",
+    address: wire.client ?? "",
+    weight: wire.weight || 1,
+    limit: wire.limit || 1,
+    waitedMs: Number(wire.waited_ms ?? 0),
+    heldMs: Number(wire.held_ms ?? 0),
+  };
+}
+
+/** @param {WirePlace} wire */
+function place(wire) {
+  return {
+    ...client(wire),
+    lease: wire.lease ?? "0",
+    ttlMs: Number(wire.ttl_seconds ?? 0) * 1000,
+    leftMs: Number(wire.left_ms ?? 0),
+    value: atob(wire.value ?? ""),
+    isDetached: !wire.live,
+    hasTimes: !wire.inferred,
+    asked: wire.asked,
+  };
+}
+
+/**
+ * @param {WirePast} wire
+ * @param {number} nowMs The present in cluster time.
+ * @param {number} nowUnixMs
+ */
+function pastPlace(wire, nowMs, nowUnixMs) {
+  const endedAgoMs = nowMs - Number(wire.ended_at_ms ?? 0);
+  return {
+    ...client(wire),
+    wasGranted: wire.granted ?? false,
+    endedAgoMs,
+    endedUnixMs: nowUnixMs - endedAgoMs,
+    end: wire.end ?? "UNKNOWN",
+    ender: {
+      by: wire.by ?? "",
+      user: wire.by_user ?? "",
+      address: wire.by_client ?? "",
+      reason: wire.reason ?? "",
+    },
+    asked: wire.asked ? { by: wire.asked_by, reason: wire.asked_reason } : undefined,
+  };
+}

@@ -1,0 +1,133 @@
+// The list of locks, semaphores and elections. The member sorts and counts them, and sends one page.
+
+import { typed } from "./bytes.js";
+import { h } from "./dom.js";
+import { Feed } from "./feed.js";
+import { count, counted } from "./format.js";
+import { badge, choices, empty, faint, figures, NONE, pager, search, table } from "./parts.js";
+import { kindBadge, lease, running } from "./places.js";
+import { readLocks } from "./read-locks.js";
+import { address } from "./route.js";
+import { line, plain, words } from "./text.js";
+
+/** @import { Context, View } from "./shell.js" */
+/** @import { Lock } from "./read-locks.js" */
+/** @import { Route } from "./route.js" */
+/** @typedef {Awaited<ReturnType<typeof readLocks>>} Page */
+
+/**
+ * @param {Route} route
+ * @param {Context} context
+ * @returns {View}
+ */
+export function locksView(route, { rights }) {
+  const { prefix = "", order, after } = route.options;
+  const feed = new Feed(async () => {
+    const page = await readLocks(typed(prefix), order === "name" ? "NAME" : "LONGEST_WAIT", after);
+    return { ...page, links: page.locks.map(link) };
+  });
+  const orders = choices("Order", route, "order", [
+    ["", "Longest wait"],
+    ["name", "Name"],
+  ]);
+
+  const list = () => {
+    if (!feed.data) return undefined;
+    const { locks, links, next, total } = feed.data;
+    const summary = `${count(locks.length)} of ${counted(total, "lock")}`;
+    const content =
+      locks.length > 0
+        ? rows(locks, links, feed.elapsedMs)
+        : nothing(route, rights.data?.user !== undefined);
+    return [content, total > 0 && pager(route, next, summary)];
+  };
+  const draw = () => [
+    h("h1", {}, "Locks, semaphores and elections"),
+    totals(feed.data),
+    h("section.card", {}, h("header", {}, search("Search by prefix", route), orders), list()),
+  ];
+  return { title: "Locks", feed, draw };
+}
+
+/** @param {Lock} lock */
+function link({ name }) {
+  return h("a.name", { href: address("locks", name), title: plain(name) }, line(name));
+}
+
+/** @param {Page | undefined} page */
+function totals(page) {
+  return figures([
+    { title: "In use", value: page ? count(page.total) : NONE },
+    { title: "Holders", value: page ? count(page.holders) : NONE },
+    { title: "With a queue", value: page ? count(page.contended) : NONE },
+    { title: "Waiters", value: page ? count(page.waiters) : NONE },
+  ]);
+}
+
+/**
+ * @param {Lock[]} locks
+ * @param {ReturnType<typeof link>[]} links
+ * @param {number} elapsedMs
+ */
+function rows(locks, links, elapsedMs) {
+  return table(
+    "Locks",
+    [
+      { title: "Name", class: "lead", cell: (_, index) => links[index] },
+      { title: "Kind", class: "medium", cell: (it) => [kindBadge(it), permits(it)] },
+      { title: "Holder", class: "double", cell: holder },
+      {
+        title: "Held for",
+        class: "small number",
+        cell: (it) => running(it.holders[0], "heldMs", elapsedMs),
+      },
+      {
+        title: "Lease left",
+        class: "medium",
+        cell: ({ holders: [first] }) => (first ? lease(first, elapsedMs) : NONE),
+      },
+      {
+        title: "Waiters",
+        class: "tiny number",
+        cell: (it) => (it.waiting > 0 ? count(it.waiting) : NONE),
+      },
+      {
+        title: "Longest wait",
+        class: "small number waiting",
+        cell: (it) => running(it.waiters[0], "waitedMs", elapsedMs),
+      },
+    ],
+    locks,
+    (it) => it.name,
+  );
+}
+
+/** @param {Lock} lock */
+function permits({ kind, heldWeight, limit }) {
+  return kind === "Semaphore" && faint(` ${count(heldWeight)}/${count(limit)}`);
+}
+
+/** @param {Lock} lock */
+function holder({ holders: [first], holding }) {
+  if (!first) return badge("bad", "Blocked");
+  return [
+    words(first.label),
+    holding > 1 && faint(` and ${count(holding - 1)} more`),
+    first.asked && badge("warn", "Asked"),
+  ];
+}
+
+/**
+ * @param {Route} route
+ * @param {boolean} isLoggedIn
+ */
+function nothing({ options }, isLoggedIn) {
+  if (options.after) return empty("No further locks");
+  const title = options.prefix ? "No lock begins with this prefix" : "No lock is in use";
+  if (isLoggedIn) return empty(title, "Only the locks that your roles may read are listed.");
+  if (!options.prefix) {
+    return empty(title, "Take one with ", h("code", {}, "holdfast lock NAME -- COMMAND"), ".");
+  }
+  const href = address("locks", typed(options.prefix));
+  return empty(title, "A free lock can still have ", h("a", { href }, "a history"), ".");
+}
