@@ -1,0 +1,89 @@
+"""The exceptions of this package."""
+
+from enum import Enum
+
+
+class HoldfastError(Exception):
+    """The base of all errors of this package."""
+
+
+class Busy(HoldfastError):
+    """The lock was not free, or not granted within `wait`. The request has left the queue.
+
+    After `wait=0`, `owner` and `token` describe the first holder, if there is one.
+    """
+
+    def __init__(self, message: str, owner: str | None = None, token: int | None = None) -> None:
+        super().__init__(message)
+        self.owner = owner
+        self.token = token
+
+
+class Cause(Enum):
+    """Why a hold has ended."""
+
+    UNCONFIRMED = "no member confirmed the session in time"
+    WATCHDOG = "work of this client reported no progress, so the session was not renewed"
+    SESSION_ENDED = "the session has expired or was revoked"
+    REMOVED = "another client removed it"
+    FORKED = "it belongs to the parent of this process"
+    RELEASED = "it was released"
+    ASKED = "another client asked for it"
+    MOVED = "this member no longer owns the shard"
+    CLOSED = "the client was closed"
+
+
+class LockLost(HoldfastError):
+    """The hold has ended, and the work must stop. This is final; `cause` has the reason."""
+
+    def __init__(self, message: str, cause: Cause = Cause.REMOVED) -> None:
+        super().__init__(message)
+        self.cause = cause
+
+
+class StaleToken(LockLost):
+    """A fenced call was refused because its hold has ended. The call had no effect."""
+
+
+class Cancelled(HoldfastError):
+    """The application has called `cancel()`."""
+
+
+class Closed(HoldfastError):
+    """The client is closed."""
+
+
+class Unavailable(HoldfastError):
+    """No member answered in time. A write may or may not take effect."""
+
+
+class Unauthenticated(HoldfastError):
+    """The cluster requires a login, or has refused the user or the password."""
+
+
+class PermissionDenied(HoldfastError):
+    """The user lacks a permission."""
+
+
+class InvalidArgument(HoldfastError, ValueError):
+    """An argument or a setting is invalid."""
+
+
+class Unsupported(HoldfastError):
+    """The endpoint is etcd, a proxy that removes fences, or Holdfast before release 0.3.0."""
+
+
+class Refused(HoldfastError):
+    """The cluster has refused the call for another reason, such as a limit or a full disk."""
+
+
+class NotApplied(Unavailable):
+    """Internal: the call certainly had no effect, so even a write can be repeated."""
+
+
+class TokenRefused(NotApplied):
+    """Internal: the token of the login has expired."""
+
+
+class SessionEnded(Unavailable):
+    """Internal: the session is gone, with all its places."""

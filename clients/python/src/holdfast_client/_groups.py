@@ -1,0 +1,132 @@
+"""Groups and shards, without the waiting. All clients of Holdfast follow the same rules.
+
+A member holds `GROUP/members` as a read lock with its id as the value, and watches that name.
+A shard belongs to the id with the greatest SHA-256 of the id, a zero byte and the shard's decimal
+number. Its owner locks `GROUP/shard-N`, so differing views can delay a move but never give a
+shard two owners.
+"""
+
+import hashlib
+import os
+import secrets
+import socket
+from collections.abc import Iterable
+
+from . import _jobs
+from ._engine import Changes, Engine
+from ._errors import Cause, InvalidArgument, LockLost, Unavailable
+from ._holds import SHARED, Spec, Ticket, want
+from ._machine import Role
+from ._settings import to_bytes, to_name, to_text
+
+_LONGEST_MEMBER_BYTES = 1024
+#: A session has at most 10,000 places, and the membership takes one.
+MOST_SHARDS = 9_999
+#: The pause before a shard whose work has returned by itself is taken again.
+RESTART_SECONDS = 1.0
+
+
+def shard_owner(members: Iterable[str], shard: int) -> str | None:
+    """Returns the member to which a shard belongs, or None without members."""
+
+    def score(member: str) -> bytes:
+        return hashlib.sha256(b"%s\0%d" % (to_bytes("member", member), shard)).digest()
+
+    return max(members, key=score, default=None)
+
+
+class Membership:
+    """A place in a group, which is taken again after each loss, and the view of the group."""
+
+    def __init__(self, engine: Engine, group: str, member: str | None) -> None:
+        if member is None:
+            member = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
+        if len(value := to_name("member", member)) > _LONGEST_MEMBER_BYTES:
+            raise InvalidArgument(f"member must have at most {_LONGEST_MEMBER_BYTES} bytes")
+        self.group, self.member = to_text(to_name("group", group)), to_text(value)
+        self.changes = Changes()
+        place = want(f"{self.group}/members", SHARED, value=value)
+        self.ticket = Ticket(engine, Spec((place,), role=Role.MEMBER), self.changes)
+        self.view = _jobs.Members(engine, place.name, self.changes)
+
+    def join(self) -> None:
+        self.ticket.enter()
+        _jobs.start(self.view)
+
+    def leave(self) -> None:
+        self.ticket.release()
+        self.view.engine.withdraw(self.view)
+
+    def has_ended(self) -> bool:
+        return self.ticket.error is not None or self.view.error is not None
+
+    def check(self) -> None:
+        self.ticket.raise_error()
+        self.view.raise_error()
+
+    def is_answered(self) -> bool:
+        return self.has_ended() or self.member in self.view.members
+
+    def check_joined(self) -> None:
+        self.check()
+        if self.member not in self.view.members:
+            why = self.view.engine.trouble or self.view.trouble or "the member is not listed"
+            raise Unavailable(f"cannot join the group {self.group!r} in time: {why}")
+
+    def has_news(self, seen: tuple[str, ...] | None) -> bool:
+        return self.has_ended() or self.view.members != seen
+
+
+class Sharing:
+    """The locks of one member's shards. A worker releases each ticket that `take` returns."""
+
+    def __init__(self, membership: Membership, count: int) -> None:
+        self.membership, self._count = membership, count
+        self._members: tuple[str, ...] = ()
+        self._owned: set[int] = set()
+        self._waiting: dict[int, Ticket] = {}
+        self.working: dict[int, Ticket] = {}
+
+    def has_news(self) -> bool:
+        return (
+            self.membership.has_news(self._members)
+            or any(ticket.is_answered() for ticket in self._waiting.values())
+            or any(ticket.is_released for ticket in self.working.values())
+        )
+
+    def take(self) -> dict[int, Ticket]:
+        """Follows the view, and returns the newly granted shards. Raises what ends the member."""
+        membership = self.membership
+        membership.check()
+        if membership.view.members != self._members:
+            self._members = members = membership.view.members
+            numbers = range(self._count)
+            self._owned = {n for n in numbers if shard_owner(members, n) == membership.member}
+        for number, ticket in list(self.working.items()):
+            if ticket.is_released:
+                del self.working[number]
+            elif number not in self._owned:
+                ticket.end(Cause.MOVED)
+        granted = {}
+        for number, ticket in list(self._waiting.items()):
+            if number not in self._owned or isinstance(ticket.error, LockLost):
+                ticket.release()
+                del self._waiting[number]
+            elif ticket.token:
+                granted[number] = self.working[number] = ticket
+                del self._waiting[number]
+            else:
+                ticket.raise_error()
+        for number in sorted(self._owned - self._waiting.keys() - self.working.keys()):
+            spec = Spec((want(f"{membership.group}/shard-{number}"),))
+            self._waiting[number] = Ticket(membership.view.engine, spec, membership.changes)
+            self._waiting[number].enter()
+        return granted
+
+    def stop(self) -> None:
+        """Tells all work to stop, and leaves the group."""
+        for ticket in self.working.values():
+            ticket.end(Cause.MOVED)
+        for ticket in self._waiting.values():
+            ticket.release()
+        self.membership.leave()

@@ -1,0 +1,637 @@
+"""The client's side of the Session protocol, as a pure function of events and time.
+
+    IDLE -> PAUSED -> ATTACHING -> ATTACHED        any phase -> FINISHED
+              ^-----------+-----------+  after an error or silence, at the next endpoint
+
+The application names each request by a *handle*. On the wire it has an *id*, and gets a new one
+whenever it has to enter its queues again. Invariants:
+
+- A hold is usable until the sending time of the last answered renewal, plus 95 % of the TTL,
+  minus the grace. Each step checks this first, so a late answer cannot revive a hold.
+- A hold that has ended keeps its places, and the session is renewed, until `Release`.
+- Each Attach has a higher epoch, and messages of earlier streams are ignored.
+"""
+
+from collections import OrderedDict, deque
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import chain
+from math import inf
+
+from . import _errors as errors
+from . import _messages as pb
+from ._errors import Cause, HoldfastError
+from ._settings import Settings, to_text
+
+#: The part of the TTL that the client relies on. The rest covers the drift of clocks.
+_TRUSTED = 0.95
+#: Further commands wait in the client, so that a Ping is never behind many of them.
+MOST_UNANSWERED = 256
+_FIRST_PAUSE_SECONDS = 0.05
+_LONGEST_PAUSE_SECONDS = 1.0
+#: The least time for an answer to Open, which may need a login and puts no hold at risk.
+_OPEN_SECONDS = 2.0
+#: The time for an answer doubles after each round of silent endpoints, at most so often.
+_MOST_DOUBLINGS = 2
+#: How long a closed client tries to revoke its lease.
+CLOSE_SECONDS = 2.0
+
+
+class Role(Enum):
+    #: Asked is reported to the application.
+    LOCK = auto()
+    #: Asked sends a waiter to the back, and ends a hold.
+    LEADER = auto()
+    #: Protects no work, so it is never granted, and enters again after any loss.
+    MEMBER = auto()
+
+
+@dataclass(frozen=True)
+class Acquire:
+    handle: int
+    wants: tuple[pb.Want, ...]
+    only_if_free: bool = False
+    role: Role = Role.LOCK
+
+
+@dataclass(frozen=True)
+class Use:
+    """Keeps a session attached for calls outside the stream, until `Release`."""
+
+    handle: int
+
+
+@dataclass(frozen=True)
+class Release:
+    """The work has returned, or the wait was given up."""
+
+    handle: int
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """Asks to resolve `receipt` when no answer to the Leave of `handle` is outstanding."""
+
+    handle: int
+    receipt: int
+
+
+@dataclass(frozen=True)
+class Relax:
+    handle: int
+    want: pb.Want
+    receipt: int
+
+
+@dataclass(frozen=True)
+class Progress:
+    handle: int
+
+
+@dataclass(frozen=True)
+class Received:
+    stream: int
+    message: pb.Response
+
+
+@dataclass(frozen=True)
+class Failed:
+    stream: int
+    error: HoldfastError
+
+
+@dataclass(frozen=True)
+class Shutdown:
+    """Ends all waits and holds, and revokes the lease after the last `Release`."""
+
+
+#: None only lets time pass.
+Event = Acquire | Use | Release | Receipt | Relax | Progress | Received | Failed | Shutdown | None
+
+
+@dataclass(frozen=True)
+class Connect:
+    stream: int
+    endpoint: int
+    first: pb.Open | pb.Attach
+
+
+@dataclass(frozen=True)
+class Send:
+    message: pb.Request
+
+
+@dataclass(frozen=True)
+class Ready:
+    lease: int
+
+
+@dataclass(frozen=True)
+class Disconnect:
+    error: HoldfastError
+
+
+@dataclass(frozen=True)
+class Confirm:
+    usable_until: float
+
+
+@dataclass(frozen=True)
+class Notify:
+    handle: int
+    message: pb.Queued | pb.Granted | pb.Asked
+
+
+@dataclass(frozen=True)
+class Resolve:
+    """Ends a wait, a hold or a use with an error, or answers a receipt."""
+
+    handle: int
+    error: HoldfastError | None = None
+
+
+Action = Connect | Send | Ready | Disconnect | Confirm | Notify | Resolve
+
+
+class Phase(Enum):
+    IDLE = auto()
+    PAUSED = auto()
+    ATTACHING = auto()
+    ATTACHED = auto()
+    FINISHED = auto()
+
+
+@dataclass
+class _Request:
+    asked_for: Acquire
+    #: 0 while it is not entered in the present session.
+    id: int = 0
+    #: 0 until the application has the grant.
+    token: int = 0
+    #: The Relax commands without an answer, in order.
+    relaxing: deque[Relax] = field(default_factory=deque)
+
+    @property
+    def handle(self) -> int:
+        return self.asked_for.handle
+
+
+@dataclass
+class _Stream:
+    """The state that ends with a stream."""
+
+    number: int
+    #: When the unanswered Open, Attach or Ping was sent.
+    sent_at: float | None
+    attached_at: float = inf
+    close_sent: bool = False
+    #: The ids that were reported before Attached.
+    named: set[int] = field(default_factory=set)
+    #: By id: grants that wait for a confirmed session, commands, and the handles that leave.
+    grants: dict[int, pb.Granted] = field(default_factory=dict)
+    unsent: OrderedDict[int, list[pb.Request]] = field(default_factory=OrderedDict)
+    leaving: dict[int, int] = field(default_factory=dict)
+    unanswered: set[int] = field(default_factory=set)
+    #: For each handle in `leaving`, the receipts that wait for the answer.
+    receipts: dict[int, list[int]] = field(default_factory=dict)
+
+
+class Machine:
+    """One client's session, and its successors. `jitter`, from 0 to 1, spreads the retries."""
+
+    def __init__(self, settings: Settings, owner: str, jitter: float) -> None:
+        self.phase = Phase.IDLE
+        self._settings, self._owner, self._jitter = settings, owner, jitter
+        self._now = -inf
+        self._actions: list[Action] = []
+        self._requests: dict[int, _Request] = {}
+        self._by_id: dict[int, _Request] = {}
+        self._users: set[int] = set()
+        #: The handles of the holds that have not ended.
+        self._holding: set[int] = set()
+        #: When the work under each granted request last reported progress, oldest first.
+        self._progress: OrderedDict[int, float] = OrderedDict()
+        self._lease = self._epoch = self._last_id = self._last_ping = 0
+        self._ttl = settings.ttl
+        self._renewed_at = -inf
+        self._stream = _Stream(0, None)
+        self._endpoint = self._failures = self._silences = 0
+        self._retry_at = -inf
+        self._closing = False
+        self._close_by = inf
+
+    def step(self, now: float, event: Event) -> list[Action]:
+        """Applies an event at the time `now`, and returns what to do, in order."""
+        self._now, self._actions = now, []
+        self._expire()
+        match event:
+            case Acquire() | Use():
+                self._begin(event)
+            case Release(handle):
+                self._release(handle)
+            case Receipt(handle, receipt):
+                self._await_leave(handle, receipt)
+            case Relax():
+                self._relax(event)
+            case Progress(handle) if handle in self._progress:
+                self._progress[handle] = now
+                self._progress.move_to_end(handle)
+            case Received(stream, message) if self._is_current(stream):
+                self._receive(message)
+            case Failed(stream, error) if self._is_current(stream):
+                self._fail(error)
+            case Shutdown():
+                self._closing = True
+                self._fail_waiters(errors.Closed("the client is closed"))
+                self._lose_all(Cause.CLOSED)
+        self._advance()
+        return self._actions
+
+    def deadline(self) -> float:
+        """Returns when `step` is due even without an event."""
+        times = [self._close_by, self._silent_at()]
+        if self._holding:
+            times.append(self._usable_until())
+        if self._lease:
+            times.append(max(self._stalled_at(), self._until()))
+        if self._now < self._stalled_at():
+            if self.phase is Phase.PAUSED:
+                times.append(self._retry_at)
+            elif self.phase is Phase.ATTACHED and self._stream.sent_at is None:
+                times.append(self._ping_at())
+        return min(times)
+
+    # Time.
+
+    def _until(self) -> float:
+        return self._renewed_at + _TRUSTED * self._ttl
+
+    def _usable_until(self) -> float:
+        return self._until() - min(self._settings.grace, self._ttl / 2)
+
+    def _ping_at(self) -> float:
+        return self._renewed_at + self._ttl / 3
+
+    def _silent_at(self) -> float:
+        if self._stream.sent_at is None:
+            return inf
+        patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
+        rounds = self._silences // len(self._settings.endpoints)
+        return self._stream.sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
+
+    def _stalled_at(self) -> float:
+        return next(iter(self._progress.values()), inf) + self._settings.watchdog
+
+    def _expire(self) -> None:
+        is_stalled = self._now >= self._stalled_at()
+        if self._now >= self._usable_until():
+            self._lose_all(Cause.WATCHDOG if is_stalled else Cause.UNCONFIRMED)
+        if is_stalled and self._now >= self._until():
+            # The work may never return. Its lease is left to expire, and waiters get another.
+            self._fail(errors.SessionEnded(Cause.WATCHDOG.value))
+
+    def _advance(self) -> None:
+        if self._now >= self._silent_at():
+            self._silences += 1
+            self._fail(errors.Unavailable("no answer in time"))
+        if self.phase is Phase.ATTACHED:
+            self._deliver_grants()
+            self._send_commands()
+        if self._closing:
+            self._close()
+        if self._now >= self._stalled_at():
+            return
+        if self.phase is Phase.PAUSED and self._now >= self._retry_at:
+            self._connect()
+        elif self.phase is Phase.ATTACHED and self._stream.sent_at is None:
+            self._ping()
+
+    def _ping(self) -> None:
+        if self._now >= self._ping_at():
+            self._last_ping += 1
+            self._stream.sent_at = self._now
+            self._actions.append(Send(pb.Ping(self._last_ping)))
+
+    def _confirm(self, sent_at: float) -> None:
+        self._renewed_at, self._stream.sent_at = sent_at, None
+        self._actions.append(Confirm(self._usable_until()))
+
+    def _close(self) -> None:
+        if not self._requests:
+            self._close_by = min(self._close_by, self._now + CLOSE_SECONDS)
+        if not self._lease or self.phase is Phase.IDLE or self._now >= self._close_by:
+            self._disconnect(errors.Closed("the client is closed"))
+            self.phase = Phase.FINISHED
+        elif not self._requests and self.phase is Phase.ATTACHED and not self._stream.close_sent:
+            self._stream.close_sent = True
+            self._stream.sent_at = self._stream.sent_at or self._now
+            self._actions.append(Send(pb.Close()))
+
+    # Streams.
+
+    def _is_current(self, stream: int) -> bool:
+        return stream == self._stream.number and self.phase in (Phase.ATTACHING, Phase.ATTACHED)
+
+    def _connect(self) -> None:
+        first: pb.Open | pb.Attach
+        if self._lease:
+            self._epoch += 1
+            first = pb.Attach(self._lease, self._epoch)
+        elif self._users or self._waiters():
+            first = pb.Open(self._owner, self._settings.ttl)
+        else:
+            self.phase = Phase.IDLE
+            return
+        self.phase = Phase.ATTACHING
+        self._stream = _Stream(self._stream.number + 1, self._now)
+        self._actions.append(Connect(self._stream.number, self._endpoint, first))
+
+    def _disconnect(self, error: HoldfastError) -> None:
+        if self._is_current(self._stream.number):
+            self._actions.append(Disconnect(error))
+            self._actions += map(Resolve, chain(*self._stream.receipts.values()))
+            self._stream = _Stream(self._stream.number, None)
+
+    def _fail(self, error: HoldfastError) -> None:
+        if self._now - self._stream.attached_at >= _LONGEST_PAUSE_SECONDS:
+            self._failures = 0
+        self._disconnect(error)
+        endpoints = len(self._settings.endpoints)
+        self._endpoint = (self._endpoint + 1) % endpoints
+        self._failures += 1
+        self.phase, self._retry_at = Phase.PAUSED, self._now
+        if self._failures > endpoints:
+            pause = _FIRST_PAUSE_SECONDS * (1 << min(self._failures - endpoints - 1, 10))
+            pause = min(pause, _LONGEST_PAUSE_SECONDS, self._ttl / 12)
+            self._retry_at += pause * (1 - self._jitter / 2)
+        if isinstance(error, errors.SessionEnded):
+            self._end_session()
+        elif isinstance(error, errors.PermissionDenied | errors.Unauthenticated):
+            self._fail_waiters(error)
+            self.phase = Phase.IDLE
+        elif not isinstance(error, errors.Unavailable) and not self._lease:
+            self._fail_waiters(error)
+
+    def _end_session(self) -> None:
+        self._lose_all(Cause.SESSION_ENDED)
+        for request in self._by_id.values():
+            request.id = 0
+        self._by_id.clear()
+        self._progress.clear()
+        self._lease, self._renewed_at = 0, -inf
+
+    def _attached(self, message: pb.Attached, sent_at: float) -> None:
+        if not message.lease or message.ttl_seconds <= 0:
+            self._fail(errors.Unavailable("the answer names no lease"))
+            return
+        self.phase, self._stream.attached_at = Phase.ATTACHED, self._now
+        self._lease, self._ttl = message.lease, message.ttl_seconds
+        self._epoch = max(self._epoch, message.epoch)
+        for unwanted in sorted(self._stream.named - self._by_id.keys()):
+            self._queue(pb.Leave(unwanted))
+        for request in self._requests.values():
+            if request.id in self._stream.named:
+                for relax in request.relaxing:
+                    self._queue_relax(request, relax)
+                continue
+            self._by_id.pop(request.id, None)
+            request.id = 0
+            if request.token:
+                self._lose(request, Cause.REMOVED)
+            else:
+                self._enter(request)
+        self._stream.named.clear()
+        self._confirm(sent_at)
+        self._actions.append(Ready(self._lease))
+
+    # Commands.
+
+    def _begin(self, event: Acquire | Use) -> None:
+        if self._closing:
+            self._actions.append(Resolve(event.handle, errors.Closed("the client is closed")))
+            return
+        if isinstance(event, Use):
+            self._users.add(event.handle)
+        else:
+            self._requests[event.handle] = _Request(event)
+            self._enter(self._requests[event.handle])
+        if self.phase is Phase.IDLE:
+            self.phase = Phase.PAUSED
+
+    def _enter(self, request: _Request) -> None:
+        if self.phase is Phase.ATTACHED:
+            self._last_id += 1
+            request.id = self._last_id
+            self._by_id[request.id] = request
+            self._queue(
+                pb.Enter(request.id, request.asked_for.wants, request.asked_for.only_if_free)
+            )
+
+    def _leave(self, request: _Request) -> bool:
+        """Returns whether an answer is due. Without a stream, the next Attach finds the places."""
+        left, request.id = request.id, 0
+        self._stream.grants.pop(left, None)
+        if self._by_id.pop(left, None) is None or self.phase is not Phase.ATTACHED:
+            return False
+        unsent = self._stream.unsent.pop(left, None)
+        if unsent and isinstance(unsent[0], pb.Enter):
+            return False
+        self._queue(pb.Leave(left))
+        return True
+
+    def _release(self, handle: int) -> None:
+        self._users.discard(handle)
+        self._progress.pop(handle, None)
+        if request := self._requests.pop(handle, None):
+            self._end_hold(request, errors.LockLost("the hold was released", Cause.RELEASED))
+            left = request.id
+            if self._leave(request):
+                self._stream.leaving[left] = handle
+                self._stream.receipts[handle] = []
+
+    def _await_leave(self, handle: int, receipt: int) -> None:
+        if handle in self._stream.receipts:
+            self._stream.receipts[handle].append(receipt)
+        else:
+            self._actions.append(Resolve(receipt))
+
+    def _relax(self, event: Relax) -> None:
+        if event.handle not in self._holding:
+            self._actions.append(Resolve(event.receipt, errors.LockLost("the hold has ended")))
+            return
+        request = self._requests[event.handle]
+        request.relaxing.append(event)
+        if self.phase is Phase.ATTACHED:
+            self._queue_relax(request, event)
+
+    def _queue_relax(self, request: _Request, event: Relax) -> None:
+        self._queue(pb.Relax(request.id, event.want.name, event.want.weight, event.want.limit))
+
+    def _queue(self, command: pb.Enter | pb.Leave | pb.Relax) -> None:
+        self._stream.unsent.setdefault(command.id, []).append(command)
+
+    def _send_commands(self) -> None:
+        stream = self._stream
+        while stream.unsent and len(stream.unanswered) < MOST_UNANSWERED and not stream.close_sent:
+            sent, commands = stream.unsent.popitem(last=False)
+            stream.unanswered.add(sent)
+            self._actions += map(Send, commands)
+
+    # Answers.
+
+    def _receive(self, message: pb.Response) -> None:
+        sent_at = self._stream.sent_at
+        match message:
+            case pb.Attached():
+                if self.phase is Phase.ATTACHING and sent_at is not None:
+                    self._attached(message, sent_at)
+            case pb.Renewed(ping):
+                is_due = self.phase is Phase.ATTACHED and not self._stream.close_sent
+                if is_due and ping == self._last_ping and sent_at is not None:
+                    self._failures = self._silences = 0
+                    self._confirm(sent_at)
+            case pb.Closed():
+                self._fail(errors.SessionEnded("the session is closed"))
+            case pb.Refused() if doubt := _doubt(message):
+                self._fail(doubt)
+            case _:
+                self._stream.unanswered.discard(message.id)
+                if self.phase is Phase.ATTACHING:
+                    self._stream.named.add(message.id)
+                if request := self._by_id.get(message.id):
+                    self._answer(request, message)
+                elif isinstance(message, pb.Left | pb.Refused):
+                    handle = self._stream.leaving.pop(message.id, 0)
+                    self._actions += map(Resolve, self._stream.receipts.pop(handle, ()))
+
+    def _answer(self, request: _Request, message: pb.Answer) -> None:
+        if request.token:
+            self._answer_holder(request, message)
+            return
+        role = request.asked_for.role
+        match message:
+            case pb.Granted() if role is not Role.MEMBER:
+                self._stream.grants[request.id] = message
+            case pb.Lost(cause=cause) if role is Role.LOCK and cause not in tuple(pb.LossCause):
+                self._fail_waiter(request, loss(request.asked_for.wants, Cause.REMOVED, message))
+            case pb.Lost() | pb.Asked() if role is Role.LEADER or isinstance(message, pb.Lost):
+                self._leave(request)
+                self._enter(request)
+            case pb.Queued() | pb.Asked():
+                self._actions.append(Notify(request.handle, message))
+            case pb.Busy() | pb.Refused():
+                del self._by_id[request.id]
+                error = _busy(message) if isinstance(message, pb.Busy) else _refusal(message)
+                self._fail_waiter(request, error)
+
+    def _answer_holder(self, request: _Request, message: pb.Answer) -> None:
+        match message:
+            case pb.Granted() if message.token == request.token:
+                # A Relax that took effect on an earlier stream is not repeated.
+                places = {(place.name, place.weight, place.limit) for place in message.places}
+                for relax in tuple(request.relaxing):
+                    if (relax.want.name, relax.want.weight, relax.want.limit) in places:
+                        request.relaxing.remove(relax)
+                        self._actions.append(Resolve(relax.receipt))
+            case pb.Granted() | pb.Queued():
+                self._lose(request, Cause.REMOVED)
+            case pb.Lost():
+                has_expired = message.cause == pb.LossCause.LEASE_ENDED
+                self._lose(request, Cause.SESSION_ENDED if has_expired else Cause.REMOVED, message)
+            case pb.Asked():
+                self._actions.append(Notify(request.handle, message))
+                if request.asked_for.role is Role.LEADER:
+                    self._lose(request, Cause.ASKED)
+            case pb.Relaxed() | pb.Refused() if request.relaxing:
+                refusal = _refusal(message) if isinstance(message, pb.Refused) else None
+                self._actions.append(Resolve(request.relaxing.popleft().receipt, refusal))
+
+    def _deliver_grants(self) -> None:
+        if self._now >= self._usable_until():
+            return
+        for granted in self._stream.grants.values():
+            request = self._by_id[granted.id]
+            request.token = granted.token
+            self._holding.add(request.handle)
+            self._progress[request.handle] = self._now
+            self._actions.append(Notify(request.handle, granted))
+        self._stream.grants.clear()
+
+    # Ends of requests.
+
+    def _waiters(self) -> list[_Request]:
+        return [request for request in self._requests.values() if not request.token]
+
+    def _fail_waiter(self, request: _Request, error: HoldfastError) -> None:
+        del self._requests[request.handle]
+        self._leave(request)
+        self._actions.append(Resolve(request.handle, error))
+
+    def _fail_waiters(self, error: HoldfastError) -> None:
+        for request in self._waiters():
+            self._fail_waiter(request, error)
+        self._actions += (Resolve(user, error) for user in sorted(self._users))
+        self._users.clear()
+
+    def _lose(self, request: _Request, cause: Cause, message: pb.Lost | None = None) -> None:
+        if request.handle in self._holding:
+            error = loss(request.asked_for.wants, cause, message)
+            self._end_hold(request, error)
+            self._actions.append(Resolve(request.handle, error))
+
+    def _lose_all(self, cause: Cause) -> None:
+        for handle in sorted(self._holding):
+            self._lose(self._requests[handle], cause)
+
+    def _end_hold(self, request: _Request, error: HoldfastError) -> None:
+        self._holding.discard(request.handle)
+        self._actions += (Resolve(relax.receipt, error) for relax in request.relaxing)
+        request.relaxing.clear()
+
+
+def describe(wants: tuple[pb.Want, ...]) -> str:
+    """Returns the names of a request, for people."""
+    return ", ".join(repr(to_text(want.name)) for want in wants)
+
+
+def loss(wants: tuple[pb.Want, ...], cause: Cause, lost: pb.Lost | None = None) -> errors.LockLost:
+    """Returns the error for the end of a hold."""
+    detail = f" ({lost.reason!r})" if lost and lost.reason else ""
+    return errors.LockLost(f"lost {describe(wants)}: {cause.value}{detail}", cause)
+
+
+def _busy(message: pb.Busy) -> errors.Busy:
+    name, holder = to_text(message.name), message.holder
+    if holder is None:
+        return errors.Busy(f"{name!r} is not free")
+    text = f"{name!r} is held by {holder.owner!r} with token {holder.token}"
+    return errors.Busy(text, holder.owner, holder.token)
+
+
+def _refusal(message: pb.Refused) -> HoldfastError:
+    kinds: dict[int, type[HoldfastError]] = {
+        pb.Reason.BAD_REQUEST: errors.InvalidArgument,
+        pb.Reason.PERMISSION_DENIED: errors.PermissionDenied,
+        pb.Reason.CLUSTER_VERSION: errors.Unsupported,
+    }
+    return kinds.get(message.reason, errors.Refused)(message.message)
+
+
+def _doubt(message: pb.Refused) -> HoldfastError | None:
+    """Returns the error of a refusal that only a new stream can mend."""
+    match message.reason:
+        case pb.Reason.SESSION_ENDED:
+            return errors.SessionEnded(message.message)
+        case pb.Reason.UNAUTHENTICATED:
+            return errors.TokenRefused(message.message)
+        case (
+            pb.Reason.SUPERSEDED
+            | pb.Reason.NO_LEADER
+            | pb.Reason.STOPPING
+            | pb.Reason.OUTCOME_UNKNOWN
+        ):
+            return errors.Unavailable(message.message)
+    # A place that stayed would block its queue for as long as the session lives.
+    if message.command == pb.Command.LEAVE and message.reason != pb.Reason.UNKNOWN_ID:
+        return errors.Unavailable(message.message)
+    return None

@@ -1,0 +1,216 @@
+"""The settings of a client, from arguments and from etcdctl's variables, and checks of input."""
+
+import math
+import os
+import ssl
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple, TypedDict
+from urllib.parse import urlsplit
+
+from ._errors import InvalidArgument
+
+_LONGEST_OWNER_BYTES = 256
+_LONGEST_TTL_SECONDS = 9_000_000_000
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `connect` and `Client`. Times are seconds; None means the default.
+
+    Attributes:
+        ttl: How long the locks of a dead or silent process stay held. Default 10. The cluster
+            raises it to its minimum.
+        grace: How long before the session can expire the work is told to stop. Default a fifth
+            of `ttl`, at most half of it.
+        timeout: The limit for connecting, for a try, and for each call of a guard. Default 5.
+        watchdog: If set, the client stops renewing while any hold has not called `progress()`
+            for this long. All its holds are then lost, so that hung work cannot keep a lock.
+        owner: The name that others see, at most 256 bytes. Default `HOST:PID`.
+        user: `NAME` or `NAME:PASSWORD`. Default `ETCDCTL_USER`.
+        password: Default `ETCDCTL_PASSWORD`.
+        cacert: A PEM file with the authorities to trust. Default `ETCDCTL_CACERT`, or else the
+            system's. The three files are read again for each connection.
+        cert: A PEM file with this client's certificate. Default `ETCDCTL_CERT`.
+        key: A PEM file with its key. Default `ETCDCTL_KEY`.
+    """
+
+    ttl: int | None
+    grace: float | None
+    timeout: float | None
+    watchdog: float | None
+    owner: str | None
+    user: str | None
+    password: str | None
+    cacert: str | os.PathLike[str] | None
+    cert: str | os.PathLike[str] | None
+    key: str | os.PathLike[str] | None
+
+
+class Endpoint(NamedTuple):
+    address: str
+    tls: bool
+
+
+@dataclass(frozen=True)
+class Settings:
+    endpoints: tuple[Endpoint, ...]
+    ttl: int
+    grace: float
+    timeout: float
+    watchdog: float
+    owner: str | None
+    user: str | None
+    password: str = field(repr=False)
+    cacert: Path | None
+    cert: Path | None
+    key: Path | None
+
+    def read_tls_files(self) -> list[bytes | None]:
+        """Returns the authorities, the key and the certificate, or raises `OSError`."""
+        cacert = self.cacert or ssl.get_default_verify_paths().cafile
+        return [Path(path).read_bytes() if path else None for path in (cacert, self.key, self.cert)]
+
+
+def resolve(
+    endpoints: str | Sequence[str] | None, options: Options, environ: Mapping[str, str]
+) -> Settings:
+    """Combines arguments, variables and defaults, or raises `InvalidArgument`."""
+    if unknown := options.keys() - Options.__annotations__.keys():
+        raise TypeError(f"unknown option {min(unknown)!r}: see holdfast_client.Options")
+
+    def variable(name: str) -> str:
+        return environ.get(f"ETCDCTL_{name.upper()}", "")
+
+    def path(name: str, given: str | os.PathLike[str] | None) -> Path | None:
+        chosen = variable(name) if given is None else given
+        return Path(chosen).absolute() if chosen else None
+
+    def duration(name: str, given: float | None, default: float) -> float:
+        if given is not None and seconds(name, given) == 0:
+            raise InvalidArgument(f"{name} must be more than 0 seconds")
+        return default if given is None else given
+
+    ttl = duration("ttl", options.get("ttl"), 10)
+    if ttl > _LONGEST_TTL_SECONDS or ttl != int(ttl):
+        raise InvalidArgument(f"ttl must be whole seconds, at most {_LONGEST_TTL_SECONDS}: {ttl}")
+    grace = options.get("grace")
+    grace = ttl / 5 if grace is None else seconds("grace", grace)
+    if grace > ttl / 2:
+        raise InvalidArgument(f"grace must be at most half of the ttl of {ttl} s, not {grace}")
+    owner = options.get("owner")
+    if owner is not None and len(to_bytes("owner", owner)) > _LONGEST_OWNER_BYTES:
+        raise InvalidArgument(f"owner must have at most {_LONGEST_OWNER_BYTES} bytes")
+
+    user, password = options.get("user"), options.get("password")
+    if user is None:
+        user = variable("user")
+    elif password is None and ":" in user:
+        user, password = user.split(":", 1)
+    password = password or variable("password")
+    if user and not password:
+        user, _, password = user.partition(":")
+        if not password:
+            raise InvalidArgument(f"user {user!r} needs a password, or ETCDCTL_PASSWORD")
+
+    cacert = path("cacert", options.get("cacert"))
+    cert, key = path("cert", options.get("cert")), path("key", options.get("key"))
+    if bool(cert) != bool(key):
+        raise InvalidArgument("give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither")
+    if variable("insecure_skip_tls_verify").lower() not in ("", "0", "f", "false"):
+        raise InvalidArgument(
+            "grpcio always verifies certificates: "
+            "unset ETCDCTL_INSECURE_SKIP_TLS_VERIFY, and set ETCDCTL_CACERT"
+        )
+    tls = bool(cacert or cert) or variable("insecure_transport").lower() in ("0", "f", "false")
+    if endpoints is None:
+        endpoints = variable("endpoints") or "127.0.0.1:2379"
+    texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    parsed = tuple(_endpoint(text.strip(), tls) for text in texts if text.strip())
+    if not parsed:
+        raise InvalidArgument("give at least one endpoint, such as 127.0.0.1:2379")
+    if any(endpoint.tls for endpoint in parsed):
+        _check_tls_files(cacert, cert, key)
+    return Settings(
+        endpoints=parsed,
+        ttl=int(ttl),
+        grace=grace,
+        timeout=duration("timeout", options.get("timeout"), 5),
+        watchdog=duration("watchdog", options.get("watchdog"), math.inf),
+        owner=owner,
+        user=user or None,
+        password=password,
+        cacert=cacert,
+        cert=cert,
+        key=key,
+    )
+
+
+def seconds(what: str, value: float | None) -> float:
+    """Checks a duration. None means no limit."""
+    if value is None:
+        return math.inf
+    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
+        raise InvalidArgument(f"{what} must be a number of seconds, 0 or more, not {value!r}")
+    return value
+
+
+def whole(what: str, value: int, most: int) -> int:
+    """Checks a count."""
+    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= most:
+        raise InvalidArgument(f"{what} must be an integer from 1 to {most}, not {value!r}")
+    return value
+
+
+def to_bytes(what: str, value: str | bytes) -> bytes:
+    """Returns bytes as they are, and text as UTF-8."""
+    if isinstance(value, bytes):
+        return value
+    if not isinstance(value, str):
+        raise InvalidArgument(f"{what} must be str or bytes, not {type(value).__name__}")
+    try:
+        return value.encode(errors="surrogateescape")
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(f"{what} is not valid text: {error.reason}") from None
+
+
+def to_name(what: str, value: str | bytes) -> bytes:
+    """Like `to_bytes`, for what must not be empty."""
+    if not (name := to_bytes(what, value)):
+        raise InvalidArgument(f"{what} must not be empty")
+    return name
+
+
+def to_text(name: bytes) -> str:
+    """The inverse of `to_bytes`."""
+    return name.decode(errors="surrogateescape")
+
+
+def _endpoint(text: str, tls: bool) -> Endpoint:
+    if "@" in text:
+        raise InvalidArgument("an endpoint must not contain a login: give user and password")
+    try:
+        url = urlsplit(text if "://" in text else f"{'https' if tls else 'http'}://{text}")
+        if url.scheme in ("http", "https") and url.hostname and url.path in ("", "/"):
+            address = url.netloc if url.port is not None else f"{url.netloc}:2379"
+            return Endpoint(address, url.scheme == "https")
+    except ValueError:
+        pass
+    raise InvalidArgument(f"endpoint {text!r} must be HOST:PORT, or that after http:// or https://")
+
+
+def _check_tls_files(cacert: Path | None, cert: Path | None, key: Path | None) -> None:
+    """grpcio reports a bad file only as a failed connection, so `ssl` loads the files first."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        if cacert:
+            context.load_verify_locations(cacert)
+    except OSError as error:
+        raise InvalidArgument(f"cacert {cacert} is not a readable PEM file: {error}") from None
+    try:
+        if cert:
+            context.load_cert_chain(cert, key, password="")
+    except OSError as error:
+        raise InvalidArgument(
+            f"cert {cert} and key {key} are not a readable, unencrypted PEM pair: {error}"
+        ) from None

@@ -1,0 +1,448 @@
+"""The client for threads. A thread cannot be cancelled, so its work checks the guard."""
+
+import multiprocessing
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from types import TracebackType
+from typing import Self, TypeVar, Unpack
+
+from . import _jobs
+from . import _machine as machine
+from ._base import BaseClient, BaseLock, block, candidacy
+from ._engine import Job, Pending
+from ._errors import Busy, Cancelled, LockLost
+from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
+from ._holds import SHARED, Ask, Blocks, Guard, Spec, Ticket, value_of
+from ._jobs import Leader, Unary
+from ._settings import Options, seconds, to_name, whole
+
+M = TypeVar("M")
+H = TypeVar("H", bound="Held")
+
+_IMPORTING_PID = os.getpid()
+
+
+class Held(Guard):
+    """The guard of a hold. Any thread may use it.
+
+    Long work calls `check()` or `sleep()` between its steps. After a loss it has the client's
+    `grace` to stop, and the lock is not released until it has. Leaving a `with` block releases,
+    and raises `LockLost` if the hold has ended before and no other exception is on its way.
+    """
+
+    def __enter__(self) -> Self:
+        self._ticket.keeper = None
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._release() and error is None:
+            self._ticket.raise_error()
+
+    def sleep(self, duration: float | None = None) -> bool:
+        """Sleeps, by default for ever, but returns False at once when the hold ends."""
+        block(self._ticket.changes, self._ticket.has_ended, seconds("duration", duration))
+        return self.valid
+
+    def wait_asked(self, timeout: float | None = None) -> Ask | None:
+        """Returns `asked` as soon as it is set, the hold has ended, or the time is over."""
+        block(self._ticket.changes, self._has_ask_or_ended, seconds("timeout", timeout))
+        return self.asked
+
+    def get(self, key: str | bytes) -> bytes | None:
+        """Returns the value of a key in Holdfast, or None. Fenced like `put`."""
+        return value_of(self._call(partial(self._get, key)))
+
+    def put(self, key: str | bytes, value: str | bytes) -> None:
+        """Writes a key in Holdfast, only if this guard still holds when the write applies.
+
+        Raises `StaleToken` otherwise. After `Unavailable` the write may still apply, until the
+        hold ends. The holder of a read lock or a semaphore passes too, beside the other holders.
+        """
+        self._call(partial(self._put, key, value))
+
+    def delete(self, key: str | bytes) -> bool:
+        """Deletes a key in Holdfast, and returns whether it existed. Fenced like `put`."""
+        return self._call(partial(self._delete, key)).deleted > 0
+
+    def proclaim(self, value: str | bytes) -> None:
+        """Changes the value that observers see. Only an exclusive holder can. Fenced like `put`."""
+        self._call(partial(self._proclaim, value))
+
+    def downgrade(self, name: str | None = None) -> None:
+        """Turns the lock into a read lock with the same token. Finish all writes before."""
+        self.relax(SHARED, name=name)
+
+    def relax(self, limit: int, *, weight: int = 1, name: str | None = None) -> None:
+        """Raises the limit or lowers the weight of a hold, which keeps its token."""
+        receipt = Pending(self._ticket.engine)
+        try:
+            self._relax(receipt, name, limit, weight)
+            block(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
+            self._check_relaxed(receipt)
+        finally:
+            receipt.engine.withdraw(receipt)
+
+    def _call(self, prepare: Callable[[], Unary[M]]) -> M:
+        places, job = self.places, prepare()
+        try:
+            _run(job)
+        finally:
+            self._note_refusal(job.error, places)
+        return job.answer
+
+    def _release(self) -> bool:
+        was_lost = super()._release()
+        engine = self._ticket.engine
+        is_child = os.getpid() != _IMPORTING_PID or multiprocessing.parent_process() is not None
+        if is_child and not engine.is_inherited():
+            # Such a process often ends without exit handlers, which would leave the lock held.
+            receipt = Pending(engine)
+            try:
+                engine.submit(receipt, machine.Receipt(self._ticket.handle, receipt.handle))
+                block(receipt.changes, receipt.is_settled, machine.CLOSE_SECONDS)
+            finally:
+                engine.withdraw(receipt)
+        return was_lost
+
+
+class Term(Held):
+    """One period of leadership. Its `with` block swallows the `LockLost` of its own end."""
+
+    def __exit__(  # type: ignore[override]
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        self._release()
+        return self._ticket.only_reports_end(error)
+
+
+class Shard(Term):
+    """The guard of the shard `number`. It ends when the shard moves to another member."""
+
+    number: int
+
+
+class _Cancellable:
+    def __init__(self) -> None:
+        self._active: set[Pending] = set()
+        self._is_cancelled = False
+
+    def cancel(self) -> None:
+        """Ends the present and later waits and holds of this object.
+
+        It does not block, and is meant for another thread or a signal handler. A hold becomes
+        invalid, and is released when its work has returned.
+        """
+        self._is_cancelled = True
+        for pending in self._active.copy():
+            pending.resolve(Cancelled("cancel() was called"))
+
+    def _track(self, pending: Pending) -> None:
+        self._active.difference_update([old for old in self._active.copy() if old.error])
+        self._active.add(pending)
+        if self._is_cancelled:
+            self.cancel()
+
+    def _acquire(self, client: "Client", request: Spec, kind: type[H]) -> H:
+        ticket = Ticket(client._engine(), request)
+        try:
+            self._track(ticket)
+            ticket.raise_error()
+            ticket.enter()
+            block(ticket.changes, ticket.is_answered, ticket.patience)
+            ticket.check_granted()
+            ticket.keeper = ticket.thread
+            return kind(ticket, client)
+        except BaseException:
+            ticket.release()
+            raise
+
+
+class Lock(BaseLock, _Cancellable):
+    """A request for locks. Each `with` statement acquires it anew, and gives a `Held`.
+
+    Threads may share the object, and then exclude each other as processes do.
+    """
+
+    _client: "Client"
+
+    def __init__(self, client: "Client", request: Spec) -> None:
+        BaseLock.__init__(self, client, request)
+        _Cancellable.__init__(self)
+        self._blocks: Blocks[Held] = Blocks()
+
+    def __enter__(self) -> Held:
+        thread = threading.current_thread()
+        self._blocks.check_free(thread)
+        held = self.acquire()
+        try:
+            self._blocks.by_user[thread] = held
+            return held.__enter__()
+        except BaseException:
+            self._blocks.by_user.pop(thread, None)
+            held._release()
+            raise
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._blocks.pop(threading.current_thread()).__exit__(kind, error, traceback)
+
+    def acquire(self) -> Held:
+        """Waits for the grant. It is held until `release()`, a loss, or the end of the process.
+
+        Raises `Busy` after `wait`, or `Unavailable` if no member has taken the request by then.
+        After any exception, also KeyboardInterrupt, the request has left the queue.
+        """
+        return self._acquire(self._client, self._spec, Held)
+
+    def try_acquire(self) -> Held | None:
+        """Acquires only if that needs no waiting, and otherwise returns None."""
+        try:
+            return self._acquire(self._client, replace(self._spec, wait=0), Held)
+        except Busy:
+            return None
+
+
+class Campaign(_Cancellable):
+    """The terms of one candidate; see `Client.lead`. The loop ends after `cancel()`."""
+
+    def __init__(self, client: "Client", request: Spec) -> None:
+        super().__init__()
+        self._client, self._spec = client, request
+
+    def __iter__(self) -> Iterator[Term]:
+        while True:
+            try:
+                term = self._acquire(self._client, self._spec, Term)
+            except LockLost:
+                continue
+            except Cancelled:
+                return
+            try:
+                yield term.__enter__()
+            finally:
+                term._release()
+
+
+class Observer(_Cancellable):
+    """The leaders of an election; see `Client.observe`. The loop ends after `cancel()`."""
+
+    def __init__(self, client: "Client", name: bytes) -> None:
+        super().__init__()
+        self._client, self._name = client, name
+
+    def __iter__(self) -> Iterator[Leader | None]:
+        job = _jobs.Leaders(self._client._engine(), self._name)
+        try:
+            self._track(job)
+            _jobs.start(job)
+            while True:
+                block(job.changes, job.has_news)
+                job.raise_error()
+                yield job.unread.popleft()
+        except Cancelled:
+            return
+        finally:
+            self._active.discard(job)
+            job.engine.withdraw(job)
+
+
+class Group:
+    """This process as a member of a group; see `Client.group`.
+
+    Iterating yields `members` now and after each change, until `cancel()`.
+    """
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+
+    @property
+    def member(self) -> str:
+        """This member's id."""
+        return self._membership.member
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The sorted ids of the living members, as last reported."""
+        return self._membership.view.members
+
+    def cancel(self) -> None:
+        """Ends the iteration, from another thread or a signal handler."""
+        self._membership.ticket.resolve(Cancelled("cancel() was called"))
+
+    def __iter__(self) -> Iterator[tuple[str, ...]]:
+        membership, seen = self._membership, None
+        while True:
+            block(membership.changes, partial(membership.has_news, seen))
+            try:
+                membership.check()
+            except Cancelled:
+                return
+            if (members := self.members) != seen:
+                yield (seen := members)
+
+
+class Shards(_Cancellable):
+    """This process's share of some work; see `Client.shards`."""
+
+    def __init__(self, client: "Client", group: str, count: int, member: str | None) -> None:
+        super().__init__()
+        self._client, self._group, self._count, self._member = client, group, count, member
+
+    def run(self, work: Callable[[Shard], object]) -> None:
+        """Runs `work` on a thread for each shard of this member, until `cancel()`.
+
+        The work must return when its guard is no longer valid; only then can the shard move.
+        Work that returns earlier runs again after a second. An exception of the work stops all
+        shards, and is raised here. This returns only after all work has.
+        """
+        membership = Membership(self._client._engine(), self._group, self._member)
+        sharing = Sharing(membership, self._count)
+        workers: dict[int, threading.Thread] = {}
+        failures: list[BaseException] = []
+
+        def serve(number: int, ticket: Ticket) -> None:
+            shard = Shard(ticket, self._client)
+            shard.number, ticket.thread = number, threading.current_thread()
+            try:
+                with shard:
+                    shard.check()
+                    work(shard)
+                    shard.sleep(RESTART_SECONDS)
+            except BaseException as error:
+                failures.append(error)
+                membership.ticket.resolve(Cancelled("the work of a shard has failed"))
+
+        try:
+            self._track(membership.ticket)
+            membership.join()
+            while True:
+                block(membership.changes, sharing.has_news)
+                for number, ticket in sharing.take().items():
+                    name = f"{self._group}/shard-{number}"
+                    workers[number] = threading.Thread(None, serve, name, (number, ticket))
+                    workers[number].start()
+        except Cancelled:
+            pass
+        finally:
+            sharing.stop()
+            for worker in workers.values():
+                if worker.is_alive():
+                    worker.join()
+            for ticket in sharing.working.values():
+                ticket.release()
+        if failures:
+            raise failures[0]
+
+
+class Client(BaseClient[Lock]):
+    """A client for all threads of a process, with one session for all their locks.
+
+    The arguments are those of `connect`, but `Client(...)` connects only on first use. A thread
+    of the client renews the session and changes to another member when one fails.
+
+    In a forked child the parent's guards are invalid, and the client opens a session of its own.
+    Prefer the start method "spawn", or fork before the first use: grpcio supports a fork only
+    in part.
+    """
+
+    _lock_type = Lock
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def lead(self, name: str, *, value: str | bytes = b"") -> Campaign:
+        """Campaigns in an election, and yields each term that this process wins.
+
+            for term in hf.lead("scheduler", value=address):
+                with term:
+                    while term.sleep(1):
+                        schedule(term.token)
+
+        A term ends when it is lost or another client asks for it. Each round of the loop resigns
+        and campaigns again; `break` only resigns. `value` is what observers see.
+        """
+        return Campaign(self, candidacy(name, value))
+
+    def observe(self, name: str) -> Observer:
+        """Yields the `Leader` of an election, or None, now and after each change."""
+        return Observer(self, to_name("name", name))
+
+    @contextmanager
+    def group(self, name: str, *, member: str | None = None) -> Iterator[Group]:
+        """Joins a group for a `with` block, and joins again after each loss of the session.
+
+        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique.
+        """
+        membership = Membership(self._engine(), name, member)
+        try:
+            membership.join()
+            block(membership.changes, membership.is_answered, self._settings.timeout)
+            membership.check_joined()
+            yield Group(membership)
+        finally:
+            membership.leave()
+
+    def shards(self, group: str, *, count: int, member: str | None = None) -> Shards:
+        """Divides the shards 0 to `count` - 1 among the living members of a group.
+
+            hf.shards("indexers", count=16).run(index)
+
+        A shard has one owner at a time, and few move when a member comes or goes. All members
+        must give the same `count`. With a stable `member`, a restarted process gets its shards.
+        """
+        return Shards(self, group, whole("count", count, MOST_SHARDS), member)
+
+    def close(self) -> None:
+        """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
+
+        It releases what this thread has from `acquire()`. Other holds stay until their work has
+        returned, for which this waits `grace` and two seconds; the rest happens in the background.
+        The end of the interpreter closes a client too.
+        """
+        engine, timeout = self._begin_close(threading.current_thread())
+        block(engine.finished.changes, engine.finished.is_settled, timeout)
+
+
+def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Client:
+    """Returns a client that has a session. See `Options` for the keyword arguments.
+
+    `endpoints` is a list of `HOST:PORT` or URLs, or one string with commas. The default is
+    `ETCDCTL_ENDPOINTS`, or else `127.0.0.1:2379`.
+
+    Raises `InvalidArgument`, `Unavailable`, `Unauthenticated` or `Unsupported`.
+    """
+    client = Client(endpoints, **options)
+    try:
+        _run(Job(client._engine()))
+    except BaseException:
+        client._engine().shut_down()
+        raise
+    return client
+
+
+def _run(job: Job) -> None:
+    try:
+        _jobs.start(job)
+        block(job.changes, job.is_settled, job.engine.settings.timeout)
+        _jobs.check_answered(job)
+    finally:
+        job.engine.withdraw(job)

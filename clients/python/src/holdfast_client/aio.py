@@ -1,0 +1,415 @@
+"""The client for asyncio. A loss cancels the work, and is then raised as `LockLost`.
+
+    async with holdfast_client.aio.connect() as hf:
+        async with hf.lock("invoice/42", wait=30) as held:
+            await bill(held.token)
+
+The session is renewed on a thread of its own, so a blocked event loop keeps its locks. Code that
+does not await cannot be cancelled: it calls `held.check()`. So does work in `asyncio.to_thread`,
+which continues after its task was cancelled and has released the lock.
+
+Errors, `Options` and the other plain types are those of `holdfast_client`.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+from types import TracebackType
+from typing import Any, Self, TypeVar, Unpack
+
+from . import _jobs
+from ._base import BaseClient, BaseLock, candidacy
+from ._engine import Changes, Job, Pending
+from ._errors import Busy, LockLost
+from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
+from ._holds import SHARED, Ask, Blocks, Guard, Spec, Ticket, value_of
+from ._jobs import Leader, Unary
+from ._settings import Options, seconds, to_name, whole
+
+__all__ = ["Client", "Connecting", "Group", "Held", "Lock", "Shard", "connect"]
+
+T = TypeVar("T")
+
+
+class Held(Guard):
+    """The guard of a hold. Any task may use it.
+
+    When the hold ends, the task in its `async with` block is cancelled. The lock is released when
+    the block is left, which then raises `LockLost`. Another exception, or a cancellation from
+    elsewhere such as `asyncio.timeout`, takes precedence. Entering and leaving do not suspend.
+    """
+
+    #: The task in the block, its `cancelling()` at the start, and whether we have cancelled it.
+    _task: asyncio.Task[Any] | None = None
+    _cancelling = 0
+    _has_cancelled = False
+
+    async def __aenter__(self) -> Self:
+        if self._task is not None:
+            raise RuntimeError("this guard is already in an `async with` block")
+        self._task = task = _current_task()
+        self._cancelling = task.cancelling()
+        self._listener = partial(_call_soon, task.get_loop(), self._cancel_if_ended)
+        self._ticket.keeper = None
+        self._ticket.changes.listeners.add(self._listener)
+        if not self.valid:
+            await self.__aexit__(None, None, None)
+            self.check()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        task, self._task = self._task, None
+        self._ticket.changes.listeners.discard(self._listener)
+        was_lost = self._release()
+        is_ours = task is not None and self._has_cancelled and task.uncancel() <= self._cancelling
+        if (was_lost and error is None) or (is_ours and isinstance(error, asyncio.CancelledError)):
+            self._ticket.raise_error()
+
+    def _cancel_if_ended(self) -> None:
+        if self._task and self._ticket.error and not self._ticket.is_released:
+            self._has_cancelled = self._has_cancelled or self._task.cancel()
+
+    async def lost(self) -> None:
+        """Returns when the hold has ended. For a guard from `acquire()`, which cancels nothing."""
+        await _wait(self._ticket.changes, self._ticket.has_ended)
+
+    async def wait_asked(self, timeout: float | None = None) -> Ask | None:
+        """Returns `asked` as soon as it is set, the hold has ended, or the time is over."""
+        await _wait(self._ticket.changes, self._has_ask_or_ended, seconds("timeout", timeout))
+        return self.asked
+
+    async def get(self, key: str | bytes) -> bytes | None:
+        """Returns the value of a key in Holdfast, or None. Fenced like `put`."""
+        return value_of(await self._call(partial(self._get, key)))
+
+    async def put(self, key: str | bytes, value: str | bytes) -> None:
+        """Writes a key in Holdfast, only if this guard still holds when the write applies.
+
+        Raises `StaleToken` otherwise. After `Unavailable` or a cancellation the write may still
+        apply, until the hold ends. The holder of a read lock or a semaphore passes too.
+        """
+        await self._call(partial(self._put, key, value))
+
+    async def delete(self, key: str | bytes) -> bool:
+        """Deletes a key in Holdfast, and returns whether it existed. Fenced like `put`."""
+        return (await self._call(partial(self._delete, key))).deleted > 0
+
+    async def proclaim(self, value: str | bytes) -> None:
+        """Changes the value that observers see. Only an exclusive holder can. Fenced like `put`."""
+        await self._call(partial(self._proclaim, value))
+
+    async def downgrade(self, name: str | None = None) -> None:
+        """Turns the lock into a read lock with the same token. Finish all writes before."""
+        await self.relax(SHARED, name=name)
+
+    async def relax(self, limit: int, *, weight: int = 1, name: str | None = None) -> None:
+        """Raises the limit or lowers the weight of a hold, which keeps its token."""
+        receipt = Pending(self._ticket.engine)
+        try:
+            self._relax(receipt, name, limit, weight)
+            await _wait(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
+            self._check_relaxed(receipt)
+        finally:
+            receipt.engine.withdraw(receipt)
+
+    async def _call(self, prepare: Callable[[], Unary[T]]) -> T:
+        places, job = self.places, prepare()
+        try:
+            await _run(job)
+        finally:
+            self._note_refusal(job.error, places)
+        return job.answer
+
+
+class Shard(Held):
+    """The guard of the shard `number`. It ends when the shard moves to another member."""
+
+    number: int
+
+
+class Lock(BaseLock):
+    """A request for locks. Each `async with` statement acquires it anew, and gives a `Held`.
+
+    Tasks may share the object, and then exclude each other as processes do.
+    """
+
+    _client: "Client"
+
+    def __init__(self, client: "Client", request: Spec) -> None:
+        super().__init__(client, request)
+        self._blocks: Blocks[Held] = Blocks()
+
+    async def __aenter__(self) -> Held:
+        task = _current_task()
+        self._blocks.check_free(task)
+        held = self._blocks.by_user[task] = await (await self.acquire()).__aenter__()
+        return held
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        task = None
+        # A coroutine that is collected after its loop has ended has no task.
+        with suppress(RuntimeError):
+            task = asyncio.current_task()
+        await self._blocks.pop(task).__aexit__(kind, error, traceback)
+
+    async def acquire(self) -> Held:
+        """Waits for the grant. It is held until `release()`, a loss, or the end of the process.
+
+        A loss cancels work only inside `async with held`. Raises `Busy` after `wait`, or
+        `Unavailable` if no member has taken the request by then. After any exception, also a
+        cancellation, the request has left the queue. Limit the time by `wait` or
+        `asyncio.timeout`: `asyncio.wait_for` can drop a guard that arrives with a cancellation.
+        """
+        return await _acquire(self._client, self._spec)
+
+    async def try_acquire(self) -> Held | None:
+        """Acquires only if that needs no waiting, and otherwise returns None."""
+        try:
+            return await _acquire(self._client, replace(self._spec, wait=0))
+        except Busy:
+            return None
+
+
+class Group:
+    """This process as a member of a group; see `Client.group`.
+
+    `async for` yields `members` now and after each change.
+    """
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+
+    @property
+    def member(self) -> str:
+        """This member's id."""
+        return self._membership.member
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The sorted ids of the living members, as last reported."""
+        return self._membership.view.members
+
+    async def __aiter__(self) -> AsyncIterator[tuple[str, ...]]:
+        membership, seen = self._membership, None
+        while True:
+            await _wait(membership.changes, partial(membership.has_news, seen))
+            membership.check()
+            if (members := self.members) != seen:
+                yield (seen := members)
+
+
+class Client(BaseClient[Lock]):
+    """A client for all tasks and event loops of a process, with one session for all their locks.
+
+    The arguments are those of `holdfast_client.connect`, but `Client(...)` connects only on first
+    use. A fork is handled as by `holdfast_client.Client`.
+    """
+
+    _lock_type = Lock
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    async def lead(
+        self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""
+    ) -> T:
+        """Campaigns in an election, and runs `work` in each term that this process wins.
+
+        When a term is lost or another client asks for it, the work is cancelled, and this
+        campaigns again. When the work returns or fails within its term, this resigns and passes
+        the result on. `value` is what observers see.
+        """
+        request = candidacy(name, value)
+        while True:
+            try:
+                term = await _acquire(self, request)
+            except LockLost:
+                continue
+            if results := await _serve(term, partial(work, term)):
+                return results[0]
+
+    async def observe(self, name: str) -> AsyncGenerator[Leader | None, None]:
+        """Yields the `Leader` of an election, or None, now and after each change."""
+        job = _jobs.Leaders(self._engine(), to_name("name", name))
+        try:
+            _jobs.start(job)
+            while True:
+                await _wait(job.changes, job.has_news)
+                job.raise_error()
+                yield job.unread.popleft()
+        finally:
+            job.engine.withdraw(job)
+
+    @asynccontextmanager
+    async def group(self, name: str, *, member: str | None = None) -> AsyncIterator[Group]:
+        """Joins a group for an `async with` block, and joins again after each loss of the session.
+
+        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique.
+        """
+        membership = Membership(self._engine(), name, member)
+        try:
+            membership.join()
+            await _wait(membership.changes, membership.is_answered, self._settings.timeout)
+            membership.check_joined()
+            yield Group(membership)
+        finally:
+            membership.leave()
+
+    async def shards(
+        self,
+        group: str,
+        work: Callable[[Shard], Awaitable[object]],
+        *,
+        count: int,
+        member: str | None = None,
+    ) -> None:
+        """Divides the shards 0 to `count` - 1 among the living members of a group, until cancelled.
+
+        `work` runs in a task for each shard of this member, and is cancelled when the shard
+        moves. Work that returns earlier runs again after a second. An exception of the work stops
+        all shards, and is raised here; several are raised as a group.
+
+        A shard has one owner at a time, and few move when a member comes or goes. All members
+        must give the same `count`. With a stable `member`, a restarted process gets its shards.
+        """
+        membership = Membership(self._engine(), group, member)
+        sharing = Sharing(membership, whole("count", count, MOST_SHARDS))
+
+        async def work_and_pause(shard: Shard) -> None:
+            await work(shard)
+            await _wait(membership.changes, shard._ticket.has_ended, RESTART_SECONDS)
+
+        try:
+            async with asyncio.TaskGroup() as workers:
+                membership.join()
+                while True:
+                    await _wait(membership.changes, sharing.has_news)
+                    for number, ticket in sharing.take().items():
+                        shard = Shard(ticket, self)
+                        shard.number = number
+                        workers.create_task(_serve(shard, partial(work_and_pause, shard)))
+        except ExceptionGroup as failures:
+            if len(failures.exceptions) > 1:
+                raise
+            failure = failures.exceptions[0]
+        finally:
+            sharing.stop()
+            for ticket in sharing.working.values():
+                ticket.release()
+        raise failure
+
+    async def close(self) -> None:
+        """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
+
+        It releases what this task has from `acquire()`. Other holds stay until their work has
+        returned, for which this waits `grace` and two seconds; the rest happens in the background,
+        also if this is cancelled. The end of the interpreter closes a client too.
+        """
+        engine, timeout = self._begin_close(_current_task())
+        await _wait(engine.finished.changes, engine.finished.is_settled, timeout)
+
+
+class Connecting:
+    """The result of `connect`. `await` gives the client; `async with` also closes it."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def __await__(self) -> Generator[Any, None, Client]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Client:
+        try:
+            await _run(Job(self._client._engine()))
+        except BaseException:
+            self._client._engine().shut_down()
+            raise
+        return self._client
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._client.close()
+
+
+def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Connecting:
+    """Like `holdfast_client.connect`, for `async with connect() as hf` or `await connect()`."""
+    return Connecting(Client(endpoints, **options))
+
+
+async def _acquire(client: Client, request: Spec) -> Held:
+    ticket = Ticket(client._engine(), request)
+    try:
+        ticket.enter()
+        await _wait(ticket.changes, ticket.is_answered, ticket.patience)
+        ticket.check_granted()
+        ticket.keeper = asyncio.current_task()
+        return Held(ticket, client)
+    except BaseException:
+        ticket.release()
+        raise
+
+
+async def _serve(held: Held, work: Callable[[], Awaitable[T]]) -> list[T]:
+    """Runs `work` under a hold. Returns its result in a list, which is empty after a loss."""
+    try:
+        async with held:
+            return [await work()]
+    except Exception as error:
+        if not held._ticket.only_reports_end(error):
+            raise
+        return []
+
+
+async def _run(job: Job) -> None:
+    try:
+        _jobs.start(job)
+        await _wait(job.changes, job.is_settled, job.engine.settings.timeout)
+        _jobs.check_answered(job)
+    finally:
+        job.engine.withdraw(job)
+
+
+async def _wait(changes: Changes, is_ready: Callable[[], bool], timeout: float = inf) -> None:
+    """Waits until `is_ready()`, or for `timeout` seconds."""
+    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    deadline = loop.time() + timeout
+    listener = partial(_call_soon, loop, woken.set)
+    try:
+        changes.listeners.add(listener)
+        while not is_ready() and loop.time() < deadline:
+            timer = loop.call_at(deadline, woken.set) if deadline < inf else None
+            try:
+                await woken.wait()
+            finally:
+                woken.clear()
+                if timer:
+                    timer.cancel()
+    finally:
+        changes.listeners.discard(listener)
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    # A closed loop has no task left to wake.
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(callback)
+
+
+def _current_task() -> asyncio.Task[Any]:
+    if (task := asyncio.current_task()) is None:
+        raise RuntimeError("this must be called in a task")
+    return task

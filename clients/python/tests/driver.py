@@ -1,0 +1,336 @@
+"""The driver for tests/conformance: `python driver.py threads` or `python driver.py asyncio`."""
+
+import asyncio
+import json
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
+
+import defects
+
+import holdfast_client as holdfast
+from holdfast_client import aio
+
+Command = dict[str, Any]
+Result = dict[str, Any] | None
+
+#: The suite runs on busy machines.
+TIMEOUT_SECONDS = 30
+ERRORS: dict[type[BaseException], str] = {
+    holdfast.Busy: "busy",
+    holdfast.StaleToken: "stale",
+    holdfast.LockLost: "lost",
+    holdfast.Cancelled: "cancelled",
+    asyncio.CancelledError: "cancelled",
+    holdfast.PermissionDenied: "denied",
+    holdfast.Unauthenticated: "unauthenticated",
+    holdfast.InvalidArgument: "invalid",
+    holdfast.Unavailable: "unavailable",
+    holdfast.Closed: "closed",
+}
+printing = threading.Lock()
+
+
+class Call:
+    """One command, with what later commands need of it."""
+
+    def __init__(self, command: Command) -> None:
+        self.command = command
+        self.guard: Any = None
+        self.lock: Any = None
+        self.is_released = self.is_cancelled = False
+        self.cancel: Callable[[], object] = lambda: None
+        #: Wakes each running work.
+        self.wakers: set[Callable[[], object]] = set()
+
+    def emit(self, event: str, **fields: object) -> None:
+        with printing:
+            at = time.clock_gettime(time.CLOCK_BOOTTIME)
+            print(json.dumps({"event": event, "id": self.command["id"], "at": at, **fields}))
+            sys.stdout.flush()
+
+    @contextmanager
+    def reporting(self) -> Iterator[dict[str, Any]]:
+        result: dict[str, Any] = {}
+        try:
+            yield result
+        except (Exception, asyncio.CancelledError) as error:
+            name = next((name for kind, name in ERRORS.items() if isinstance(error, kind)), "other")
+            result.update(error=name, message=str(error) or name)
+            if name == "other":
+                traceback.print_exc()
+        self.emit("done", **result)
+
+    @contextmanager
+    def working(self, guard: Any, wake: Callable[[], object]) -> Iterator[dict[str, int]]:
+        shard = {"shard": guard.number} if hasattr(guard, "number") else {}
+        places = [{"name": n, "slot": p.slot, "floor": p.floor} for n, p in guard.places.items()]
+        self.guard = guard
+        self.wakers.add(wake)
+        self.emit("granted", token=guard.token, places=places, **shard)
+        try:
+            yield shard
+        finally:
+            self.wakers.discard(wake)
+            self.is_released = False
+            self.emit("stopped", token=guard.token, **shard)
+
+    def report_ask(self, ask: holdfast.Ask | None) -> None:
+        if ask:
+            self.emit("asked", by=ask.by, reason=ask.reason)
+
+    def report_leader(self, leader: holdfast.Leader | None) -> None:
+        value, token = (leader.value.decode(), leader.token) if leader else (None, None)
+        self.emit("leader", value=value, token=token)
+
+    def cancelled_by(self, target: Any) -> Any:
+        self.cancel = target.cancel
+        if self.is_cancelled:
+            target.cancel()
+        return target
+
+
+class Driver:
+    """The commands that are the same for both kinds of client."""
+
+    client_type: Any
+
+    def __init__(self) -> None:
+        self.calls: dict[str, Call] = {}
+        self.client: Any = None
+
+    def dispatch(self, line: str) -> None:
+        command = json.loads(line)
+        if command["do"] == "release":
+            call = self.calls[command["id"]]
+            call.is_released = True
+            for wake in call.wakers.copy():
+                wake()
+        elif command["do"] == "cancel":
+            call = self.calls[command["id"]]
+            call.is_cancelled = True
+            call.cancel()
+        else:
+            call = self.calls[command["id"]] = Call(command)
+            if (immediate := getattr(self, f"now_{command['do']}", None)) is None:
+                self.start(call)
+                return
+            with call.reporting() as result:
+                result.update(immediate(command) or {})
+
+    def start(self, call: Call) -> None:
+        raise NotImplementedError
+
+    def now_connect(self, command: Command) -> None:
+        options = {name: command.get(name) for name in ("ttl", "grace", "owner", "watchdog")}
+        self.client = self.client_type(timeout=TIMEOUT_SECONDS, **options)
+
+    def now_valid(self, command: Command) -> Result:
+        return {"valid": self.calls[command["hold"]].guard.valid}
+
+    def now_progress(self, command: Command) -> None:
+        self.calls[command["hold"]].guard.progress()
+
+    def now_jump(self, command: Command) -> None:
+        defects.jump(command["seconds"])
+
+    def request(self, command: Command) -> Any:
+        def one(want: Command) -> Any:
+            if want["kind"] == "semaphore":
+                return self.client.semaphore(want["name"], want["limit"], weight=want["weight"])
+            return getattr(self.client, want["kind"])(want["name"])
+
+        return self.client.all(*map(one, command["wants"]), wait=command.get("wait"))
+
+    def guard_call(self, command: Command) -> Any:
+        arguments = [command[name] for name in ("key", "value") if name in command]
+        return getattr(self.calls[command["hold"]].guard, command["do"])(*arguments)
+
+    def fork(self, command: Command, child: Callable[[Call, str], int]) -> Result:
+        parent = self.calls[command["hold"]]
+        reading, writing = os.pipe()
+        if (pid := os.fork()) == 0:
+            try:
+                report = {"valid": parent.guard.valid, "token": child(parent, command["name"])}
+                os.write(writing, json.dumps(report).encode())
+            except BaseException:
+                traceback.print_exc()
+            os._exit(0)
+        os.close(writing)
+        os.waitpid(pid, 0)
+        with open(reading) as pipe:
+            return dict(json.load(pipe))
+
+
+def value_result(command: Command, answer: Any) -> Result:
+    is_get = command["do"] == "get"
+    return {"value": None if answer is None else answer.decode()} if is_get else None
+
+
+class Threads(Driver):
+    client_type = holdfast.Client
+
+    def main(self) -> None:
+        for line in sys.stdin:
+            self.dispatch(line)
+
+    def start(self, call: Call) -> None:
+        def run() -> None:
+            with call.reporting() as result:
+                result.update(self.perform(call, call.command) or {})
+
+        threading.Thread(target=run, daemon=True).start()
+
+    def perform(self, call: Call, command: Command) -> Result:
+        client: holdfast.Client = self.client
+        match command["do"]:
+            case "acquire":
+                call.lock = call.cancelled_by(self.request(command))
+                with call.lock as held:
+                    self.work(call, held)
+            case "lead":
+                for term in call.cancelled_by(client.lead(command["name"], value=command["value"])):
+                    with term:
+                        if self.work(call, term):
+                            break
+            case "shards":
+                name, count, member = command["name"], command["count"], command["member"]
+                shards = call.cancelled_by(client.shards(name, count=count, member=member))
+                shards.run(lambda shard: self.work(call, shard))
+            case "group":
+                with client.group(command["name"], member=command["member"]) as group:
+                    for members in call.cancelled_by(group):
+                        call.emit("members", members=members)
+            case "observe":
+                for leader in call.cancelled_by(client.observe(command["name"])):
+                    call.report_leader(leader)
+            case "block":
+                time.sleep(command["seconds"])
+            case "fork":
+                return self.fork(command, self.child)
+            case "close":
+                client.close()
+            case _:
+                return value_result(command, self.guard_call(command))
+        return None
+
+    def work(self, call: Call, guard: holdfast.Held) -> bool:
+        """Returns whether it has ended without being cancelled."""
+        woken, released = threading.Event(), threading.Event()
+
+        def wake() -> None:
+            released.set()
+            woken.set()
+
+        def watch() -> None:
+            call.report_ask(guard.wait_asked())
+            guard.sleep()
+            woken.set()
+
+        with call.working(guard, wake) as shard:
+            threading.Thread(target=watch, daemon=True).start()
+            if not call.is_released:
+                woken.wait()
+            if guard.valid:
+                return True
+            call.emit("cancelled", **shard)
+            if call.command.get("linger"):
+                released.wait()
+            return False
+
+    def child(self, parent: Call, name: str) -> int:
+        with suppress(holdfast.LockLost):
+            parent.lock.__exit__(None, None, None)
+        with self.client, self.client.lock(name, wait=0) as held:
+            return int(held.token)
+
+
+class Asyncio(Driver):
+    client_type = aio.Client
+
+    def main(self) -> None:
+        loop = self.loop = asyncio.new_event_loop()
+        threading.Thread(target=loop.run_forever, daemon=True).start()
+        for line in sys.stdin:
+            loop.call_soon_threadsafe(self.dispatch, line)
+
+    def start(self, call: Call) -> None:
+        async def run() -> None:
+            with call.reporting() as result:
+                # A task that is cancelled before its start would not report.
+                call.cancelled_by(task)
+                result.update(await self.perform(call, call.command) or {})
+
+        task = self.loop.create_task(run())
+
+    async def perform(self, call: Call, command: Command) -> Result:
+        client: aio.Client = self.client
+
+        async def work(guard: aio.Held) -> None:
+            await self.work(call, guard)
+
+        match command["do"]:
+            case "acquire":
+                call.lock = self.request(command)
+                async with call.lock as held:
+                    await work(held)
+            case "lead":
+                await client.lead(command["name"], work, value=command["value"])
+            case "shards":
+                name, count, member = command["name"], command["count"], command["member"]
+                await client.shards(name, work, count=count, member=member)
+            case "group":
+                async with client.group(command["name"], member=command["member"]) as group:
+                    async for members in group:
+                        call.emit("members", members=members)
+            case "observe":
+                async for leader in client.observe(command["name"]):
+                    call.report_leader(leader)
+            case "block":
+                time.sleep(command["seconds"])
+            case "fork":
+                return await asyncio.to_thread(
+                    self.fork, command, lambda *arguments: asyncio.run(self.child(*arguments))
+                )
+            case "close":
+                await client.close()
+            case _:
+                return value_result(command, await self.guard_call(command))
+        return None
+
+    async def work(self, call: Call, guard: aio.Held) -> None:
+        async def watch() -> None:
+            call.report_ask(await guard.wait_asked())
+
+        released = asyncio.Event()
+        with call.working(guard, released.set) as shard:
+            watcher = asyncio.create_task(watch())
+            try:
+                if not call.is_released:
+                    await released.wait()
+            except asyncio.CancelledError:
+                call.emit("cancelled", **shard)
+                if call.command.get("linger"):
+                    await released.wait()
+                raise
+            finally:
+                watcher.cancel()
+
+    async def child(self, parent: Call, name: str) -> int:
+        with suppress(holdfast.LockLost):
+            await parent.lock.__aexit__(None, None, None)
+        async with self.client, self.client.lock(name, wait=0) as held:
+            return int(held.token)
+
+
+if __name__ == "__main__":
+    defects.install(os.environ.get("HOLDFAST_CLIENT_DEFECT", ""))
+    (Threads() if sys.argv[1] == "threads" else Asyncio()).main()
