@@ -1,0 +1,152 @@
+"""Real members, through the harness program, each behind a proxy that can cut it off."""
+
+import json
+import os
+import socket
+import subprocess
+import threading
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from drivers import CLIENTS, TARGET, Driver, environment
+from inbox import PATIENCE, eventually
+
+ETCDCTL = os.environ.get("ETCDCTL", "etcdctl")
+MEMBERS = 3
+# Seconds. No stall of a busy machine ends a session with this TTL.
+LONG_TTL = 60
+LOG_LINES = 15
+
+
+class Proxy:
+    """Forwards TCP. While it is cut, connections stay open, and their bytes arrive after `heal`."""
+
+    def __init__(self, target: str, host: str = "127.0.0.1") -> None:
+        scheme, _, port = target.split(":")
+        self._target = ("127.0.0.1", int(port))
+        self._listener = socket.create_server((host, 0))
+        self._flowing = threading.Event()
+        self._flowing.set()
+        self.refuses = False
+        self.url = f"{scheme}://{host}:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def cut(self) -> None:
+        self._flowing.clear()
+
+    def heal(self) -> None:
+        self._flowing.set()
+
+    def close(self) -> None:
+        self.heal()
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                threading.Thread(target=self._serve, args=(client,), daemon=True).start()
+
+    def _serve(self, client: socket.socket) -> None:
+        with client, suppress(OSError):
+            if self.refuses:
+                return
+            with socket.create_connection(self._target) as member:
+                back = threading.Thread(target=self._copy, args=(member, client), daemon=True)
+                back.start()
+                self._copy(client, member)
+                back.join()
+
+    def _copy(self, source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                self._flowing.wait()
+                sink.sendall(data)
+        self._flowing.wait()
+        with suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+
+class Cluster(ExitStack):
+    """Three members, with the harness's `settings`. Leaving it ends them and their clients."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__()
+        self._settings = settings
+
+    def __enter__(self) -> "Cluster":
+        with ExitStack() as stack:
+            self._harness = stack.enter_context(
+                subprocess.Popen(
+                    [TARGET / "debug/harness"],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    text=True,
+                )
+            )
+            self.state = self.do("start", members=MEMBERS, **self._settings)
+            stack.callback(self._print_logs)
+            self.push(stack.pop_all())
+        self.endpoints: list[str] = self.state["endpoints"]
+        self.variables = {"ETCDCTL_ENDPOINTS": ",".join(self.endpoints)}
+        for field, variable in (("ca", "CACERT"), ("cert", "CERT"), ("key", "KEY")):
+            if field in self.state:
+                self.variables[f"ETCDCTL_{variable}"] = self.state[field]
+        if "user" in self.state:
+            self.variables["ETCDCTL_USER"] = f"{self.state['user']}:{self.state['password']}"
+        return self
+
+    def _print_logs(self) -> None:
+        for path in self.state["logs"]:
+            with open(path, encoding="utf-8", errors="replace") as log:
+                print(f"--- {path}\n{''.join(log.readlines()[-LOG_LINES:])}")
+
+    def do(self, do: str, **fields: Any) -> dict[str, Any]:
+        assert self._harness.stdin
+        assert self._harness.stdout
+        print(f"harness: {do} {fields}")
+        print(json.dumps({"do": do, **fields}), file=self._harness.stdin, flush=True)
+        reply: dict[str, Any] = json.loads(self._harness.stdout.readline())
+        assert "error" not in reply, reply
+        return reply
+
+    def leader(self) -> int:
+        return int(self.do("leader")["leader"])
+
+    def proxies(self, host: str = "127.0.0.1") -> list[Proxy]:
+        proxies = [Proxy(endpoint, host) for endpoint in self.endpoints]
+        for proxy in proxies:
+            self.callback(proxy.close)
+        return proxies
+
+    def launch(self, client: str, via: list[Proxy] | None = None, **variables: str) -> Driver:
+        if via:
+            variables["ETCDCTL_ENDPOINTS"] = ",".join(proxy.url for proxy in via)
+        driver = Driver(client, self.variables | variables)
+        self.callback(driver.kill)
+        return driver
+
+    def connect(
+        self, client: str, via: list[Proxy] | None = None, ttl: int = LONG_TTL, **variables: str
+    ) -> Driver:
+        driver = self.launch(client, via, **variables)
+        driver.run("connect", ttl=ttl, grace=2, owner=client)
+        return driver
+
+    def connect_all(
+        self, via: list[Proxy] | None = None, ttl: int = LONG_TTL, **variables: str
+    ) -> list[Driver]:
+        return [self.connect(client, via, ttl, **variables) for client in CLIENTS]
+
+    def etcdctl(self, *arguments: str) -> str:
+        limits = [f"--{limit}-timeout={PATIENCE.get()}s" for limit in ("dial", "command")]
+        command = [ETCDCTL, *limits, *arguments]
+        return subprocess.check_output(command, env=environment(self.variables), text=True)
+
+    def places(self, name: str) -> list[str]:
+        return self.etcdctl("get", "--prefix", "--keys-only", f"{name}/").split()
+
+    def await_places(self, name: str, count: int) -> None:
+        eventually(f"{name} has {count} places", lambda: len(self.places(name)) == count)

@@ -1,0 +1,176 @@
+"""The drivers of the clients, as processes. README.md describes their protocol."""
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from inbox import Inbox, now
+
+ROOT = Path(__file__).resolve().parents[2]
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+RUST_PROGRAMS = TARGET / "debug/examples"
+GO_PROGRAMS = TARGET / "clients/go-programs"
+
+_PYTHON = [sys.executable, str(ROOT / "clients/python/tests/driver.py")]
+_COMMANDS = {
+    "rust": [str(RUST_PROGRAMS / "driver")],
+    "threads": [*_PYTHON, "threads"],
+    "asyncio": [*_PYTHON, "asyncio"],
+    "go": [str(GO_PROGRAMS / "driver")],
+}
+CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(_COMMANDS)).split(",")
+
+Event = dict[str, Any]
+Want = dict[str, Any]
+
+
+def lock(name: str) -> Want:
+    return {"name": name, "kind": "lock"}
+
+
+def read(name: str) -> Want:
+    return {"name": name, "kind": "read"}
+
+
+def semaphore(name: str, limit: int, weight: int = 1) -> Want:
+    return {"name": name, "kind": "semaphore", "limit": limit, "weight": weight}
+
+
+def environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """This process's variables, without any that could lead a client to another server."""
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("ETCD", "HOLDFAST", "PG")) and not name.lower().endswith("_proxy")
+    } | dict(variables)
+
+
+class Driver:
+    """One client process. Its commands and output are printed, which pytest shows on failure."""
+
+    def __init__(self, client: str, variables: Mapping[str, str]) -> None:
+        self.client = client
+        self.events: Inbox[Event] = Inbox()
+        self.stderr: list[str] = []
+        self.process = subprocess.Popen(
+            _COMMANDS[client],
+            env=environment(variables),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            encoding="utf-8",
+        )
+        self._ids = itertools.count(1)
+        self._writing = threading.Lock()
+        for reader in (self._read_events, self._read_stderr):
+            threading.Thread(target=reader, daemon=True).start()
+
+    def __repr__(self) -> str:
+        return f"{self.client}[{self.process.pid}]"
+
+    def _read_events(self) -> None:
+        assert self.process.stdout
+        try:
+            for line in self.process.stdout:
+                print(f"{now():.3f} {self} printed {line[:500].rstrip()}")
+                self.events.put(json.loads(line))
+        finally:
+            self.events.close()
+
+    def _read_stderr(self) -> None:
+        assert self.process.stderr
+        for line in self.process.stderr:
+            print(f"{now():.3f} {self} logged {line.rstrip()}")
+            self.stderr.append(line)
+
+    def send(self, command: dict[str, Any]) -> None:
+        assert self.process.stdin
+        line = json.dumps(command)
+        with self._writing:
+            print(f"{now():.3f} {self} is sent {line[:500]}")
+            self.process.stdin.write(line + "\n")
+            self.process.stdin.flush()
+
+    def start(self, do: str, **fields: Any) -> "Call":
+        call = Call(self, f"{do}-{next(self._ids)}")
+        self.send({"do": do, "id": call.id, **fields})
+        return call
+
+    def run(self, do: str, **fields: Any) -> Event:
+        """Runs a command that must succeed."""
+        return self.start(do, **fields).succeeds()
+
+    def acquire(self, *wants: Want, **options: Any) -> "Call":
+        return self.start("acquire", wants=wants, **options)
+
+    def hold(self, *wants: Want, **options: Any) -> "Call":
+        """Acquires, and waits for the grant."""
+        call = self.acquire(*wants, **options)
+        call.granted()
+        return call
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class Call:
+    """One command of a driver, with its events."""
+
+    def __init__(self, driver: Driver, id: str) -> None:
+        self.driver = driver
+        self.id = id
+        self.grant: Event = {}
+
+    def next(self, *kinds: str) -> Event:
+        """Waits for an event of one of these kinds; fails at once if the call ends instead."""
+        what = f"{' or '.join(kinds)} of {self.id} in {self.driver}"
+        event = self.driver.events.take(
+            what, lambda event: event["id"] == self.id and event["event"] in (*kinds, "done")
+        )
+        assert event["event"] in kinds, f"expected {what}, got {event}"
+        return event
+
+    def seen(self, *kinds: str) -> list[Event]:
+        events = self.driver.events.history()
+        return [event for event in events if event["id"] == self.id and event["event"] in kinds]
+
+    def granted(self) -> Event:
+        self.grant = self.next("granted")
+        return self.grant
+
+    @property
+    def token(self) -> int:
+        return int(self.grant["token"])
+
+    def succeeds(self) -> Event:
+        done = self.next("done")
+        assert not done.get("error"), f"{self.driver}: {done}"
+        return done
+
+    def fails(self, *errors: str) -> Event:
+        done = self.next("done")
+        assert done.get("error") in errors, f"{self.driver}: expected {errors}, got {done}"
+        assert done["message"]
+        return done
+
+    def release(self) -> "Call":
+        self.driver.send({"do": "release", "id": self.id})
+        return self
+
+    def cancel(self) -> "Call":
+        self.driver.send({"do": "cancel", "id": self.id})
+        return self
+
+    def guard(self, do: str, **fields: Any) -> "Call":
+        """Starts a command on this call's guard."""
+        return self.driver.start(do, hold=self.id, **fields)
+
+    def valid(self) -> bool:
+        return bool(self.guard("valid").succeeds()["valid"])

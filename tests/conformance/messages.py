@@ -1,0 +1,33 @@
+"""The API's messages, built from `proto/` and so independent of every client's codec."""
+
+import subprocess
+import sys
+import tempfile
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from google.protobuf import descriptor_pb2, message_factory
+
+from drivers import ROOT
+
+
+@cache
+def _classes() -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as folder:
+        output = Path(folder, "descriptors")
+        protoc = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=.", "--include_imports"]
+        files = ["holdfast/v1/locks.proto", "etcd/auth.proto", "etcd/kv.proto"]
+        subprocess.run(
+            [*protoc, f"--descriptor_set_out={output}", *files], cwd=ROOT / "proto", check=True
+        )
+        descriptors = descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes())
+    return dict(message_factory.GetMessages(descriptors.file))
+
+
+def holdfast(name: str) -> Any:
+    return _classes()[f"holdfast.v1.{name}"]
+
+
+def etcd(name: str) -> Any:
+    return _classes()[f"etcdserverpb.{name}"]

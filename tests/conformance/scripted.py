@@ -1,0 +1,249 @@
+"""A server whose answers a test chooses, for exact orders of messages.
+
+By itself it answers only Open, Close, logins, Pings (while `renews` is set) and probes. A probe is
+a try of the name `probe`: its Busy proves that both sides have read all earlier messages.
+"""
+
+import itertools
+import queue
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import grpc
+from google.protobuf.text_format import MessageToString
+
+from inbox import Inbox, now
+from messages import etcd, holdfast
+
+PROBE = "probe"
+ENDPOINTS = 2
+MAX_CALLS = 16
+
+
+@dataclass
+class Status:
+    """The end of a call. `reason` is the name of a `holdfast.v1.Reason`."""
+
+    code: grpc.StatusCode
+    reason: str = ""
+    text: str = "holdfast: scripted failure"
+
+    def apply(self, context: grpc.ServicerContext) -> None:
+        if self.reason:
+            context.set_trailing_metadata((("holdfast-reason", self.reason),))
+        context.set_code(self.code)
+        context.set_details(self.text)
+
+
+NO_LEADER = Status(grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
+SESSION_ENDED = Status(grpc.StatusCode.FAILED_PRECONDITION, "SESSION_ENDED")
+UNAUTHENTICATED = Status(
+    grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED", "etcdserver: invalid auth token"
+)
+STALE_TOKEN = Status(
+    grpc.StatusCode.FAILED_PRECONDITION, "STALE_TOKEN", "holdfast: stale fencing token"
+)
+
+
+class Stream:
+    """One call of `Locks/Session`. `first` is its Open or Attach."""
+
+    def __init__(self, endpoint: int, metadata: dict[str, Any], first: Any, ttl: int) -> None:
+        self.endpoint = endpoint
+        self.metadata = metadata
+        self.kind: str = first.WhichOneof("request")
+        self.first = getattr(first, self.kind)
+        self.ttl = ttl
+        self.is_attached = False
+        self.requests: Inbox[Any] = Inbox()
+        self.responses: queue.SimpleQueue[bytes | Status] = queue.SimpleQueue()
+
+    def expect(self, kind: str) -> Any:
+        request = self.requests.take(f"the client's {kind}", lambda it: it.HasField(kind))
+        return getattr(request, kind)
+
+    def received(self, kind: str) -> list[Any]:
+        return [getattr(it, kind) for it in self.requests.history() if it.HasField(kind)]
+
+    def left(self) -> list[int]:
+        return [leave.id for leave in self.received("leave")]
+
+    def send(self, kind: str, **fields: Any) -> None:
+        print(f"{now():.3f} endpoint {self.endpoint} sends {kind} {fields}")
+        self.responses.put(holdfast("SessionResponse")(**{kind: fields}).SerializeToString())
+
+    def grant(self, enter: Any, token: int, slot: int = 0, floor: int | None = None) -> None:
+        places = [
+            {
+                "name": want.name,
+                "key": want.name + b"/1.%d" % enter.id,
+                "weight": want.weight,
+                "limit": want.limit,
+                "slot": slot if want.limit > 1 else 0,
+                "floor": floor if floor and want.limit > 1 else token,
+            }
+            for want in sorted(enter.wants, key=lambda want: want.name)
+        ]
+        self.send("granted", id=enter.id, token=token, revision=token, places=places)
+
+    def attached(self) -> None:
+        """Ends the answer to Attach."""
+        self.is_attached = True
+        self.send("attached", lease=self.first.lease, epoch=self.first.epoch, ttl_seconds=self.ttl)
+
+    def end(self, status: Status) -> None:
+        print(f"{now():.3f} endpoint {self.endpoint} ends the stream: {status}")
+        self.responses.put(status)
+
+
+@dataclass
+class KeyCall:
+    """A call of etcd's KV service, which waits for `answer`."""
+
+    method: str
+    request: Any
+    metadata: dict[str, Any]
+    answers: "queue.SimpleQueue[tuple[Status | None, int]]" = field(
+        default_factory=queue.SimpleQueue
+    )
+
+    def fences(self, header: str) -> list[bytes]:
+        """The value of this header, in its text and its binary form."""
+        values = [
+            self.metadata[name] for name in (header, f"{header}-bin") if name in self.metadata
+        ]
+        return [value.encode() if isinstance(value, str) else value for value in values]
+
+    def answer(self, status: Status | None = None, checked: int = 1) -> None:
+        self.answers.put((status, checked))
+
+
+class Server:
+    """Several endpoints of one imagined cluster."""
+
+    def __init__(self) -> None:
+        self.renews = True
+        self.accepts_password = True
+        # Overrides the TTL that Open asks for.
+        self.ttl: int | None = None
+        self.streams: Inbox[Stream] = Inbox()
+        self.key_calls: Inbox[KeyCall] = Inbox()
+        self.logins: list[Any] = []
+        self.violations: list[str] = []
+        self.endpoints: list[str] = []
+        self._leases = itertools.count(0x7000_0000_0000_0001)
+        self._ttl_of: dict[int, int] = {}
+        self._servers = [self._listen(endpoint) for endpoint in range(ENDPOINTS)]
+
+    def _listen(self, endpoint: int) -> grpc.Server:
+        unary, stream = grpc.unary_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
+        services = {
+            "holdfast.v1.Locks": {"Session": stream(partial(self._session, endpoint))},
+            "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
+            "etcdserverpb.KV": {
+                method: unary(partial(self._key_call, method))
+                for method in ("Put", "DeleteRange", "Txn")
+            },
+        }
+        # Loaded now, so that no answer waits for protoc.
+        holdfast("SessionRequest")
+        server = grpc.server(
+            ThreadPoolExecutor(MAX_CALLS),
+            handlers=[grpc.method_handlers_generic_handler(*it) for it in services.items()],
+            # The real server does not limit HTTP/2 pings, and shares no port.
+            options=[("grpc.http2.max_ping_strikes", 0), ("grpc.so_reuseport", 0)],
+        )
+        self.endpoints.append(f"http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        server.start()
+        return server
+
+    def stop(self) -> None:
+        for server in self._servers:
+            server.stop(None).wait()
+
+    def accept(self, kind: str) -> Stream:
+        """The next stream, which must begin with `open` or `attach`."""
+        stream = self.streams.take(f"a stream with {kind}")
+        assert stream.kind == kind, f"expected {kind}, got {stream.kind}"
+        return stream
+
+    def _authenticate(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        self.logins.append(etcd("AuthenticateRequest").FromString(request))
+        if not self.accepts_password:
+            text = "etcdserver: authentication failed, invalid user ID or password"
+            context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
+        response = etcd("AuthenticateResponse")(token=f"secret-token-{len(self.logins)}")
+        return bytes(response.SerializeToString())
+
+    def _key_call(self, method: str, request: bytes, context: grpc.ServicerContext) -> bytes:
+        metadata = dict(context.invocation_metadata())
+        call = KeyCall(method, etcd(f"{method}Request").FromString(request), metadata)
+        if not context.add_callback(partial(call.answer, NO_LEADER)):
+            return b""
+        self.key_calls.put(call)
+        status, checked = call.answers.get()
+        if status:
+            status.apply(context)
+        elif checked:
+            context.send_initial_metadata((("holdfast-fence-checked", str(checked)),))
+        response = etcd(f"{method}Response")(header={"revision": 1})
+        if method == "Txn":
+            response.succeeded = True
+            for operation in call.request.success:
+                kind = operation.WhichOneof("request").replace("request", "response")
+                getattr(response.responses.add(), kind).SetInParent()
+        return bytes(response.SerializeToString())
+
+    def _session(
+        self, endpoint: int, encoded: Iterator[bytes], context: grpc.ServicerContext
+    ) -> Iterator[bytes]:
+        requests = _decode(endpoint, encoded)
+        first = next(requests, None)
+        if first is None:
+            return
+        metadata = dict(context.invocation_metadata())
+        if first.HasField("open"):
+            lease = next(self._leases)
+            ttl = self._ttl_of[lease] = self.ttl or first.open.ttl_seconds
+            stream = Stream(endpoint, metadata, first, ttl)
+            stream.is_attached = True
+            stream.send("attached", lease=lease, epoch=1, ttl_seconds=ttl)
+        else:
+            stream = Stream(endpoint, metadata, first, self._ttl_of[first.attach.lease])
+        threading.Thread(target=self._read, args=(stream, requests), daemon=True).start()
+        self.streams.put(stream)
+        while isinstance(response := stream.responses.get(), bytes):
+            yield response
+        response.apply(context)
+
+    def _read(self, stream: Stream, requests: Iterator[Any]) -> None:
+        for request in requests:
+            kind = request.WhichOneof("request")
+            if not stream.is_attached or kind in ("open", "attach"):
+                self.violations.append(f"{kind} was sent out of order")
+            if kind == "enter" and request.enter.wants[0].name == PROBE.encode():
+                stream.send("busy", id=request.enter.id, name=PROBE.encode(), position=1)
+                continue
+            if kind == "ping" and self.renews:
+                stream.send("renewed", ping_id=request.ping.id)
+            stream.requests.put(request)
+            if kind == "close":
+                stream.send("closed")
+                break
+        stream.requests.close()
+        stream.responses.put(Status(grpc.StatusCode.OK, text=""))
+
+
+def _decode(endpoint: int, encoded: Iterator[bytes]) -> Iterator[Any]:
+    try:
+        for message in encoded:
+            request = holdfast("SessionRequest").FromString(message)
+            text = MessageToString(request, as_one_line=True)
+            print(f"{now():.3f} endpoint {endpoint} receives {text[:500]}")
+            yield request
+    except grpc.RpcError:
+        print(f"{now():.3f} endpoint {endpoint}: the client has cancelled its stream")

@@ -1,0 +1,121 @@
+"""All clients at once, while members or the clients themselves are killed, paused and cut off."""
+
+import signal
+
+import pytest
+
+from cluster import MEMBERS, Cluster
+from drivers import CLIENTS, lock
+
+# Seconds: for sessions that must outlast a silent member, and for those that must expire.
+FAILOVER_TTL = 30
+SHORT_TTL = 10
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause", "cut"])
+def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
+    cluster: Cluster, fault: str
+) -> None:
+    leader = cluster.leader()
+    proxies = cluster.proxies()
+    for member, proxy in enumerate(proxies):
+        proxy.refuses = member != leader
+    drivers = cluster.connect_all(proxies, FAILOVER_TTL)
+    holders = [driver.hold(lock(driver.client)) for driver in drivers]
+    observers = [driver.start("observe", name="election") for driver in drivers]
+    for observer in observers:
+        observer.next("leader")
+    gate = drivers[0].hold(lock("queue"))
+    waiters = []
+    for driver in drivers:
+        waiters.append(driver.acquire(lock("queue")))
+        cluster.await_places("queue", len(waiters) + 1)
+    for proxy in proxies:
+        proxy.refuses = False
+
+    if fault == "cut":
+        proxies[leader].cut()
+    else:
+        cluster.do(fault, member=leader)
+    # These commands are lost with the member, or delivered late.
+    during = [driver.acquire(lock(f"during-{driver.client}")) for driver in drivers]
+    for call in during:
+        call.granted()
+        call.release().succeeds()
+    # The waiters have kept their places: their tokens are older than the fault.
+    gate.release().succeeds()
+    for waiter in waiters:
+        assert waiter.granted()["token"] < min(call.token for call in during)
+        waiter.release().succeeds()
+    for held in holders:
+        held.guard("put", key="data", value=held.driver.client).succeeds()
+    drivers[0].start("lead", name="election", value="elected")
+    for observer in observers:
+        while observer.next("leader")["value"] != "elected":
+            pass
+
+    proxies[leader].heal()
+    if fault != "cut":
+        cluster.do("resume" if fault == "pause" else "restart", member=leader)
+    for held in holders:
+        cluster.await_places(f"during-{held.driver.client}", 0)
+        held.release().succeeds()
+
+
+def test_a_holder_that_is_cut_off_stops_before_its_successor_starts(cluster: Cluster) -> None:
+    proxies = cluster.proxies()
+    successor = cluster.connect(CLIENTS[0])
+    drivers = [cluster.launch(client, proxies) for client in CLIENTS]
+    for driver in drivers:
+        driver.run("connect", ttl=15, grace=4, owner=driver.client)
+    holders = [driver.hold(lock(driver.client)) for driver in drivers]
+    waiters = [successor.acquire(lock(client)) for client in CLIENTS]
+    for proxy in proxies:
+        proxy.cut()
+    for held, waiter in zip(holders, waiters, strict=True):
+        assert held.next("stopped")["at"] < waiter.granted()["at"]
+        held.fails("lost")
+        waiter.release().succeeds()
+
+    again = [driver.acquire(lock(driver.client)) for driver in drivers]
+    for proxy in proxies:
+        proxy.heal()
+    for call, waiter in zip(again, waiters, strict=True):
+        assert call.granted()["token"] > waiter.token
+
+
+def test_a_paused_holder_is_replaced_and_cannot_write(cluster: Cluster) -> None:
+    successor = cluster.connect(CLIENTS[-1])
+    holders = []
+    for client in CLIENTS:
+        driver = cluster.connect(client, ttl=SHORT_TTL)
+        holders.append(driver.hold(lock(client)))
+        driver.process.send_signal(signal.SIGSTOP)
+    for held in holders:
+        driver = held.driver
+        new = successor.hold(lock(driver.client))
+        new.guard("put", key="data", value="new").succeeds()
+        # The driver reads these first when it continues.
+        valid, late = held.guard("valid"), held.guard("put", key="data", value="late")
+        driver.process.send_signal(signal.SIGCONT)
+        assert not valid.succeeds()["valid"]
+        late.fails("stale", "lost")
+        held.fails("lost")
+        assert new.guard("get", key="data").succeeds()["value"] == "new"
+
+
+def test_leaders_stop_without_a_quorum_and_campaign_again_after_a_restart(cluster: Cluster) -> None:
+    drivers = cluster.connect_all(ttl=SHORT_TTL)
+    loops = [driver.start("lead", name=driver.client, value="v") for driver in drivers]
+    tokens = [loop.granted()["token"] for loop in loops]
+    leader = cluster.leader()
+    followers = [member for member in range(MEMBERS) if member != leader]
+    for member in followers:
+        cluster.do("kill", member=member)
+    for loop in loops:
+        loop.next("cancelled")
+    cluster.do("kill", member=leader)
+    for member in range(MEMBERS):
+        cluster.do("spawn", member=member)
+    for loop, token in zip(loops, tokens, strict=True):
+        assert loop.granted()["token"] > token

@@ -1,0 +1,83 @@
+"""TLS and logins, with all clients at once on real members."""
+
+import secrets
+import time
+from pathlib import Path
+
+import trustme
+
+from cluster import LONG_TTL, MEMBERS, Cluster
+from drivers import CLIENTS, Driver, lock
+
+LOGIN_SECONDS = 6
+
+
+def assert_no_lock_for_anyone(drivers: list[Driver]) -> None:
+    """A client may fail when it connects or at its first call."""
+    connects = [it.start("connect", ttl=LONG_TTL, grace=2, owner="refused") for it in drivers]
+    calls = [
+        call.driver.acquire(lock(f"refused-{call.driver}"), wait=3)
+        for call in connects
+        if not call.next("done").get("error")
+    ]
+    for call in calls:
+        assert call.next("granted", "done").get("error"), call.driver
+
+
+def test_names_and_authorities_are_verified(tmp_path: Path) -> None:
+    stranger = str(tmp_path / "ca")
+    trustme.CA().cert_pem.write_to_path(stranger)
+    with Cluster(tls=True) as cluster:
+        for driver in cluster.connect_all(cluster.proxies()):
+            driver.hold(lock(driver.client))
+        # The members' certificates do not name this address.
+        misnamed = cluster.proxies("127.0.0.2")
+        assert_no_lock_for_anyone(
+            [cluster.launch(client, misnamed) for client in CLIENTS]
+            + [cluster.launch(client, ETCDCTL_CACERT=stranger) for client in CLIENTS]
+        )
+
+
+def test_holders_outlast_the_replacement_of_all_certificates() -> None:
+    with Cluster(client_certificates=True) as cluster:
+        holders = [driver.hold(lock(driver.client)) for driver in cluster.connect_all()]
+        folder = Path(cluster.state["ca"]).parent
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(str(folder / "ca"))
+        for key in folder.glob("*.key"):
+            issued = authority.issue_cert("127.0.0.1", common_name=key.stem)
+            issued.private_key_pem.write_to_path(str(key))
+            issued.cert_chain_pems[0].write_to_path(str(folder / key.stem))
+        for member in range(MEMBERS):
+            cluster.do("restart", member=member)
+        cluster.leader()
+        for held in holders:
+            held.driver.hold(lock(f"after-{held.driver.client}"))
+            held.guard("put", key="data", value="v").succeeds()
+            held.release().succeeds()
+
+
+def test_logins_expire_and_permissions_count(tmp_path: Path) -> None:
+    key = tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+    tokens = f"jwt,sign-method=HS256,priv-key={key},ttl={LOGIN_SECONDS}s"
+    with Cluster(auth=True, flags=["--auth-token", tokens, "--bcrypt-cost", "4"]) as cluster:
+        cluster.etcdctl("user", "add", "app:secret")
+        cluster.etcdctl("role", "add", "app")
+        cluster.etcdctl("role", "grant-permission", "app", "--prefix", "readwrite", "app/")
+        cluster.etcdctl("user", "grant-role", "app", "app")
+        drivers = cluster.connect_all(ETCDCTL_USER="app", ETCDCTL_PASSWORD="secret")
+        holders = [driver.hold(lock(f"app/{driver.client}")) for driver in drivers]
+        for held in holders:
+            held.driver.acquire(lock("other")).fails("denied")
+            held.guard("put", key="other", value="v").fails("denied")
+
+        # Nothing announces the end of a login.
+        time.sleep(LOGIN_SECONDS + 1)
+        for index, held in enumerate(holders):
+            held.driver.hold(lock(f"app/after-{index}"))
+        time.sleep(LOGIN_SECONDS + 1)
+        for held in holders:
+            held.guard("put", key="app/data", value="v").succeeds()
+            held.release().succeeds()
+            cluster.await_places(f"app/{held.driver.client}", 0)
