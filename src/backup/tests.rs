@@ -1,6 +1,7 @@
 //! Files made, read, and turned into data directories, on a real disk.
 
 mod damage;
+mod sessions;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -18,10 +18,11 @@ use futures::executor::block_on;
 use holdfast::concurrency::server::{Place, WaitResult};
 use holdfast::machine::{
     Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
-    Compare, CompareResult, CompareTarget, DeleteRange, Enqueue, ExpiredLease, Fence, Fenced,
-    Force, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Origin, PasswordHash, Permission,
-    PermissionKind, Position, Principal, Proclaim, Put, Range, Release, ReleaseFrom, ReleaseHold,
-    RequestRelease, Txn, TxnOp, WriteFrom,
+    Compare, CompareResult, CompareTarget, DeleteRange, Enqueue, Enter, ExpiredLease, Fence,
+    Fenced, Force, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Origin, PasswordHash,
+    Permission, PermissionKind, Position, Principal, Proclaim, Put, Range, Relax, Release,
+    ReleaseFrom, ReleaseHold, RequestRelease, SessionAction, SessionCommand, Txn, TxnOp, Want,
+    WriteFrom,
 };
 use holdfast::pb::peer::Frame;
 use holdfast::raft::frame;
@@ -233,6 +234,55 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
+/// The commands of sessions, in an order in which they succeed.
+fn session_commands() -> Vec<(&'static str, Command)> {
+    let (owner, client) = ("worker".to_owned(), "10.0.0.1:5".to_owned());
+    let wants = vec![Want { name: bytes("lock"), weight: 2, limit: 300, value: bytes("v") }];
+    let enter = Enter { id: 5, wants, only_if_free: true, plain_keys: false };
+    let relax = Relax { id: 5, name: bytes("lock"), weight: 1, limit: 301 };
+    let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put()) };
+    let shared = vec![Fence { name: bytes("lock"), token: 2 }];
+    let write = WriteFrom { client: client.clone(), write };
+    let of = |epoch, action| Command::Session(SessionCommand { lease: LeaseId(7), epoch, action });
+    vec![
+        (
+            "28-session-open",
+            of(1, SessionAction::Open { ttl_seconds: 10, owner, client: client.clone() }),
+        ),
+        ("28-session-enter", of(1, SessionAction::Enter(enter))),
+        ("28-session-relax", of(1, SessionAction::Relax(relax))),
+        ("28-session-detach", of(1, SessionAction::Detach)),
+        ("28-session-attach", of(2, SessionAction::Attach { client })),
+        ("28-session-leave", of(2, SessionAction::Leave { id: 5 })),
+        ("28-session-close", of(2, SessionAction::Close)),
+        ("29-fenced-shared", Command::FencedShared { shared, write }),
+    ]
+}
+
+#[test]
+fn a_session_and_its_place() {
+    let (mut machine, mut engine) = (Machine::new(), Memory::new());
+    let commands = session_commands().into_iter().take(4).map(|(_, command)| command);
+    let raise = Command::RaiseVersion(ClusterVersion::SUPPORTED);
+    for (command, index) in [raise].into_iter().chain(commands).zip(1..) {
+        let mut batch = Batch::default();
+        let outcome = machine.apply(Position { term: 1, index }, &entry_of(command), &mut batch);
+        outcome.expect("applied").reply.expect("not rejected");
+        engine.apply(batch).expect("stored");
+    }
+    let mut written = Lines::new();
+    for table in ["h", "s"] {
+        let mut collect = |key: &[u8], value: &[u8]| {
+            written.push((format!("{table}-key"), key.to_vec()));
+            written.push((format!("{table}-value"), value.to_vec()));
+            true
+        };
+        engine.scan(table.as_bytes(), &mut collect).expect("scanned");
+    }
+    compare("stored_sessions.txt", &written);
+    assert_eq!(Machine::load(&engine).expect("it loads").hash(), machine.hash());
+}
+
 /// All commands, and one in the name of each kind of principal.
 fn entries() -> Vec<(&'static str, CommandEntry)> {
     let changes = auth_changes().into_iter().map(|(name, it)| (name, Command::Auth(it)));
@@ -243,6 +293,7 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     let by = |principal| CommandEntry { principal: Some(principal), ..put.clone() };
     entries.push(("0-put-by-server", by(Principal::Server)));
     entries.push(("0-put-by-user", by(user)));
+    entries.extend(session_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
     entries
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-const READ: (u32, u32) = (1, u32::MAX);
+pub const READ: (u32, u32) = (1, u32::MAX);
 const WRITE: (u32, u32) = (1, 1);
 
 fn command(lease: i64, epoch: u64, action: SessionAction) -> Command {

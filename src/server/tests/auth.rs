@@ -26,9 +26,9 @@ use crate::pb::v3lockpb::lock_client::LockClient;
 use crate::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 /// Uses cheap hashes, to save time.
-const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
+pub(super) const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
 
-fn by<T>(token: &str, message: T) -> Request<T> {
+pub(super) fn by<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if !token.is_empty() {
         request.metadata_mut().insert("token", token.parse().unwrap());
@@ -69,7 +69,7 @@ async fn add_user(channel: &Channel, root: &str, name: &str, role: &str) {
 
 /// Enables authentication and creates user `u`, who may read keys with prefix `rd`, write those with `wr`,
 /// and do both with `rw`. Returns the tokens of root and of `u`.
-async fn guard(channel: &Channel) -> (String, String) {
+pub(super) async fn guard(channel: &Channel) -> (String, String) {
     let mut auth = AuthClient::new(channel.clone());
     add_user(channel, "", "root", "root").await;
     auth.role_add(AuthRoleAddRequest { name: "r".into() }).await.unwrap();

@@ -30,6 +30,7 @@ mod releases;
 mod restarts;
 mod retries;
 mod scripted;
+mod sessions;
 mod slow_links;
 mod space;
 mod watches;

@@ -1,0 +1,413 @@
+//! `Locks/Session`, through the leader and through followers.
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::auth::{FLAGS, by, guard};
+use super::failover::leader_of;
+use super::*;
+use crate::api::grpc::status::reason_of;
+use crate::pb::etcdserverpb::kv_client::KvClient;
+use crate::pb::etcdserverpb::lease_client::LeaseClient;
+use crate::pb::etcdserverpb::{LeaseRevokeRequest, PutRequest};
+use crate::pb::holdfastpb::check_response::Standing;
+use crate::pb::holdfastpb::elections_client::ElectionsClient;
+use crate::pb::holdfastpb::hold_response::lost::Cause;
+use crate::pb::holdfastpb::locks_client::LocksClient;
+use crate::pb::holdfastpb::session_request::*;
+use crate::pb::holdfastpb::session_response::{Granted, Response};
+use crate::pb::holdfastpb::*;
+use crate::pb::v3lockpb::LockRequest;
+use crate::pb::v3lockpb::lock_client::LockClient;
+use crate::types::LeaseId;
+
+const READ: (u32, u32) = (1, u32::MAX);
+const WRITE: (u32, u32) = (1, 1);
+
+struct Stream {
+    requests: mpsc::UnboundedSender<SessionRequest>,
+    responses: Streaming<SessionResponse>,
+    lease: i64,
+}
+
+fn enter(id: u64, wants: &[(&str, (u32, u32))]) -> Enter {
+    let want = |&(name, (weight, limit)): &(&str, _)| Want {
+        name: name.to_owned().into(),
+        weight,
+        limit,
+        value: "v".into(),
+    };
+    Enter { id, wants: wants.iter().map(want).collect(), ..Enter::default() }
+}
+
+impl Stream {
+    async fn begin(
+        member: &Running,
+        token: &str,
+        first: Request,
+        lease: i64,
+    ) -> Result<Stream, Status> {
+        let (requests, outgoing) = mpsc::unbounded_channel();
+        requests.send(SessionRequest { request: Some(first) }).unwrap();
+        let mut client = LocksClient::new(member.connect().await);
+        let responses = client.session(by(token, UnboundedReceiverStream::new(outgoing))).await?;
+        Ok(Stream { requests, responses: responses.into_inner(), lease })
+    }
+
+    async fn open_as(member: &Running, token: &str) -> Stream {
+        let open = Request::Open(Open { owner: "me".into(), ttl_seconds: 600 });
+        let mut stream = Stream::begin(member, token, open, 0).await.unwrap();
+        let Response::Attached(attached) = stream.next().await else { panic!("not attached") };
+        Stream { lease: attached.lease, ..stream }
+    }
+
+    async fn open(member: &Running) -> Stream {
+        Stream::open_as(member, "").await
+    }
+
+    /// Returns the messages before Attached.
+    async fn attach(
+        member: &Running,
+        token: &str,
+        lease: i64,
+        epoch: u64,
+    ) -> Result<(Stream, Vec<Response>), Status> {
+        let mut stream =
+            Stream::begin(member, token, Request::Attach(Attach { lease, epoch }), lease).await?;
+        let mut states = Vec::new();
+        loop {
+            match within("a message", stream.responses.message()).await?.unwrap().response.unwrap()
+            {
+                Response::Attached(_) => return Ok((stream, states)),
+                state => states.push(state),
+            }
+        }
+    }
+
+    fn send(&self, request: Request) {
+        self.requests.send(SessionRequest { request: Some(request) }).unwrap();
+    }
+
+    async fn next(&mut self) -> Response {
+        within("a message", self.responses.message()).await.unwrap().unwrap().response.unwrap()
+    }
+
+    async fn ask(&mut self, request: Request) -> Response {
+        self.send(request);
+        self.next().await
+    }
+
+    async fn granted(&mut self) -> Granted {
+        match self.next().await {
+            Response::Granted(granted) => granted,
+            other => panic!("not granted: {other:?}"),
+        }
+    }
+
+    async fn take(&mut self, id: u64, wants: &[(&str, (u32, u32))]) -> Granted {
+        self.send(Request::Enter(enter(id, wants)));
+        self.granted().await
+    }
+
+    /// Returns the token.
+    async fn queue(&mut self, id: u64, wants: &[(&str, (u32, u32))]) -> i64 {
+        match self.ask(Request::Enter(enter(id, wants))).await {
+            Response::Queued(queued) => queued.token,
+            other => panic!("not queued: {other:?}"),
+        }
+    }
+
+    async fn leave(&mut self, id: u64) {
+        assert!(matches!(self.ask(Request::Leave(Leave { id })).await, Response::Left(_)));
+    }
+
+    async fn refusal(&mut self, request: Request) -> Reason {
+        match self.ask(request).await {
+            Response::Refused(refused) => refused.reason(),
+            other => panic!("not refused: {other:?}"),
+        }
+    }
+
+    async fn end(&mut self) -> (Code, Reason) {
+        code_and_reason(within("the end", self.responses.message()).await)
+    }
+}
+
+fn code_and_reason<T>(result: Result<T, Status>) -> (Code, Reason) {
+    let Err(status) = result else { panic!("no error") };
+    (status.code(), reason_of(&status).unwrap_or_else(|| panic!("no reason: {status:?}")))
+}
+
+async fn lock_state(member: &Running, name: &'static str) -> Lock {
+    let mut client = LocksClient::new(member.connect().await);
+    client.get(GetRequest { name: name.into() }).await.unwrap().into_inner().lock.unwrap()
+}
+
+/// Three members, the leader first.
+async fn three() -> Vec<Running> {
+    let mut members = cluster(3, &[]).await;
+    let leader = leader_of(&members).await;
+    members.swap(0, leader);
+    members
+}
+
+#[tokio::test]
+async fn a_semaphore_is_shared_through_all_members_and_excludes_the_lock_service() {
+    let members = three().await;
+    let [mut a, mut b, mut c] = [
+        Stream::open(&members[0]).await,
+        Stream::open(&members[1]).await,
+        Stream::open(&members[2]).await,
+    ];
+    let first = a.take(1, &[("s", (2, 3))]).await;
+    let second = b.take(1, &[("s", (1, 3))]).await;
+    assert_eq!((second.places[0].slot, second.places[0].floor), (1, first.token));
+    let waiting = c.queue(1, &[("s", (1, 3))]).await;
+    let mut service = LockClient::new(members[1].connect().await);
+    let plain =
+        tokio::spawn(async move { service.lock(LockRequest { name: "s".into(), lease: 0 }).await });
+    let node = members[0].node();
+    eventually(node, "the plain call waits", || {
+        (node.queue_front(b"s", 0).length == 4).then_some(())
+    })
+    .await;
+
+    let lock = lock_state(&members[2], "s").await;
+    let shown: Vec<_> = lock
+        .holders
+        .iter()
+        .map(|it| (it.weight, it.limit, it.slot, &it.owner[..], &it.value[..]))
+        .collect();
+    assert_eq!(shown, [(2, 3, Some(0), "me", &b"v"[..]), (1, 3, Some(1), "me", b"v")]);
+    assert_eq!((lock.holding, lock.held_weight, lock.waiting, lock.waiters.len()), (2, 3, 2, 2));
+    let mut locks = LocksClient::new(members[1].connect().await);
+    for (token, expected) in [(second.token, Standing::Shared), (waiting, Standing::Future)] {
+        let checked = locks.check(CheckRequest { name: "s".into(), token }).await.unwrap();
+        assert_eq!(checked.into_inner().standing(), expected);
+    }
+    let mut kv = KvClient::new(members[1].connect().await);
+    for (header, passes) in [("holdfast-fence", false), ("holdfast-fence-shared", true)] {
+        let mut put = by("", PutRequest { key: "k".into(), ..PutRequest::default() });
+        put.metadata_mut().insert(header, format!("s={}", second.token).parse().unwrap());
+        assert_eq!(kv.put(put).await.is_ok(), passes, "{header}");
+    }
+
+    b.leave(1).await;
+    assert_eq!(c.granted().await.places[0].slot, 1);
+    let checked =
+        locks.check(CheckRequest { name: "s".into(), token: second.token }).await.unwrap();
+    assert_eq!(checked.into_inner().standing(), Standing::Stale);
+    a.leave(1).await;
+    assert!(!plain.is_finished());
+    assert!(matches!(c.ask(Request::Close(Close {})).await, Response::Closed(_)));
+    assert!(within("the end", c.responses.message()).await.unwrap().is_none());
+    within("the plain lock", plain).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_session_continues_on_another_member_after_the_leader_dies() {
+    let mut members = three().await;
+    let mut old = Stream::open(&members[1]).await;
+    let held = old.take(1, &[("n", WRITE)]).await;
+    let waiting = old.queue(2, &[("n", WRITE)]).await;
+    let (mut stream, _) = Stream::attach(&members[2], "", old.lease, 2).await.unwrap();
+    assert_eq!(old.end().await, (Code::Aborted, Reason::Superseded));
+
+    members.remove(0).kill().await;
+    assert_eq!(stream.end().await.0, Code::Unavailable);
+    let mut epoch = 2;
+    let (mut stream, states) = within("a new leader", async {
+        loop {
+            epoch += 1;
+            match Stream::attach(&members[0], "", old.lease, epoch).await {
+                Ok(attached) => return attached,
+                Err(status) => assert_eq!(status.code(), Code::Unavailable),
+            }
+        }
+    })
+    .await;
+    let [Response::Granted(granted), Response::Queued(queued)] = &states[..] else {
+        panic!("{states:?}")
+    };
+    assert_eq!((granted.token, queued.token), (held.token, waiting));
+    stream.leave(1).await;
+    assert_eq!(stream.granted().await.token, waiting);
+
+    let mut leases = LeaseClient::new(members[1].connect().await);
+    leases.lease_revoke(LeaseRevokeRequest { id: old.lease }).await.unwrap();
+    assert_eq!(stream.end().await, (Code::NotFound, Reason::SessionEnded));
+    let late = Stream::attach(&members[1], "", old.lease, 99).await;
+    assert_eq!(code_and_reason(late), (Code::NotFound, Reason::SessionEnded));
+}
+
+#[tokio::test]
+async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
+    let members = three().await;
+    let mut holder = Stream::open(&members[0]).await;
+    holder.take(1, &[("n", WRITE)]).await;
+    let mut leases = Vec::new();
+    for member in &members[..2] {
+        let mut gone = Stream::open(member).await;
+        gone.queue(1, &[("n", WRITE)]).await;
+        leases.push(LeaseId(gone.lease));
+    }
+    holder.queue(2, &[("n", WRITE)]).await;
+    let node = members[0].node();
+    let is_absent = |lease: &LeaseId| node.inspect().session(*lease).unwrap().is_absent;
+    eventually(node, "both are absent", || leases.iter().all(is_absent).then_some(())).await;
+    holder.leave(1).await;
+    assert_eq!(holder.granted().await.id, 2);
+}
+
+#[tokio::test]
+async fn a_loss_is_sent_before_a_later_renewal() {
+    let members = cluster(1, &[]).await;
+    let mut stream = Stream::open(&members[0]).await;
+    let node = members[0].node();
+    let token = stream.take(1, &[("a", WRITE), ("b", READ)]).await.token;
+    let mut locks = LocksClient::new(members[0].connect().await);
+    let force =
+        ForceReleaseRequest { name: "b".into(), token, by: "ops".into(), reason: "stuck".into() };
+    locks.force_release(force).await.unwrap();
+    let Response::Lost(lost) = stream.ask(Request::Ping(Ping { id: 7 })).await else {
+        panic!("not lost")
+    };
+    assert_eq!((lost.cause(), &lost.reason[..]), (Cause::Forced, "taken by ops: stuck"));
+    assert!(matches!(stream.next().await, Response::Renewed(it) if it.ping_id == 7));
+    assert_eq!(node.queue_front(b"a", 0).length, 1, "the other place stays");
+    let (mut stream, states) = Stream::attach(&members[0], "", stream.lease, 2).await.unwrap();
+    assert!(
+        matches!(&states[..], [Response::Lost(it)] if it.cause() == Cause::Forced),
+        "{states:?}"
+    );
+    stream.leave(1).await;
+    assert_eq!(node.queue_front(b"a", 0).length, 0);
+}
+
+#[tokio::test]
+async fn commands_take_effect_in_order_and_bad_ones_are_refused() {
+    let members = cluster(1, &[]).await;
+    let mut stream = Stream::open(&members[0]).await;
+    let names: Vec<String> = (0..17).map(|n| n.to_string()).collect();
+    let many: Vec<_> = names.iter().map(|name| (&name[..], WRITE)).collect();
+    for bad in [
+        enter(0, &[("n", WRITE)]),
+        enter(1, &[]),
+        enter(1, &many),
+        enter(1, &[("n", (3, 2))]),
+        enter(1, &[("n", (0, 2))]),
+        enter(1, &[("", WRITE)]),
+        enter(1, &[("n", WRITE), ("n", READ)]),
+        enter(1, &[(&"n".repeat(1_600_000), WRITE)]),
+        Enter { plain_keys: true, ..enter(1, &[("n", READ)]) },
+    ] {
+        assert_eq!(stream.refusal(Request::Enter(bad)).await, Reason::BadRequest);
+    }
+    assert_eq!(stream.refusal(Request::Leave(Leave { id: 1 })).await, Reason::UnknownId);
+    assert_eq!(members[0].node().store().revision(), 1);
+
+    // More than a stream works on at a time. Each try finds the lock free only after the Leave before it.
+    let try_lock = |id| Request::Enter(Enter { only_if_free: true, ..enter(id, &[("n", WRITE)]) });
+    for id in 1..=50 {
+        stream.send(try_lock(id));
+        stream.send(Request::Leave(Leave { id }));
+    }
+    (100..1_600).for_each(|id| stream.send(Request::Enter(enter(id, &[("many", READ)]))));
+    let (mut left, mut granted) = (0, 0);
+    while (left, granted) != (50, 1_500) {
+        match stream.next().await {
+            Response::Left(_) => left += 1,
+            Response::Granted(it) => granted += usize::from(it.id >= 100),
+            other => panic!("{other:?}"),
+        }
+    }
+    let (mut stream, states) = Stream::attach(&members[0], "", stream.lease, 2).await.unwrap();
+    assert_eq!(states.len(), 1_500);
+    stream.take(2_000, &[("n", WRITE)]).await;
+    assert!(
+        matches!(stream.ask(try_lock(2_001)).await, Response::Busy(it) if it.holder.as_ref().unwrap().owner == "me")
+    );
+    stream.send(Request::Open(Open::default()));
+    assert_eq!(stream.end().await, (Code::InvalidArgument, Reason::BadRequest));
+}
+
+#[tokio::test]
+async fn observers_see_exclusive_places_lead_and_waiters_can_be_asked() {
+    let members = cluster(1, &[]).await;
+    let mut stream = Stream::open(&members[0]).await;
+    let mut kv = KvClient::new(members[0].connect().await);
+    let data = PutRequest {
+        key: format!("e/{:x}.9", stream.lease).into(),
+        lease: stream.lease,
+        ..PutRequest::default()
+    };
+    kv.put(data).await.unwrap();
+    let first = stream.take(1, &[("e", WRITE)]).await.token;
+    let second = stream.queue(2, &[("e", WRITE)]).await;
+    let mut locks = LocksClient::new(members[0].connect().await);
+    let wish = RequestReleaseRequest {
+        name: "e".into(),
+        token: second,
+        by: "ops".into(),
+        reason: String::new(),
+    };
+    assert!(locks.request_release(wish).await.unwrap().into_inner().told);
+    assert!(matches!(stream.next().await, Response::Asked(it) if it.id == 2 && it.by == "ops"));
+    let downgrade = Relax { id: 1, name: "e".into(), weight: READ.0, limit: READ.1 };
+    assert!(matches!(stream.ask(Request::Relax(downgrade)).await, Response::Relaxed(_)));
+    stream.leave(1).await;
+    stream.granted().await;
+    assert!(matches!(stream.ask(Request::Close(Close {})).await, Response::Closed(_)));
+
+    // All of it is history now.
+    let mut elections = ElectionsClient::new(members[0].connect().await);
+    let observed = elections.observe(ObserveRequest { name: "e".into(), after_revision: 1 }).await;
+    let mut observed = observed.unwrap().into_inner();
+    for expected in [Some(first), None, Some(second), None] {
+        let term = match within("a change", observed.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .response
+            .unwrap()
+        {
+            observe_response::Response::Leader(leader) => Some(leader.term),
+            observe_response::Response::Vacant(_) => None,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(term, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_session_belongs_to_its_user() {
+    let members = cluster(1, &FLAGS).await;
+    let member = &members[0];
+    let [mut own, mut foreign] = [Stream::open(member).await, Stream::open(member).await];
+    own.take(1, &[("rw", WRITE)]).await;
+    foreign.take(1, &[("other", WRITE)]).await;
+    let (root, user) = guard(&member.connect().await).await;
+    own.send(Request::Leave(Leave { id: 1 }));
+    assert_eq!(own.end().await, (Code::Unauthenticated, Reason::Unauthenticated));
+
+    let denied = (Code::PermissionDenied, Reason::PermissionDenied);
+    assert_eq!(code_and_reason(Stream::attach(member, &user, foreign.lease, 2).await), denied);
+    let (mut own, states) = Stream::attach(member, &user, own.lease, 2).await.unwrap();
+    assert_eq!(states.len(), 1);
+    assert_eq!(code_and_reason(Stream::attach(member, &root, own.lease, 3).await), denied);
+    for name in ["rd", "wr", "other"] {
+        let request = Request::Enter(enter(2, &[("rw2", READ), (name, READ)]));
+        assert_eq!(own.refusal(request).await, Reason::PermissionDenied);
+    }
+    own.take(3, &[("rw2", READ)]).await;
+    own.leave(1).await;
+    Stream::open_as(member, &user).await.take(1, &[("rw", WRITE)]).await;
+}
+
+#[tokio::test]
+async fn an_earlier_cluster_version_has_no_sessions() {
+    let members = cluster(1, &["--holdfast-hold-version"]).await;
+    let refused = Stream::begin(&members[0], "", Request::Open(Open::default()), 0).await;
+    assert_eq!(code_and_reason(refused), (Code::Unimplemented, Reason::ClusterVersion));
+}
