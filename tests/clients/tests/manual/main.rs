@@ -1,4 +1,4 @@
-//! Runs the commands of the README and the runbooks as they are printed, and checks what the text promises.
+//! Runs the commands of the README, the tutorial and the runbooks as they are printed, and checks what the text promises.
 //!
 //! Each test takes the shell blocks of one page in order, and fails if one is left over. So a new block needs a line
 //! here. The tests need root for their namespaces, and the migration needs `ETCD` with `etcdutl` beside it.
@@ -48,7 +48,7 @@ fn revision_by_the_clock() -> u64 {
 }
 
 #[test]
-fn the_readme_leads_to_a_lock_and_to_a_cluster_that_outlives_its_leader() {
+fn the_readme_leads_to_a_lock() {
     if target_is_etcd() {
         return;
     }
@@ -71,24 +71,39 @@ fn the_readme_leads_to_a_lock_and_to_a_cluster_that_outlives_its_leader() {
     }
     assert!(began.elapsed() >= Duration::from_secs(10), "the two commands of 5 s overlapped");
 
-    assert_eq!(second.run(&page.take(first_steps)), "OK\nconfig/color\nblue");
     // CI runs it as a step of its own.
     page.skip(first_steps, "cargo test");
     drop(single);
+    page.assert_all_taken();
+}
 
-    second.run(&page.take("Three members"));
-    let leader = second.run("etcdctl endpoint status | grep ', true, false,' | cut -d, -f1");
-    let (port, arguments) = match leader.as_str() {
-        "127.0.0.1:2379" => (2379, "a 2379 2380"),
-        "127.0.0.1:22379" => (22379, "b 22379 22380"),
-        "127.0.0.1:32379" => (32379, "c 32379 32380"),
-        other => panic!("the leader is {other:?}"),
-    };
-    second.run(&format!("kill -9 $(ss -Hltnp 'sport = :{port}' | grep -oP 'pid=\\K[0-9]+')"));
-    second.run("until etcdctl put color green; do sleep 0.1; done");
-    second.run(&format!("member {arguments} &"));
-    third.run(&format!("until holdfast health --endpoints {leader}; do sleep 0.1; done"));
-    assert_eq!(color(&mut third, &format!("--endpoints {leader}")), "green");
+#[test]
+fn the_lock_of_the_tutorial_outlives_the_leader_and_fences_a_late_write() {
+    if target_is_etcd() {
+        return;
+    }
+    let mut page = Page::read("docs/tutorial.md");
+    let site = Site::new(":".to_owned());
+    let mut terminal = site.terminal(MACHINES[0]);
+    let status = terminal.run(&page.take("Start three members"));
+    assert!(status.contains("yes, tolerates 1 more failure"), "{status}");
+
+    // The watch may print after the script has ended.
+    terminal.run(&format!("{{ {}\n}} > watched", page.take("Watch a key")));
+    terminal.run("until grep -q green watched; do sleep 0.1; done; grep -q blue watched");
+
+    for step in ["Compete for a lock", "Kill the leader"] {
+        let shown = terminal.run(&page.take(step));
+        let has_row = |owner, position| {
+            shown.lines().any(|row| row.contains(owner) && row.contains(position))
+        };
+        assert!(has_row("alice", "holder") && has_row("bob", "waits"), "{step}: {shown}");
+    }
+    let written = terminal.run(&page.take("Fence a write"));
+    for expected in ["\"revision\"", "bob holds deploy=", "stale fencing token"] {
+        assert_eq!(written.matches(expected).count(), 1, "{expected} in {written}");
+    }
+    terminal.run(&page.take("Clean up"));
     page.assert_all_taken();
 }
 
