@@ -1,0 +1,190 @@
+//! The client: the owner of one session and of its thread.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::error::Error;
+use crate::link::Login;
+use crate::machine::{Closed, Event, Status};
+use crate::request::Request;
+use crate::session::{Session, Setup};
+
+/// How long dropping the last handle waits for the session to close. Without that, a program that ends would keep its
+/// locks until their lease expires.
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A session with a cluster, which carries all locks of a process. Clones share it.
+///
+/// The session is renewed on a thread of its own, so a busy or blocked program keeps its locks. Tasks that share a
+/// client exclude each other like any two clients: there is no re-entry, so pass the [`Held`](crate::Held) instead.
+/// In a forked child, the parent's locks are invalid and the client opens a new session.
+///
+/// Dropping the last clone and guard closes the session, and blocks for up to a second to do so.
+#[derive(Clone)]
+pub struct Client {
+    session: Arc<Session>,
+    /// `None` in the client's own tasks, which must not keep it open.
+    owner: Option<Arc<Owner>>,
+}
+
+struct Owner {
+    session: Arc<Session>,
+    /// Disconnects when the session's thread has finished. `None` on the caller's runtime.
+    finished: Option<Mutex<mpsc::Receiver<()>>>,
+    /// The client of a forked child.
+    successor: OnceLock<Result<Client, Error>>,
+}
+
+impl Client {
+    /// Connects with the settings of [`Config::from_env`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Config::from_env`] and [`Config::connect`].
+    pub async fn from_env() -> Result<Client, Error> {
+        Config::from_env()?.connect().await
+    }
+
+    pub(crate) fn start(setup: Setup) -> Result<Client, Error> {
+        let (session, finished) = match setup.runtime.clone() {
+            Some(runtime) => {
+                let session = Session::new(setup, runtime);
+                session.runtime.spawn(session.clone().run());
+                (session, None)
+            }
+            None => {
+                let failed = |error| Error::Unavailable(format!("cannot start a thread: {error}"));
+                let (session, finished) = start_thread(setup).map_err(failed)?;
+                (session, Some(Mutex::new(finished)))
+            }
+        };
+        let owner = Owner { session: session.clone(), finished, successor: OnceLock::new() };
+        Ok(Client { session, owner: Some(Arc::new(owner)) })
+    }
+
+    /// A request for the exclusive lock `name`. It shares its queue with `etcdctl lock` and `holdfast lock`.
+    pub fn lock(&self, name: impl AsRef<[u8]>) -> Request {
+        self.semaphore(name, 1)
+    }
+
+    /// A request for a read lock. Readers hold together, and [`Client::lock`] is the writer. No reader overtakes a
+    /// writer, so a task that reads twice can wait for itself.
+    pub fn read(&self, name: impl AsRef<[u8]>) -> Request {
+        self.semaphore(name, u32::MAX)
+    }
+
+    /// A request for one of `limit` permits, or for more with [`Request::weight`].
+    pub fn semaphore(&self, name: impl AsRef<[u8]>, limit: u32) -> Request {
+        Request::new(self.clone()).and_name(name.as_ref(), limit)
+    }
+
+    /// A request for up to 16 exclusive locks at once. [`Request::and`] combines other kinds.
+    pub fn all(&self, names: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Request {
+        let empty = Request::new(self.clone());
+        names.into_iter().fold(empty, |request, name| request.and_name(name.as_ref(), 1))
+    }
+
+    /// Waits until the session is attached to a member.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] after [`Config::timeout`], with the failure of each endpoint. A refused login at once.
+    pub async fn ready(&self) -> Result<(), Error> {
+        let session = self.session()?;
+        let task = session.clone();
+        session.within(async move { task.attached().await.map(drop) }).await
+    }
+
+    /// Follows the session's lease, renewals and outages.
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.session().unwrap_or(&self.session).status.subscribe()
+    }
+
+    /// The time on the clock of [`Status`], which is `CLOCK_BOOTTIME` unless [`Config::clock`] has replaced it.
+    pub fn now(&self) -> Duration {
+        (self.session.setup.clock)()
+    }
+
+    /// Ends all waits, cancels all work, and releases all locks. Guards get [`Config::grace`] to be dropped first.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if no member answers within 5 s. The locks then end with their lease.
+    pub async fn close(&self) -> Result<Closed, Error> {
+        let session = self.session()?;
+        session.handle(Event::Close);
+        let mut status = session.status.subscribe();
+        let closed = status.wait_for(|status| status.closed.is_some()).await;
+        closed.ok().and_then(|status| status.closed.clone()).expect("the session has the sender")
+    }
+
+    /// The session of this process.
+    pub(crate) fn session(&self) -> Result<&Arc<Session>, Error> {
+        if !self.session.is_inherited() {
+            return Ok(&self.session);
+        }
+        let successor = self.owner.as_ref().ok_or(Error::Closed)?.successor.get_or_init(|| {
+            let setup = &self.session.setup;
+            if setup.runtime.is_some() {
+                let text = "this client runs on its parent process's runtime: create a new one";
+                return Err(Error::Invalid(text.to_owned()));
+            }
+            Client::start(Setup {
+                login: setup.login.as_ref().map(Login::unshared),
+                ..setup.clone()
+            })
+        });
+        successor.as_ref().map_err(Error::clone)?.session()
+    }
+
+    /// A handle for a task of the client itself.
+    pub(crate) fn unowned(&self) -> Result<Client, Error> {
+        Ok(Client { session: self.session()?.clone(), owner: None })
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let endpoints = &self.session.setup.settings.endpoints;
+        formatter.debug_struct("Client").field("endpoints", endpoints).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if self.session.is_inherited() {
+            // Its channel may have been in use by a thread that this process does not have.
+            return std::mem::forget(self.finished.take());
+        }
+        self.session.handle(Event::Close);
+        if let Some(finished) = &mut self.finished {
+            _ = finished
+                .get_mut()
+                .unwrap_or_else(PoisonError::into_inner)
+                .recv_timeout(DROP_TIMEOUT);
+        }
+    }
+}
+
+#[allow(clippy::disallowed_methods, reason = "a simulation passes its runtime instead")]
+fn start_thread(setup: Setup) -> std::io::Result<(Arc<Session>, mpsc::Receiver<()>)> {
+    let ((started, start), (finish, finished)) = (mpsc::channel(), mpsc::channel());
+    // The runtime is built on its thread, because dropping one in an asynchronous caller panics.
+    std::thread::Builder::new().name("holdfast-client".to_owned()).spawn(move || {
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(started.send(Err(error))),
+        };
+        let session = Session::new(setup, runtime.handle().clone());
+        _ = started.send(Ok(session.clone()));
+        runtime.block_on(session.run());
+        // A name lookup that hangs must not keep the thread.
+        runtime.shutdown_background();
+        drop::<mpsc::Sender<()>>(finish);
+    })?;
+    Ok((start.recv().map_err(std::io::Error::other)??, finished))
+}

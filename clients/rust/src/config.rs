@@ -1,0 +1,332 @@
+//! The settings of a client, from etcdctl's variables or from the program.
+
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use http::Uri;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::runtime::Handle;
+
+use crate::client::Client;
+use crate::dial::{Connector, Io, Tls};
+use crate::error::Error;
+use crate::link::Login;
+use crate::machine::Settings;
+use crate::session::{Clock, Setup};
+
+const MAX_OWNER_BYTES: usize = 256;
+/// etcd's longest lease is far longer. This keeps sums of times from overflowing.
+const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// The settings of a [`Client`]. The default is `127.0.0.1:2379`, without TLS or login.
+///
+/// ```no_run
+/// # use std::time::Duration;
+/// # async fn example() -> Result<(), holdfast_client::Error> {
+/// let hf = holdfast_client::Config::default()
+///     .endpoints(["db1:2379", "db2:2379", "db3:2379"])
+///     .cacert("/etc/holdfast/ca.pem")
+///     .ttl(Duration::from_secs(30))
+///     .connect()
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Config {
+    settings: Settings,
+    grace: Option<Duration>,
+    tls: Tls,
+    requires_tls: bool,
+    login: Option<(String, String)>,
+    connector: Option<Connector>,
+    clock: Clock,
+    runtime: Option<Handle>,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Config {
+            settings: Settings {
+                endpoints: vec!["127.0.0.1:2379".to_owned()],
+                owner: format!("{host}:{}", std::process::id()),
+                ttl: Duration::from_secs(10),
+                grace: Duration::ZERO,
+                timeout: Duration::from_secs(10),
+                watchdog: None,
+                ping_interval: None,
+                waiting_ping_interval: None,
+                answer_timeout: None,
+            },
+            grace: None,
+            tls: Tls::default(),
+            requires_tls: false,
+            login: None,
+            connector: None,
+            clock: Arc::new(boot_time),
+            runtime: None,
+        }
+    }
+}
+
+impl Config {
+    /// The defaults, changed by `ETCDCTL_ENDPOINTS`, `ETCDCTL_CACERT`, `ETCDCTL_CERT`, `ETCDCTL_KEY`,
+    /// `ETCDCTL_INSECURE_SKIP_TLS_VERIFY`, `ETCDCTL_INSECURE_TRANSPORT`, `ETCDCTL_USER` and `ETCDCTL_PASSWORD`.
+    /// An empty variable counts as not set.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] names the variable that is wrong or missing.
+    pub fn from_env() -> Result<Config, Error> {
+        Config::from_variables(|name| match std::env::var(name) {
+            Err(std::env::VarError::NotUnicode(_)) => Err(invalid(format!("{name} is not UTF-8"))),
+            value => Ok(value.ok()),
+        })
+    }
+
+    fn from_variables(
+        read: impl Fn(&str) -> Result<Option<String>, Error>,
+    ) -> Result<Config, Error> {
+        let text = |name: &str| {
+            Ok::<_, Error>(read(&format!("ETCDCTL_{name}"))?.filter(|value| !value.is_empty()))
+        };
+        let flag = |name: &str| match text(name)?.map(|value| value.to_lowercase()).as_deref() {
+            None => Ok(None),
+            Some("1" | "t" | "true") => Ok(Some(true)),
+            Some("0" | "f" | "false") => Ok(Some(false)),
+            Some(other) => {
+                Err(invalid(format!("ETCDCTL_{name} is {other:?}: write true or false")))
+            }
+        };
+        let mut config = Config::default();
+        if let Some(list) = text("ENDPOINTS")? {
+            config = config.endpoints(list.split(',').map(str::trim).filter(|it| !it.is_empty()));
+        }
+        config.tls.cacert = text("CACERT")?.map(PathBuf::from);
+        config.tls.skip_verify = flag("INSECURE_SKIP_TLS_VERIFY")? == Some(true);
+        config.requires_tls = flag("INSECURE_TRANSPORT")? == Some(false);
+        config = match (text("CERT")?, text("KEY")?) {
+            (Some(cert), Some(key)) => config.identity(cert, key),
+            (None, None) => config,
+            _ => return Err(invalid("set both ETCDCTL_CERT and ETCDCTL_KEY, or neither")),
+        };
+        let Some(user) = text("USER")? else { return Ok(config) };
+        match (text("PASSWORD")?, user.split_once(':')) {
+            (Some(password), _) => Ok(config.login(user, password)),
+            (None, Some((name, password))) => Ok(config.login(name, password)),
+            (None, None) => Err(invalid(format!("user {user:?} needs ETCDCTL_PASSWORD"))),
+        }
+    }
+
+    /// The members, as `HOST:PORT` or with `http://` or `https://`. They are tried in this order. An endpoint without
+    /// a scheme uses TLS if a setting for TLS is given.
+    pub fn endpoints(mut self, endpoints: impl IntoIterator<Item = impl Into<String>>) -> Config {
+        self.settings.endpoints = endpoints.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// A PEM file with the authorities to trust instead of the system's. It is read for each connection.
+    pub fn cacert(mut self, path: impl Into<PathBuf>) -> Config {
+        self.tls.cacert = Some(path.into());
+        self
+    }
+
+    /// PEM files with this client's certificate and key. They are read for each connection.
+    pub fn identity(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Config {
+        self.tls.identity = Some((cert.into(), key.into()));
+        self
+    }
+
+    /// Uses TLS, but accepts any certificate. Any server can then impersonate a member.
+    pub fn insecure_skip_tls_verify(mut self) -> Config {
+        self.tls.skip_verify = true;
+        self
+    }
+
+    /// Logs in as this user, and again whenever the login expires.
+    pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Config {
+        self.login = Some((user.into(), password.into()));
+        self
+    }
+
+    /// How others see this client in a queue, in at most 256 bytes. The default is `HOST:PID`.
+    pub fn owner(mut self, owner: impl Into<String>) -> Config {
+        self.settings.owner = owner.into();
+        self
+    }
+
+    /// How long the locks of a dead client stay. The default is 10 s. It is rounded up to whole seconds, and to the
+    /// cluster's minimum.
+    pub fn ttl(mut self, ttl: Duration) -> Config {
+        self.settings.ttl = ttl;
+        self
+    }
+
+    /// How long cancelled work may take to stop: without renewals, a lock counts as lost this long before its lease
+    /// can end. The default is a fifth of the TTL, and the most is half.
+    pub fn grace(mut self, grace: Duration) -> Config {
+        self.grace = Some(grace);
+        self
+    }
+
+    /// The time limit of calls that wait for no other client, such as connecting, a try and a put. The default is
+    /// 10 s.
+    pub fn timeout(mut self, timeout: Duration) -> Config {
+        self.settings.timeout = timeout;
+        self
+    }
+
+    /// Makes a holder lose its lock unless it calls [`progress`](crate::Grant::progress) this often. If its work
+    /// does not return then, the lock is released one TTL later. Other locks of the client are not affected.
+    pub fn watchdog(mut self, limit: Duration) -> Config {
+        self.settings.watchdog = Some(limit);
+        self
+    }
+
+    /// Renews more often than every third of the TTL.
+    pub fn ping_interval(mut self, interval: Duration) -> Config {
+        self.settings.ping_interval = Some(interval);
+        self
+    }
+
+    /// Renews at least this often while a request waits. With a long TTL, a waiter then notices a silent member
+    /// sooner.
+    pub fn waiting_ping_interval(mut self, interval: Duration) -> Config {
+        self.settings.waiting_ping_interval = Some(interval);
+        self
+    }
+
+    /// How long a member may take to connect, or to answer a renewal, before the client moves to the next. The default
+    /// is a sixth of the TTL. It grows up to 4 s while all members are slower.
+    pub fn answer_timeout(mut self, timeout: Duration) -> Config {
+        self.settings.answer_timeout = Some(timeout);
+        self
+    }
+
+    /// Opens connections with this function, which gets an endpoint's URL and is also responsible for TLS.
+    pub fn connector<F, S>(mut self, connect: impl Fn(Uri) -> F + Send + Sync + 'static) -> Config
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        self.connector = Some(Arc::new(move |url| {
+            connect(url).map(|stream| Ok(Box::new(stream?) as Box<dyn Io>)).boxed()
+        }));
+        self
+    }
+
+    /// Replaces `CLOCK_BOOTTIME`, for tests. The clock must not go back, and must count suspension.
+    pub fn clock(mut self, clock: impl Fn() -> Duration + Send + Sync + 'static) -> Config {
+        self.clock = Arc::new(clock);
+        self
+    }
+
+    /// Runs the session on this runtime instead of a thread of its own. A program that blocks the runtime then loses
+    /// its locks, and a forked child needs a new client.
+    pub fn runtime(mut self, runtime: Handle) -> Config {
+        self.runtime = Some(runtime);
+        self
+    }
+
+    /// Creates the client and opens its session.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Config::build`] and [`Client::ready`].
+    pub async fn connect(self) -> Result<Client, Error> {
+        let client = self.build()?;
+        client.ready().await?;
+        Ok(client)
+    }
+
+    /// Creates a client that connects when it is first used.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for a wrong setting, or a file for TLS that cannot be used.
+    pub fn build(self) -> Result<Client, Error> {
+        let Config { mut settings, grace, tls, requires_tls, login, connector, clock, runtime } =
+            self;
+        settings.grace = grace.unwrap_or(settings.ttl / 5);
+        check(&settings)?;
+        let scheme = if requires_tls || tls != Tls::default() { "https" } else { "http" };
+        let urls = settings.endpoints.iter().map(|endpoint| url(endpoint, scheme));
+        let urls: Vec<Uri> = urls.collect::<Result<_, _>>()?;
+        let connector = connector.map_or_else(|| tls.connector(&urls), Ok)?;
+        let login = login.map(|(user, password)| Login::new(user, password));
+        Client::start(Setup { settings, urls, connector, login, clock, runtime })
+    }
+}
+
+impl fmt::Debug for Config {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let user = self.login.as_ref().map(|(user, _)| user);
+        let mut fields = formatter.debug_struct("Config");
+        fields.field("endpoints", &self.settings.endpoints).field("ttl", &self.settings.ttl);
+        fields.field("tls", &self.tls).field("user", &user).finish_non_exhaustive()
+    }
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::Invalid(text.into())
+}
+
+fn check(settings: &Settings) -> Result<(), Error> {
+    let Settings { ttl, grace, .. } = *settings;
+    let times = [
+        ("ttl", Some(ttl)),
+        ("timeout", Some(settings.timeout)),
+        ("watchdog", settings.watchdog),
+        ("ping_interval", settings.ping_interval),
+        ("waiting_ping_interval", settings.waiting_ping_interval),
+        ("answer_timeout", settings.answer_timeout),
+    ];
+    if let Some((name, _)) = times.iter().find(|(_, time)| *time == Some(Duration::ZERO)) {
+        Err(invalid(format!("{name} must not be zero")))
+    } else if ttl > MAX_TTL {
+        Err(invalid(format!("ttl must be at most {MAX_TTL:?}")))
+    } else if grace > ttl / 2 {
+        Err(invalid(format!(
+            "a grace of {grace:?} needs a ttl of at least twice that, not {ttl:?}"
+        )))
+    } else if settings.owner.len() > MAX_OWNER_BYTES {
+        Err(invalid(format!("owner must have at most {MAX_OWNER_BYTES} bytes")))
+    } else if settings.endpoints.is_empty() {
+        Err(invalid("give at least one endpoint"))
+    } else {
+        Ok(())
+    }
+}
+
+fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {
+    if endpoint.contains('@') {
+        return Err(invalid("an endpoint must not contain a login: set ETCDCTL_USER"));
+    }
+    let (scheme, address) = endpoint.split_once("://").unwrap_or((default_scheme, endpoint));
+    let url = format!("{scheme}://{address}").parse::<Uri>().ok().filter(|url| {
+        let is_host_only = url.host() == url.authority().map(|it| it.as_str());
+        matches!(scheme, "http" | "https")
+            && url.host().is_some_and(|host| !host.is_empty())
+            && (url.port().is_some() || is_host_only)
+    });
+    url.ok_or_else(|| {
+        invalid(format!(
+            "endpoint {endpoint:?}: write HOST:PORT, perhaps after http:// or https://"
+        ))
+    })
+}
+
+/// The time since the system started, including suspension.
+fn boot_time() -> Duration {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let clock = rustix::time::ClockId::Boottime;
+    // On macOS this one counts suspension.
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    let clock = rustix::time::ClockId::Monotonic;
+    rustix::time::clock_gettime(clock).try_into().expect("the time since boot is not negative")
+}

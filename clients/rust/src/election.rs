@@ -1,0 +1,155 @@
+//! Leader election: the leader loop, its value, and following who leads.
+
+use bytes::Bytes;
+use tonic::metadata::MetadataMap;
+
+use crate::calls::{Changes, Effect};
+use crate::client::Client;
+use crate::error::Error;
+use crate::held::{Grant, Held};
+use crate::pb::holdfast::observe_response::Response;
+use crate::pb::holdfast::{ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse};
+use crate::request::Request;
+
+/// An observer keeps this many unread changes.
+const MAX_UNREAD: usize = 64;
+
+impl Client {
+    /// The election `name`. It is the exclusive lock of that name, so the leader's term is its token.
+    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
+        Election(self.lock(name))
+    }
+
+    /// Follows the leader of the election `name`, through outages and changes of member.
+    ///
+    /// # Errors
+    ///
+    /// Only in a forked child that cannot start its session. [`Observer::next`] has the others.
+    pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer, Error> {
+        let request = ObserveRequest { name: name.as_ref().to_vec().into(), after_revision: 0 };
+        let session = self.session()?.clone();
+        let changes = Changes::spawn(self.session()?, MAX_UNREAD, |mut report| async move {
+            let receive = |request: &mut ObserveRequest, answer: ObserveResponse| {
+                request.after_revision = answer.header.map_or(0, |header| header.revision);
+                match answer.response {
+                    Some(Response::Leader(it) | Response::Updated(it)) => {
+                        report(Some(Leader { token: it.term, value: it.value }));
+                    }
+                    Some(Response::Vacant(_)) => report(None),
+                    None => {}
+                }
+            };
+            session.follow("/holdfast.v1.Elections/Observe", request, receive).await
+        });
+        Ok(Observer { changes, _client: self.clone() })
+    }
+}
+
+/// A candidacy.
+///
+/// ```no_run
+/// # async fn schedule(token: i64) {}
+/// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+/// hf.election("scheduler")
+///     .value("10.0.0.7:8080")
+///     .lead(async |term| schedule(term.token()).await)
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use = "an election does nothing before `lead`"]
+pub struct Election(Request);
+
+impl Election {
+    /// What observers see while this candidate leads, such as its address.
+    pub fn value(self, value: impl AsRef<[u8]>) -> Election {
+        Election(self.0.value(value))
+    }
+
+    /// Runs `work` in each term of this candidate, until it returns by itself. Then it resigns.
+    ///
+    /// A loss, or another client's request to leave, drops `work`. Once all clones of its guard are dropped too, the
+    /// candidate queues again at the back. So does a candidate that is asked while it waits.
+    ///
+    /// # Errors
+    ///
+    /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`].
+    pub async fn lead<T>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
+        let mut request = self.0;
+        loop {
+            let waiter = request.clone().enter()?;
+            let view = waiter.0.view.clone();
+            let term = async {
+                let held = waiter.granted().await?;
+                drop(waiter);
+                Ok::<_, Error>(held.clone().supervise(work(held)).await.ok())
+            };
+            tokio::select! {
+                biased;
+                () = view.wait_for(|state| state.was_asked.then_some(())) => {}
+                ended = term => if let Some(output) = ended? {
+                    return Ok(output);
+                },
+            }
+            view.dropped().await;
+            request.wish.persistent = true;
+        }
+    }
+}
+
+impl Grant {
+    /// Changes the value that observers see for this term. A later term starts with [`Election::value`] again.
+    ///
+    /// # Errors
+    ///
+    /// As [`Grant::put`].
+    pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), Error> {
+        self.check()?;
+        let (name, value) = (self.places().swap_remove(0).name, value.as_ref().to_vec().into());
+        let request = ProclaimRequest { name, term: self.token(), value };
+        let path = "/holdfast.v1.Elections/Proclaim";
+        let answer = self.view.session.call(path, Effect::Writes, request, MetadataMap::new());
+        answer.await.map(drop::<tonic::Response<ProclaimResponse>>)
+    }
+}
+
+/// The leader of an election.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leader {
+    /// Its term. Later leaders have greater ones.
+    pub token: i64,
+    /// What it proclaims.
+    pub value: Bytes,
+}
+
+/// Follows an election until it is dropped.
+///
+/// ```no_run
+/// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+/// let mut observer = hf.observe("scheduler")?;
+/// loop {
+///     match observer.next().await? {
+///         Some(leader) => println!("{:?} leads", leader.value),
+///         None => println!("no leader"),
+///     }
+/// }
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Observer {
+    changes: Changes<Option<Leader>>,
+    _client: Client,
+}
+
+impl Observer {
+    /// The present leader at first, then each change in order. `None` means that there is no leader. A caller that is
+    /// more than 64 changes behind skips the oldest. Dropping the future loses nothing.
+    ///
+    /// # Errors
+    ///
+    /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`]. It is final.
+    pub async fn next(&mut self) -> Result<Option<Leader>, Error> {
+        self.changes.next().await
+    }
+}

@@ -1,0 +1,246 @@
+//! Why a call failed or a lock was lost, and how the cluster's answers map to that.
+
+use std::fmt;
+
+use bytes::Bytes;
+use tonic::{Code, Status};
+
+use crate::pb::holdfast::hold_response::lost;
+use crate::pb::holdfast::{self as pb, Reason};
+
+/// The text of an anonymous call while authentication is enabled.
+const NO_USER: &str = "user name is empty";
+/// The endings of etcd's texts for a token that a new login can replace.
+const TOKEN_ERRORS: [&str; 4] =
+    ["invalid auth token", "revision of auth store is old", "revision in header is old", NO_USER];
+
+/// Why a call failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A try found the lock taken, or a wait ran out. The request has left the queue.
+    #[error("{0}")]
+    Busy(Box<Busy>),
+    /// The lock is no longer held, and its work was cancelled.
+    #[error(transparent)]
+    Lost(#[from] Loss),
+    /// The cluster refused a fenced call, because its token is not a holder's.
+    #[error("stale fencing token: the lock is no longer held")]
+    Stale,
+    /// A setting or an argument is wrong.
+    #[error("{0}")]
+    Invalid(String),
+    /// The login is wrong or missing.
+    #[error("{0}")]
+    Unauthenticated(String),
+    /// The user lacks a permission.
+    #[error("{0}")]
+    Denied(String),
+    /// No member answered in time. A write may or may not have taken effect.
+    #[error("the cluster is out of reach: {0}")]
+    Unavailable(String),
+    /// The client was closed.
+    #[error("the client is closed")]
+    Closed,
+    /// The cluster refused for another reason, and has changed nothing.
+    #[error("{message}")]
+    Refused {
+        /// For programs.
+        reason: Reason,
+        /// For people.
+        message: String,
+    },
+}
+
+impl Error {
+    /// The cluster's reason for a refusal. [`Reason::Unknown`] for other errors.
+    pub fn reason(&self) -> Reason {
+        match self {
+            Error::Refused { reason, .. } => *reason,
+            Error::Stale => Reason::StaleToken,
+            Error::Invalid(_) => Reason::BadRequest,
+            Error::Unauthenticated(_) => Reason::Unauthenticated,
+            Error::Denied(_) => Reason::PermissionDenied,
+            Error::Busy(_) | Error::Lost(_) | Error::Unavailable(_) | Error::Closed => {
+                Reason::Unknown
+            }
+        }
+    }
+
+    pub(crate) fn refusal(reason: Reason, message: &str) -> Error {
+        let message = message.trim_start_matches("holdfast: ").to_owned();
+        match reason {
+            Reason::BadRequest => Error::Invalid(message),
+            Reason::StaleToken => Error::Stale,
+            Reason::Unauthenticated if message.ends_with(NO_USER) => {
+                Error::Unauthenticated(format!(
+                    "the cluster requires a login ({NO_USER}): give a user, or set ETCDCTL_USER"
+                ))
+            }
+            Reason::Unauthenticated => Error::Unauthenticated(message),
+            Reason::PermissionDenied => Error::Denied(message),
+            Reason::OutcomeUnknown => Error::Unavailable(message),
+            reason => Error::Refused { reason, message },
+        }
+    }
+
+    /// Whether the member has done nothing, and another one may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.reason(), Reason::NoLeader | Reason::Stopping | Reason::TooManyRequests)
+    }
+
+    /// Whether the refusal lasts until an operator acts.
+    pub(crate) fn is_alarm(&self) -> bool {
+        matches!(self.reason(), Reason::NoSpace | Reason::Corrupt)
+    }
+
+    /// The text without the words that [`Error::Unavailable`] puts before it.
+    pub(crate) fn detail(&self) -> String {
+        match self {
+            Error::Unavailable(detail) => detail.clone(),
+            other => other.to_string(),
+        }
+    }
+
+    pub(crate) fn from_status(status: &Status) -> Error {
+        if let Some(source) = std::error::Error::source(status) {
+            return Error::Unavailable(root_cause(source));
+        }
+        let message = status.message();
+        let named = status.metadata().get("holdfast-reason").and_then(|name| name.to_str().ok());
+        // etcd's services name no reason.
+        let reason = named.and_then(reason_named).unwrap_or_else(|| match status.code() {
+            _ if is_token_error(status) => Reason::Unauthenticated,
+            _ if message.contains("authentication failed") => Reason::Unauthenticated,
+            _ if message.ends_with("stale fencing token") => Reason::StaleToken,
+            _ if message.ends_with("no leader") => Reason::NoLeader,
+            _ if message.ends_with("not supported for learner") => Reason::NoLeader,
+            _ if message.ends_with("too many requests") => Reason::TooManyRequests,
+            _ if message.ends_with("database space exceeded") => Reason::NoSpace,
+            Code::InvalidArgument => Reason::BadRequest,
+            Code::PermissionDenied => Reason::PermissionDenied,
+            Code::DataLoss => Reason::Corrupt,
+            Code::Unimplemented => Reason::ClusterVersion,
+            Code::Unavailable
+            | Code::DeadlineExceeded
+            | Code::Cancelled
+            | Code::Internal
+            | Code::Aborted
+            | Code::Unknown => Reason::OutcomeUnknown,
+            _ => Reason::Unknown,
+        });
+        match (reason, message) {
+            (Reason::ClusterVersion, "") => {
+                Error::refusal(reason, "this needs Holdfast 0.3.0 or later on every member")
+            }
+            _ => Error::refusal(reason, message),
+        }
+    }
+}
+
+/// The reason with this name in `proto/`, such as `NO_LEADER`.
+fn reason_named(name: &str) -> Option<Reason> {
+    let name = name.replace('_', "");
+    let mut reasons = (1..).map_while(|number| Reason::try_from(number).ok());
+    reasons.find(|reason| format!("{reason:?}").eq_ignore_ascii_case(&name))
+}
+
+/// Whether a new login may cure this failure.
+pub(crate) fn is_token_error(status: &Status) -> bool {
+    status.code() == Code::Unauthenticated
+        || TOKEN_ERRORS.iter().any(|text| status.message().ends_with(text))
+}
+
+/// The innermost text of an error. That of the transport only says that something has failed.
+pub(crate) fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+/// A lock that was not granted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Busy {
+    /// After a try, the first name that was not free. After a wait, the request's first name.
+    pub name: Bytes,
+    /// The first holder. Only a try reports it.
+    pub holder: Option<pb::Place>,
+    /// The length of the queue. Only a try reports it.
+    pub position: i64,
+}
+
+impl fmt::Display for Busy {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "lock {:?} is busy", String::from_utf8_lossy(&self.name))?;
+        match &self.holder {
+            Some(holder) if !holder.owner.is_empty() => {
+                write!(formatter, ": {:?} holds it", holder.owner)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The end of a hold. It is final: a later grant has a new token.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the lock was lost: {reason}")]
+#[non_exhaustive]
+pub struct Loss {
+    /// For programs.
+    pub cause: Cause,
+    /// For people.
+    pub reason: String,
+    /// The authenticated user who removed the place, or empty.
+    pub user: String,
+}
+
+/// What ended a hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// No renewal was confirmed in time: the cluster was out of reach, or this process was paused.
+    Unconfirmed,
+    /// The lease expired or was revoked, or the cluster was restored.
+    SessionEnded,
+    /// Another client took the lock by force.
+    Forced,
+    /// Another client released the place, or deleted or overwrote its key.
+    Removed,
+    /// The work reported no progress to the watchdog.
+    Stalled,
+    /// This program gave the lock up.
+    Released,
+    /// The client was closed.
+    Closed,
+    /// The lock belongs to the parent of this process.
+    Forked,
+}
+
+impl Loss {
+    pub(crate) fn new(cause: Cause) -> Loss {
+        let reason = match cause {
+            Cause::Unconfirmed => "no renewal of its lease was confirmed in time",
+            Cause::SessionEnded => "its lease has expired or was revoked",
+            Cause::Forced => "another client took it by force",
+            Cause::Removed => "another client removed its key",
+            Cause::Stalled => "its work reported no progress to the watchdog",
+            Cause::Released => "this program released it",
+            Cause::Closed => "the client was closed",
+            Cause::Forked => "it belongs to the parent of this process",
+        };
+        Loss { cause, reason: reason.to_owned(), user: String::new() }
+    }
+
+    pub(crate) fn reported(lost: pb::session_response::Lost) -> Loss {
+        let known = Loss::new(match lost.cause() {
+            lost::Cause::LeaseEnded => Cause::SessionEnded,
+            lost::Cause::Forced => Cause::Forced,
+            lost::Cause::Unconfirmed | lost::Cause::Silent => Cause::Unconfirmed,
+            _ => Cause::Removed,
+        });
+        let reason = if lost.reason.is_empty() { known.reason } else { lost.reason };
+        Loss { cause: known.cause, reason, user: lost.user }
+    }
+}

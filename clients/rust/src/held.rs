@@ -1,0 +1,344 @@
+//! The guard of a granted request.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures::future::pending;
+use tokio::sync::{oneshot, watch};
+
+use crate::client::Client;
+use crate::error::{Cause, Error, Loss};
+use crate::machine::{self, Asked, Event, Wish};
+use crate::pb::holdfast::session_request::Relax;
+use crate::pb::holdfast::session_response::Held as Place;
+use crate::session::{Session, State};
+
+/// Holds the locks of a request. It has all methods of [`Grant`].
+///
+/// The locks are released, without waiting, when the last clone is dropped. That also holds after a loss, so give a
+/// clone to each task or thread that works under them: as far as it is up to this client, no successor starts before
+/// they have stopped.
+///
+/// ```no_run
+/// # async fn export(slot: u32) {}
+/// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+/// let permit = hf.semaphore("exports", 3).acquire().await?;
+/// tokio::select! {
+///     () = export(permit.slot()) => {}
+///     loss = permit.lost() => return Err(loss.into()),
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// Work that cannot be dropped checks for itself:
+///
+/// ```no_run
+/// # fn convert(part: u32) {}
+/// # async fn example(hf: holdfast_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let held = hf.lock("conversion").acquire().await?;
+/// tokio::task::spawn_blocking(move || {
+///     (0..100).try_for_each(|part| held.check().map(|()| convert(part)))
+/// })
+/// .await??;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use = "dropping the guard releases the lock"]
+pub struct Held {
+    grant: Grant,
+    ticket: Arc<Ticket>,
+}
+
+/// The token and the state of a hold. Unlike a [`Held`], a clone of this does not keep the locks.
+#[derive(Clone)]
+pub struct Grant {
+    pub(crate) view: View,
+    token: i64,
+    revision: i64,
+    lease: i64,
+    /// As granted. Only weights and limits change later.
+    places: Arc<[Place]>,
+}
+
+/// A request that leaves when this is dropped.
+pub(crate) struct Ticket {
+    pub view: View,
+    /// In the caller's order.
+    names: Vec<bytes::Bytes>,
+    /// Keeps the session open.
+    client: Client,
+}
+
+/// Access to the state of a request.
+#[derive(Clone)]
+pub(crate) struct View {
+    pub session: Arc<Session>,
+    ticket: machine::Ticket,
+    state: watch::Sender<State>,
+}
+
+impl Held {
+    pub(crate) async fn granted(ticket: Arc<Ticket>) -> Result<Held, Error> {
+        let view = ticket.view.clone();
+        if view.session.is_inherited() {
+            return Err(Loss::new(Cause::Forked).into());
+        }
+        let (lease, mut granted) = view.wait_for(|state| state.outcome.clone()).await?;
+        granted.places.sort_by_key(|place| ticket.names.iter().position(|it| *it == place.name));
+        if !granted.places.iter().map(|place| &place.name).eq(&ticket.names) {
+            return Err(Error::Unavailable("a member has granted other names".to_owned()));
+        }
+        let (token, revision, places) = (granted.token, granted.revision, granted.places.into());
+        Ok(Held { grant: Grant { view, token, revision, lease, places }, ticket })
+    }
+
+    /// A handle that does not keep the locks.
+    pub fn grant(&self) -> Grant {
+        self.grant.clone()
+    }
+
+    /// Releases the locks, and waits until the cluster has done so. Other clones become invalid, and must be dropped
+    /// for this to finish.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the locks were lost before. [`Error::Unavailable`] after the client's time limit; the client
+    /// keeps trying.
+    pub async fn release(self) -> Result<(), Error> {
+        let (view, _client) = (self.view.clone(), self.ticket.client.clone());
+        if view.session.is_inherited() {
+            return Err(Loss::new(Cause::Forked).into());
+        }
+        view.stop();
+        drop(self);
+        let session = view.session.clone();
+        let left = session.within(async move { Ok(view.wait_for(|it| it.left.clone()).await) });
+        left.await?.map_or(Ok(()), |loss| Err(loss.into()))
+    }
+
+    /// Polls `work` as long as the locks are held. Afterwards, or if this is dropped, clones of the guard are invalid.
+    pub(crate) async fn supervise<T>(self, work: impl Future<Output = T>) -> Result<T, Loss> {
+        struct StopOnDrop<'a>(&'a View);
+        impl Drop for StopOnDrop<'_> {
+            fn drop(&mut self) {
+                self.0.stop();
+            }
+        }
+        // Locals are dropped in reverse, and before `self`: the work ends first, and the places are left last.
+        let _stop = StopOnDrop(&self.view);
+        let (mut work, mut lost) = (pin!(work), pin!(self.lost()));
+        poll_fn(|context| {
+            // After a pause of the process, the work may be woken before the session's thread.
+            self.check()?;
+            if let Poll::Ready(loss) = lost.as_mut().poll(context) {
+                return Poll::Ready(Err(loss));
+            }
+            work.as_mut().poll(context).map(|output| match self.check() {
+                Err(loss) if loss.cause != Cause::Released => Err(loss),
+                _ => Ok(output),
+            })
+        })
+        .await
+    }
+}
+
+impl Deref for Held {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.grant
+    }
+}
+
+impl Grant {
+    /// The fencing token, which is the same for all names. Later grants have greater ones.
+    pub fn token(&self) -> i64 {
+        self.token
+    }
+
+    /// The slot of the first name: below its limit, and distinct among its holders.
+    pub fn slot(&self) -> u32 {
+        self.places[0].slot
+    }
+
+    /// The floor of the first name: no smaller token holds it, or ever will. For an exclusive lock it is the token.
+    pub fn floor(&self) -> i64 {
+        self.places[0].floor
+    }
+
+    /// The key, weight, limit, slot and floor of each name, in the order of the request.
+    pub fn places(&self) -> Vec<Place> {
+        let mut places = self.places.to_vec();
+        if !self.view.session.is_inherited()
+            && let Some(Ok((_, granted))) = &self.view.state.borrow().outcome
+        {
+            for place in &mut places {
+                if let Some(latest) = granted.places.iter().find(|it| it.name == place.name) {
+                    (place.weight, place.limit) = (latest.weight, latest.limit);
+                }
+            }
+        }
+        places
+    }
+
+    /// A revision at which all names were held.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The session's lease. Keys that are attached to it end with the session.
+    pub fn lease(&self) -> i64 {
+        self.lease
+    }
+
+    /// Whether the locks are still held. This reads the clock, so it is right even just after a pause. Once false,
+    /// it stays so.
+    ///
+    /// The process can be paused again before its next step, and an operator can take a lock by force. Only the
+    /// [`token`](Grant::token) protects data from that.
+    pub fn valid(&self) -> bool {
+        self.check().is_ok()
+    }
+
+    /// As [`Grant::valid`], for use with `?`.
+    ///
+    /// # Errors
+    ///
+    /// Why the locks are no longer held.
+    pub fn check(&self) -> Result<(), Loss> {
+        if self.view.session.is_inherited() {
+            return Err(Loss::new(Cause::Forked));
+        }
+        self.view.session.handle(Event::Tick);
+        self.view.state.borrow().loss.clone().map_or(Ok(()), Err)
+    }
+
+    /// Waits until the locks are no longer held.
+    pub async fn lost(&self) -> Loss {
+        match self.check() {
+            Ok(()) => self.view.wait_for(|state| state.loss.clone()).await,
+            Err(loss) => loss,
+        }
+    }
+
+    /// Waits for the next request of another client to give the locks up. The holder decides. Each request is returned
+    /// once, and the latest 16 are kept.
+    pub async fn asked(&self) -> Asked {
+        self.view.asked().await
+    }
+
+    /// Reports progress to the [watchdog](crate::Config::watchdog).
+    pub fn progress(&self) {
+        self.view.session.handle(Event::Progress(self.view.ticket));
+    }
+
+    /// Turns all names into read locks, which keep their place and token. Finish all writes first.
+    ///
+    /// # Errors
+    ///
+    /// As [`Grant::relax`].
+    pub async fn downgrade(&self) -> Result<(), Error> {
+        for place in self.places.iter() {
+            self.relax(&place.name, 1, u32::MAX).await?;
+        }
+        Ok(())
+    }
+
+    /// Lowers the weight or raises the limit of one name. This lasts through outages, until it is done or the locks
+    /// are lost, and it takes effect even if the future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for another name, a higher weight or a lower limit; [`Error::Lost`].
+    pub async fn relax(
+        &self,
+        name: impl AsRef<[u8]>,
+        weight: u32,
+        limit: u32,
+    ) -> Result<(), Error> {
+        let View { session, ticket, state } = &self.view;
+        let (caller, answer) = oneshot::channel();
+        let register = || {
+            state
+                .send_modify(|state| state.relaxing.extend(state.loss.is_none().then_some(caller)));
+        };
+        let relax = Relax { id: 0, name: name.as_ref().to_vec().into(), weight, limit };
+        session.handle_after(register, Event::Relax(*ticket, relax));
+        match answer.await {
+            Ok(answer) => answer,
+            Err(_) => Err(self.lost().await.into()),
+        }
+    }
+}
+
+impl fmt::Debug for Grant {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = formatter.debug_struct("Grant");
+        fields.field("token", &self.token).field("places", &self.places()).finish_non_exhaustive()
+    }
+}
+
+impl Ticket {
+    pub fn enter(client: Client, wish: Wish) -> Result<Ticket, Error> {
+        let session = client.session()?.clone();
+        let names = wish.wants.iter().map(|want| want.name.clone()).collect();
+        let (ticket, state) = session.enter(wish);
+        Ok(Ticket { view: View { session, ticket, state }, names, client })
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let View { session, ticket, state } = &self.view;
+        let mark = || state.send_modify(|state| state.is_dropped = true);
+        session.handle_after(mark, Event::Leave(*ticket));
+    }
+}
+
+impl fmt::Debug for Ticket {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_list().entries(&self.names).finish()
+    }
+}
+
+impl View {
+    /// Makes the guards invalid. The places stay until the last one is dropped.
+    pub fn stop(&self) {
+        self.session.handle(Event::Stop(self.ticket, Loss::new(Cause::Released)));
+    }
+
+    pub async fn wait_for<T>(&self, read: impl Fn(&State) -> Option<T>) -> T {
+        if self.session.is_inherited() {
+            return pending().await;
+        }
+        let mut state = self.state.subscribe();
+        loop {
+            if let Some(found) = read(&state.borrow_and_update()) {
+                return found;
+            }
+            state.changed().await.expect("this view has a sender");
+        }
+    }
+
+    /// Waits until the last guard is dropped. In a forked child that is at once.
+    pub async fn dropped(&self) {
+        if !self.session.is_inherited() {
+            self.wait_for(|state| state.is_dropped.then_some(())).await;
+        }
+    }
+
+    pub async fn asked(&self) -> Asked {
+        loop {
+            self.wait_for(|state| state.asked.front().map(drop)).await;
+            let mut oldest = None;
+            self.state.send_modify(|state| oldest = state.asked.pop_front());
+            if let Some(asked) = oldest {
+                return asked;
+            }
+        }
+    }
+}

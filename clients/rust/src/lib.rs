@@ -1,0 +1,64 @@
+//! Locks, semaphores and leader election on a Holdfast cluster.
+//!
+//! ```no_run
+//! # use std::time::Duration;
+//! # async fn bill(token: i64) -> Result<(), holdfast_client::Error> { Ok(()) }
+//! # async fn example() -> Result<(), holdfast_client::Error> {
+//! let hf = holdfast_client::Client::from_env().await?; // etcdctl's variables
+//! hf.lock("invoice/42")
+//!     .wait(Duration::from_secs(30))
+//!     .run(async |held| bill(held.token()).await) // dropped if the lock is lost
+//!     .await??;
+//! # Ok(()) }
+//! ```
+//!
+//! | to | use |
+//! | --- | --- |
+//! | run one job at a time | [`Client::lock`] |
+//! | let readers share, and exclude a writer | [`Client::read`], [`Grant::downgrade`] |
+//! | run at most N jobs | [`Client::semaphore`] |
+//! | take several names without deadlock | [`Client::all`], [`Request::and`] |
+//! | keep one leader, and find it | [`Client::election`], [`Client::observe`] |
+//! | share work among living members | [`Client::group`], [`Group::shards`] |
+//! | read and write keys only while holding | [`Grant::get`], [`Grant::put`], [`Grant::delete`] |
+//!
+//! # Losing a lock
+//!
+//! All locks of a [`Client`] share one lease, which a thread of its own renews at whichever member answers. If no
+//! renewal is confirmed, the work is cancelled [`Config::grace`] before the lease can end, so it stops before a
+//! successor starts. A loss is final, and is reported as [`Error::Lost`].
+//!
+//! No client can stop a process that is paused between its check and its write. So pass [`Grant::token`] to the store
+//! that the lock protects, and let it refuse smaller tokens. The example `postgres_fence` shows how.
+//!
+//! The futures of this crate run on any executor. The crate does not print, exit or install signal handlers.
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod calls;
+mod client;
+mod config;
+mod defect;
+mod dial;
+mod election;
+mod error;
+mod group;
+mod held;
+mod keys;
+mod link;
+pub mod machine;
+pub mod pb;
+mod request;
+mod session;
+
+pub use client::Client;
+pub use config::Config;
+pub use election::{Election, Leader, Observer};
+pub use error::{Busy, Cause, Error, Loss};
+pub use group::Group;
+pub use held::{Grant, Held};
+pub use machine::{Asked, Closed, Lease, Status};
+pub use pb::holdfast::Reason;
+pub use pb::holdfast::session_response::Held as Place;
+pub use request::{Request, Waiter};

@@ -1,0 +1,323 @@
+//! Keeps the session attached to a member and its lease renewed, and closes it.
+//!
+//! Any doubt, such as an error or an answer that is late, leads to an Attach at the next endpoint. The first round of
+//! attempts has no pauses. Only the cluster's refusal ends a session, and then the next attempt opens another.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Action, Closed, Lease, Machine};
+use crate::defect::defect;
+use crate::error::Error;
+use crate::pb::holdfast::Reason;
+use crate::pb::holdfast::session_request::{Attach, Close, Open, Ping, Request};
+use crate::pb::holdfast::session_response::{Attached, Response};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(25);
+/// The longest pause between two attempts.
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The time limit for an answer grows up to this while all members are slower than it.
+const MAX_GROWN_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time limit for closing, and for each answer meanwhile.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Connection {
+    phase: Phase,
+    endpoint: usize,
+    attempt: u64,
+    epoch: u64,
+    last_ping: u64,
+    /// Failures since a stream has last lasted for [`MAX_PAUSE`].
+    failures: usize,
+    /// Answers that were too late, since the last prompt one.
+    timeouts: usize,
+    closing: Option<Closing>,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    /// No session is wanted.
+    #[default]
+    Idle,
+    Pausing {
+        until: Duration,
+    },
+    /// Open or Attach is not answered yet. The member has `reported` these ids so far.
+    Attaching {
+        since: Duration,
+        reported: BTreeSet<u64>,
+    },
+    /// The last Ping, or Close, was sent at `asked_at` and is not answered yet.
+    Attached {
+        since: Duration,
+        asked_at: Option<Duration>,
+    },
+}
+
+#[derive(Debug)]
+struct Closing {
+    /// Cancelled work may return until then. `None` once the wait for it is over.
+    grace_until: Option<Duration>,
+    give_up_at: Duration,
+    /// The attempt on which Close was last sent.
+    sent_on: Option<u64>,
+}
+
+impl Machine {
+    pub(super) fn is_current(&self, attempt: u64) -> bool {
+        attempt == self.connection.attempt && self.has_stream()
+    }
+
+    fn has_stream(&self) -> bool {
+        matches!(self.connection.phase, Phase::Attaching { .. } | Phase::Attached { .. })
+    }
+
+    /// Whether commands may be sent.
+    pub(super) fn is_attached(&self) -> bool {
+        matches!(self.connection.phase, Phase::Attached { .. }) && !self.has_sent_close()
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.connection.closing.is_some()
+    }
+
+    fn has_sent_close(&self) -> bool {
+        let Connection { closing, attempt, .. } = &self.connection;
+        closing.as_ref().is_some_and(|closing| closing.sent_on == Some(*attempt))
+    }
+
+    /// Notes that the answer to Attach has named this id.
+    pub(super) fn note_reported(&mut self, id: u64) {
+        if let Phase::Attaching { reported, .. } = &mut self.connection.phase {
+            reported.insert(id);
+        }
+    }
+
+    pub(super) fn start(&mut self) {
+        if matches!(self.connection.phase, Phase::Idle) && !self.is_closing() {
+            self.status.detached_since = Some(self.now);
+            self.connect();
+        }
+    }
+
+    fn connect(&mut self) {
+        let connection = &mut self.connection;
+        connection.attempt += 1;
+        connection.epoch += 1;
+        connection.phase = Phase::Attaching { since: self.now, reported: BTreeSet::new() };
+        let Connection { attempt, endpoint, epoch, .. } = *connection;
+        self.status.refusal = None;
+        self.actions.push(Action::Connect { attempt, endpoint });
+        self.send(match self.status.lease {
+            Some(lease) => Request::Attach(Attach { lease: lease.id, epoch }),
+            None => Request::Open(Open {
+                owner: self.settings.owner.clone(),
+                ttl_seconds: self.settings.ttl.as_secs_f64().ceil() as i64,
+            }),
+        });
+    }
+
+    pub(super) fn receive(&mut self, response: Response) {
+        match response {
+            Response::Attached(attached) => self.attached(&attached),
+            Response::Renewed(renewed) => self.renewed(renewed.ping_id),
+            Response::Closed(_) if self.is_closing() => self.finish(Ok(Closed::Revoked)),
+            Response::Closed(_) => {}
+            about_request => self.receive_for_request(about_request),
+        }
+    }
+
+    fn attached(&mut self, attached: &Attached) {
+        let Phase::Attaching { since, reported } = &mut self.connection.phase else { return };
+        let (sent_at, reported) = (*since, std::mem::take(reported));
+        let ttl = Duration::from_secs(attached.ttl_seconds.clamp(1, u32::MAX.into()) as u64);
+        if self.status.lease.is_none() {
+            self.connection.epoch = attached.epoch;
+        }
+        self.connection.phase = Phase::Attached { since: self.now, asked_at: None };
+        self.status.lease = Some(Lease { id: attached.lease, ttl, confirmed_at: sent_at });
+        self.status.endpoint = Some(self.settings.endpoints[self.connection.endpoint].clone());
+        self.status.detached_since = None;
+        self.status.failures.clear();
+        self.note_answer(sent_at);
+        self.reconcile(&reported);
+    }
+
+    fn renewed(&mut self, ping_id: u64) {
+        if ping_id != self.connection.last_ping || self.has_sent_close() {
+            return;
+        }
+        let Phase::Attached { asked_at, .. } = &mut self.connection.phase else { return };
+        let (Some(sent_at), Some(lease)) = (asked_at.take(), &mut self.status.lease) else {
+            return;
+        };
+        lease.confirmed_at = if defect("until-from-answer") { self.now } else { sent_at };
+        self.note_answer(sent_at);
+    }
+
+    fn note_answer(&mut self, sent_at: Duration) {
+        if self.now - sent_at < self.first_answer_timeout() {
+            self.connection.timeouts = 0;
+        }
+    }
+
+    /// Drops the stream, and decides whether and when to attach again.
+    pub(super) fn fail(&mut self, error: Error) {
+        let has_ended = error.reason() == Reason::SessionEnded;
+        let is_final = match error.reason() {
+            Reason::BadRequest | Reason::Unauthenticated | Reason::PermissionDenied => true,
+            Reason::ClusterVersion => self.status.lease.is_none(),
+            _ => error.is_alarm(),
+        };
+        if let Some(closing) = &self.connection.closing {
+            if has_ended {
+                let was_sent = closing.sent_on.is_some_and(|on| on < self.connection.attempt);
+                return self.finish(Ok(if was_sent { Closed::Revoked } else { Closed::NoSession }));
+            } else if is_final {
+                return self.finish(Err(error));
+            }
+        }
+        let (connection, endpoints) = (&mut self.connection, &self.settings.endpoints);
+        if matches!(connection.phase, Phase::Attached { since, .. } if self.now - since >= MAX_PAUSE)
+        {
+            connection.failures = 0;
+        }
+        connection.failures += 1;
+        self.actions.push(Action::Disconnect);
+        self.status.endpoint = None;
+        self.status.detached_since.get_or_insert(self.now);
+        if !has_ended {
+            self.status.failures.insert(endpoints[connection.endpoint].clone(), error.detail());
+            connection.endpoint = (connection.endpoint + 1) % endpoints.len();
+        }
+        let pause = if is_final { MAX_PAUSE } else { self.pause() };
+        self.connection.phase = Phase::Pausing { until: self.now + pause };
+        if has_ended {
+            self.status.lease = None;
+            self.end_places();
+        } else if is_final {
+            self.refuse_waiters(&error);
+            self.status.refusal = Some(error);
+            if self.requests.is_empty() {
+                self.connection.phase = Phase::Idle;
+            }
+        }
+    }
+
+    fn pause(&self) -> Duration {
+        let Some(beyond) = self.connection.failures.checked_sub(self.settings.endpoints.len() + 1)
+        else {
+            return Duration::ZERO;
+        };
+        let pause = (FIRST_PAUSE * (1 << beyond.min(8))).min(MAX_PAUSE);
+        // Clients that fail together spread out by their leases, which needs no source of randomness.
+        let spread = self.status.lease.map_or(0, |lease| lease.id.rem_euclid(61)) as u32;
+        pause - pause * spread / 256
+    }
+
+    pub(super) fn close(&mut self) {
+        if self.is_closing() {
+            return;
+        }
+        let grace_until = self.now + self.settings.grace;
+        self.connection.closing = Some(Closing {
+            grace_until: Some(grace_until),
+            give_up_at: grace_until + CLOSE_TIMEOUT,
+            sent_on: None,
+        });
+        self.close_requests();
+        if self.status.lease.is_none() {
+            self.finish(Ok(Closed::NoSession));
+        } else if matches!(self.connection.phase, Phase::Idle) {
+            self.connect();
+        }
+    }
+
+    fn finish(&mut self, outcome: Result<Closed, Error>) {
+        if self.has_stream() {
+            self.actions.push(Action::Disconnect);
+        }
+        self.connection.phase = Phase::Idle;
+        (self.status.lease, self.status.endpoint) = (None, None);
+        self.status.closed = Some(outcome);
+        self.end_places();
+    }
+
+    /// Does what is due by now.
+    pub(super) fn advance_connection(&mut self) {
+        let now = self.now;
+        if let (Some(closing), None) = (&mut self.connection.closing, &self.status.closed) {
+            if closing.grace_until.take_if(|at| now >= *at || self.requests.is_empty()).is_some() {
+                closing.give_up_at = now + CLOSE_TIMEOUT;
+            }
+            if now >= closing.give_up_at {
+                return self.finish(Err(self.status.unavailable()));
+            }
+        }
+        if self.answer_deadline().is_some_and(|at| now >= at) {
+            let waited = self.answer_timeout();
+            self.connection.timeouts += 1;
+            self.fail(Error::Unavailable(format!("no answer within {waited:.1?}")));
+        }
+        if matches!(self.connection.phase, Phase::Pausing { until } if now >= until) {
+            self.connect();
+        }
+        let (is_attached, is_ping_due) =
+            (self.is_attached(), self.ping_deadline().is_some_and(|at| now >= at));
+        let Connection { phase, closing, attempt, last_ping, .. } = &mut self.connection;
+        let Phase::Attached { asked_at, .. } = phase else { return };
+        if let Some(closing) = closing.as_mut().filter(|it| is_attached && it.grace_until.is_none())
+        {
+            (closing.sent_on, *asked_at) = (Some(*attempt), Some(now));
+            self.send(Request::Close(Close {}));
+        } else if is_ping_due {
+            *last_ping += 1;
+            *asked_at = Some(now);
+            let id = *last_ping;
+            self.send(Request::Ping(Ping { id }));
+        }
+    }
+
+    pub(super) fn connection_deadline(&self) -> Option<Duration> {
+        let pause = match self.connection.phase {
+            Phase::Idle => return None,
+            Phase::Pausing { until } => Some(until),
+            Phase::Attaching { .. } | Phase::Attached { .. } => None,
+        };
+        let closing = self.connection.closing.as_ref();
+        let closing = closing.map(|closing| closing.grace_until.unwrap_or(closing.give_up_at));
+        [pause, closing, self.answer_deadline(), self.ping_deadline()].into_iter().flatten().min()
+    }
+
+    fn ping_deadline(&self) -> Option<Duration> {
+        let Phase::Attached { asked_at: None, .. } = self.connection.phase else { return None };
+        let lease = self.status.lease?;
+        let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());
+        let limits = self.settings.ping_interval.into_iter().chain(waiting);
+        Some(lease.confirmed_at + limits.fold(lease.ttl / 3, Duration::min))
+    }
+
+    fn answer_deadline(&self) -> Option<Duration> {
+        let asked_at = match self.connection.phase {
+            Phase::Attaching { since, .. } => since,
+            Phase::Attached { asked_at, .. } if !defect("ignore-silence") => asked_at?,
+            _ => return None,
+        };
+        Some(asked_at.saturating_add(self.answer_timeout()))
+    }
+
+    fn first_answer_timeout(&self) -> Duration {
+        let ttl = self.status.lease.map_or(self.settings.ttl, |lease| lease.ttl);
+        self.settings.answer_timeout.unwrap_or(ttl / 6)
+    }
+
+    /// Doubles with each round in which no member has answered in time, or a slow cluster would never be reached.
+    fn answer_timeout(&self) -> Duration {
+        let first = self.first_answer_timeout();
+        let rounds = self.connection.timeouts / self.settings.endpoints.len();
+        let grown = first.saturating_mul(1 << rounds.min(8)).min(MAX_GROWN_TIMEOUT).max(first);
+        if self.is_closing() { grown.min(CLOSE_ANSWER_TIMEOUT) } else { grown }
+    }
+}

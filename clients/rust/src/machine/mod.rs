@@ -1,0 +1,272 @@
+//! The client's side of `Locks/Session`, as a pure state machine: events and the time go in, actions come out.
+//!
+//! [`Client`](crate::Client) runs it, and applications need not. This file has its vocabulary and its main step,
+//! `connection` keeps the session attached and renewed, and `requests` follows each request through its queue:
+//!
+//! ```text
+//!            Enter        Granted          a fresh renewal        loss
+//! Unsent ----------> Sent -------> Granted ---------------> Holding ----> Stopping
+//!    ^----------------'---------------'                        '------------'--> Leave
+//!          its place is gone: a new id                       when the work has returned
+//! ```
+//!
+//! Invariants:
+//!
+//! - A request is Holding only before `until - grace`. Each step checks that first, so no late answer undoes a loss.
+//! - No id is used twice, and each attempt to attach has a higher epoch.
+//! - Only Open or Attach is sent before Attached.
+//! - Each place that no request wants is left.
+
+mod connection;
+mod requests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use self::connection::Connection;
+use self::requests::Requests;
+use crate::error::{Error, Loss};
+use crate::pb::holdfast::{session_request, session_response};
+
+/// The caller's number for a request. Unlike its id on the stream, it stays when the request enters again.
+pub type Ticket = u64;
+
+/// The settings of a session. [`Config`](crate::Config) explains them.
+#[derive(Debug, Clone)]
+#[allow(missing_docs)]
+pub struct Settings {
+    /// Not empty.
+    pub endpoints: Vec<String>,
+    pub owner: String,
+    pub ttl: Duration,
+    pub grace: Duration,
+    pub timeout: Duration,
+    pub watchdog: Option<Duration>,
+    pub ping_interval: Option<Duration>,
+    pub waiting_ping_interval: Option<Duration>,
+    pub answer_timeout: Option<Duration>,
+}
+
+/// What a caller wants to hold.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Wish {
+    /// One for each name.
+    pub wants: Vec<session_request::Want>,
+    /// Zero tries, and `None` waits without a limit.
+    pub wait: Option<Duration>,
+    /// Whether the keys are `NAME/LEASE`.
+    pub plain_keys: bool,
+    /// Whether it outlasts alarms from the start. Other requests do so once they have been queued.
+    pub persistent: bool,
+}
+
+/// An input of the machine.
+#[derive(Debug, Clone)]
+pub enum Event {
+    /// Only time has passed.
+    Tick,
+    /// Opens the session, unless it is open.
+    Start,
+    /// A new request, with a ticket that was never used.
+    Enter(Ticket, Wish),
+    /// Cancels the work of a holder. Its places stay until Leave.
+    Stop(Ticket, Loss),
+    /// The caller no longer waits, or its work has returned. Every request ends with this or with
+    /// [`Update::Failed`].
+    Leave(Ticket),
+    /// The work of a holder has made progress.
+    Progress(Ticket),
+    /// Changes one place of a holder. The machine sets the id.
+    Relax(Ticket, session_request::Relax),
+    /// Ends all requests and the session.
+    Close,
+    /// A message on the stream of this attempt.
+    Received(u64, session_response::Response),
+    /// The stream of this attempt has ended, or could not be opened.
+    Failed(u64, Error),
+}
+
+/// An output of the machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Open a stream on a new connection. Messages to send follow.
+    Connect {
+        /// Marks the events of this stream.
+        attempt: u64,
+        /// An index into the endpoints.
+        endpoint: usize,
+    },
+    /// Drop the stream and its connection.
+    Disconnect,
+    /// Send this on the stream.
+    Send(session_request::Request),
+    /// Report this to the caller of a request.
+    Update(Ticket, Update),
+}
+
+/// What has happened to a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Update {
+    /// The work may start.
+    Granted {
+        /// The session's lease.
+        lease: i64,
+        /// The token and the places.
+        granted: session_response::Granted,
+    },
+    /// The request was not granted, and has ended.
+    Failed(Error),
+    /// Another client asks the request to leave.
+    Asked(Asked),
+    /// The work must stop.
+    Lost(Loss),
+    /// The answer to the oldest open Relax, with all places. A loss ends those that are still open.
+    Relaxed(Result<Vec<session_response::Held>, Error>),
+    /// The answer to Leave: the places are gone, with the loss if that came first.
+    Left(Option<Loss>),
+}
+
+/// Another client's request to give up a lock, as `holdfast locks` and `holdfast elections transfer` send it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Asked {
+    /// Who asks, in its own words.
+    pub by: String,
+    /// Why it asks.
+    pub reason: String,
+}
+
+/// The state of a client's session. Times are those of its clock: see [`Client::now`](crate::Client::now).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// The session's lease and its latest renewal. `None` while there is no session.
+    pub lease: Option<Lease>,
+    /// The endpoint at which the session is attached.
+    pub endpoint: Option<String>,
+    /// Since when the client has been trying to attach.
+    pub detached_since: Option<Duration>,
+    /// The latest error of each endpoint that has failed since then.
+    pub failures: BTreeMap<String, String>,
+    /// Why the cluster refused the latest attempt, if other members would do the same.
+    pub refusal: Option<Error>,
+    /// How closing the client has ended.
+    pub closed: Option<Result<Closed, Error>>,
+}
+
+impl Status {
+    /// The error for a call that has run out of time.
+    pub(crate) fn unavailable(&self) -> Error {
+        let failures = self.failures.iter().map(|(at, failure)| format!("{at}: {failure}"));
+        let text = failures.collect::<Vec<_>>().join("; ");
+        Error::Unavailable(if text.is_empty() { "no answer in time".to_owned() } else { text })
+    }
+}
+
+/// A session's lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lease {
+    /// As in etcd's Lease service.
+    pub id: i64,
+    /// As the cluster granted it.
+    pub ttl: Duration,
+    /// When the latest renewal that was answered had been sent.
+    pub confirmed_at: Duration,
+}
+
+impl Lease {
+    /// The time before which the lease certainly lasts. A twentieth of the TTL allows for clocks that drift.
+    pub fn until(&self) -> Duration {
+        self.confirmed_at + self.ttl - self.ttl / 20
+    }
+}
+
+/// How a client was closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Closed {
+    /// The lease was revoked, with all places.
+    Revoked,
+    /// The session had ended before, or was never opened.
+    NoSession,
+}
+
+/// The state of one session and its requests.
+#[derive(Debug)]
+pub struct Machine {
+    settings: Settings,
+    status: Status,
+    connection: Connection,
+    requests: Requests,
+    /// The time of the current step.
+    now: Duration,
+    actions: Vec<Action>,
+}
+
+impl Machine {
+    /// A machine that connects at its first [`Event::Start`] or [`Event::Enter`].
+    ///
+    /// # Panics
+    ///
+    /// If there is no endpoint.
+    pub fn new(settings: Settings) -> Machine {
+        assert!(!settings.endpoints.is_empty(), "a session needs an endpoint");
+        Machine {
+            settings,
+            status: Status::default(),
+            connection: Connection::default(),
+            requests: Requests::default(),
+            now: Duration::ZERO,
+            actions: Vec::new(),
+        }
+    }
+
+    /// Takes one step at `now`, which comes from a clock that counts suspension. Perform the actions in order.
+    pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
+        self.now = self.now.max(now);
+        self.expire_requests();
+        match event {
+            Event::Tick => {}
+            Event::Start => self.start(),
+            Event::Enter(ticket, wish) => self.enter(ticket, wish),
+            Event::Stop(ticket, loss) => self.lose(ticket, loss),
+            Event::Leave(ticket) => self.leave(ticket),
+            Event::Progress(ticket) => self.progress(ticket),
+            Event::Relax(ticket, relax) => self.relax(ticket, relax),
+            Event::Close => self.close(),
+            Event::Received(attempt, response) if self.is_current(attempt) => {
+                self.receive(response);
+            }
+            Event::Failed(attempt, error) if self.is_current(attempt) => self.fail(error),
+            Event::Received(..) | Event::Failed(..) => {}
+        }
+        self.advance_connection();
+        self.advance_requests();
+        std::mem::take(&mut self.actions)
+    }
+
+    /// The time at which the machine needs an [`Event::Tick`], unless another event comes first.
+    pub fn deadline(&self) -> Option<Duration> {
+        self.connection_deadline().into_iter().chain(self.requests_deadline()).min()
+    }
+
+    /// The state of the session after the last step.
+    pub fn status(&self) -> &Status {
+        &self.status
+    }
+
+    fn send(&mut self, request: session_request::Request) {
+        self.actions.push(Action::Send(request));
+    }
+
+    fn report(&mut self, ticket: Ticket, update: Update) {
+        self.actions.push(Action::Update(ticket, update));
+    }
+}
+
+/// A name as it appears in an error.
+fn quoted(name: &Bytes) -> String {
+    format!("{:?}", String::from_utf8_lossy(name))
+}

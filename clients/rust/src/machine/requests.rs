@@ -1,0 +1,501 @@
+//! Follows each request through its queue, and leaves the places that no request wants.
+//!
+//! The sets beside the table of requests keep the cost of a step independent of their number.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::connection::MAX_PAUSE;
+use super::{Asked, Machine, Ticket, Update, Wish, quoted};
+use crate::defect::defect;
+use crate::error::{Busy, Cause, Error, Loss};
+use crate::pb::holdfast::Reason;
+use crate::pb::holdfast::session_request::{Enter, Leave, Relax, Request};
+use crate::pb::holdfast::session_response::refused::Command;
+use crate::pb::holdfast::session_response::{Granted, Refused, Relaxed, Response};
+
+const MAX_NAMES: usize = 16;
+/// For the names and values of one request. A member ends the whole stream at a message that is too large.
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The cluster's limit for the places of a session. It also bounds what gathers during an outage.
+const MAX_REQUESTS: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    entries: BTreeMap<Ticket, Entry>,
+    tickets: BTreeMap<u64, Ticket>,
+    last_id: u64,
+    /// Waiters without an id.
+    unsent: BTreeSet<Ticket>,
+    /// No Enter is sent before this, after a refusal that may pass.
+    resend_at: Option<Duration>,
+    /// Granted, but the caller has not been notified.
+    granted: BTreeSet<Ticket>,
+    holding: BTreeSet<Ticket>,
+    /// How many holders are lost and have not left.
+    stopping: usize,
+    timers: BTreeSet<(Duration, Ticket)>,
+    /// Ids whose Leave is not answered, with the request that waits for the answer.
+    leaving: BTreeMap<u64, Option<(Ticket, Option<Loss>)>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    wish: Wish,
+    /// `None` if it certainly has no place.
+    id: Option<u64>,
+    grant: Option<Granted>,
+    loss: Option<Loss>,
+    /// The end of a wait, or the watchdog's next step.
+    timer: Option<Duration>,
+    /// Only the first has been sent.
+    relaxes: VecDeque<Relax>,
+}
+
+impl Requests {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        self.entries.len() > self.holding.len() + self.stopping
+    }
+
+    fn entry(&mut self, ticket: Ticket) -> &mut Entry {
+        self.entries.get_mut(&ticket).expect("the sets name only requests that exist")
+    }
+
+    fn is_waiting(&self, ticket: Ticket) -> bool {
+        !self.holding.contains(&ticket)
+            && self.entries.get(&ticket).is_some_and(|entry| entry.loss.is_none())
+    }
+
+    fn waiters(&self) -> Vec<Ticket> {
+        self.entries.keys().copied().filter(|ticket| self.is_waiting(*ticket)).collect()
+    }
+
+    fn set_timer(&mut self, ticket: Ticket, at: Option<Duration>) {
+        if let Some(old) = std::mem::replace(&mut self.entry(ticket).timer, at) {
+            self.timers.remove(&(old, ticket));
+        }
+        self.timers.extend(at.map(|at| (at, ticket)));
+    }
+
+    fn take_id(&mut self, ticket: Ticket) -> Option<u64> {
+        let id = self.entry(ticket).id.take()?;
+        self.tickets.remove(&id);
+        Some(id)
+    }
+
+    fn remove(&mut self, ticket: Ticket) -> (Option<u64>, Option<Loss>) {
+        self.set_timer(ticket, None);
+        let id = self.take_id(ticket);
+        for set in [&mut self.unsent, &mut self.granted, &mut self.holding] {
+            set.remove(&ticket);
+        }
+        let loss = self.entries.remove(&ticket).and_then(|entry| entry.loss);
+        self.stopping -= usize::from(loss.is_some());
+        (id, loss)
+    }
+}
+
+impl Machine {
+    pub(super) fn enter(&mut self, ticket: Ticket, wish: Wish) {
+        let admitted = if self.is_closing() {
+            Err(Error::Closed)
+        } else if self.requests.entries.len() >= MAX_REQUESTS {
+            let message = format!("a client can hold or wait for at most {MAX_REQUESTS} locks");
+            Err(Error::refusal(Reason::TooManyPlaces, &message))
+        } else {
+            check(&wish).map_err(Error::Invalid)
+        };
+        if let Err(error) = admitted {
+            return self.report(ticket, Update::Failed(error));
+        }
+        let limit = wish.wait.map(|wait| if wait.is_zero() { self.settings.timeout } else { wait });
+        let relaxes = VecDeque::new();
+        let entry = Entry { wish, id: None, grant: None, loss: None, timer: None, relaxes };
+        assert!(self.requests.entries.insert(ticket, entry).is_none(), "ticket {ticket} is in use");
+        self.requests.set_timer(ticket, limit.and_then(|limit| self.now.checked_add(limit)));
+        self.requests.unsent.insert(ticket);
+        self.start();
+    }
+
+    pub(super) fn leave(&mut self, ticket: Ticket) {
+        if !self.requests.entries.contains_key(&ticket) {
+            return;
+        }
+        let was_waiting = self.requests.is_waiting(ticket);
+        // Before Leave is sent, or a successor could start while a handle of this hold is still valid.
+        if self.requests.holding.contains(&ticket) {
+            self.report(ticket, Update::Lost(Loss::new(Cause::Released)));
+        }
+        let (id, loss) = self.requests.remove(ticket);
+        match (id, loss.filter(|loss| loss.cause != Cause::Released)) {
+            _ if was_waiting && defect("cancel-without-leave") => {}
+            (Some(id), loss) => self.leave_id(id, Some((ticket, loss))),
+            (None, loss) => self.report(ticket, Update::Left(loss)),
+        }
+    }
+
+    fn leave_id(&mut self, id: u64, caller: Option<(Ticket, Option<Loss>)>) {
+        self.requests.leaving.insert(id, caller);
+        if self.is_attached() {
+            self.send(Request::Leave(Leave { id }));
+        }
+    }
+
+    /// The id has no places any more. `cause` says why, if that was not its Leave.
+    fn left(&mut self, id: u64, cause: Option<Cause>) {
+        if let Some(Some((ticket, loss))) = self.requests.leaving.remove(&id) {
+            self.report(ticket, Update::Left(loss.or(cause.map(Loss::new))));
+        }
+    }
+
+    /// Ends a request that was not granted.
+    fn reject(&mut self, ticket: Ticket, error: Error) {
+        if let (Some(id), _) = self.requests.remove(ticket) {
+            self.leave_id(id, None);
+        }
+        self.report(ticket, Update::Failed(error));
+    }
+
+    /// Cancels the work of a holder. Does nothing for other requests.
+    pub(super) fn lose(&mut self, ticket: Ticket, loss: Loss) {
+        if !self.requests.holding.remove(&ticket) {
+            return;
+        }
+        self.requests.stopping += 1;
+        let entry = self.requests.entry(ticket);
+        entry.loss = Some(loss.clone());
+        entry.relaxes.clear();
+        self.report(ticket, Update::Lost(loss));
+        if defect("leave-before-return") {
+            self.leave(ticket);
+        }
+    }
+
+    fn lose_all(&mut self, cause: Cause) {
+        for ticket in self.requests.holding.clone() {
+            self.lose(ticket, Loss::new(cause));
+        }
+    }
+
+    /// A place of the request is gone. A holder is lost. A waiter leaves what remains, and enters again.
+    fn displace(&mut self, ticket: Ticket, loss: Loss) {
+        if !self.requests.is_waiting(ticket) {
+            return self.lose(ticket, loss);
+        }
+        if let Some(id) = self.requests.take_id(ticket) {
+            self.leave_id(id, None);
+        }
+        self.requests.entry(ticket).grant = None;
+        self.requests.granted.remove(&ticket);
+        self.requests.unsent.insert(ticket);
+    }
+
+    pub(super) fn progress(&mut self, ticket: Ticket) {
+        let watchdog = self.settings.watchdog.filter(|_| !defect("ignore-watchdog"));
+        if self.requests.holding.contains(&ticket) {
+            self.requests.set_timer(ticket, watchdog.and_then(|it| self.now.checked_add(it)));
+        }
+    }
+
+    pub(super) fn relax(&mut self, ticket: Ticket, relax: Relax) {
+        if self.requests.holding.contains(&ticket) {
+            let relaxes = &mut self.requests.entry(ticket).relaxes;
+            relaxes.push_back(relax);
+            if relaxes.len() == 1 {
+                self.send_relax(ticket);
+            }
+        }
+    }
+
+    /// Sends the oldest Relax of a holder, after answering those that need no command.
+    fn send_relax(&mut self, ticket: Ticket) {
+        let is_attached = self.is_attached();
+        loop {
+            let entry = self.requests.entry(ticket);
+            let (Some(id), Some(grant), Some(relax)) =
+                (entry.id, &entry.grant, entry.relaxes.front())
+            else {
+                return;
+            };
+            let place = grant.places.iter().find(|place| place.name == relax.name);
+            let answer = match place.map(|place| (place.weight, place.limit)) {
+                Some(held) if held == (relax.weight, relax.limit) => Ok(grant.places.clone()),
+                Some((weight, limit))
+                    if (1..=weight).contains(&relax.weight) && relax.limit >= limit =>
+                {
+                    let relax = Relax { id, ..relax.clone() };
+                    if is_attached {
+                        self.send(Request::Relax(relax));
+                    }
+                    return;
+                }
+                Some((weight, limit)) => Err(format!(
+                    "the weight must be from 1 to {weight} and the limit at least {limit}: \
+                     to take more, release the lock and request it again"
+                )),
+                None => Err(format!("{} is not a name of this lock", quoted(&relax.name))),
+            };
+            entry.relaxes.pop_front();
+            self.report(ticket, Update::Relaxed(answer.map_err(Error::Invalid)));
+        }
+    }
+
+    pub(super) fn receive_for_request(&mut self, response: Response) {
+        match response {
+            Response::Queued(queued) => {
+                let Some(ticket) = self.named(queued.id) else { return };
+                self.requests.entry(ticket).wish.persistent = true;
+                // A holder never becomes a waiter.
+                if self.requests.entry(ticket).grant.is_some() {
+                    self.displace(ticket, Loss::new(Cause::Removed));
+                }
+            }
+            Response::Granted(granted) => {
+                let Some(ticket) = self.named(granted.id) else { return };
+                let known = self.requests.entry(ticket).grant.replace(granted.clone());
+                match known {
+                    None => _ = self.requests.granted.insert(ticket),
+                    Some(known) if known.token == granted.token => {}
+                    Some(_) => self.displace(ticket, Loss::new(Cause::Removed)),
+                }
+            }
+            Response::Lost(lost) => match (self.named(lost.id), lost.id, Loss::reported(lost)) {
+                (Some(ticket), _, loss) => self.displace(ticket, loss),
+                (None, id, loss) => {
+                    if let Some(Some((_, known))) = self.requests.leaving.get_mut(&id) {
+                        known.get_or_insert(loss);
+                    }
+                }
+            },
+            Response::Busy(busy) => {
+                let Some(ticket) = self.unplace_waiter(busy.id) else { return };
+                let busy = Busy { name: busy.name, holder: busy.holder, position: busy.position };
+                self.reject(ticket, Error::Busy(Box::new(busy)));
+            }
+            Response::Asked(asked) => {
+                let Some(&ticket) = self.requests.tickets.get(&asked.id) else { return };
+                self.report(ticket, Update::Asked(Asked { by: asked.by, reason: asked.reason }));
+            }
+            Response::Refused(refused) => self.refused(&refused),
+            Response::Relaxed(relaxed) => self.relaxed(&relaxed),
+            Response::Left(left) => self.left(left.id, None),
+            Response::Attached(_) | Response::Renewed(_) | Response::Closed(_) => {}
+        }
+    }
+
+    /// The request of an id that the member reports to have a place.
+    fn named(&mut self, id: u64) -> Option<Ticket> {
+        self.note_reported(id);
+        self.requests.tickets.get(&id).copied()
+    }
+
+    /// Takes its id from a waiter whose Enter has created nothing.
+    fn unplace_waiter(&mut self, id: u64) -> Option<Ticket> {
+        let ticket = *self.requests.tickets.get(&id)?;
+        self.requests.entry(ticket).grant.is_none().then(|| {
+            self.requests.take_id(ticket);
+            ticket
+        })
+    }
+
+    fn refused(&mut self, refused: &Refused) {
+        let error = Error::refusal(refused.reason(), &refused.message);
+        match (refused.command(), refused.reason()) {
+            (_, Reason::SessionEnded | Reason::Superseded | Reason::OutcomeUnknown) => {
+                self.fail(error);
+            }
+            (Command::Leave, Reason::UnknownId) => self.left(refused.id, Some(Cause::Removed)),
+            // The place must not stay. The answer to Attach names it, and it is left again.
+            (Command::Leave, _) => self.fail(Error::Unavailable(error.detail())),
+            (Command::Relax, _) => {
+                let Some(&ticket) = self.requests.tickets.get(&refused.id) else { return };
+                if self.requests.entry(ticket).relaxes.pop_front().is_some() {
+                    self.report(ticket, Update::Relaxed(Err(error)));
+                    self.send_relax(ticket);
+                }
+            }
+            (Command::Enter | Command::Unknown, _) => {
+                let Some(ticket) = self.unplace_waiter(refused.id) else { return };
+                let is_persistent = self.requests.entry(ticket).wish.persistent;
+                if is_persistent && (error.is_alarm() || error.is_transient()) {
+                    self.requests.unsent.insert(ticket);
+                    self.requests.resend_at = Some(self.now + MAX_PAUSE);
+                } else {
+                    self.reject(ticket, error);
+                }
+            }
+        }
+    }
+
+    fn relaxed(&mut self, relaxed: &Relaxed) {
+        let Some(&ticket) = self.requests.tickets.get(&relaxed.id) else { return };
+        let places = self.requests.entry(ticket).grant.iter_mut().flat_map(|it| &mut it.places);
+        for place in places.filter(|place| place.name == relaxed.name) {
+            (place.weight, place.limit) = (relaxed.weight, relaxed.limit);
+        }
+        self.send_relax(ticket);
+    }
+
+    /// Acts on the complete answer to Open or Attach: exactly the `reported` ids have places.
+    pub(super) fn reconcile(&mut self, reported: &BTreeSet<u64>) {
+        for id in self.requests.leaving.keys().copied().collect::<Vec<_>>() {
+            if !reported.contains(&id) {
+                self.left(id, None);
+            }
+        }
+        for &id in reported {
+            if !self.requests.tickets.contains_key(&id) {
+                self.requests.leaving.entry(id).or_default();
+                self.send(Request::Leave(Leave { id }));
+            }
+        }
+        for (id, ticket) in self.requests.tickets.clone() {
+            if reported.contains(&id) {
+                self.send_relax(ticket);
+            } else {
+                self.requests.take_id(ticket);
+                self.displace(ticket, Loss::new(Cause::Removed));
+            }
+        }
+    }
+
+    /// The session has ended, with all its places.
+    pub(super) fn end_places(&mut self) {
+        let cause = (!self.is_closing()).then_some(Cause::SessionEnded);
+        for id in self.requests.leaving.keys().copied().collect::<Vec<_>>() {
+            self.left(id, cause);
+        }
+        for ticket in self.requests.tickets.clone().into_values() {
+            self.requests.take_id(ticket);
+            self.displace(ticket, Loss::new(Cause::SessionEnded));
+        }
+    }
+
+    /// The cluster refuses the session for a reason that trying again does not cure.
+    pub(super) fn refuse_waiters(&mut self, error: &Error) {
+        for ticket in self.requests.waiters() {
+            if !(error.is_alarm() && self.requests.entry(ticket).wish.persistent) {
+                self.reject(ticket, error.clone());
+            }
+        }
+    }
+
+    pub(super) fn close_requests(&mut self) {
+        self.refuse_waiters(&Error::Closed);
+        self.lose_all(Cause::Closed);
+    }
+
+    /// When the work of all holders is cancelled.
+    fn cancel_at(&self) -> Option<Duration> {
+        Some(self.status.lease?.until().saturating_sub(self.settings.grace))
+    }
+
+    /// Ends the holds and waits whose time is over.
+    pub(super) fn expire_requests(&mut self) {
+        if self.cancel_at().is_none_or(|at| self.now >= at) {
+            self.lose_all(Cause::Unconfirmed);
+        }
+        while let Some(&(_, ticket)) = self.requests.timers.first().filter(|it| it.0 <= self.now) {
+            if self.requests.is_waiting(ticket) {
+                let error = self.timed_out(ticket);
+                self.reject(ticket, error);
+            } else if self.requests.holding.contains(&ticket) {
+                // Work that hangs never leaves. It gets as long as if the renewals had stopped.
+                self.requests.set_timer(ticket, Some(self.now + self.settings.ttl));
+                self.lose(ticket, Loss::new(Cause::Stalled));
+            } else {
+                self.requests.set_timer(ticket, None);
+                if let Some(id) = self.requests.take_id(ticket) {
+                    self.leave_id(id, None);
+                }
+            }
+        }
+    }
+
+    fn timed_out(&self, ticket: Ticket) -> Error {
+        let wish = &self.requests.entries[&ticket].wish;
+        if !self.is_attached() || wish.wait == Some(Duration::ZERO) {
+            return self.status.unavailable();
+        }
+        Error::Busy(Box::new(Busy { name: wish.wants[0].name.clone(), holder: None, position: 0 }))
+    }
+
+    /// Sends the waiters that have no place, and hands out grants.
+    pub(super) fn advance_requests(&mut self) {
+        self.requests.resend_at.take_if(|at| self.now >= *at);
+        let (Some(lease), Some(cancel_at), true) =
+            (self.status.lease, self.cancel_at(), self.is_attached())
+        else {
+            return;
+        };
+        if self.requests.resend_at.is_none() {
+            for ticket in std::mem::take(&mut self.requests.unsent) {
+                self.send_enter(ticket);
+            }
+        }
+        // Work that would be cancelled at once waits for the Ping, which is under way by then.
+        if self.now < cancel_at.min(lease.confirmed_at + lease.ttl / 2) {
+            for ticket in std::mem::take(&mut self.requests.granted) {
+                let granted = self.requests.entry(ticket).grant.clone().expect("it was granted");
+                self.requests.holding.insert(ticket);
+                self.progress(ticket);
+                self.report(ticket, Update::Granted { lease: lease.id, granted });
+            }
+        }
+    }
+
+    fn send_enter(&mut self, ticket: Ticket) {
+        let requests = &mut self.requests;
+        let Wish { wants, wait, plain_keys, .. } = requests.entry(ticket).wish.clone();
+        // Its key may be that of a place that is being left.
+        if plain_keys && !requests.leaving.is_empty() {
+            requests.unsent.insert(ticket);
+            return;
+        }
+        requests.last_id += 1;
+        let (id, only_if_free) = (requests.last_id, wait == Some(Duration::ZERO));
+        requests.entry(ticket).id = Some(id);
+        requests.tickets.insert(id, ticket);
+        self.send(Request::Enter(Enter { id, wants, only_if_free, plain_keys }));
+    }
+
+    pub(super) fn requests_deadline(&self) -> Option<Duration> {
+        let cancel_at = self.cancel_at().filter(|_| !self.requests.holding.is_empty());
+        let timer = self.requests.timers.first().map(|(at, _)| *at);
+        [cancel_at, timer, self.requests.resend_at].into_iter().flatten().min()
+    }
+}
+
+/// Says what is wrong with a request that the cluster would refuse.
+fn check(wish: &Wish) -> Result<(), String> {
+    if !(1..=MAX_NAMES).contains(&wish.wants.len()) {
+        return Err(format!("a request needs 1 to {MAX_NAMES} names, not {}", wish.wants.len()));
+    }
+    let size: usize = wish.wants.iter().map(|want| want.name.len() + want.value.len()).sum();
+    if size > MAX_REQUEST_BYTES {
+        return Err(format!(
+            "the names and values of a request may have {MAX_REQUEST_BYTES} bytes, not {size}"
+        ));
+    }
+    for (index, want) in wish.wants.iter().enumerate() {
+        let problem = if want.name.is_empty() {
+            "a name must not be empty".to_owned()
+        } else if wish.wants[..index].iter().any(|earlier| earlier.name == want.name) {
+            "a request may have each name only once".to_owned()
+        } else if want.limit == 0 {
+            "the limit must be at least 1".to_owned()
+        } else if !(1..=want.limit).contains(&want.weight) {
+            format!("the weight must be from 1 to the limit of {}, not {}", want.limit, want.weight)
+        } else if wish.plain_keys && want.limit > 1 {
+            "only exclusive locks can have plain keys".to_owned()
+        } else {
+            continue;
+        };
+        return Err(format!("lock {}: {problem}", quoted(&want.name)));
+    }
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! A request for one or several locks, from its description to its grant.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::held::{Held, Ticket};
+use crate::machine::{Asked, Wish};
+use crate::pb::holdfast::session_request::Want;
+
+/// Describes the locks to take. [`run`](Request::run) or [`acquire`](Request::acquire) takes them.
+///
+/// Requests are granted in the order of their arrival. A waiter keeps its place through outages, and queues again if
+/// its place or its lease is lost. Dropping the future of a waiter leaves the queue.
+///
+/// ```no_run
+/// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+/// let held = hf.lock("account/7")
+///     .and(hf.read("rates"))
+///     .and(hf.semaphore("memory", 64).weight(8))
+///     .acquire()
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use = "a request does nothing before `run` or `acquire`"]
+pub struct Request {
+    pub(crate) client: Client,
+    pub(crate) wish: Wish,
+}
+
+impl Request {
+    pub(crate) fn new(client: Client) -> Request {
+        Request { client, wish: Wish::default() }
+    }
+
+    pub(crate) fn and_name(mut self, name: &[u8], limit: u32) -> Request {
+        let name = Bytes::copy_from_slice(name);
+        self.wish.wants.push(Want { name, weight: 1, limit, value: Bytes::new() });
+        self
+    }
+
+    /// Also takes the names of `other`, up to 16 in total. All are granted together with one token, and such requests
+    /// cannot deadlock. If both have a [`wait`](Request::wait), the shorter counts.
+    pub fn and(mut self, other: Request) -> Request {
+        self.wish.wants.extend(other.wish.wants);
+        self.wish.wait = self.wish.wait.into_iter().chain(other.wish.wait).min();
+        self.wish.plain_keys |= other.wish.plain_keys;
+        self
+    }
+
+    /// Takes this many permits of the last name.
+    pub fn weight(mut self, weight: u32) -> Request {
+        if let Some(want) = self.wish.wants.last_mut() {
+            want.weight = weight;
+        }
+        self
+    }
+
+    /// Sets the value of the key of the last name, which others can read.
+    pub fn value(mut self, value: impl AsRef<[u8]>) -> Request {
+        if let Some(want) = self.wish.wants.last_mut() {
+            want.value = Bytes::copy_from_slice(value.as_ref());
+        }
+        self
+    }
+
+    /// Gives up after this time, with [`Error::Busy`], or with [`Error::Unavailable`] during an outage. Zero takes
+    /// the locks only if they are free. The default is to wait without a limit.
+    pub fn wait(mut self, limit: Duration) -> Request {
+        self.wish.wait = Some(limit);
+        self
+    }
+
+    /// Names the keys `NAME/LEASE`, exactly as etcd does. This is for exclusive locks only, and a client can then have
+    /// only one request for a name at a time.
+    pub fn plain_keys(mut self) -> Request {
+        self.wish.plain_keys = true;
+        self
+    }
+
+    /// Takes the locks, runs `work`, and releases them. A loss drops `work` where it waits.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Request::acquire`]. [`Error::Lost`] if the locks were lost before `work` returned, even if it did.
+    pub async fn run<T>(self, work: impl AsyncFnOnce(Held) -> T) -> Result<T, Error> {
+        let held = self.acquire().await?;
+        Ok(held.clone().supervise(work(held)).await?)
+    }
+
+    /// Takes the locks, and returns their guard. The caller must stop its work at a loss: see [`Held`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] or [`Error::Unavailable`] after [`Request::wait`]; [`Error::Invalid`]; a refusal of the cluster.
+    pub async fn acquire(self) -> Result<Held, Error> {
+        self.enter()?.granted().await
+    }
+
+    /// Takes the locks if they are free, and returns `None` if not.
+    ///
+    /// # Errors
+    ///
+    /// As [`Request::acquire`], except for [`Error::Busy`].
+    pub async fn try_acquire(self) -> Result<Option<Held>, Error> {
+        match self.wait(Duration::ZERO).acquire().await {
+            Err(Error::Busy(_)) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// Enters the queue now, for a caller that wants to see requests to leave while it waits.
+    ///
+    /// # Errors
+    ///
+    /// Only in a forked child that cannot start its session. [`Waiter::granted`] has the others.
+    pub fn enter(self) -> Result<Waiter, Error> {
+        Ok(Waiter(Arc::new(Ticket::enter(self.client, self.wish)?)))
+    }
+}
+
+/// A request in its queue. Dropping it leaves, unless a [`Held`] came from it.
+#[derive(Debug)]
+#[must_use = "dropping a waiter leaves the queue"]
+pub struct Waiter(pub(crate) Arc<Ticket>);
+
+impl Waiter {
+    /// Waits for the grant. The locks stay until both the guard and this waiter are dropped.
+    ///
+    /// # Errors
+    ///
+    /// As [`Request::acquire`].
+    pub async fn granted(&self) -> Result<Held, Error> {
+        Held::granted(self.0.clone()).await
+    }
+
+    /// As [`Grant::asked`](crate::Grant::asked).
+    pub async fn asked(&self) -> Asked {
+        self.0.view.asked().await
+    }
+}

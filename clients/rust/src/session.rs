@@ -1,0 +1,270 @@
+//! Runs the [`Machine`]: gives it the time and the messages of the stream, and performs its actions.
+//!
+//! Guards and the session's task both step the machine, under one mutex that also covers reading the clock. So a
+//! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, pending};
+use futures::{FutureExt, StreamExt};
+use http::Uri;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+use crate::dial::Connector;
+use crate::error::{Error, Loss};
+use crate::link::{Link, Login};
+use crate::machine::{Action, Asked, Event, Machine, Settings, Status, Ticket, Update, Wish};
+use crate::pb::holdfast::SessionRequest;
+use crate::pb::holdfast::session_response::{Granted, Response};
+
+/// Timers stand still while the system is suspended, so the task reads the clock at least this often.
+const MAX_SLEEP: Duration = Duration::from_millis(250);
+/// A request keeps this many unread requests to leave. Further ones replace the oldest.
+const MAX_ASKED: usize = 16;
+
+pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// The checked settings.
+#[derive(Clone)]
+pub(crate) struct Setup {
+    pub settings: Settings,
+    pub urls: Vec<Uri>,
+    pub connector: Connector,
+    pub login: Option<Login>,
+    pub clock: Clock,
+    pub runtime: Option<Handle>,
+}
+
+pub(crate) struct Session {
+    pub setup: Setup,
+    pub runtime: Handle,
+    pub status: watch::Sender<Status>,
+    /// The connection on which the session is attached. Other calls use it too, because the renewals check it.
+    pub link: watch::Sender<Option<Link>>,
+    pid: u32,
+    core: Mutex<Core>,
+    wake: Notify,
+}
+
+struct Core {
+    machine: Machine,
+    last_ticket: Ticket,
+    requests: BTreeMap<Ticket, watch::Sender<State>>,
+    /// The stream's messages. The machine bounds them: one Ping, and a few for each request.
+    outgoing: Option<mpsc::UnboundedSender<SessionRequest>>,
+    /// What the task must do with its stream.
+    change: Option<Change>,
+    /// When the task wakes by itself.
+    wake_at: Duration,
+}
+
+enum Change {
+    Connect { attempt: u64, endpoint: usize, requests: mpsc::UnboundedReceiver<SessionRequest> },
+    Disconnect,
+}
+
+/// What the caller of a request can see.
+#[derive(Default)]
+pub(crate) struct State {
+    /// The lease and the grant, or why there is none.
+    pub outcome: Option<Result<(i64, Granted), Error>>,
+    pub loss: Option<Loss>,
+    pub asked: VecDeque<Asked>,
+    pub was_asked: bool,
+    /// No guard is left.
+    pub is_dropped: bool,
+    pub relaxing: VecDeque<oneshot::Sender<Result<(), Error>>>,
+    /// The places are gone, with the loss if that came first.
+    pub left: Option<Option<Loss>>,
+}
+
+impl Session {
+    pub fn new(setup: Setup, runtime: Handle) -> Arc<Session> {
+        let core = Core {
+            machine: Machine::new(setup.settings.clone()),
+            last_ticket: 0,
+            requests: BTreeMap::new(),
+            outgoing: None,
+            change: None,
+            wake_at: Duration::ZERO,
+        };
+        Arc::new(Session {
+            setup,
+            runtime,
+            status: watch::Sender::default(),
+            link: watch::Sender::default(),
+            pid: std::process::id(),
+            core: Mutex::new(core),
+            wake: Notify::new(),
+        })
+    }
+
+    /// Whether this process is a forked child of the one that has the session.
+    pub fn is_inherited(&self) -> bool {
+        self.pid != std::process::id()
+    }
+
+    pub fn enter(&self, wish: Wish) -> (Ticket, watch::Sender<State>) {
+        let (mut core, state) = (self.core(), watch::Sender::default());
+        core.last_ticket += 1;
+        let ticket = core.last_ticket;
+        core.requests.insert(ticket, state.clone());
+        self.step(&mut core, Event::Enter(ticket, wish));
+        (ticket, state)
+    }
+
+    pub fn handle(&self, event: Event) {
+        self.handle_after(|| (), event);
+    }
+
+    /// Runs `prepare` and then the step, with no other step between them. Does nothing in a forked child.
+    pub fn handle_after(&self, prepare: impl FnOnce(), event: Event) {
+        if !self.is_inherited() {
+            let mut core = self.core();
+            prepare();
+            self.step(&mut core, event);
+        }
+    }
+
+    fn core(&self) -> MutexGuard<'_, Core> {
+        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn step(&self, core: &mut Core, event: Event) {
+        let actions = core.machine.handle((self.setup.clock)(), event);
+        // Before the updates, so that a caller finds the renewal on which its grant rests.
+        if *self.status.borrow() != *core.machine.status() {
+            self.status.send_replace(core.machine.status().clone());
+        }
+        for action in actions {
+            self.perform(core, action);
+        }
+        let is_due_sooner = core.machine.deadline().is_some_and(|at| at < core.wake_at);
+        if core.change.is_some() || is_due_sooner || core.machine.status().closed.is_some() {
+            self.wake.notify_one();
+        }
+    }
+
+    fn perform(&self, core: &mut Core, action: Action) {
+        match action {
+            Action::Connect { attempt, endpoint } => {
+                let (sender, requests) = mpsc::unbounded_channel();
+                core.outgoing = Some(sender);
+                core.change = Some(Change::Connect { attempt, endpoint, requests });
+            }
+            Action::Disconnect => {
+                (core.outgoing, core.change) = (None, Some(Change::Disconnect));
+                self.link.send_replace(None);
+            }
+            Action::Send(request) => {
+                // If the stream has ended, its failure is the next event.
+                let request = SessionRequest { request: Some(request) };
+                _ = core.outgoing.as_ref().map(|outgoing| outgoing.send(request));
+            }
+            Action::Update(ticket, update) => {
+                let is_last = matches!(update, Update::Failed(_) | Update::Left(_));
+                if let Some(state) = core.requests.get(&ticket) {
+                    state.send_modify(|state| state.apply(update));
+                }
+                if is_last {
+                    core.requests.remove(&ticket);
+                }
+            }
+        }
+    }
+
+    /// The session's task. It ends when the client is closed.
+    pub async fn run(self: Arc<Self>) {
+        let mut stream: BoxFuture<'_, ()> = pending().boxed();
+        loop {
+            let (change, sleep) = {
+                let mut core = self.core();
+                self.step(&mut core, Event::Tick);
+                if core.machine.status().closed.is_some() {
+                    return;
+                }
+                let now = (self.setup.clock)();
+                core.wake_at =
+                    core.machine.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
+                (core.change.take(), core.wake_at.saturating_sub(now))
+            };
+            match change {
+                Some(Change::Connect { attempt, endpoint, requests }) => {
+                    stream = self.stream(attempt, endpoint, requests).boxed();
+                }
+                Some(Change::Disconnect) => stream = pending().boxed(),
+                None => {}
+            }
+            tokio::select! {
+                biased;
+                () = self.wake.notified() => {}
+                () = tokio::time::sleep(sleep) => {}
+                () = &mut stream => stream = pending().boxed(),
+            }
+        }
+    }
+
+    /// Connects, and passes on the member's messages until the stream ends.
+    async fn stream(
+        &self,
+        attempt: u64,
+        endpoint: usize,
+        requests: mpsc::UnboundedReceiver<SessionRequest>,
+    ) {
+        let Setup { urls, connector, login, .. } = &self.setup;
+        let ended = async {
+            let link =
+                Link::connect(urls[endpoint].clone(), connector.clone(), login.clone()).await?;
+            let mut responses = link.session(requests).await?;
+            while let Some(message) = responses.next().await {
+                // A message of a later release is empty here.
+                let Some(response) = message?.response else { continue };
+                let is_attached = matches!(response, Response::Attached(_));
+                let mut core = self.core();
+                self.step(&mut core, Event::Received(attempt, response));
+                if is_attached && core.change.is_none() {
+                    self.link.send_replace(Some(link.clone()));
+                }
+            }
+            Ok(())
+        };
+        let error = match ended.await {
+            Ok(()) => Error::Unavailable("the member has ended the stream".to_owned()),
+            Err(status) => Error::from_status(&status),
+        };
+        self.handle(Event::Failed(attempt, error));
+    }
+}
+
+impl State {
+    fn apply(&mut self, update: Update) {
+        match update {
+            Update::Granted { lease, granted } => self.outcome = Some(Ok((lease, granted))),
+            Update::Failed(error) => self.outcome = Some(Err(error)),
+            Update::Asked(asked) => {
+                if self.asked.len() == MAX_ASKED {
+                    self.asked.pop_front();
+                }
+                self.asked.push_back(asked);
+                self.was_asked = true;
+            }
+            Update::Lost(loss) => {
+                self.loss = Some(loss);
+                self.relaxing.clear();
+            }
+            Update::Relaxed(answer) => {
+                let answer = answer.map(|places| {
+                    if let Some(Ok((_, granted))) = &mut self.outcome {
+                        granted.places = places;
+                    }
+                });
+                // The caller may have stopped waiting.
+                _ = self.relaxing.pop_front().map(|caller| caller.send(answer));
+            }
+            Update::Left(loss) => self.left = Some(loss),
+        }
+    }
+}
