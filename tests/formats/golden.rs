@@ -5,6 +5,8 @@
 //! rather than change them. `HOLDFAST_GOLDEN=record` rewrites the files. Messages with private
 //! types are tested in their own modules, with files here.
 
+#[path = "golden/client_messages.rs"]
+mod client_messages;
 #[path = "golden/lines.rs"]
 mod lines;
 
