@@ -1,0 +1,147 @@
+package holdfast
+
+import (
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+)
+
+const (
+	maxOwnerBytes = 256
+	maxTTL        = 365 * 24 * time.Hour
+)
+
+// A Config describes a cluster and a client's session. Every field is optional.
+type Config struct {
+	// Endpoints are HOST:PORT, http://HOST:PORT or https://HOST:PORT. List every member. The default is
+	// 127.0.0.1:2379. Without a scheme, https is used if one of the four TLS fields is set.
+	Endpoints []string
+
+	// CACert, Cert and Key are the paths of PEM files: the authorities to trust instead of the system's, and this
+	// client's certificate and key. They are read again for each connection.
+	CACert, Cert, Key string
+	// TLS has further settings, which the files override.
+	TLS *tls.Config `json:"-"`
+
+	// User and Password are used to log in, and again whenever the login expires.
+	User     string
+	Password string `json:"-"`
+
+	// Owner is shown to other clients and to operators. The default is PROGRAM[PID]@HOST.
+	Owner string
+	// TTL is how long the locks of a crashed process stay taken. A shorter one loses locks in shorter outages.
+	// It is rounded up to seconds, and to the cluster's minimum. The default is 10 s.
+	TTL time.Duration
+	// Grace is how long before the lease can expire the work is cancelled. It is at most half of the TTL, and by
+	// default a fifth.
+	Grace time.Duration
+	// Watchdog, if set, is how long work under a lock may run without calling [Held.Progress]. While any work is
+	// overdue, the lease is not renewed, so that a stuck process loses all its locks.
+	Watchdog time.Duration
+
+	// DialTimeout limits each attempt to connect to a member. The default is 2 s.
+	DialTimeout time.Duration
+	// Timeout is how long calls that do not wait for a lock keep trying members. The default is 5 s.
+	Timeout time.Duration
+
+	// Logger, if set, gets a warning for each failure of the session's stream.
+	Logger *slog.Logger `json:"-"`
+
+	// err is what FromEnv could not parse.
+	err error
+}
+
+// FromEnv returns the Config in etcdctl's variables: ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _USER (NAME or
+// NAME:PASSWORD), _PASSWORD, _INSECURE_TRANSPORT, _INSECURE_SKIP_TLS_VERIFY, _DIAL_TIMEOUT and _COMMAND_TIMEOUT.
+// [Connect] reports malformed values.
+func FromEnv() Config {
+	config := Config{
+		Endpoints: strings.Fields(strings.ReplaceAll(os.Getenv("ETCDCTL_ENDPOINTS"), ",", " ")),
+		CACert:    os.Getenv("ETCDCTL_CACERT"),
+		Cert:      os.Getenv("ETCDCTL_CERT"),
+		Key:       os.Getenv("ETCDCTL_KEY"),
+		User:      os.Getenv("ETCDCTL_USER"),
+		Password:  os.Getenv("ETCDCTL_PASSWORD"),
+	}
+	if config.Password == "" {
+		config.User, config.Password, _ = strings.Cut(config.User, ":")
+	}
+	config.DialTimeout = variable("ETCDCTL_DIAL_TIMEOUT", 0, time.ParseDuration, &config.err)
+	config.Timeout = variable("ETCDCTL_COMMAND_TIMEOUT", 0, time.ParseDuration, &config.err)
+	skipVerify := variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", false, strconv.ParseBool, &config.err)
+	if plain := variable("ETCDCTL_INSECURE_TRANSPORT", true, strconv.ParseBool, &config.err); skipVerify || !plain {
+		config.TLS = &tls.Config{InsecureSkipVerify: skipVerify}
+	}
+	return config
+}
+
+func variable[T any](name string, unset T, parse func(string) (T, error), failure *error) T {
+	text := os.Getenv(name)
+	if text == "" {
+		return unset
+	}
+	value, err := parse(text)
+	if err != nil {
+		*failure = fmt.Errorf("%s: %w", name, err)
+	}
+	return value
+}
+
+// Format prints the Config without its password, for every verb.
+func (c Config) Format(state fmt.State, verb rune) {
+	type fields Config
+	if c.Password != "" {
+		c.Password = "(hidden)"
+	}
+	fmt.Fprintf(state, fmt.FormatString(state, verb), fields(c))
+}
+
+// completed returns the Config with its defaults.
+func (c Config) completed() (Config, error) {
+	switch {
+	case c.err != nil:
+		return c, c.err
+	case min(c.TTL, c.Grace, c.Watchdog, c.DialTimeout, c.Timeout) < 0:
+		return c, errors.New("a duration in the Config is negative")
+	case c.TTL != 0 && (c.TTL < time.Second || c.TTL > maxTTL):
+		return c, fmt.Errorf("the TTL is %v, but must be between a second and a year", c.TTL)
+	case len(c.Owner) > maxOwnerBytes || !utf8.ValidString(c.Owner):
+		return c, fmt.Errorf("the owner must be UTF-8 of at most %d bytes", maxOwnerBytes)
+	case c.User != "" && c.Password == "":
+		return c, errors.New("the user has no password: set ETCDCTL_PASSWORD, or Password in the Config")
+	case !utf8.ValidString(c.User) || !utf8.ValidString(c.Password):
+		return c, errors.New("the user and the password must be UTF-8")
+	}
+	if len(c.Endpoints) == 0 {
+		c.Endpoints = []string{"127.0.0.1:2379"}
+	}
+	c.Owner = cmp.Or(c.Owner, defaultOwner())
+	c.TTL = (cmp.Or(c.TTL, 10*time.Second) + time.Second - 1).Truncate(time.Second)
+	c.Grace = cmp.Or(c.Grace, c.TTL/5)
+	c.DialTimeout = cmp.Or(c.DialTimeout, 2*time.Second)
+	c.Timeout = cmp.Or(c.Timeout, 5*time.Second)
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
+	if c.Grace > c.TTL/2 {
+		return c, fmt.Errorf("a grace of %v needs a TTL of at least twice as much, not %v", c.Grace, c.TTL)
+	}
+	return c, nil
+}
+
+func defaultOwner() string {
+	owner := fmt.Sprintf("[%d]", os.Getpid())
+	if len(os.Args) > 0 {
+		owner = filepath.Base(os.Args[0]) + owner
+	}
+	if host, err := os.Hostname(); err == nil {
+		owner += "@" + host
+	}
+	return strings.ToValidUTF8(owner[:min(len(owner), maxOwnerBytes)], "")
+}

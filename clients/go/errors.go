@@ -1,0 +1,130 @@
+package holdfast
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"holdfast.invalid/holdfast/internal/rpc"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+// Match these with [errors.Is]. A call whose context ends returns the error of that context.
+var (
+	// ErrBusy means that a try or a limited wait has not got the lock. See [BusyError].
+	ErrBusy = errors.New("holdfast: the lock is busy")
+	// ErrLost means that a lock, or a place in its queue, was lost. See [LostError].
+	ErrLost = errors.New("holdfast: the lock is lost")
+	// ErrAsked is the cause that ends the context of a leader which another client has asked to step down.
+	ErrAsked = errors.New("holdfast: asked to step down")
+	// ErrReleased is the state of a hold after its release.
+	ErrReleased = errors.New("holdfast: the lock is released")
+	// ErrStale means that a fenced call has changed nothing, because the lock is not held any more.
+	ErrStale = errors.New("holdfast: stale fencing token")
+	// ErrUnavailable means that no member has completed a call in time. A write may still take effect.
+	ErrUnavailable = errors.New("holdfast: the cluster is unavailable")
+	// ErrUnauthenticated means that a login is missing or wrong.
+	ErrUnauthenticated = errors.New("holdfast: not logged in")
+	// ErrDenied means that the user lacks a permission. A lock needs read and write on the prefix NAME/.
+	ErrDenied = errors.New("holdfast: not permitted")
+	// ErrInvalid means that an argument or the Config is wrong.
+	ErrInvalid = errors.New("holdfast: invalid argument")
+	// ErrUnsupported means that the endpoint is etcd, a proxy that drops metadata, or a cluster before release 0.3.
+	ErrUnsupported = errors.New("holdfast: this needs a cluster of Holdfast 0.3 or later")
+	// ErrRefused is any other refusal by the cluster, for example because it has no space left.
+	ErrRefused = errors.New("holdfast: the cluster has refused the request")
+	// ErrClosed means that [Client.Close] was called.
+	ErrClosed = errors.New("holdfast: the client is closed")
+)
+
+// A BusyError is an [ErrBusy] with details.
+type BusyError struct {
+	Name string
+	// Owner and Token describe the first holder. Only a try reports them.
+	Owner string
+	Token int64
+}
+
+func (e *BusyError) Error() string {
+	if e.Owner == "" {
+		return fmt.Sprintf("holdfast: %q is busy", e.Name)
+	}
+	return fmt.Sprintf("holdfast: %q is busy: held by %q with token %d", e.Name, e.Owner, e.Token)
+}
+
+// Is matches [ErrBusy].
+func (e *BusyError) Is(target error) bool { return target == ErrBusy }
+
+// A LostError is an [ErrLost] with details.
+type LostError struct {
+	// Name is the first name of the request.
+	Name string
+	// Reason is for people.
+	Reason string
+	// User has released the lock or taken it by force, if the cluster uses authentication.
+	User string
+	// Unconfirmed means that the client has given the lock up by its own clock, [Config.Grace] before the lease
+	// can expire. Otherwise another client may hold it already.
+	Unconfirmed bool
+}
+
+func (e *LostError) Error() string {
+	text := fmt.Sprintf("holdfast: %q is lost: %q", e.Name, e.Reason)
+	if e.User != "" {
+		text += fmt.Sprintf(" (by user %q)", e.User)
+	}
+	return text
+}
+
+// Is matches [ErrLost].
+func (e *LostError) Is(target error) bool { return target == ErrLost }
+
+func invalid(format string, arguments ...any) error {
+	return fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, arguments...)...)
+}
+
+func fromLost(name string, lost wire.Lost) error {
+	return &LostError{Name: name, Reason: lost.Reason, User: lost.User, Unconfirmed: lost.Cause == wire.CauseUnconfirmed}
+}
+
+func fromRefusal(name string, refused wire.Refused) error {
+	kind := ErrRefused
+	switch refused.Reason {
+	case wire.ReasonBadRequest:
+		kind = ErrInvalid
+	case wire.ReasonTooManyRequests:
+		kind = ErrUnavailable
+	case wire.ReasonUnauthenticated:
+		kind = ErrUnauthenticated
+	case wire.ReasonPermissionDenied:
+		kind = ErrDenied
+	}
+	return fmt.Errorf("%w: %q: %s", kind, name, strings.TrimPrefix(refused.Message, "holdfast: "))
+}
+
+// fromCall translates an error of package rpc.
+func fromCall(err error) error {
+	if err == rpc.ErrClosed {
+		return ErrClosed
+	}
+	failure, ok := err.(*rpc.Error)
+	if !ok {
+		return err
+	}
+	kind := ErrRefused
+	switch {
+	case failure.Transient():
+		kind = ErrUnavailable
+	case failure.Code == rpc.Unauthenticated:
+		kind = ErrUnauthenticated
+	case failure.Code == rpc.PermissionDenied:
+		kind = ErrDenied
+	case failure.Code == rpc.InvalidArgument || failure.Code == rpc.OutOfRange:
+		kind = ErrInvalid
+	case failure.Code == rpc.Unimplemented:
+		kind = ErrUnsupported
+	case failure.Stale():
+		kind = ErrStale
+	}
+	return fmt.Errorf("%w: %v", kind, failure)
+}

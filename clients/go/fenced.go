@@ -1,0 +1,100 @@
+package holdfast
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+
+	"holdfast.invalid/holdfast/internal/protocol"
+	"holdfast.invalid/holdfast/internal/rpc"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+// Get reads a key if the lock is still held at that moment, and fails with [ErrStale] otherwise.
+func (h *Held) Get(ctx context.Context, key string) (value string, found bool, err error) {
+	response, err := h.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(key), ReadOnly: true})
+	if err != nil {
+		return "", false, err
+	}
+	return wire.DecodeGet(response)
+}
+
+// Put writes a key if the lock is still held when the cluster applies the write, and fails with [ErrStale] otherwise.
+// Any holder passes, also of a read lock or a semaphore.
+//
+// A write whose outcome is unknown is not repeated, and fails with [ErrUnavailable]. Cancelled work can still save its
+// state during [Config.Grace], with a context from [context.WithoutCancel].
+func (h *Held) Put(ctx context.Context, key, value string) error {
+	_, err := h.fenced(ctx, rpc.Call{Method: wire.PutMethod, Request: wire.EncodePut(key, value)})
+	return err
+}
+
+// Delete deletes a key as [Held.Put] writes one, and reports whether it existed.
+func (h *Held) Delete(ctx context.Context, key string) (existed bool, err error) {
+	response, err := h.fenced(ctx, rpc.Call{Method: wire.DeleteMethod, Request: wire.EncodeDelete(key)})
+	if err != nil {
+		return false, err
+	}
+	return wire.DecodeDelete(response)
+}
+
+// Proclaim changes the value that observers see of this leader, until the end of its term. It fails like [Held.Put].
+func (h *Held) Proclaim(ctx context.Context, value string) error {
+	h.fencing.RLock()
+	defer h.fencing.RUnlock()
+	if h.shared || h.lock.wants[0].Limit != 1 {
+		return invalid("%q is not held exclusively", h.name())
+	}
+	_, _, err := h.call(ctx, rpc.Call{Method: wire.ProclaimMethod, Request: wire.EncodeProclaim(h.name(), h.Token, value)})
+	return err
+}
+
+// fenced makes a call with a fence for each name, and requires that the member has checked them.
+func (h *Held) fenced(ctx context.Context, call rpc.Call) ([]byte, error) {
+	h.fencing.RLock()
+	defer h.fencing.RUnlock()
+	call.Metadata = http.Header{}
+	for _, want := range h.lock.wants {
+		call.Metadata.Add(fence(want.Name, h.Token, h.shared || want.Limit > 1))
+	}
+	response, metadata, err := h.call(ctx, call)
+	if err == nil && metadata.Get("Holdfast-Fence-Checked") != strconv.Itoa(len(h.lock.wants)) {
+		err = fmt.Errorf("%w: the endpoint has performed the call without checking its fence", ErrUnsupported)
+	}
+	return response, err
+}
+
+// fence returns the metadata for one name.
+func fence(name string, token int64, shared bool) (key, value string) {
+	key, value = "Holdfast-Fence", name+"="+strconv.FormatInt(token, 10)
+	if shared {
+		key += "-Shared"
+	}
+	// Proxies may trim spaces and split at commas.
+	if strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r > '~' || r == ',' }) {
+		return key + "-Bin", base64.RawStdEncoding.EncodeToString([]byte(value))
+	}
+	return key, value
+}
+
+// call makes a call that depends on the token. A refusal proves the loss, which the stream may not have reported yet.
+func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, error) {
+	s := h.lock.client.session
+	s.mu.Lock()
+	released := h.released
+	s.mu.Unlock()
+	if released {
+		return nil, nil, fmt.Errorf("%w: %q is released", ErrStale, h.name())
+	}
+	response, metadata, err := s.cluster.Call(ctx, call)
+	if err = fromCall(err); errors.Is(err, ErrStale) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.step(protocol.Stale{Handle: h.handle})
+	}
+	return response, metadata, err
+}

@@ -1,0 +1,144 @@
+package holdfast
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"iter"
+	"slices"
+	"strconv"
+	"sync"
+
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+const (
+	maxMemberBytes = 1024
+	// maxShards leaves one of a session's 10,000 places for the membership.
+	maxShards = 9999
+)
+
+// A Group describes the membership of this process in a group. Members in other languages can be in the same one.
+// A group has at most 1,000 members.
+type Group struct {
+	name, member string
+	membership   Lock
+}
+
+// Group describes a membership under an id of 1 to 1,024 bytes. An id that survives restarts keeps its shards.
+// The group uses the locks NAME/members and NAME/shard-N.
+func (c *Client) Group(name, member string) Group {
+	membership := c.describe(wire.Want{Name: name + "/members", Weight: 1, Limit: wire.ReadLimit, Value: member})
+	membership.unwatched = true
+	if name == "" || member == "" || len(member) > maxMemberBytes {
+		membership.err = invalid("a group needs a name, and a member id of 1 to %d bytes", maxMemberBytes)
+	}
+	return Group{name, member, membership}
+}
+
+// Join is a member for as long as the loop runs, and joins again after a loss. It yields the sorted ids of all
+// members, and then each change. An error is the last item: that of ctx, [ErrClosed], or a refusal.
+//
+//	for members, err := range hf.Group("crawlers", host).Join(ctx) {
+func (g Group) Join(ctx context.Context) iter.Seq2[[]string, error] {
+	return func(yield func([]string, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		var last []string
+		wanted := true
+		err := g.membership.repeat(ctx, func(ctx context.Context, _ *Held) error {
+			return g.watch(ctx, func(members []string) bool {
+				if slices.Equal(members, last) {
+					return true
+				}
+				last = members
+				if wanted = yield(slices.Clone(members), nil); !wanted {
+					cancel()
+				}
+				return wanted
+			})
+		})
+		if wanted {
+			yield(nil, err)
+		}
+	}
+}
+
+// watch reports the members until changed returns false.
+func (g Group) watch(ctx context.Context, changed func(members []string) bool) error {
+	var malformed error
+	request := func() []byte { return wire.EncodeWatch(g.membership.wants[0].Name) }
+	err := g.membership.client.cluster.Follow(ctx, wire.WatchMethod, request, func(message []byte) bool {
+		values, hasLock, err := wire.DecodeWatch(message)
+		if malformed = err; err != nil || !hasLock {
+			return err == nil
+		}
+		values = slices.DeleteFunc(values, func(value string) bool { return value == "" })
+		slices.Sort(values)
+		return changed(slices.Compact(values))
+	})
+	return cmp.Or(malformed, fromCall(err))
+}
+
+// Shards joins the group, and shares the shards 0 to count - 1 with its other members, which must use the same count.
+// When a member comes or goes, only the shards that it gains or had are moved.
+//
+// For each shard of this member, work runs in a goroutine of its own, under that shard's lock. Its context ends when
+// the shard moves, and the new owner starts when it has returned. After a loss, it runs again once the lock is back.
+// In both cases its result is discarded. If it returns nil by itself, the shard rests until it moves.
+//
+// Shards returns, after all work has, when ctx ends, when work fails, when the client is closed, or after a refusal.
+func (g Group) Shards(ctx context.Context, count int, work func(ctx context.Context, shard int, h *Held) error) error {
+	if count < 1 || count > maxShards {
+		return invalid("there are %d shards, but there must be 1 to %d", count, maxShards)
+	}
+	var running sync.WaitGroup
+	defer running.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	failed := make(chan error, 1)
+	start := func(shard int) context.CancelFunc {
+		ctx, cancel := context.WithCancel(ctx)
+		running.Add(1)
+		go func() {
+			defer running.Done()
+			lock := g.membership.client.Lock(g.name + "/shard-" + strconv.Itoa(shard))
+			err := lock.repeat(ctx, func(ctx context.Context, h *Held) error { return work(ctx, shard, h) })
+			if err != nil && ctx.Err() == nil {
+				offer(failed, err)
+				stop()
+			}
+		}()
+		return cancel
+	}
+	owned := make([]context.CancelFunc, count)
+	for members, err := range g.Join(ctx) {
+		if err != nil {
+			offer(failed, err)
+			break
+		}
+		for shard, cancel := range owned {
+			switch mine := shardOwner(members, shard) == g.member; {
+			case mine && cancel == nil:
+				owned[shard] = start(shard)
+			case !mine && cancel != nil:
+				cancel()
+				owned[shard] = nil
+			}
+		}
+	}
+	return <-failed
+}
+
+// shardOwner returns the member with the greatest SHA-256 of its id, a zero byte and the shard in decimal.
+func shardOwner(members []string, shard int) (owner string) {
+	var greatest [sha256.Size]byte
+	suffix := "\x00" + strconv.Itoa(shard)
+	for _, member := range members {
+		if score := sha256.Sum256([]byte(member + suffix)); bytes.Compare(score[:], greatest[:]) > 0 {
+			owner, greatest = member, score
+		}
+	}
+	return owner
+}

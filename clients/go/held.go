@@ -1,0 +1,253 @@
+package holdfast
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"holdfast.invalid/holdfast/internal/protocol"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+// A Held is one acquisition of a lock. Its methods are safe for concurrent use.
+type Held struct {
+	// Token is the fencing token. It is higher than that of every earlier holder of these names.
+	Token int64
+	// Slot and Floor are those of the first place.
+	Slot  int
+	Floor int64
+	// Places has one place for each name, in the order of the request.
+	Places []Place
+
+	lock   Lock
+	handle protocol.Handle
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	// settled is closed when the wait has ended.
+	settled chan struct{}
+	asks    chan Ask
+
+	// fencing is held shared by fenced calls, so that Downgrade waits for them. It guards shared.
+	fencing sync.RWMutex
+	// shared means that Downgrade was called.
+	shared bool
+
+	// The session's mutex guards the rest.
+	granted, released, yielded bool
+	// err is why the wait has failed or the hold has ended, other than by its release.
+	err error
+	// downgrade is closed when a downgrade has ended, with downgradeErr.
+	downgrade    chan struct{}
+	downgradeErr error
+}
+
+// A Place is what a [Held] has of one name.
+type Place struct {
+	Name string
+	// Slot is below the limit of a semaphore, and distinct among its holders.
+	Slot int
+	// Floor is the token of the oldest holder at the grant. All smaller tokens are gone for good. For an exclusive
+	// lock it equals the token.
+	Floor int64
+}
+
+// An Ask is another client's request to release a lock.
+type Ask struct {
+	By, Reason string
+}
+
+func newHeld(parent context.Context, lock Lock) *Held {
+	h := &Held{lock: lock, settled: make(chan struct{}), asks: make(chan Ask, 1)}
+	h.ctx, h.cancel = context.WithCancelCause(parent)
+	return h
+}
+
+// Context returns the context of the work. It ends when the lock is lost or released, with the result of [Held.Err]
+// as its cause. Its method Err reads the clock, like [Held.Err].
+func (h *Held) Context() context.Context {
+	return heldContext{h.ctx, h}
+}
+
+type heldContext struct {
+	context.Context
+	held *Held
+}
+
+func (c heldContext) Err() error {
+	if c.Context.Err() == nil && c.held.Valid() {
+		return nil
+	}
+	return c.Context.Err()
+}
+
+// Err returns nil while the lock is held, and afterwards a [*LostError], [ErrClosed] or [ErrReleased] for good.
+// It reads the clock, so it is right immediately after a pause or a suspension. It sends no request.
+func (h *Held) Err() error {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.step(protocol.Tick{})
+	if h.err == nil && h.released {
+		return ErrReleased
+	}
+	return h.err
+}
+
+// Valid reports whether [Held.Err] is nil.
+func (h *Held) Valid() bool {
+	return h.Err() == nil
+}
+
+// Release gives the lock up, without waiting for the cluster. It returns an error only if the lock was lost or the
+// client was closed before. Further calls return the same result.
+func (h *Held) Release() error {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !h.released {
+		s.step(protocol.Tick{})
+		h.released = true
+		h.cancel(ErrReleased)
+		h.endDowngrade(ErrReleased)
+		s.release(h)
+	}
+	return h.err
+}
+
+// Asked delivers other clients' requests to release the lock. The holder decides. While one request is unread,
+// further ones are dropped. A request can be repeated after a failover. The channel is never closed.
+func (h *Held) Asked() <-chan Ask {
+	return h.asks
+}
+
+// Progress tells the [Config.Watchdog] that the work is not stuck.
+func (h *Held) Progress() {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.step(protocol.Progress{Handle: h.handle})
+}
+
+// Downgrade turns the exclusive locks of the hold into read locks, with the same token and no writer in between.
+// It waits for running calls of [Held.Put] and [Held.Delete]. Finish writes to other systems first: their fences
+// do not notice a downgrade. Even if it fails, the work must not rely on being exclusive afterwards.
+func (h *Held) Downgrade(ctx context.Context) error {
+	if !slices.ContainsFunc(h.lock.wants, func(want wire.Want) bool { return want.Limit == 1 }) {
+		return invalid("%q is not held exclusively", h.name())
+	}
+	h.fencing.Lock()
+	h.shared = true
+	h.fencing.Unlock()
+
+	s := h.lock.client.session
+	s.mu.Lock()
+	if h.downgrade == nil && h.err == nil && !h.released {
+		h.downgrade = make(chan struct{})
+		s.step(protocol.Downgrade{Handle: h.handle})
+	}
+	done := h.downgrade
+	s.mu.Unlock()
+	if done == nil {
+		return h.Err()
+	}
+	select {
+	case <-done:
+		return h.downgradeErr
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// run runs work, releases, and combines the errors.
+func (h *Held) run(work Work) (err error) {
+	defer func() {
+		switch ended := h.Release(); {
+		case ended == nil || errors.Is(err, ended):
+		case err == nil || err == context.Canceled:
+			err = ended
+		default:
+			err = errors.Join(ended, err)
+		}
+	}()
+	return work(h.Context(), h)
+}
+
+// interrupted reports whether the cluster has ended a released hold.
+func (h *Held) interrupted() bool {
+	return h.yielded || errors.Is(h.err, ErrLost)
+}
+
+func (h *Held) name() string {
+	return h.lock.wants[0].Name
+}
+
+// The session calls the following methods with its mutex.
+
+func (h *Held) grant(granted wire.Granted) {
+	for _, want := range h.lock.wants {
+		place := Place{Name: want.Name}
+		for _, held := range granted.Places {
+			if held.Name == want.Name {
+				place.Slot, place.Floor = int(held.Slot), held.Floor
+			}
+		}
+		h.Places = append(h.Places, place)
+	}
+	h.Token, h.Slot, h.Floor, h.granted = granted.Token, h.Places[0].Slot, h.Places[0].Floor, true
+	close(h.settled)
+}
+
+// fail ends the wait. why is an error or a message of the server.
+func (h *Held) fail(why any) {
+	if !h.granted && h.err == nil {
+		close(h.settled)
+	}
+	switch why := why.(type) {
+	case wire.Busy:
+		h.end(&BusyError{Name: why.Name, Owner: why.Owner, Token: why.Token})
+	case wire.Refused:
+		h.end(fromRefusal(h.name(), why))
+	case wire.Lost:
+		h.end(fromLost(h.name(), why))
+	default:
+		h.end(why.(error))
+	}
+}
+
+func (h *Held) end(err error) {
+	if h.err == nil && !h.released {
+		h.err = err
+		h.cancel(err)
+		h.endDowngrade(err)
+	}
+}
+
+func (h *Held) ask(ask Ask) {
+	offer(h.asks, ask)
+	if h.lock.yields {
+		h.yielded = true
+		h.cancel(fmt.Errorf("%w by %q: %q", ErrAsked, ask.By, ask.Reason))
+	}
+}
+
+func (h *Held) downgraded(refused *wire.Refused) {
+	if refused == nil {
+		h.endDowngrade(nil)
+	} else {
+		h.endDowngrade(fromRefusal(h.name(), *refused))
+	}
+}
+
+func (h *Held) endDowngrade(err error) {
+	if h.downgrade == nil {
+		return
+	}
+	select {
+	case <-h.downgrade:
+	default:
+		h.downgradeErr = err
+		close(h.downgrade)
+	}
+}

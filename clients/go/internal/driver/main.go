@@ -1,0 +1,244 @@
+//go:build conformance && linux
+
+// The driver of the conformance suite. tests/conformance/README.md in the repository describes its protocol.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"sync"
+	"time"
+
+	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/internal/clock"
+	"holdfast.invalid/holdfast/internal/defect"
+)
+
+type command struct {
+	Do, ID, Hold                    string
+	Name, Member, Owner, Key, Value string
+	TTL, Grace, Watchdog, Seconds   float64
+	Wait                            *float64
+	Linger                          bool
+	Count                           int
+	Wants                           []struct {
+		Name, Kind string
+		Limit      int
+		Weight     *int
+	}
+}
+
+type event map[string]any
+
+// A call is a command that was started.
+type call struct {
+	command
+	cancel  context.CancelFunc
+	release chan struct{}
+	// held is the latest guard.
+	held *holdfast.Held
+}
+
+type driver struct {
+	mu     sync.Mutex
+	client *holdfast.Client
+	calls  map[string]*call
+}
+
+func main() {
+	d := &driver{calls: map[string]*call{}}
+	for input := json.NewDecoder(os.Stdin); ; {
+		var next command
+		if err := input.Decode(&next); err == io.EOF {
+			return
+		} else if err != nil {
+			log.Fatal(err)
+		}
+		d.start(next)
+	}
+}
+
+func (d *driver) start(next command) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	switch next.Do {
+	case "cancel":
+		d.calls[next.ID].cancel()
+	case "release":
+		select {
+		case d.calls[next.ID].release <- struct{}{}:
+		default:
+		}
+	default:
+		ctx, cancel := context.WithCancel(context.Background())
+		c := &call{command: next, cancel: cancel, release: make(chan struct{}, 1)}
+		d.calls[c.ID] = c
+		var held *holdfast.Held
+		if holder := d.calls[c.Hold]; holder != nil {
+			held = holder.held
+		}
+		go func(hf *holdfast.Client) {
+			defer cancel()
+			done := event{}
+			if err := d.run(ctx, hf, c, held, done); err != nil {
+				done["error"], done["message"] = kind(err), err.Error()
+			}
+			d.print(c, "done", done)
+		}(d.client)
+	}
+}
+
+func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *holdfast.Held, done event) (err error) {
+	work := func(ctx context.Context, h *holdfast.Held) error { return d.work(ctx, c, nil, h) }
+	switch c.Do {
+	case "connect":
+		config := holdfast.FromEnv()
+		config.Owner, config.TTL, config.Grace, config.Watchdog = c.Owner, seconds(c.TTL), seconds(c.Grace), seconds(c.Watchdog)
+		hf, err = holdfast.Connect(ctx, config)
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.client = hf
+	case "acquire":
+		err = lock(hf, c.command).Do(ctx, work)
+	case "lead":
+		err = hf.Election(c.Name, c.Value).Lead(ctx, work)
+	case "shards":
+		err = hf.Group(c.Name, c.Member).Shards(ctx, c.Count, func(ctx context.Context, shard int, h *holdfast.Held) error {
+			return d.work(ctx, c, shard, h)
+		})
+	case "group":
+		for members, err := range hf.Group(c.Name, c.Member).Join(ctx) {
+			if err != nil {
+				return err
+			}
+			d.print(c, "members", event{"members": append([]string{}, members...)})
+		}
+	case "observe":
+		for leader, err := range hf.Observe(ctx, c.Name) {
+			if err != nil {
+				return err
+			}
+			state := event{"value": nil, "token": nil}
+			if leader.Term != 0 {
+				state = event{"value": leader.Value, "token": leader.Term}
+			}
+			d.print(c, "leader", state)
+		}
+	case "valid":
+		done["valid"] = held.Valid()
+	case "get":
+		var found bool
+		if done["value"], found, err = held.Get(ctx, c.Key); !found {
+			done["value"] = nil
+		}
+	case "put":
+		err = held.Put(ctx, c.Key, c.Value)
+	case "delete":
+		_, err = held.Delete(ctx, c.Key)
+	case "proclaim":
+		err = held.Proclaim(ctx, c.Value)
+	case "downgrade":
+		err = held.Downgrade(ctx)
+	case "progress":
+		held.Progress()
+	case "jump":
+		defect.Jump(seconds(c.Seconds))
+	case "block":
+		time.Sleep(seconds(c.Seconds))
+	case "close":
+		err = hf.Close()
+	default:
+		err = fmt.Errorf("unknown command %q", c.Do)
+	}
+	return err
+}
+
+func lock(hf *holdfast.Client, c command) holdfast.Lock {
+	var locks []holdfast.Lock
+	for _, want := range c.Wants {
+		lock := hf.Lock(want.Name)
+		switch want.Kind {
+		case "read":
+			lock = hf.ReadLock(want.Name)
+		case "semaphore":
+			lock = hf.Semaphore(want.Name, want.Limit)
+		}
+		if want.Weight != nil {
+			lock = lock.Weight(*want.Weight)
+		}
+		locks = append(locks, lock)
+	}
+	if c.Wait == nil {
+		return hf.All(locks...)
+	}
+	return hf.All(locks...).Wait(seconds(*c.Wait))
+}
+
+func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held) (err error) {
+	d.mu.Lock()
+	c.held = h
+	d.mu.Unlock()
+	var places []event
+	for _, place := range h.Places {
+		places = append(places, event{"name": place.Name, "slot": place.Slot, "floor": place.Floor})
+	}
+	d.print(c, "granted", event{"shard": shard, "token": h.Token, "places": places})
+	defer d.print(c, "stopped", event{"shard": shard})
+	for cancelled := ctx.Done(); ; {
+		select {
+		case ask := <-h.Asked():
+			d.print(c, "asked", event{"shard": shard, "by": ask.By, "reason": ask.Reason})
+		case <-cancelled:
+			d.print(c, "cancelled", event{"shard": shard})
+			if cancelled, err = nil, ctx.Err(); !c.Linger {
+				return err
+			}
+		case <-c.release:
+			return err
+		}
+	}
+}
+
+func (d *driver) print(c *call, name string, fields event) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if fields["shard"] == nil {
+		delete(fields, "shard")
+	}
+	fields["event"], fields["id"], fields["at"] = name, c.ID, clock.Now().Seconds()
+	if err := json.NewEncoder(os.Stdout).Encode(fields); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func kind(err error) string {
+	kinds := []struct {
+		name string
+		err  error
+	}{
+		{"lost", holdfast.ErrLost},
+		{"closed", holdfast.ErrClosed},
+		{"cancelled", context.Canceled},
+		{"busy", holdfast.ErrBusy},
+		{"stale", holdfast.ErrStale},
+		{"denied", holdfast.ErrDenied},
+		{"unauthenticated", holdfast.ErrUnauthenticated},
+		{"invalid", holdfast.ErrInvalid},
+		{"unavailable", holdfast.ErrUnavailable},
+	}
+	for _, kind := range kinds {
+		if errors.Is(err, kind.err) {
+			return kind.name
+		}
+	}
+	return "other"
+}
+
+func seconds(count float64) time.Duration {
+	return time.Duration(count * float64(time.Second))
+}

@@ -1,0 +1,120 @@
+package protocol
+
+import "holdfast.invalid/holdfast/internal/wire"
+
+// A Handle names one acquisition. The caller chooses it, in increasing order. It outlives the ids on the wire,
+// which change when a waiter has to enter again.
+type Handle uint64
+
+// An Event is an input of the machine.
+type Event interface{ event() }
+
+type (
+	// Tick only passes the time.
+	Tick struct{}
+	// Acquire starts an acquisition. It is answered by Grant or Fail.
+	Acquire struct {
+		Handle Handle
+		Wants  []wire.Want
+		// Try fails instead of waiting.
+		Try bool
+		// Yield goes to the back of the queue when it is asked to leave while it waits.
+		Yield bool
+		// Watched needs Progress while it holds, if there is a watchdog.
+		Watched bool
+	}
+	// Release ends an acquisition: its wait was cancelled, or its work has returned.
+	Release struct{ Handle Handle }
+	// Downgrade turns the exclusive places of a hold into read locks. It is answered by Downgraded or Lose.
+	Downgrade struct{ Handle Handle }
+	// Progress reports that the work of a hold is not stuck.
+	Progress struct{ Handle Handle }
+	// Stale reports that the cluster has refused the fence of a hold.
+	Stale struct{ Handle Handle }
+	// Received is a message of the latest stream.
+	Received struct{ Response wire.Response }
+	// Broken is the end of the latest stream.
+	Broken struct {
+		Fault Fault
+		Err   error
+	}
+	// Close ends the session as soon as all holds are released. It is answered by Stop.
+	Close struct{}
+)
+
+// A Fault is the consequence of the end of a stream.
+type Fault int
+
+const (
+	// Doubt means that the session may still exist.
+	Doubt Fault = iota
+	// SessionEnded means that the session and all its places are gone.
+	SessionEnded
+	// Rejected means that the same request would fail again, like a wrong password.
+	Rejected
+)
+
+// An Action is an output of the machine.
+type Action interface{ action() }
+
+type (
+	// Dial starts a stream. There is no other at that time.
+	Dial struct{ First wire.Request }
+	// Hangup ends the stream. No further event may come from it.
+	Hangup struct {
+		// Silent means that the member has not answered in time.
+		Silent bool
+	}
+	// Send appends a message to the stream.
+	Send struct{ Request wire.Request }
+	// Ready reports that the stream is attached.
+	Ready struct{}
+	// Grant starts the work.
+	Grant struct {
+		Handle  Handle
+		Granted wire.Granted
+	}
+	// Fail ends a wait. Why is a wire.Busy, a wire.Refused, a wire.Lost, or the error of a rejected stream.
+	Fail struct {
+		Handle Handle
+		Why    any
+	}
+	// Lose cancels the work. It comes at most once for a hold, whose places stay until Release.
+	Lose struct {
+		Handle Handle
+		Lost   wire.Lost
+	}
+	// Ask passes on another client's request to release.
+	Ask struct {
+		Handle Handle
+		Asked  wire.Asked
+	}
+	// Downgraded ends a downgrade, which has failed unless Refused is nil.
+	Downgraded struct {
+		Handle  Handle
+		Refused *wire.Refused
+	}
+	// Stop is the last action. With an error, the lease was not revoked.
+	Stop struct{ Err error }
+)
+
+func (Tick) event()      {}
+func (Acquire) event()   {}
+func (Release) event()   {}
+func (Downgrade) event() {}
+func (Progress) event()  {}
+func (Stale) event()     {}
+func (Received) event()  {}
+func (Broken) event()    {}
+func (Close) event()     {}
+
+func (Dial) action()       {}
+func (Hangup) action()     {}
+func (Send) action()       {}
+func (Ready) action()      {}
+func (Grant) action()      {}
+func (Fail) action()       {}
+func (Lose) action()       {}
+func (Ask) action()        {}
+func (Downgraded) action() {}
+func (Stop) action()       {}

@@ -1,0 +1,309 @@
+// Package protocol is the client's side of the Session stream as a pure state machine: events and the time go in,
+// actions come out. It has no goroutine, clock or connection.
+//
+// Invariants:
+//   - Work is granted and stays uncancelled only while now < until - grace, where until is the sending time of the
+//     last answered renewal plus 95 % of the TTL.
+//   - A loss is final, and Leave follows only Release.
+//   - An id is sent in one Enter only, and each Attach has a higher epoch than the one before.
+//   - After Attached, every place of the session belongs to an acquisition, or a Leave for it was sent.
+package protocol
+
+import (
+	"time"
+
+	"holdfast.invalid/holdfast/internal/defect"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+const (
+	// The delay between attempts to attach doubles from minBackoff to maxBackoff. The first has none.
+	minBackoff = 20 * time.Millisecond
+	maxBackoff = 500 * time.Millisecond
+	// A stream that has worked for stableAfter resets the delay.
+	stableAfter = time.Second
+	// maxSleep bounds the time until a suspension is noticed, because timers do not count it.
+	maxSleep = 250 * time.Millisecond
+)
+
+// Settings are fixed for the life of a machine.
+type Settings struct {
+	Owner string
+	// TTL is a whole number of seconds.
+	TTL, Grace time.Duration
+	// Watchdog is 0 if there is none.
+	Watchdog time.Duration
+}
+
+type link int
+
+const (
+	// idle has no stream and starts none until there is a new acquisition.
+	idle link = iota
+	// down starts a stream at retryAt.
+	down
+	// attaching has sent Open or Attach.
+	attaching
+	up
+	stopped
+)
+
+// A Machine is one client's session, or its successive sessions.
+type Machine struct {
+	settings Settings
+	now      time.Duration
+	actions  []Action
+
+	// lease is 0 without a session.
+	lease int64
+	epoch uint64
+	ttl   time.Duration
+	until time.Duration
+
+	link       link
+	failures   int
+	retryAt    time.Duration
+	attachedAt time.Duration
+	// renewalAt is the sending time of the latest Open, Attach or Ping.
+	renewalAt  time.Duration
+	unanswered bool
+	lastPing   uint64
+	// named has the ids that the server has reported in answer to the current Attach.
+	named map[uint64]bool
+
+	requests map[Handle]*request
+	byID     map[uint64]*request
+	lastID   uint64
+	// expired means that the time has ended all holds, and grants wait for a renewal.
+	expired bool
+
+	closing, closeSent bool
+}
+
+// New returns a machine that opens a session at its first step.
+func New(settings Settings) *Machine {
+	return &Machine{
+		settings: settings,
+		ttl:      settings.TTL,
+		link:     down,
+		requests: map[Handle]*request{},
+		byID:     map[uint64]*request{},
+		expired:  true,
+	}
+}
+
+// Step applies an event at a time that never decreases. The caller performs the actions in order.
+func (m *Machine) Step(now time.Duration, event Event) []Action {
+	if m.link == stopped {
+		return nil
+	}
+	m.now, m.actions = now, nil
+	// Before the event, so that a late renewal cannot revive a hold.
+	m.expire()
+	switch event := event.(type) {
+	case Acquire:
+		m.acquire(event)
+	case Release:
+		m.release(event.Handle)
+	case Downgrade:
+		m.downgrade(event.Handle)
+	case Progress:
+		if r := m.requests[event.Handle]; r != nil {
+			r.progressAt = now
+		}
+	case Stale:
+		if r := m.requests[event.Handle]; r != nil {
+			m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "the cluster has refused its fencing token"})
+		}
+	case Received:
+		m.receive(event.Response)
+	case Broken:
+		m.broken(event)
+	case Close:
+		m.closing = true
+		m.wake()
+	}
+	m.finishClosing()
+	m.keepAlive()
+	return m.actions
+}
+
+// NextTick returns the time at which the machine needs a step, at the latest.
+func (m *Machine) NextTick() time.Duration {
+	next := m.now + maxSleep
+	for _, at := range [...]time.Duration{m.retryAt, m.renewalAt + m.ttl/6, m.renewalAt + m.ttl/3, m.cancelAt()} {
+		if at > m.now {
+			next = min(next, at)
+		}
+	}
+	return next
+}
+
+// Attached reports whether the session has a working stream.
+func (m *Machine) Attached() bool {
+	return m.link == up
+}
+
+func (m *Machine) emit(action Action) {
+	m.actions = append(m.actions, action)
+}
+
+func (m *Machine) cancelAt() time.Duration {
+	return m.until - min(m.settings.Grace, m.ttl/2)
+}
+
+func (m *Machine) expire() {
+	if m.expired || m.now < m.cancelAt() {
+		return
+	}
+	m.expired = true
+	reason := "the cluster has not confirmed the lease in time"
+	if m.stuck() {
+		reason = "the watchdog has stopped the renewals, because work under a lock reported no progress"
+	}
+	for _, r := range m.inOrder() {
+		m.lose(r, wire.Lost{Cause: wire.CauseUnconfirmed, Reason: reason})
+	}
+}
+
+// keepAlive replaces a silent stream and sends the renewal that is due.
+func (m *Machine) keepAlive() {
+	if m.unanswered && m.now >= m.renewalAt+m.ttl/6 && !defect.On(defect.IgnoreSilence) {
+		m.retry(Hangup{Silent: true})
+	}
+	pingDue := m.link == up && !m.unanswered && m.now >= m.renewalAt+m.ttl/3
+	dialDue := m.link == down && m.now >= m.retryAt
+	if !pingDue && !dialDue {
+		return
+	}
+	if m.stuck() {
+		// Stuck work never releases, so its lease must expire. Waiters continue in a new session.
+		if m.now >= m.until {
+			m.endSession()
+		}
+		return
+	}
+	m.renewalAt, m.unanswered = m.now, true
+	if pingDue {
+		m.lastPing++
+		m.emit(Send{wire.Ping{ID: m.lastPing}})
+		return
+	}
+	m.link, m.named, m.closeSent = attaching, map[uint64]bool{}, false
+	if m.lease == 0 {
+		m.epoch = 1
+		m.emit(Dial{wire.Open{Owner: m.settings.Owner, TTLSeconds: int64(m.settings.TTL / time.Second)}})
+	} else {
+		m.epoch++
+		m.emit(Dial{wire.Attach{Lease: m.lease, Epoch: m.epoch}})
+	}
+}
+
+// stuck reports whether work with a place in this session is overdue with its Progress.
+func (m *Machine) stuck() bool {
+	if m.settings.Watchdog == 0 || defect.On(defect.IgnoreWatchdog) {
+		return false
+	}
+	for _, r := range m.byID {
+		if r.Watched && r.state != waiting && m.now-r.progressAt >= m.settings.Watchdog {
+			return true
+		}
+	}
+	return false
+}
+
+// renewed handles the answer to the latest renewal, and delivers the grants that have waited for it.
+func (m *Machine) renewed() {
+	from := m.renewalAt
+	if defect.On(defect.UntilFromAnswer) {
+		from = m.now
+	}
+	m.until, m.unanswered = from+m.ttl/20*19, false
+	m.expired = m.now >= m.cancelAt()
+	for _, r := range m.inOrder() {
+		m.deliver(r)
+	}
+}
+
+func (m *Machine) attached(attached wire.Attached) {
+	m.lease, m.ttl = attached.Lease, time.Duration(max(attached.TTLSeconds, 1))*time.Second
+	m.link, m.attachedAt = up, m.now
+	m.emit(Ready{})
+	m.reconcile()
+	m.renewed()
+}
+
+func (m *Machine) broken(broken Broken) {
+	if broken.Fault == SessionEnded {
+		m.endSession()
+		return
+	}
+	wasUp := m.link == up
+	m.retry(Hangup{})
+	if broken.Fault != Rejected {
+		return
+	}
+	for _, r := range m.inOrder() {
+		if r.state == waiting {
+			m.fail(r, broken.Err)
+		}
+	}
+	// On a stream that was attached, the cause may have been one of those waiters.
+	if !wasUp {
+		m.link = idle
+		if m.closing {
+			m.stop(broken.Err)
+		}
+	}
+}
+
+// retry ends the stream and schedules the next one.
+func (m *Machine) retry(hangup Hangup) {
+	if m.link == up || m.link == attaching {
+		m.emit(hangup)
+	}
+	if m.link == up && m.now-m.attachedAt >= stableAfter {
+		m.failures = 0
+	}
+	m.link, m.unanswered, m.retryAt = down, false, m.now
+	if m.failures > 0 {
+		m.retryAt += min(minBackoff<<min(m.failures-1, 10), maxBackoff, m.ttl/10)
+	}
+	m.failures++
+}
+
+// endSession forgets the lease. Holds are lost, and waiters enter again in a new session.
+func (m *Machine) endSession() {
+	m.retry(Hangup{})
+	m.lease, m.link, m.expired = 0, idle, true
+	for _, r := range m.inOrder() {
+		m.forgetID(r)
+		m.lose(r, wire.Lost{Cause: wire.CauseLeaseEnded, Reason: "its lease has expired or was revoked"})
+		if r.state == waiting {
+			m.wake()
+		}
+	}
+}
+
+func (m *Machine) wake() {
+	if m.link == idle {
+		m.link = down
+	}
+}
+
+func (m *Machine) finishClosing() {
+	switch {
+	case !m.closing || len(m.requests) > 0 || m.link == stopped:
+	case m.lease == 0:
+		m.stop(nil)
+	case m.link == up && !m.closeSent:
+		m.closeSent = true
+		m.emit(Send{wire.Close{}})
+	}
+}
+
+func (m *Machine) stop(err error) {
+	m.retry(Hangup{})
+	m.link = stopped
+	m.emit(Stop{err})
+}

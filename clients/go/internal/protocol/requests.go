@@ -1,0 +1,260 @@
+package protocol
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/defect"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+type state int
+
+const (
+	waiting state = iota
+	holding
+	// lost has work that was cancelled and has not returned yet.
+	lost
+)
+
+// A request is one acquisition, from Acquire until Release or Fail.
+type request struct {
+	Acquire
+	state state
+	// id is 0 while the request cannot have a place in the session.
+	id uint64
+	// granted is the server's latest grant for id. A waiter has one while the lease is in doubt.
+	granted    *wire.Granted
+	progressAt time.Duration
+	// relaxing has the names whose downgrade is not confirmed yet.
+	relaxing []string
+}
+
+// inOrder returns the requests from the oldest on, so that waiters that enter again keep their order.
+func (m *Machine) inOrder() []*request {
+	return slices.SortedFunc(maps.Values(m.requests), func(a, b *request) int { return cmp.Compare(a.Handle, b.Handle) })
+}
+
+func (m *Machine) acquire(acquire Acquire) {
+	r := &request{Acquire: acquire}
+	m.requests[r.Handle] = r
+	m.wake()
+	m.enter(r)
+}
+
+// enter queues a waiter under a new id. Without a stream, reconcile does that later.
+func (m *Machine) enter(r *request) {
+	if m.link != up {
+		return
+	}
+	m.lastID++
+	r.id = m.lastID
+	m.byID[r.id] = r
+	m.emit(Send{wire.Enter{ID: r.id, Wants: r.Wants, OnlyIfFree: r.Try}})
+}
+
+// leave gives up the places of a request. Without a stream, reconcile does that later.
+func (m *Machine) leave(r *request) {
+	if r.id != 0 && m.link == up {
+		m.emit(Send{wire.Leave{ID: r.id}})
+	}
+	m.forgetID(r)
+}
+
+func (m *Machine) forgetID(r *request) {
+	delete(m.byID, r.id)
+	r.id, r.granted = 0, nil
+}
+
+func (m *Machine) release(handle Handle) {
+	r := m.requests[handle]
+	if r == nil {
+		return
+	}
+	if defect.On(defect.CancelWithoutLeave) && r.state == waiting {
+		m.forgetID(r)
+	}
+	m.leave(r)
+	delete(m.requests, handle)
+}
+
+func (m *Machine) fail(r *request, why any) {
+	m.forgetID(r)
+	delete(m.requests, r.Handle)
+	m.emit(Fail{r.Handle, why})
+}
+
+// deliver starts the work of a granted waiter, if the lease is certain.
+func (m *Machine) deliver(r *request) {
+	if r.state == waiting && r.granted != nil && m.link == up && !m.expired {
+		r.state, r.progressAt = holding, m.now
+		m.emit(Grant{r.Handle, *r.granted})
+	}
+}
+
+// lose cancels the work of a request, if it holds.
+func (m *Machine) lose(r *request, why wire.Lost) {
+	if r.state != holding {
+		return
+	}
+	r.state, r.relaxing = lost, nil
+	m.emit(Lose{r.Handle, why})
+	if defect.On(defect.LeaveBeforeReturn) {
+		m.leave(r)
+	}
+}
+
+func (m *Machine) downgrade(handle Handle) {
+	r := m.requests[handle]
+	if r == nil || r.state != holding {
+		return
+	}
+	for _, want := range r.Wants {
+		if want.Limit == 1 {
+			r.relaxing = append(r.relaxing, want.Name)
+		}
+	}
+	m.relax(r)
+}
+
+func (m *Machine) relax(r *request) {
+	if m.link != up {
+		return
+	}
+	for _, name := range r.relaxing {
+		m.emit(Send{wire.Relax{ID: r.id, Name: name, Weight: 1, Limit: wire.ReadLimit}})
+	}
+}
+
+func (m *Machine) relaxed(r *request, name string) {
+	if at := slices.Index(r.relaxing, name); at >= 0 {
+		r.relaxing = slices.Delete(r.relaxing, at, at+1)
+		if len(r.relaxing) == 0 {
+			m.emit(Downgraded{Handle: r.Handle})
+		}
+	}
+}
+
+// reconcile makes the places that the server has named in answer to Attach equal to those that are wanted.
+func (m *Machine) reconcile() {
+	for _, id := range slices.Sorted(maps.Keys(m.named)) {
+		if m.byID[id] == nil {
+			m.emit(Send{wire.Leave{ID: id}})
+		}
+	}
+	for _, r := range m.inOrder() {
+		if m.named[r.id] {
+			m.relax(r)
+			continue
+		}
+		m.forgetID(r)
+		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its place was removed while the client was not connected"})
+		if r.state == waiting {
+			m.enter(r)
+		}
+	}
+	m.named = nil
+}
+
+// find returns the request that a message is about, or nil if that was left.
+func (m *Machine) find(id uint64) *request {
+	if m.link == attaching {
+		m.named[id] = true
+	}
+	return m.byID[id]
+}
+
+func (m *Machine) receive(response wire.Response) {
+	switch response := response.(type) {
+	case wire.Attached:
+		if m.link == attaching {
+			m.attached(response)
+		}
+	case wire.Renewed:
+		if m.link == up && m.unanswered && response.PingID == m.lastPing {
+			m.renewed()
+		}
+	case wire.Queued:
+		m.find(response.ID)
+	case wire.Granted:
+		if r := m.find(response.ID); r != nil {
+			m.granted(r, response)
+		}
+	case wire.Busy:
+		if r := m.byID[response.ID]; r != nil && r.state == waiting {
+			m.fail(r, response)
+		}
+	case wire.Refused:
+		m.refused(response)
+	case wire.Relaxed:
+		if r := m.byID[response.ID]; r != nil {
+			m.relaxed(r, response.Name)
+		}
+	case wire.Asked:
+		if r := m.byID[response.ID]; r != nil {
+			m.asked(r, response)
+		}
+	case wire.Lost:
+		if r := m.find(response.ID); r != nil {
+			m.removed(r, response)
+		}
+	case wire.Closed:
+		m.endSession()
+	}
+}
+
+func (m *Machine) granted(r *request, granted wire.Granted) {
+	if r.granted != nil && r.granted.Token != granted.Token {
+		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its place has another token"})
+	}
+	r.granted = &granted
+	for _, place := range granted.Places {
+		if place.Limit == wire.ReadLimit {
+			m.relaxed(r, place.Name)
+		}
+	}
+	m.deliver(r)
+}
+
+func (m *Machine) refused(refused wire.Refused) {
+	r := m.byID[refused.ID]
+	switch {
+	case refused.Reason == wire.ReasonSessionEnded:
+		m.endSession()
+	case refused.Command == wire.CommandLeave && refused.Reason != wire.ReasonUnknownID:
+		// The place would block its queue for as long as the session lives. The next Attach names it.
+		m.retry(Hangup{})
+	case r == nil:
+	case refused.Command == wire.CommandEnter && r.state == waiting:
+		m.fail(r, refused)
+	case refused.Command == wire.CommandRelax && len(r.relaxing) > 0:
+		r.relaxing = nil
+		m.emit(Downgraded{r.Handle, &refused})
+	}
+}
+
+func (m *Machine) asked(r *request, asked wire.Asked) {
+	switch {
+	case r.state == waiting && r.Yield:
+		m.leave(r)
+		m.enter(r)
+	case r.granted != nil:
+		m.emit(Ask{r.Handle, asked})
+	}
+}
+
+// removed handles the server's report that a place is gone.
+func (m *Machine) removed(r *request, why wire.Lost) {
+	if r.state != waiting {
+		m.lose(r, why)
+		return
+	}
+	m.leave(r)
+	if why.Cause == wire.CauseLeaseEnded {
+		m.enter(r)
+	} else {
+		m.fail(r, why)
+	}
+}

@@ -1,0 +1,77 @@
+package rpc
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+)
+
+// TLS has the settings for https endpoints.
+type TLS struct {
+	// Base is copied for each connection. It may be nil.
+	Base *tls.Config
+	// The PEM files are read for each connection, so that renewed certificates are used.
+	CACert, Cert, Key string
+}
+
+func (t TLS) config(host string) (*tls.Config, error) {
+	config := &tls.Config{}
+	if t.Base != nil {
+		config = t.Base.Clone()
+	}
+	config.NextProtos = []string{"h2"}
+	if config.ServerName == "" {
+		config.ServerName = host
+	}
+	if t.CACert != "" {
+		pem, err := os.ReadFile(t.CACert)
+		if err != nil {
+			return nil, fmt.Errorf("cannot read the trusted authorities: %w", err)
+		}
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("%q has no certificate in PEM format", t.CACert)
+		}
+	}
+	if (t.Cert == "") != (t.Key == "") {
+		return nil, errors.New("a client certificate and its key must be given together")
+	}
+	if t.Cert != "" {
+		identity, err := tls.LoadX509KeyPair(t.Cert, t.Key)
+		if err != nil {
+			return nil, fmt.Errorf("cannot load the client certificate: %w", err)
+		}
+		config.Certificates = []tls.Certificate{identity}
+	}
+	return config, nil
+}
+
+// parseEndpoint returns the URL of a member. As in etcdctl, any TLS setting makes https the default scheme.
+func parseEndpoint(endpoint string, settings TLS) (*url.URL, error) {
+	endpoint = strings.TrimSpace(endpoint)
+	if strings.Contains(endpoint, "@") {
+		return nil, errors.New("an endpoint must not contain a login: set the user and the password instead")
+	}
+	full := endpoint
+	if !strings.Contains(endpoint, "://") {
+		full = "http://" + endpoint
+		if settings != (TLS{}) {
+			full = "https://" + endpoint
+		}
+	}
+	malformed := fmt.Errorf("the endpoint %q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
+	parsed, err := url.Parse(strings.TrimSuffix(full, "/"))
+	if err != nil || parsed.Scheme != "http" && parsed.Scheme != "https" {
+		return nil, malformed
+	}
+	_, err = strconv.ParseUint(parsed.Port(), 10, 16)
+	if parsed.Hostname() == "" || parsed.Port() != "" && err != nil || parsed.Path != "" || parsed.RawQuery != "" {
+		return nil, malformed
+	}
+	return &url.URL{Scheme: parsed.Scheme, Host: parsed.Host}, nil
+}

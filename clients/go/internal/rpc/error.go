@@ -1,0 +1,108 @@
+package rpc
+
+import (
+	"crypto/tls"
+	"errors"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// A Code is a gRPC status code.
+type Code int
+
+// The codes that the client distinguishes.
+const (
+	Cancelled          Code = 1
+	InvalidArgument    Code = 3
+	DeadlineExceeded   Code = 4
+	PermissionDenied   Code = 7
+	ResourceExhausted  Code = 8
+	FailedPrecondition Code = 9
+	OutOfRange         Code = 11
+	Unimplemented      Code = 12
+	Unavailable        Code = 14
+	Unauthenticated    Code = 16
+)
+
+// ErrClosed is the error of calls after Close.
+var ErrClosed = errors.New("the connections are closed")
+
+// An Error is the failure of a call to one member.
+type Error struct {
+	Endpoint string
+	Code     Code
+	// Reason is the trailer holdfast-reason.
+	Reason  string
+	Message string
+	// Cause is set if the member has sent no status. The code is then Unavailable.
+	Cause error
+	// NoEffect means that the call has certainly changed nothing.
+	NoEffect bool
+	// Relogin means that only the token was refused, and that the next call logs in again.
+	Relogin bool
+}
+
+func (e *Error) Error() string { return e.Endpoint + ": " + e.Message }
+
+// Transient reports whether another attempt, perhaps at another member, may succeed.
+func (e *Error) Transient() bool {
+	switch e.Code {
+	case Unavailable, DeadlineExceeded, Cancelled:
+		return true
+	case ResourceExhausted:
+		return e.Reason == "TOO_MANY_REQUESTS" || e.says("too many requests")
+	}
+	return false
+}
+
+// Stale reports whether a fence or a term was refused.
+func (e *Error) Stale() bool {
+	return e.Code == FailedPrecondition && (e.Reason == "STALE_TOKEN" || e.says("stale fencing token", "stale token"))
+}
+
+// Misconfigured reports whether the endpoint will not serve this client until an operator changes something.
+func (e *Error) Misconfigured() bool {
+	var certificate *tls.CertificateVerificationError
+	return e.Code == Unimplemented && e.Reason != "CLUSTER_VERSION" ||
+		errors.As(e.Cause, &certificate) || errors.As(e.Cause, &tls.RecordHeaderError{})
+}
+
+// says reports whether the message ends with one of the texts. etcd's errors have no other mark.
+func (e *Error) says(texts ...string) bool {
+	return slices.ContainsFunc(texts, func(text string) bool { return strings.HasSuffix(e.Message, text) })
+}
+
+func (e *Error) refusesToken() bool {
+	return e.Code == Unauthenticated || e.Reason == "UNAUTHENTICATED" ||
+		e.says("revision of auth store is old", "revision in header is old", "user name is empty")
+}
+
+// status returns the error in the trailers of a response, or nil.
+func status(endpoint string, trailers http.Header) *Error {
+	code, err := strconv.Atoi(trailers.Get("Grpc-Status"))
+	if err != nil {
+		return broken(endpoint, errors.New("the response has ended without a gRPC status"))
+	}
+	if code == 0 {
+		return nil
+	}
+	message := trailers.Get("Grpc-Message")
+	if decoded, err := url.PathUnescape(message); err == nil {
+		message = decoded
+	}
+	failure := &Error{
+		Endpoint: endpoint,
+		Code:     Code(code),
+		Reason:   trailers.Get("Holdfast-Reason"),
+		Message:  strings.TrimPrefix(message, "holdfast: "),
+	}
+	failure.NoEffect = failure.Code == ResourceExhausted || failure.Reason == "NO_LEADER" || failure.says("no leader")
+	return failure
+}
+
+func broken(endpoint string, cause error) *Error {
+	return &Error{Endpoint: endpoint, Code: Unavailable, Message: cause.Error(), Cause: cause}
+}

@@ -1,0 +1,119 @@
+package wire
+
+import (
+	"bytes"
+	"encoding/hex"
+	"os"
+	"reflect"
+	"strings"
+	"testing"
+)
+
+// The values of tests/formats/golden/client_messages.rs.
+const (
+	lease = -2
+	token = 1 << 40
+	id    = 300
+)
+
+// golden returns the messages that the server's code has written, by name.
+func golden(t testing.TB) map[string][]byte {
+	text, err := os.ReadFile("../../../../tests/formats/golden/client_messages.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	messages := map[string][]byte{}
+	for line := range strings.Lines(string(text)) {
+		name, digits, _ := strings.Cut(strings.TrimSpace(line), " ")
+		if messages[name], err = hex.DecodeString(digits); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return messages
+}
+
+func TestRequestsHaveTheBytesOfTheServersCode(t *testing.T) {
+	wants := []Want{{"a", 1, ReadLimit, "v"}, {"b", 2, 3, ""}}
+	messages := golden(t)
+	for name, encoded := range map[string][]byte{
+		"open":                 Open{"zoë", 10}.Encode(),
+		"attach":               Attach{lease, 2}.Encode(),
+		"ping":                 Ping{7}.Encode(),
+		"enter":                Enter{id, wants, false}.Encode(),
+		"enter_try":            Enter{id, wants, true}.Encode(),
+		"leave":                Leave{id}.Encode(),
+		"relax":                Relax{id, "a", 1, ReadLimit}.Encode(),
+		"close":                Close{}.Encode(),
+		"watch_request":        EncodeWatch("a"),
+		"proclaim_request":     EncodeProclaim("a", token, "v"),
+		"observe_request":      EncodeObserve("a", 9),
+		"get_request":          EncodeGet("k"),
+		"put_request":          EncodePut("k", "v"),
+		"delete_request":       EncodeDelete("k"),
+		"authenticate_request": EncodeAuthenticate("zoë", "secret"),
+	} {
+		if !bytes.Equal(encoded, messages[name]) {
+			t.Errorf("%s is %x, want %x", name, encoded, messages[name])
+		}
+	}
+}
+
+func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
+	messages := golden(t)
+	for name, want := range map[string]Response{
+		"attached": Attached{lease, 10},
+		"renewed":  Renewed{7},
+		"queued":   Queued{id},
+		"granted":  Granted{id, token, []Held{{"a", ReadLimit, 0, token}, {"b", 3, 1, 5}}},
+		"busy":     Busy{id, "a", "zoë", token},
+		"refused":  Refused{id, CommandEnter, ReasonPermissionDenied, "denied"},
+		"relaxed":  Relaxed{id, "a"},
+		"asked":    Asked{id, "ops", "deploy"},
+		"lost":     Lost{id, 3, "stuck", "root"},
+		"left":     Left{id},
+		"closed":   Closed{},
+	} {
+		message := messages[name]
+		if got, err := DecodeResponse(message); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%s is %+v, %v, want %+v", name, got, err, want)
+		}
+		for size := 1; size < len(message); size++ {
+			if _, err := DecodeResponse(message[:size]); err == nil {
+				t.Errorf("the first %d bytes of %s were accepted", size, name)
+			}
+		}
+	}
+}
+
+func TestOtherResponsesOfTheServersCodeAreDecoded(t *testing.T) {
+	all := func(results ...any) []any { return results }
+	m := golden(t)
+	for _, pair := range [][2][]any{
+		{all(DecodeWatch(m["watch_lock"])), {[]string{"m1", "m2"}, true, nil}},
+		{all(DecodeWatch(m["watch_synced"])), {[]string(nil), false, nil}},
+		{all(DecodeObserve(m["observe_leader"])), {Observed{9, token, "v", "zoë"}, true, nil}},
+		{all(DecodeObserve(m["observe_updated"])), {Observed{9, token, "w", "zoë"}, true, nil}},
+		{all(DecodeObserve(m["observe_vacant"])), {Observed{Revision: 9}, true, nil}},
+		{all(DecodeGet(m["get_found"])), {"v", true, nil}},
+		{all(DecodeGet(m["get_missing"])), {"", false, nil}},
+		{all(DecodeDelete(m["delete_response"])), {true, nil}},
+		{all(DecodeAuthenticate(m["authenticate_response"])), {"t.1", nil}},
+	} {
+		if !reflect.DeepEqual(pair[0], pair[1]) {
+			t.Errorf("got %+v, want %+v", pair[0], pair[1])
+		}
+	}
+}
+
+func FuzzNoBytesMakeADecoderPanic(f *testing.F) {
+	for _, message := range golden(f) {
+		f.Add(message)
+	}
+	f.Add([]byte("\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"))
+	f.Fuzz(func(_ *testing.T, data []byte) {
+		DecodeResponse(data)
+		DecodeWatch(data)
+		DecodeObserve(data)
+		DecodeGet(data)
+	})
+}

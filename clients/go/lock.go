@@ -1,0 +1,209 @@
+package holdfast
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/protocol"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+const (
+	maxNames = 16
+	// maxRequestBytes bounds the names and values of one request, below the size at which a member ends the stream.
+	maxRequestBytes = 1 << 20
+	// overloadPause is how long a loop waits after a member has refused it for overload.
+	overloadPause = 250 * time.Millisecond
+	forever       = time.Duration(math.MaxInt64)
+)
+
+// Work runs under a lock. It must return soon after ctx ends.
+type Work func(ctx context.Context, h *Held) error
+
+// A Lock describes what to acquire. It holds nothing itself, so it can be copied, kept and used by many goroutines.
+// Wrong arguments are reported by [Lock.Do] and [Lock.Acquire], as [ErrInvalid].
+type Lock struct {
+	client *Client
+	wants  []wire.Want
+	wait   time.Duration
+	// yields is set for candidates, which step back when they are asked to.
+	yields bool
+	// unwatched is set for holds without work of the application.
+	unwatched bool
+	err       error
+}
+
+// Lock describes an exclusive lock. It shares its queue with the read locks and semaphores of that name, and with
+// etcd's Lock service and recipes.
+func (c *Client) Lock(name string) Lock {
+	return c.describe(wire.Want{Name: name, Weight: 1, Limit: 1})
+}
+
+// ReadLock describes a lock that is shared with other readers. A reader waits behind a waiting writer.
+func (c *Client) ReadLock(name string) Lock {
+	return c.describe(wire.Want{Name: name, Weight: 1, Limit: wire.ReadLimit})
+}
+
+// Semaphore describes one of limit permits. If clients disagree on the limit, that of each holder is respected.
+func (c *Client) Semaphore(name string, limit int) Lock {
+	l := c.describe(wire.Want{Name: name, Weight: 1, Limit: uint32(limit)})
+	if limit < 1 || uint64(limit) > wire.ReadLimit {
+		l.err = invalid("the limit of %q is %d, but must be from 1 to %d", name, limit, uint32(wire.ReadLimit))
+	}
+	return l
+}
+
+// All describes up to 16 locks with distinct names, which are granted together and with one token. Such requests
+// cannot deadlock each other. The loss of one name cancels the work. The shortest wait of the locks applies.
+func (c *Client) All(locks ...Lock) Lock {
+	all := c.describe()
+	for _, l := range locks {
+		all.wants, all.wait, all.err = append(all.wants, l.wants...), min(all.wait, l.wait), cmp.Or(all.err, l.err)
+	}
+	return all
+}
+
+func (c *Client) describe(wants ...wire.Want) Lock {
+	return Lock{client: c, wants: wants, wait: forever}
+}
+
+// Weight returns a semaphore that takes this many permits at once.
+func (l Lock) Weight(weight int) Lock {
+	if len(l.wants) != 1 || weight < 1 || uint64(weight) > uint64(l.wants[0].Limit) {
+		l.err = cmp.Or(l.err, invalid("a weight of %d needs one semaphore, and must be from 1 to its limit", weight))
+		return l
+	}
+	l.wants = slices.Clone(l.wants)
+	l.wants[0].Weight = uint32(weight)
+	return l
+}
+
+// Wait returns a lock that waits for at most limit, and then fails with [ErrBusy], or with [ErrUnavailable] during
+// an outage. Unlike a deadline of the context, this does not limit the work. Without Wait, a lock waits for as long as
+// its context lasts, also through outages. A limit of 0 or less is [Lock.Try].
+func (l Lock) Wait(limit time.Duration) Lock {
+	l.wait = max(limit, 0)
+	return l
+}
+
+// Try returns a lock that fails with [ErrBusy] unless it is free. Without an answer from the cluster, it fails with
+// [ErrUnavailable] after [Config.Timeout].
+func (l Lock) Try() Lock {
+	return l.Wait(0)
+}
+
+// Do acquires the lock, runs work, and releases the lock when work returns or panics.
+//
+// The context of work ends with ctx, when the lock is lost, and when the client is closed. Do returns the error of
+// work. If the lock was lost before work returned, it returns an [ErrLost] too, even if work returned nil.
+func (l Lock) Do(ctx context.Context, work Work) error {
+	held, err := l.acquire(ctx, ctx)
+	if err != nil {
+		return err
+	}
+	return held.run(work)
+}
+
+// Acquire acquires the lock for work that does not fit into one function. ctx limits only the wait. The caller must
+// work under [Held.Context], and call [Held.Release] when the work has stopped, also after a loss.
+func (l Lock) Acquire(ctx context.Context) (*Held, error) {
+	return l.acquire(ctx, context.WithoutCancel(ctx))
+}
+
+// acquire waits while ctx lasts, and derives the context of the hold from parent.
+func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
+	if err := cmp.Or(l.check(), ctx.Err()); err != nil {
+		return nil, err
+	}
+	s, held := l.client.session, newHeld(parent, l)
+	s.mu.Lock()
+	if s.closed {
+		held.fail(ErrClosed)
+	} else {
+		s.lastHandle++
+		held.handle = s.lastHandle
+		s.holds[held.handle] = held
+		s.step(protocol.Acquire{Handle: held.handle, Wants: l.wants, Try: l.wait == 0, Yield: l.yields, Watched: !l.unwatched})
+	}
+	s.mu.Unlock()
+
+	var timeout <-chan time.Time
+	if l.wait != forever {
+		timeout = time.After(cmp.Or(l.wait, l.client.config.Timeout))
+	}
+	var why error
+	select {
+	case <-held.settled:
+	case <-timeout:
+		why = cmp.Or(s.outage(), l.timedOut())
+	case <-ctx.Done():
+	}
+	cancelled := ctx.Err()
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if held.granted {
+		// The process may have been paused since the grant.
+		s.step(protocol.Tick{})
+		why = nil
+	}
+	if why = cmp.Or(cancelled, held.err, why); why != nil {
+		s.abandon(held, why)
+		return nil, why
+	}
+	return held, nil
+}
+
+func (l Lock) timedOut() error {
+	if l.wait == 0 {
+		return fmt.Errorf("%w: the try for %q was not answered in time", ErrUnavailable, l.wants[0].Name)
+	}
+	return &BusyError{Name: l.wants[0].Name}
+}
+
+func (l Lock) check() error {
+	if l.err != nil {
+		return l.err
+	}
+	if len(l.wants) < 1 || len(l.wants) > maxNames {
+		return invalid("a request has %d names, but needs 1 to %d", len(l.wants), maxNames)
+	}
+	size := 0
+	for i, want := range l.wants {
+		if size += len(want.Name) + len(want.Value); size > maxRequestBytes {
+			return invalid("the names and values of a request have more than %d bytes", maxRequestBytes)
+		}
+		if want.Name == "" {
+			return invalid("the name is empty")
+		}
+		if slices.ContainsFunc(l.wants[:i], func(earlier wire.Want) bool { return earlier.Name == want.Name }) {
+			return invalid("%q is named twice", want.Name)
+		}
+	}
+	return nil
+}
+
+// repeat is Do, but starts again whenever the wait or the work was interrupted by the cluster.
+func (l Lock) repeat(ctx context.Context, work Work) error {
+	for {
+		held, err := l.acquire(ctx, ctx)
+		switch {
+		case err == nil:
+			if err := held.run(work); !held.interrupted() {
+				return err
+			}
+		case errors.Is(err, ErrUnavailable):
+			select {
+			case <-time.After(overloadPause):
+			case <-ctx.Done():
+			}
+		case !errors.Is(err, ErrLost):
+			return err
+		}
+	}
+}
