@@ -16,7 +16,8 @@ from ._holds import SHARED, Spec, Ticket, spec, want
 from ._machine import CLOSE_SECONDS, Role
 from ._settings import Options, resolve
 
-_LONGEST_WAIT_SECONDS = 3600.0
+#: CPython handles a signal that arrives just before a thread blocks only when it wakes.
+_LONGEST_WAIT_SECONDS = 1.0
 
 
 class BaseLock:

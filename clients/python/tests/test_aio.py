@@ -1,0 +1,168 @@
+"""Cancellation under asyncio."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+from conftest import PATIENCE, Member
+
+import holdfast_client as holdfast
+from holdfast_client import _messages as pb
+from holdfast_client import aio
+
+
+def connected(test: Callable[[Member, aio.Client], Awaitable[None]]) -> Callable[[Member], None]:
+    """Runs a test in a loop, and checks that it leaves no cancellation and no place behind."""
+
+    async def run(member: Member) -> None:
+        async with asyncio.timeout(PATIENCE):
+            async with aio.connect(member.endpoint, ttl=600, timeout=PATIENCE) as hf:
+                await test(member, hf)
+                assert this_task().cancelling() == 0
+            assert pb.Close() in member.rest()
+
+    return lambda member: asyncio.run(run(member))
+
+
+def this_task() -> asyncio.Task[object]:
+    task = asyncio.current_task()
+    assert task
+    return task
+
+
+async def for_ever() -> None:
+    await asyncio.Event().wait()
+
+
+def lose_while_blocked(member: Member, held: aio.Held) -> None:
+    """Returns when the loss is known, but the loop has not run."""
+    member.send(pb.Lost(held.token))
+    holdfast.Held(held._ticket, None).sleep(PATIENCE)
+
+
+@connected
+async def test_a_loss_cancels_a_task_group_in_the_block(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(holdfast.LockLost):
+        async with hf.lock("a") as held, asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
+            child = tasks.create_task(for_ever())
+            member.send(pb.Lost(held.token))
+    assert child.cancelled()
+
+
+@connected
+async def test_a_timeout_around_the_block_wins_over_a_loss(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as timeout, hf.lock("a") as held:
+            lose_while_blocked(member, held)
+            timeout.reschedule(0)
+            await for_ever()
+
+
+@connected
+async def test_a_timeout_in_the_block_cannot_hide_a_loss(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(holdfast.LockLost):
+        async with hf.lock("a") as held:
+            lose_while_blocked(member, held)
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await for_ever()
+
+
+@connected
+async def test_the_outer_of_two_lost_locks_is_reported(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(holdfast.LockLost, match="outer"):
+        async with hf.lock("outer") as outer, hf.lock("inner") as inner:
+            lose_while_blocked(member, inner)
+            lose_while_blocked(member, outer)
+            await for_ever()
+
+
+@connected
+async def test_a_swallowed_cancellation_is_still_a_loss(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(holdfast.LockLost):
+        async with hf.lock("a") as held:
+            member.send(pb.Lost(held.token))
+            with pytest.raises(asyncio.CancelledError):
+                await for_ever()
+
+
+@connected
+async def test_nothing_is_cancelled_after_the_block(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(holdfast.LockLost):
+        async with hf.lock("a") as held:
+            lose_while_blocked(member, held)
+    await asyncio.sleep(0)
+
+
+@connected
+async def test_a_lost_guard_starts_no_block(member: Member, hf: aio.Client) -> None:
+    held = await hf.lock("a").acquire()
+    member.send(pb.Lost(held.token))
+    await held.lost()
+    with pytest.raises(holdfast.LockLost):
+        async with held:
+            pytest.fail("the block has started")
+
+
+@connected
+async def test_a_cancellation_at_any_point_leaves_no_place(member: Member, hf: aio.Client) -> None:
+    async def work() -> None:
+        async with hf.lock("a") as held:
+            await held.downgrade()
+            await for_ever()
+
+    for turns in range(60):
+        task = asyncio.create_task(work())
+        for turn in range(turns):
+            await asyncio.sleep(turn % 2 * 1e-4)
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled()
+    assert await hf.lock("busy").try_acquire() is None
+    *requests, _ = member.rest()
+    entered = {request.id for request in requests if isinstance(request, pb.Enter)}
+    assert entered
+    assert entered == {request.id for request in requests if isinstance(request, pb.Leave)}
+
+
+@connected
+async def test_lead_campaigns_again_only_after_its_own_loss(member: Member, hf: aio.Client) -> None:
+    async def work(term: aio.Held) -> int:
+        if term.token == 1:
+            lose_while_blocked(member, term)
+            raise ExceptionGroup("of a task group", [holdfast.StaleToken("stale")])
+        if term.token == 3:
+            raise holdfast.LockLost("another lock")
+        return term.token
+
+    assert await hf.lead("e", work) == 2
+    with pytest.raises(holdfast.LockLost, match="another"):
+        await hf.lead("e", work)
+
+
+@connected
+async def test_shards_follow_the_members_until_one_fails(member: Member, hf: aio.Client) -> None:
+    started: asyncio.Queue[int] = asyncio.Queue()
+    stopped: asyncio.Queue[int] = asyncio.Queue()
+    runs = []
+
+    async def work(shard: aio.Shard) -> None:
+        runs.append(shard.number)
+        if len(runs) > 8:
+            raise KeyError
+        try:
+            started.put_nowait(shard.number)
+            await for_ever()
+        finally:
+            stopped.put_nowait(shard.number)
+
+    sharing = asyncio.create_task(hf.shards("g", work, count=8, member="me"))
+    assert {await started.get() for _ in range(8)} == set(range(8))
+    member.members = [b"me", b"you"]
+    moving = {n for n in range(8) if holdfast.shard_owner(["me", "you"], n) == "you"}
+    assert moving
+    assert {await stopped.get() for _ in moving} == moving
+    member.members = [b"me"]
+    await asyncio.wait([sharing])
+    assert isinstance(sharing.exception(), KeyError | ExceptionGroup)
+    assert stopped.qsize() == 8 - len(moving)

@@ -1,0 +1,111 @@
+"""Arguments and variables. Nothing here opens a connection."""
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import holdfast_client as holdfast
+from holdfast_client._settings import Endpoint, resolve
+
+
+def test_endpoints_follow_the_rules_of_etcdctl() -> None:
+    variables = {"ETCDCTL_ENDPOINTS": "a:1, https://b:2/,[::1]:3,c"}
+    assert resolve(None, {}, variables).endpoints == (
+        Endpoint("a:1", False),
+        Endpoint("b:2", True),
+        Endpoint("[::1]:3", False),
+        Endpoint("c:2379", False),
+    )
+    variables["ETCDCTL_INSECURE_TRANSPORT"] = "false"
+    assert [it.tls for it in resolve(["a:1", "http://b:2"], {}, variables).endpoints] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "login"),
+    [
+        ({}, {"ETCDCTL_USER": "a:secret:x"}, ("a", "secret:x")),
+        ({}, {"ETCDCTL_USER": "a:b", "ETCDCTL_PASSWORD": "secret"}, ("a:b", "secret")),
+        ({"user": "a:secret"}, {"ETCDCTL_PASSWORD": "other"}, ("a", "secret")),
+        ({"user": "a"}, {"ETCDCTL_PASSWORD": "secret"}, ("a", "secret")),
+        ({"user": ""}, {"ETCDCTL_USER": "a:secret"}, (None, "")),
+    ],
+)
+def test_arguments_override_variables(options: Any, variables: Any, login: Any) -> None:
+    settings = resolve("a:1", options, variables)
+    assert (settings.user, settings.password) == login
+    assert "secret" not in repr(settings)
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "options", "hint"),
+    [
+        ([], {}, "at least one"),
+        ("unix://a", {}, "HOST:PORT"),
+        ("a:port", {}, "HOST:PORT"),
+        ("http://a:secret@b:1", {}, "login"),
+        ("a:1", {"ttl": 0}, "ttl"),
+        ("a:1", {"ttl": 2.5}, "whole"),
+        ("a:1", {"ttl": float("inf")}, "ttl"),
+        ("a:1", {"grace": 6}, "half"),
+        ("a:1", {"timeout": float("nan")}, "timeout"),
+        ("a:1", {"owner": "x" * 257}, "256"),
+        ("a:1", {"user": "a"}, "password"),
+        ("a:1", {"cert": __file__}, "both"),
+        ("a:1", {"cacert": __file__}, "PEM"),
+        ("a:1", {"cert": __file__, "key": __file__}, "PEM"),
+    ],
+)
+def test_a_bad_setting_is_named(endpoints: Any, options: Any, hint: str) -> None:
+    with pytest.raises(holdfast.InvalidArgument, match=hint) as caught:
+        resolve(endpoints, options, {})
+    assert "secret" not in str(caught.value)
+
+
+def test_settings_that_would_be_ignored_are_refused() -> None:
+    with pytest.raises(holdfast.InvalidArgument, match="ETCDCTL_CACERT"):
+        resolve("a:1", {}, {"ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true"})
+    options: Any = {"tll": 5}
+    with pytest.raises(TypeError, match="tll"):
+        resolve("a:1", options, {})
+
+
+@pytest.mark.parametrize(
+    "request_for",
+    [
+        lambda hf: hf.lock(""),
+        lambda hf: hf.lock(7),
+        lambda hf: hf.lock("\ud800"),
+        lambda hf: hf.lock("a", wait=-1),
+        lambda hf: hf.lock("a", wait=True),
+        lambda hf: hf.lock("a", value=bytes(1 << 20)),
+        lambda hf: hf.semaphore("a", 2**32),
+        lambda hf: hf.semaphore("a", 2, weight=3),
+        lambda hf: hf.all(),
+        lambda hf: hf.all("a", hf.read("a")),
+        lambda hf: hf.all(*map(str, range(17))),
+        lambda hf: hf.shards("g", count=0),
+        lambda hf: hf.group("g", member="x" * 1025).__enter__(),
+    ],
+)
+def test_a_bad_request_is_refused_at_once(request_for: Callable[[Any], object]) -> None:
+    with pytest.raises(holdfast.InvalidArgument):
+        request_for(holdfast.Client("holdfast.invalid:1"))
+
+
+def test_errors_cross_process_boundaries() -> None:
+    lost = pickle.loads(pickle.dumps(holdfast.StaleToken("gone", holdfast.Cause.FORKED)))
+    assert (type(lost), str(lost), lost.cause) == (
+        holdfast.StaleToken,
+        "gone",
+        holdfast.Cause.FORKED,
+    )
+
+
+def test_a_new_member_only_takes_shards() -> None:
+    before = [holdfast.shard_owner("abc", shard) for shard in range(400)]
+    after = [holdfast.shard_owner("dcba", shard) for shard in range(400)]
+    assert all(new in (old, "d") for old, new in zip(before, after, strict=True))
+    assert 70 < after.count("d") < 130
+    assert holdfast.shard_owner([], 0) is None

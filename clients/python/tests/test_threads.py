@@ -1,0 +1,167 @@
+"""What is particular to threads and processes: signals, exit, collection and fork."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from conftest import PATIENCE, Member
+
+import holdfast_client as holdfast
+from holdfast_client import _messages as pb
+
+
+@pytest.fixture
+def hf(member: Member) -> Iterator[holdfast.Client]:
+    with holdfast.connect(member.endpoint, ttl=600, grace=PATIENCE, timeout=PATIENCE) as client:
+        yield client
+
+
+def run(member: Member, program: str) -> list[type]:
+    """Runs a program with the client `hf`, and returns the kinds of its requests."""
+    start = f"import holdfast_client as h; hf = h.Client({member.endpoint!r}, ttl=600)\n"
+    variables = os.environ | {"PYTHONPATH": str(Path(holdfast.__file__).parents[1])}
+    subprocess.run(
+        [sys.executable, "-c", start + program], env=variables, check=True, timeout=PATIENCE
+    )
+    return [type(request) for request in member.rest()]
+
+
+def test_a_keyboard_interrupt_leaves_the_queue(member: Member, hf: holdfast.Client) -> None:
+    def interrupt(thread: int) -> None:
+        member.expect(pb.Enter)
+        signal.pthread_kill(thread, signal.SIGUSR1)
+
+    former = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    with pytest.raises(KeyboardInterrupt):
+        threading.Thread(target=interrupt, args=(threading.get_ident(),)).start()
+        hf.lock("busy").acquire()
+    signal.signal(signal.SIGUSR1, former)
+    assert member.expect(pb.Leave).id == 1
+
+
+def test_a_loss_is_raised_unless_the_work_has_failed(member: Member, hf: holdfast.Client) -> None:
+    with pytest.raises(holdfast.LockLost, match="by force"), hf.lock("a") as held:
+        member.send(pb.Lost(held.token, reason="by force"))
+        assert not held.sleep(PATIENCE)
+    held.release()
+    with pytest.raises(KeyError), hf.lock("a") as held:
+        member.send(pb.Lost(held.token))
+        held.sleep(PATIENCE)
+        raise KeyError
+
+
+def test_threads_can_share_a_lock_object_but_not_reenter_it(hf: holdfast.Client) -> None:
+    permits, meeting = hf.semaphore("s", 2), threading.Barrier(2, timeout=PATIENCE)
+
+    def work(leaves_first: bool) -> bool:
+        with permits as permit:
+            with pytest.raises(RuntimeError, match="reentrant"), permits:
+                pass
+            meeting.wait()
+            if not leaves_first:
+                meeting.wait()
+                return permit.valid
+        meeting.wait()
+        return permit.valid
+
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(work, [True, False])) == [False, True]
+    assert hf.lock("busy").try_acquire() is None
+
+
+def test_a_term_swallows_only_its_own_end(member: Member, hf: holdfast.Client) -> None:
+    terms = iter(hf.lead("e"))
+    with next(terms) as term:
+        member.send(pb.Asked(term.token))
+        term.sleep(PATIENCE)
+        term.check()
+    with pytest.raises(holdfast.LockLost, match="another"), next(terms):
+        raise holdfast.LockLost("another lock")
+
+
+def test_break_resigns(member: Member, hf: holdfast.Client) -> None:
+    for term in hf.lead("e"):
+        assert term.valid
+        break
+    assert member.expect(pb.Leave).id == term.token
+
+
+def test_a_write_in_doubt_is_not_repeated(member: Member, hf: holdfast.Client) -> None:
+    with hf.lock("a") as held:
+        held.downgrade()
+        with pytest.raises(holdfast.InvalidArgument, match="only"):
+            held.relax(1)
+        with pytest.raises(holdfast.Unavailable, match="may or may not"):
+            held.put("k", "v")
+    (metadata,) = [request for request in member.rest() if isinstance(request, dict)]
+    assert metadata["holdfast-fence-shared-bin"] == b"a=1"
+
+
+def test_close_keeps_the_lock_of_another_thread(member: Member, hf: holdfast.Client) -> None:
+    with ThreadPoolExecutor() as pool:
+        held = hf.lock("a").acquire()
+        closing = pool.submit(hf.close)
+        assert not held.sleep(PATIENCE)
+        with pytest.raises(holdfast.Closed):
+            hf.lock("b").acquire()
+        assert [type(request) for request in member.rest()] == [pb.Open, pb.Enter]
+        with pytest.raises(holdfast.LockLost, match="closed"):
+            held.release()
+        closing.result()
+    assert pb.Close() in member.rest()
+
+
+def test_a_failing_shard_stops_the_others_first(hf: holdfast.Client) -> None:
+    meeting, stopped = threading.Barrier(3, timeout=PATIENCE), []
+
+    def work(shard: holdfast.Shard) -> None:
+        meeting.wait()
+        if shard.number == 0:
+            raise KeyError
+        stopped.append(shard.sleep(PATIENCE))
+
+    with pytest.raises(KeyError):
+        hf.shards("g", count=3, member="me").run(work)
+    assert stopped == [False, False]
+
+
+def test_a_forgotten_client_closes_but_not_under_a_guard(member: Member) -> None:
+    held = holdfast.Client(member.endpoint, ttl=600).lock("a").acquire()
+    held.downgrade()
+    held.release()
+    del held
+    member.expect(pb.Close)
+
+
+def test_exit_frees_the_locks(member: Member) -> None:
+    assert run(member, "hf.lock('a').acquire()")[-1] is pb.Close
+
+
+def test_exit_does_not_free_the_lock_of_a_running_thread(member: Member) -> None:
+    program = """
+import threading
+has_lock = threading.Event()
+def work():
+    with hf.lock('a'):
+        has_lock.set()
+        threading.Event().wait()
+threading.Thread(target=work, daemon=True).start()
+has_lock.wait()"""
+    assert run(member, program) == [pb.Open, pb.Enter]
+
+
+def test_a_child_that_ends_abruptly_has_released(member: Member) -> None:
+    program = """
+import os
+if os.fork() == 0:
+    with hf.lock('a'):
+        pass
+    os._exit(0)
+assert os.wait()[1] == 0"""
+    assert run(member, program) == [pb.Open, pb.Enter, pb.Leave]
