@@ -97,6 +97,8 @@ def test_a_write_in_doubt_is_not_repeated(member: Member, hf: holdfast.Client) -
         held.downgrade()
         with pytest.raises(holdfast.InvalidArgument, match="only"):
             held.relax(1)
+        with pytest.raises(holdfast.InvalidArgument, match="exclusive"):
+            held.proclaim("v")
         with pytest.raises(holdfast.Unavailable, match="may or may not"):
             held.put("k", "v")
     (metadata,) = [request for request in member.rest() if isinstance(request, dict)]

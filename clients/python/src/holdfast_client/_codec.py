@@ -37,7 +37,7 @@ def encode(message: object) -> bytes:
         if isinstance(value, int):
             out += _varint(number << 3 | _VARINT) + _varint(value & _MASK)
         elif isinstance(value, str):
-            out += sized(number, value.encode())
+            out += sized(number, value.encode(errors="replace"))
         elif isinstance(value, bytes):
             out += sized(number, value)
         else:

@@ -112,7 +112,7 @@ class Engine:
         self.pid = os.getpid()
         self.usable_until = -inf
         #: Why no session is attached, or None.
-        self.trouble: str | None = "no member has answered yet"
+        self.trouble: str | None = f"{settings.endpoints[0].address}: no answer yet"
         self.finished = Pending(self)
         self.pending: dict[int, Pending] = {}
         owner = settings.owner or f"{socket.gethostname()}:{self.pid}"

@@ -298,6 +298,8 @@ class Guard:
 
     def _proclaim(self, value: str | bytes) -> Unary[pb.Empty]:
         self._fences()
+        if self.places[self.name].limit > 1:
+            raise InvalidArgument(f"only an exclusive holder of {self.name!r} can proclaim")
         name = self._ticket.spec.wants[0].name
         request = pb.ProclaimRequest(name, self.token, to_bytes("value", value))
         return Unary(self._ticket.engine, "/holdfast.v1.Elections/Proclaim", request, pb.Empty)

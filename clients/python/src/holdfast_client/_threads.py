@@ -78,7 +78,10 @@ class Held(Guard):
         self._call(partial(self._proclaim, value))
 
     def downgrade(self, name: str | None = None) -> None:
-        """Turns the lock into a read lock with the same token. Finish all writes before."""
+        """Turns the lock into a read lock with the same token. Finish all writes before.
+
+        Of several locks, `name` chooses one; the default is the first.
+        """
         self.relax(SHARED, name=name)
 
     def relax(self, limit: int, *, weight: int = 1, name: str | None = None) -> None:
@@ -357,8 +360,8 @@ class Client(BaseClient[Lock]):
     of the client renews the session and changes to another member when one fails.
 
     In a forked child the parent's guards are invalid, and the client opens a session of its own.
-    Prefer the start method "spawn", or fork before the first use: grpcio supports a fork only
-    in part.
+    grpcio may print a notice at the fork, and fails in the child if `GRPC_ENABLE_FORK_SUPPORT` is
+    0. The start method "spawn", or a fork before the first use, avoids both.
     """
 
     _lock_type = Lock

@@ -107,7 +107,10 @@ class Held(Guard):
         await self._call(partial(self._proclaim, value))
 
     async def downgrade(self, name: str | None = None) -> None:
-        """Turns the lock into a read lock with the same token. Finish all writes before."""
+        """Turns the lock into a read lock with the same token. Finish all writes before.
+
+        Of several locks, `name` chooses one; the default is the first.
+        """
         await self.relax(SHARED, name=name)
 
     async def relax(self, limit: int, *, weight: int = 1, name: str | None = None) -> None:
