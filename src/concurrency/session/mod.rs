@@ -144,6 +144,7 @@ impl<'a> SessionStream<'a> {
             Reply::LeaseRenewed(ttls) => ttls[0].expect("a session has a lease"),
             other => unreachable!("a session began with {other:?}"),
         };
+        let ttl_seconds = if mutant::is("ttl-overstated") { 2 * ttl_seconds } else { ttl_seconds };
         let mut reports = Reports::default();
         let requests = node.request_tokens(lease);
         requests.iter().for_each(|(id, token)| reports.add(*id, *token));

@@ -158,6 +158,11 @@ impl Running {
         }
     }
 
+    /// The next line it prints; `None` if it ends or `time` passes before that.
+    pub fn line_within(&self, time: Duration) -> Option<String> {
+        self.lines.recv_timeout(time).ok()
+    }
+
     /// Asserts that the next lines are exactly these.
     #[track_caller]
     pub fn expect(&self, lines: &[&str]) {
@@ -179,6 +184,13 @@ impl Running {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
         self.child.wait().expect("etcdctl can be waited for").code()
+    }
+
+    /// Sends SIGINT, and kills it if it has not closed its output after `time`.
+    pub fn interrupt_within(self, time: Duration) {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it is our child");
+        while self.line_within(time).is_some() {}
     }
 
     /// Waits for its end and gives its exit code.

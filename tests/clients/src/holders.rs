@@ -6,7 +6,10 @@
 //! lease, or revokes its lease while it waits or holds.
 
 mod commands;
+mod etcdctl;
+mod hold_streams;
 mod renewing;
+mod sessions;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -425,8 +428,11 @@ impl Run {
             for kv in answer.kvs() {
                 let key = kv.key_str().expect("text");
                 let name = key.strip_prefix(QUEUES).and_then(queue_of).expect("a queue key");
-                // Short leases must expire by themselves.
-                if !names.insert(name.to_owned()) || renewing::is_name(name) {
+                // Short leases must expire by themselves, and sessions must leave.
+                if !names.insert(name.to_owned())
+                    || renewing::is_name(name)
+                    || sessions::is_place(key)
+                {
                     continue;
                 }
                 let id = format!("{key} {}", kv.create_revision());

@@ -17,6 +17,7 @@ pub mod disks;
 pub mod etcd_server;
 pub mod etcdctl;
 pub mod history;
+pub mod hold_stream;
 pub mod holders;
 pub mod load;
 pub mod lock_command;

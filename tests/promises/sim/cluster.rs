@@ -44,6 +44,9 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 const FAULTS_PER_RUN: std::ops::Range<usize> = 3..7;
 /// Enough clients to write faster than a slow disk.
 const BULK_CLIENTS: usize = 4;
+/// The time before the first fault of [`Scenario::Sessions`], in which all deadlines are short.
+const SESSION_CALM: Duration = Duration::from_secs(4);
+const SESSION_FAULTS: usize = 4;
 /// The interval between checks of the log sizes.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How far a log may exceed its limit: the bytes written until the connection to an unresponsive member times out
@@ -186,6 +189,8 @@ pub enum Scenario {
     Leases,
     /// Clients of Hold and Acquire beside those of etcd's locks, under several faults of any kind.
     Holds,
+    /// The client library in all modes beside all other clients of locks, under faults of members and of its own.
+    Sessions,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -287,6 +292,7 @@ impl Run {
             Scenario::Faults => self.run_faults(sim)?,
             Scenario::Leases => self.run_leases(sim, seed)?,
             Scenario::Holds => self.run_holds(sim)?,
+            Scenario::Sessions => self.run_sessions(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();
@@ -355,6 +361,27 @@ impl Run {
             self.spawn_client(sim, &format!("holder{n}"), workloads::holders);
         }
         self.inject_faults(sim)
+    }
+
+    fn run_sessions(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
+        self.spawn_client(sim, "reader", workloads::reads);
+        self.spawn_client(sim, "lock", workloads::locks);
+        self.spawn_client(sim, "recipe", workloads::recipes);
+        self.spawn_client(sim, "holder", workloads::holders);
+        self.spawn_client(sim, "remover", workloads::remove_by_force);
+        let (record, members) = (self.cluster.record.clone(), self.cluster.members());
+        let processes = workloads::sessions(sim, record, members, self.rng.random());
+        self.advance(sim, SESSION_CALM)?;
+        for round in 0..SESSION_FAULTS {
+            let injected = match round % 2 {
+                0 => TimedFault::against_sessions(&mut self.rng, members, &processes),
+                _ => TimedFault::draw(&mut self.rng, &self.cluster),
+            };
+            self.inject(sim, &injected)?;
+            let quiet_period = self.rng.random_range(Duration::ZERO..Duration::from_secs(2));
+            self.advance(sim, quiet_period)?;
+        }
+        Ok(())
     }
 
     fn inject_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {

@@ -33,6 +33,8 @@ const LONG_FAULT: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::
 /// Longer than an answer may be old, but too short to break a connection.
 const ANSWER_DELAY: std::ops::Range<Duration> =
     Duration::from_millis(2_000)..Duration::from_millis(2_800);
+/// Long enough for a session to move to another member, and often for its lease to expire.
+const CLIENT_FAULT: std::ops::Range<Duration> = Duration::from_secs(2)..Duration::from_secs(6);
 const JUMP_MS: i64 = 300_000;
 const OPERATIONS: [Operation; 5] =
     [Operation::Write, Operation::Sync, Operation::Resize, Operation::Name, Operation::SyncDir];
@@ -89,6 +91,16 @@ pub enum Fault {
         member: usize,
         by_ms: i64,
     },
+    /// Messages between these clients and one member are delayed until the fault ends, so they arrive after those that
+    /// the clients have sent to the next member.
+    DelayClients {
+        clients: Vec<IpAddr>,
+        member: usize,
+    },
+    /// The client is cut off from all members.
+    IsolateClient(IpAddr),
+    /// The client's process dies, and a new one starts when the fault ends.
+    KillClient(IpAddr),
 }
 
 /// A fault and its duration.
@@ -191,6 +203,19 @@ impl TimedFault {
         TimedFault { fault, duration: rng.random_range(duration) }
     }
 
+    /// A fault of the processes that have sessions. Only the first one dies.
+    pub fn against_sessions(rng: &mut StdRng, members: usize, clients: &[IpAddr]) -> TimedFault {
+        let fault = match rng.random_range(0..5) {
+            0 => Fault::KillClient(clients[0]),
+            1 | 2 => Fault::IsolateClient(*clients.choose(rng).expect("not empty")),
+            _ => Fault::DelayClients {
+                clients: clients.to_vec(),
+                member: rng.random_range(0..members),
+            },
+        };
+        TimedFault { fault, duration: rng.random_range(CLIENT_FAULT) }
+    }
+
     /// Whether a majority is down for the whole duration.
     pub fn is_outage(&self, members: usize) -> bool {
         matches!(&self.fault, Fault::Crash(down, CrashKind::Kill | CrashKind::PowerCut(_)) if down.len() > members / 2)
@@ -246,6 +271,13 @@ impl TimedFault {
                 cluster.fail_disk(*member, |disk| disk.fail(*operation, *after, ErrorKind::Other));
             }
             Fault::ClockJump { member, by_ms } => cluster.jump_clock(*member, *by_ms),
+            Fault::DelayClients { clients, member } => {
+                clients.iter().for_each(|client| sim.hold(*client, member::address(*member)));
+            }
+            Fault::IsolateClient(client) => {
+                (0..cluster.members()).for_each(|it| sim.partition(*client, member::address(it)));
+            }
+            Fault::KillClient(client) => sim.crash(*client),
         }
     }
 
@@ -278,6 +310,13 @@ impl TimedFault {
                 sim.bounce(member::address(*member));
             }
             Fault::NarrowLink { .. } => throttle::limit_requests_to(None),
+            Fault::DelayClients { clients, member } => {
+                clients.iter().for_each(|client| sim.release(*client, member::address(*member)));
+            }
+            Fault::IsolateClient(client) => {
+                (0..cluster.members()).for_each(|it| sim.repair(*client, member::address(it)));
+            }
+            Fault::KillClient(client) => sim.bounce(*client),
             // The delay ends by itself, and the clock keeps its offset.
             Fault::LateAnswers(_) | Fault::ClockJump { .. } => {}
         }

@@ -8,6 +8,8 @@
 //! cargo test --test sim -- --founders N    the same for founders that boot minutes apart (`founders.rs`)
 //! cargo test --test sim -- --leases N      the same for leases on a lagging member, or without a majority
 //! cargo test --test sim -- --holds N       the same for clients of Hold and Acquire
+//! cargo test --test sim -- --sessions N    the same for the client library in all its modes
+//! cargo test --test sim -- --only-sessions runs that scenario for each of the seeds below, and no other
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
@@ -48,6 +50,8 @@ const REPLAY_EVERY: u64 = 20;
 const LEASE_SEEDS: std::ops::Range<u64> = 2..6;
 /// Seeds that are multiples of this also run [`Scenario::Holds`].
 const HOLDS_EVERY: u64 = 5;
+/// Seeds that are multiples of this also run [`Scenario::Sessions`].
+const SESSIONS_EVERY: u64 = 15;
 
 fn main() -> ExitCode {
     let child = env::var(CHILD_ENV).unwrap_or_default();
@@ -70,13 +74,22 @@ fn main() -> ExitCode {
     let corpus_seeds =
         corpus_seeds.map(|seed| seed.parse().expect("a line of the corpus begins with a seed"));
     let seeds = first..first + count;
+    if arguments.iter().any(|argument| argument == "--only-sessions") {
+        return report(&seeds.map(Run::Sessions).collect::<Vec<_>>());
+    }
     let runs = corpus_seeds.chain(seeds.clone()).map(Run::Faults);
     let runs = runs
         .chain(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
     let runs =
         runs.chain(seeds.clone().filter(|seed| seed.is_multiple_of(HOLDS_EVERY)).map(Run::Holds));
+    let runs = runs
+        .chain(seeds.clone().filter(|seed| seed.is_multiple_of(SESSIONS_EVERY)).map(Run::Sessions));
     let runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
-    let failed = run_all(&runs);
+    report(&runs)
+}
+
+fn report(runs: &[Run]) -> ExitCode {
+    let failed = run_all(runs);
     println!("{} runs, {} failed: {failed:?}", runs.len(), failed.len());
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -88,6 +101,7 @@ enum Run {
     Founders(u64),
     Leases(u64),
     Holds(u64),
+    Sessions(u64),
 }
 
 impl Run {
@@ -98,6 +112,7 @@ impl Run {
             "--founders" => Some(Run::Founders as fn(u64) -> Run),
             "--leases" => Some(Run::Leases as fn(u64) -> Run),
             "--holds" => Some(Run::Holds as fn(u64) -> Run),
+            "--sessions" => Some(Run::Sessions as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -105,7 +120,11 @@ impl Run {
     }
 
     fn seed(self) -> u64 {
-        let (Run::Faults(seed) | Run::Founders(seed) | Run::Leases(seed) | Run::Holds(seed)) = self;
+        let (Run::Faults(seed)
+        | Run::Founders(seed)
+        | Run::Leases(seed)
+        | Run::Holds(seed)
+        | Run::Sessions(seed)) = self;
         seed
     }
 }
@@ -117,6 +136,7 @@ impl fmt::Display for Run {
             Run::Founders(seed) => write!(f, "--founders {seed}"),
             Run::Leases(seed) => write!(f, "--leases {seed}"),
             Run::Holds(seed) => write!(f, "--holds {seed}"),
+            Run::Sessions(seed) => write!(f, "--sessions {seed}"),
         }
     }
 }
@@ -146,6 +166,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Faults(seed) => cluster::run(seed, Scenario::Faults),
         Run::Leases(seed) => cluster::run(seed, Scenario::Leases),
         Run::Holds(seed) => cluster::run(seed, Scenario::Holds),
+        Run::Sessions(seed) => cluster::run(seed, Scenario::Sessions),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

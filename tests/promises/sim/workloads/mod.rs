@@ -8,6 +8,7 @@ mod lease;
 mod lock;
 mod membership;
 mod recipe;
+mod session;
 mod watch;
 mod witness;
 
@@ -19,5 +20,6 @@ pub use lease::{leases, renew_late, renew_on_time, renew_once};
 pub use lock::{locks, take_free_lock};
 pub use membership::{change_members, list_members};
 pub use recipe::recipes;
+pub use session::{remove_by_force, sessions};
 pub use watch::watchers;
 pub use witness::{history_of, witness};

@@ -43,6 +43,22 @@ pub struct Summary {
     pub stores_refused: usize,
 }
 
+impl Summary {
+    /// What a run of all modes should have had, and has not.
+    pub fn missing(self) -> impl Iterator<Item = &'static str> {
+        let counts = [
+            (self.waited, "grant that waited"),
+            (self.shared, "holder beside another"),
+            (self.several, "grant of several locks"),
+            (self.relaxed, "downgrade"),
+            (self.busy, "refused try"),
+            (self.cancelled, "cancelled wait"),
+            (self.stores_refused, "write that the database refused"),
+        ];
+        counts.into_iter().filter_map(|(count, what)| (count == 0).then_some(what))
+    }
+}
+
 /// One place of a granted request.
 #[derive(Clone, Copy)]
 struct Grant<'a> {

@@ -1,0 +1,53 @@
+//! Clients that run `etcdctl lock` on the shared names.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use holdfast_rules::{Request, Response, Wait};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::Value;
+
+use super::{ACQUIRE_TIMEOUT, LockClients, QUEUES, Run, TIMEOUT};
+use crate::etcdctl::{Etcdctl, text};
+
+/// The time between two commands of a client. Starting one takes as much CPU as hundreds of calls.
+const PAUSE_MS: std::ops::Range<u64> = 100..500;
+
+impl LockClients {
+    /// Adds `clients` clients that run `etcdctl lock`.
+    pub fn add_etcdctl(&mut self, clients: usize) {
+        for client in 0..clients {
+            let run = self.run.clone();
+            self.clients.spawn_blocking(move || run.lock_by_etcdctl(client));
+        }
+    }
+}
+
+impl Run {
+    fn lock_by_etcdctl(self: Arc<Self>, client: usize) {
+        let mut random =
+            StdRng::seed_from_u64(self.seed.wrapping_mul(11).wrapping_add(client as u64));
+        let etcdctl = Etcdctl::at(&self.endpoints.join(","));
+        while !self.stopped() {
+            let name = format!("{QUEUES}{}", random.random_range(0..self.names));
+            let began = Instant::now();
+            let command = etcdctl.spawn(&["lock", "--write-out=json", &name]);
+            let response = command.line_within(ACQUIRE_TIMEOUT).map(|line| granted(&line));
+            self.granted.fetch_add(usize::from(response.is_some()), Ordering::Relaxed);
+            // What it prints is a read of its key. How soon it notices its turn is up to its own retries.
+            let request = Request::Acquire { name, key: None, value: None, wait: Wait::Never };
+            self.push(request, response.unwrap_or(Response::Unknown), began);
+            command.interrupt_within(TIMEOUT);
+            std::thread::sleep(Duration::from_millis(random.random_range(PAUSE_MS)));
+        }
+    }
+}
+
+fn granted(line: &str) -> Response {
+    let read: Value = serde_json::from_str(line).unwrap_or_else(|e| panic!("{e} in {line:?}"));
+    let pair = &read["kvs"][0];
+    let (token, revision) = (pair["create_revision"].as_i64(), read["header"]["revision"].as_i64());
+    Response::Granted { key: text(&pair["key"]), token, revision }
+}
