@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::alarm::Alarms;
 use super::auth::Auth;
 use super::lease::{self, Lease};
-use super::locks::{JoiningClient, Place, Places, Queues, Sessions};
+use super::locks::{End, JoiningClient, Place, Places, Queues, Sessions};
 use super::mvcc::Writer;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
@@ -58,6 +58,7 @@ impl Machine {
             is_by_server: matches!(entry.principal, Some(super::Principal::Server)),
             joining_client: JoiningClient::default(),
             writer_client: None,
+            end: End::of(entry),
             now: self.now,
             index: position.index,
             effects: Vec::new(),
@@ -113,6 +114,8 @@ pub(super) struct Edit<'m> {
     pub(super) joining_client: JoiningClient,
     /// The address of the writing client, if the command carries one.
     pub(super) writer_client: Option<&'m str>,
+    /// How the entry ends places, for their history.
+    pub(super) end: End,
     pub(super) now: Timestamp,
     index: u64,
     pub(super) effects: Vec<Effect>,

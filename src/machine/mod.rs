@@ -59,10 +59,11 @@ pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;
 pub use lease::{Lease, LeaseTable};
 pub use locks::{
-    Candidacy, Claim, Enter, ForcedRelease, HeldPlace, JoinKind, JoinWithClaim, PlaceInfo,
-    PlaceRole, QueueKey, Registration, Relax, ReleaseHold, ReleaseRequest, Releaser,
-    RequestStanding, RequestState, SESSIONS_SINCE, Session, SessionAction, SessionCommand,
-    SessionRejection, Share, Want, names_lease, names_request, queue_key, queue_name, queue_range,
+    Candidacy, Claim, End, Enter, ForcedRelease, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
+    PastPlace, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold,
+    ReleaseRequest, Releaser, RequestStanding, RequestState, SESSIONS_SINCE, Session,
+    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, names_lease,
+    names_request, queue_key, queue_name, queue_range,
 };
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,

@@ -3,6 +3,7 @@
 //! ```text
 //! 'a' ...               the raft layer's: applied log id and membership. The machine never uses it
 //! 'c' member (8) kind   an alarm
+//! 'e' number (8)        a place that has left its queue
 //! 'f' number (8)        a lock that was released by a client other than its holder
 //! 'g'                   whether authentication is on, and its revision
 //! 'h' key               the client and times of a place in a queue
@@ -26,6 +27,7 @@ use crate::types::{LeaseId, MemberId, Revision};
 /// Reserved for the raft layer.
 pub const RAFT_PREFIX: u8 = b'a';
 pub const ALARM_PREFIX: u8 = b'c';
+pub const PAST_PREFIX: u8 = b'e';
 pub const FORCED_PREFIX: u8 = b'f';
 pub const AUTH_KEY: [u8; 1] = *b"g";
 pub const PLACE_PREFIX: u8 = b'h';
@@ -45,7 +47,7 @@ pub const RETIRED_PREFIX: u8 = b'x';
 pub enum Subject {
     /// The position in the log. Not part of the machine.
     Raft,
-    /// Members of this cluster, and the sessions that they serve. A restore drops these pairs.
+    /// Members of this cluster, the sessions that they serve, and the history of its locks. A restore drops these pairs.
     Members,
     Leases,
     /// A place in a queue. The pair's key is the prefix and the key of the place.
@@ -62,7 +64,9 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
     const META_PREFIX: u8 = META_KEY[0];
     match *key.first()? {
         RAFT_PREFIX => Some(Subject::Raft),
-        ALARM_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX | SESSION_PREFIX => Some(Subject::Members),
+        ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX | SESSION_PREFIX => {
+            Some(Subject::Members)
+        }
         #[cfg(feature = "next-release")]
         super::next_release::MARKS_PREFIX => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
@@ -126,6 +130,15 @@ pub fn session_key(lease: LeaseId) -> [u8; 9] {
 /// The inverse of [`session_key`].
 pub fn session_lease(key: &[u8]) -> Option<LeaseId> {
     Some(LeaseId(decode_u64_key(SESSION_PREFIX, key)? as i64))
+}
+
+pub fn past_key(number: u64) -> [u8; 9] {
+    encode_u64_key(PAST_PREFIX, number)
+}
+
+/// The inverse of [`past_key`].
+pub fn past_number(key: &[u8]) -> Option<u64> {
+    decode_u64_key(PAST_PREFIX, key)
 }
 
 pub fn forced_key(number: u64) -> [u8; 9] {

@@ -52,7 +52,7 @@ impl Image {
     /// The image for a backup: with the earliest cluster version that has the same stored forms. Earlier releases
     /// verify a file while they save it, and would refuse a later version. A restored cluster raises it again.
     ///
-    /// It has no sessions, and their places are exclusive. The pairs beside it replace those with the same keys for a
+    /// It has no history of locks and no sessions, whose places are exclusive. The pairs beside it replace those with the same keys for a
     /// release that can read them. There are none unless a place belongs to a session.
     pub(crate) fn for_backup(mut self) -> Result<(Image, Vec<Pair>), Fault> {
         let Some(first) = self.tables.first().filter(|(key, _)| *key == schema::META_KEY) else {
@@ -67,7 +67,7 @@ impl Image {
         let mut newer = Vec::new();
         for pair @ (key, value) in &self.tables[1..] {
             let value = match key.first() {
-                Some(&schema::SESSION_PREFIX) => continue,
+                Some(&(schema::SESSION_PREFIX | schema::PAST_PREFIX)) => continue,
                 // No alarm is self-clearing in that version. A restore drops alarms in any case.
                 Some(&schema::ALARM_PREFIX) => Vec::new(),
                 Some(&schema::PLACE_PREFIX) if codec::has_share(value) => {

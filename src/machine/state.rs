@@ -138,6 +138,7 @@ impl Machine {
             machine.places.forced.push_back((number, codec::decode_forced(value)?));
             Ok(())
         })?;
+        scan(engine, schema::PAST_PREFIX, |key, value| machine.places.history.load(key, value))?;
         scan(engine, schema::ALARM_PREFIX, |key, value| {
             let alarm = schema::alarm(key).ok_or_else(|| codec::bad_key("alarm", key))?;
             machine.alarms.load(alarm, value);
@@ -377,6 +378,10 @@ impl Machine {
             hasher.number(*number);
             hasher.bytes(&codec::encode_forced(forced));
         }
+        for (key, row) in self.places.history.pairs() {
+            hasher.bytes(&key);
+            hasher.bytes(row);
+        }
         for alarm in &self.alarms.raised {
             hasher.bytes(&[&schema::alarm_key(*alarm), self.alarms.value(*alarm)].concat());
         }
@@ -450,6 +455,7 @@ impl Machine {
         let forced = self.places.forced.iter().map(|(number, forced)| {
             (schema::forced_key(*number).into(), codec::encode_forced(forced))
         });
+        let past = self.places.history.pairs().map(|(key, row)| (key.into(), row.to_vec()));
         let retired = self.retired.iter().map(|id| (schema::retired_key(*id).into(), vec![1]));
         let alarms = self.alarms.raised.iter();
         let alarms = alarms.filter(|_| !mutant::is("snapshot-without-alarms"));
@@ -464,7 +470,14 @@ impl Machine {
         });
         let tables =
             std::iter::once(meta).chain(leases).chain(sessions).chain(members).chain(retired);
-        tables.chain(alarms).chain(place_infos).chain(claims).chain(forced).chain(auth).collect()
+        tables
+            .chain(alarms)
+            .chain(place_infos)
+            .chain(claims)
+            .chain(forced)
+            .chain(past)
+            .chain(auth)
+            .collect()
     }
 }
 

@@ -19,6 +19,7 @@
 //! | 2 | 0.3.0 | alarm NOSPACE does not refuse a lock call that only repeats an earlier one (`alarm.rs`) |
 //! | | | members clear the NOSPACE alarms that they raised; the command `DropTombstones` |
 //! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences |
+//! | | | the history of locks (`locks/history.rs`) |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -63,7 +64,8 @@ impl ClusterVersion {
         ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } }
     };
 
-    /// The earliest version that stores a state as this one does, apart from the values of alarms, and sessions.
+    /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
+    /// and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
             2 => ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } },

@@ -142,6 +142,17 @@ impl Access<'_> {
         if covered { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
     }
 
+    /// The keys with this right, as ascending spans with their first key and the key after them, if they end.
+    pub fn spans(&self, right: Right) -> Vec<(Bytes, Option<Bytes>)> {
+        let Some(rights) = self.0 else { return vec![(Bytes::from_static(b"\0"), None)] };
+        let Spans(spans) = if right == Right::Read { &rights.read } else { &rights.write };
+        let span = |(start, end): &(Bytes, End)| match end {
+            End::Before(end) => (start.clone(), Some(end.clone())),
+            End::Unbounded => (start.clone(), None),
+        };
+        spans.iter().map(span).collect()
+    }
+
     /// Checks the right to every key attached to a lease, if it exists.
     pub fn lease(&self, right: Right, leases: &LeaseTable, id: LeaseId) -> CheckResult {
         // Unlimited access needs no per-key check.

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use super::{Place, Places, Queues, Share, queue_name};
+use super::{End, Place, Places, Queues, Share, queue_name};
 use crate::machine::apply::Edit;
 use crate::machine::{Effect, Machine, Record};
 use crate::mutant;
@@ -94,6 +94,7 @@ impl Edit<'_> {
             let slot = prefix.admits(share.weight, share.limit);
             let Some(slot) = slot.filter(|_| share.slot.is_none()) else { return };
             if self.sessions.is_absent(lease) {
+                self.end = End::Abandoned;
                 self.delete_request(lease, share.id);
                 return;
             }

@@ -9,6 +9,7 @@
 //! - [`queue`]: the order of the places;
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`]: what is stored about a place besides its key;
+//! - [`history`]: the places that have left their queues;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
@@ -16,6 +17,7 @@
 
 mod claims;
 mod commands;
+mod history;
 mod holders;
 mod key;
 mod places;
@@ -27,9 +29,10 @@ mod sessions;
 mod shares;
 
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
+pub use history::{End, HISTORY_SINCE, PastPlace, Taker};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use places::{ForcedRelease, PlaceInfo, ReleaseRequest, Releaser};
-pub use queries::{PlaceRole, QueueKey};
+pub use queries::{PlaceRole, QueueKey, QueueSize};
 pub use registration::Registration;
 pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState};
 pub use sessions::{

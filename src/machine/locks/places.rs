@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::history::LockHistory;
 use super::shares::Shares;
 use super::{Claim, DetachedKeys, Registration, Share};
 use crate::machine::{codec, schema};
@@ -85,6 +86,7 @@ pub struct Places {
     pub claims: BTreeMap<Bytes, BTreeSet<Claim>>,
     /// Forced releases with their sequence numbers, oldest first.
     pub forced: VecDeque<(u64, ForcedRelease)>,
+    pub history: LockHistory,
 }
 
 impl Places {

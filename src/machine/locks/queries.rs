@@ -49,6 +49,16 @@ pub enum PlaceRole {
     Waits,
 }
 
+/// How many places of a queue hold and wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueSize {
+    pub length: usize,
+    /// The places that have their turn.
+    pub turns: usize,
+    /// The create revision of the first of the others.
+    pub first_waiter: Option<i64>,
+}
+
 impl Machine {
     /// The keys of all places.
     pub fn place_keys(&self) -> impl Iterator<Item = &Bytes> {
@@ -131,6 +141,22 @@ impl Machine {
             last = Some(name.clone());
         }
         (names, None)
+    }
+
+    /// The queues from `start` on, in order. Those that only look like locks have no size. A queue of one place, as
+    /// most are, takes no lookup.
+    pub fn queue_sizes<'m>(
+        &'m self,
+        start: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&'m Bytes, Option<QueueSize>)> + use<'m> {
+        self.queues.starting_at(start).map(|(name, queue)| {
+            let length = queue.len();
+            let shared = if length > 1 { self.places.shares.prefix(name).count } else { 0 };
+            let turns = shared.max(1) as usize;
+            let first_waiter = queue.nth(turns).map(|(create_revision, _)| *create_revision);
+            let is_lock = self.places.has_registrations || self.is_lock(name);
+            (name, is_lock.then_some(QueueSize { length, turns, first_waiter }))
+        })
     }
 
     /// Whether a key of the queue is attached to its lease. Otherwise the queue may consist of keys of an

@@ -38,9 +38,7 @@ impl Queues {
 
     /// The place with `ahead` others before it.
     pub(super) fn nth(&self, name: &[u8], ahead: usize) -> Option<&Place> {
-        let blocks = &self.by_name.get(name)?.blocks;
-        let block = blocks.get(blocks.partition_point(|block| block.end() <= ahead))?;
-        block.places.get(ahead - block.before)
+        self.by_name.get(name)?.nth(ahead)
     }
 
     pub fn length(&self, name: &[u8]) -> usize {
@@ -62,7 +60,15 @@ impl Queues {
 
     /// The names of all queues from `start` on, in order.
     pub fn names_from(&self, start: Bound<&[u8]>) -> impl Iterator<Item = &Bytes> {
-        self.by_name.range::<[u8], _>((start, Bound::Unbounded)).map(|(name, _)| name)
+        self.starting_at(start).map(|(name, _)| name)
+    }
+
+    /// All queues from `start` on, in the order of their names.
+    pub(super) fn starting_at<'q>(
+        &'q self,
+        start: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&'q Bytes, &'q Queue)> + use<'q> {
+        self.by_name.range::<[u8], _>((start, Bound::Unbounded))
     }
 
     pub fn contains(&self, name: &[u8], place: &Place) -> bool {
@@ -114,7 +120,7 @@ const MAX_BLOCK_PLACES: usize = 512;
 /// They are stored in blocks, each with the number of places before it. This makes a waiter's position cheap
 /// to look up, while adding or removing a place updates only one counter per block.
 #[derive(Debug, Default)]
-struct Queue {
+pub(super) struct Queue {
     /// Never contains an empty block.
     blocks: Vec<Block>,
 }
@@ -143,7 +149,12 @@ impl Queue {
         self.blocks.iter().flat_map(|block| &block.places)
     }
 
-    fn len(&self) -> usize {
+    pub fn nth(&self, ahead: usize) -> Option<&Place> {
+        let block = self.blocks.get(self.blocks.partition_point(|block| block.end() <= ahead))?;
+        block.places.get(ahead - block.before)
+    }
+
+    pub fn len(&self) -> usize {
         self.blocks.last().map_or(0, Block::end)
     }
 

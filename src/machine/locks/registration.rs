@@ -172,6 +172,9 @@ impl Edit<'_> {
             self.places.shares.remember_ended(key, create_revision, &share);
             self.effects.push(Effect::RequestChanged { lease, id: share.id });
         }
+        if let Some(info) = info {
+            self.record_end(record, info);
+        }
         if let Some((name, first)) = self.queues.remove(key, create_revision) {
             self.removed_places.push((create_revision, Bytes::copy_from_slice(key)));
             self.previous_heads.entry(name).or_insert(first);

@@ -6,6 +6,7 @@ mod auth;
 mod claims;
 mod concurrency;
 mod fuzz;
+mod history;
 mod locks;
 mod model;
 mod places;
