@@ -1,5 +1,5 @@
-//! Compiles `proto/` to Rust without `protoc`, and generates the JSON gateway's tables from etcd's
-//! part of it.
+//! Compiles `proto/` to Rust without `protoc`. Generates the JSON gateway's tables and the descriptors for
+//! reflection from the part that clients use, and the list of the page's files.
 //!
 //! Paths are relative: cargo runs this in the folder of the package.
 
@@ -8,11 +8,13 @@ use std::env;
 use std::error::Error;
 use std::fmt::Write;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use protox::prost_reflect::prost::Message as _;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
     "etcd/header.proto",
@@ -29,16 +31,22 @@ const FILES: [&str; 16] = [
     "holdfast/v1/elections.proto",
     "holdfast/v1/upgrade.proto",
     "holdfast/v1/monitor.proto",
+    "holdfast/v1/inspector.proto",
 ];
+
+const ASSETS: &str = "src/api/http/ui/assets";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed={ASSETS}");
+    let out = PathBuf::from(env::var("OUT_DIR")?);
     let next_release =
         env::var_os("CARGO_FEATURE_NEXT_RELEASE").map(|_| "holdfast/next_release.proto");
     let descriptors = protox::compile(FILES.into_iter().chain(next_release), ["proto"])?;
-    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
-    fs::write(Path::new(&env::var("OUT_DIR")?).join("gateway.rs"), tables(&pool)?)?;
+    let for_clients = for_clients(descriptors.clone());
+    let pool = DescriptorPool::from_file_descriptor_set(for_clients.clone())?;
+    fs::write(out.join("gateway.rs"), tables(&pool)?)?;
     tonic_prost_build::configure()
         .build_client(true)
         .build_server(true)
@@ -46,7 +54,33 @@ fn main() -> Result<(), Box<dyn Error>> {
         .codec_path("crate::codec::LeanCodec")
         .extern_path(".etcdserverpb.WatchResponse", "crate::pb::WatchResponse")
         .compile_fds(descriptors)?;
-    share_code(Path::new(&env::var("OUT_DIR")?))
+    share_code(&out)?;
+    fs::write(out.join("descriptors.bin"), for_clients.encode_to_vec())?;
+    Ok(fs::write(out.join("assets.rs"), assets()?)?)
+}
+
+/// Leaves out the protocol between members.
+fn for_clients(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    descriptors.file.retain(|file| !file.package().starts_with("holdfast.peer."));
+    descriptors
+}
+
+/// Generates the name, content type and content of each file of the page. Skips others, such as those of editors.
+fn assets() -> Result<String, Box<dyn Error>> {
+    let mut lines = BTreeSet::new();
+    for file in fs::read_dir(ASSETS)? {
+        let name = file?.file_name().to_string_lossy().into_owned();
+        let content_type = match name.split_once('.') {
+            Some((_, "html")) => "text/html; charset=utf-8",
+            Some((_, "css")) => "text/css; charset=utf-8",
+            Some((_, "js")) => "text/javascript; charset=utf-8",
+            Some((_, "svg")) => "image/svg+xml",
+            _ => continue,
+        };
+        let path = format!("concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/{ASSETS}/\", {name:?})");
+        lines.insert(format!("({name:?}, {content_type:?}, include_bytes!({path})),\n"));
+    }
+    Ok(format!("&[\n{}]\n", String::from_iter(lines)))
 }
 
 /// Replaces tonic's call types, which are monomorphized for each method, with those of
@@ -54,6 +88,9 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn share_code(folder: &Path) -> Result<(), Box<dyn Error>> {
     for file in fs::read_dir(folder)? {
         let path = file?.path();
+        if path.extension().is_none_or(|it| it != "rs") {
+            continue;
+        }
         let text = fs::read_to_string(&path)?;
         let text = text.replace("tonic::server::Grpc::new(", "crate::codec::calls::Server::new(");
         let text = text.replace("B: Body + ", "B: Body<Data = Bytes> + ");
@@ -63,12 +100,12 @@ fn share_code(folder: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Generates the methods of etcd's services with their requests and responses, in the types of
-/// `src/api/gateway/schema.rs`.
+/// Generates the methods of all services with their requests and responses, in the types of
+/// `src/api/http/gateway/schema.rs`.
 fn tables(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let mut text = String::from("pub static METHODS: &[Method] = &[\n");
     let mut found = Vec::new();
-    for service in pool.services().filter(|it| !it.full_name().starts_with("holdfast.")) {
+    for service in pool.services() {
         for method in service.methods() {
             writeln!(
                 text,

@@ -5,7 +5,7 @@
 //! | [`etcd`] | etcd's services |
 //! | [`holdfast`] | the services of `holdfast.v1` |
 //! | [`grpc`] | what all gRPC calls share: dispatch, limits, callers, deadlines, and the texts of errors |
-//! | [`http`] | plain HTTP: probes, and the services as JSON |
+//! | [`http`] | plain HTTP: probes, the services as JSON, and the page |
 //! | [`metrics`] | the page `/metrics`, and what the services count for it |
 //!
 //! Each service converts protobuf messages into checked commands, calls the [`Node`], and converts its reply. Other
@@ -43,6 +43,7 @@ use crate::pb::etcdserverpb::lease_server::LeaseServer;
 use crate::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::pb::etcdserverpb::watch_server::WatchServer;
 use crate::pb::holdfastpb::elections_server::ElectionsServer;
+use crate::pb::holdfastpb::inspector_server::InspectorServer;
 use crate::pb::holdfastpb::locks_server::LocksServer;
 use crate::pb::holdfastpb::monitor_server::MonitorServer;
 use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
@@ -53,9 +54,10 @@ use self::grpc::call_turns::CallTurns;
 use self::grpc::callers;
 use self::grpc::dispatch::{Dispatch, GatedCall, Services};
 use self::grpc::gate::{Gate, GateState};
+use self::grpc::reflection::Reflection;
 use self::http::cors::Origins;
 use self::http::gateway::Gateway;
-use self::http::{hosts, routes, unread_body};
+use self::http::{hosts, origin, routes, ui, unread_body};
 use self::metrics::calls::CallMetrics;
 pub use self::metrics::calls::grpc_timeout;
 use self::metrics::page;
@@ -86,6 +88,8 @@ pub struct Options {
     pub tls_between_members: bool,
     /// Whether to serve the API as JSON, too.
     pub json: bool,
+    /// Whether to serve the page at `/ui/`, if JSON is served.
+    pub ui: bool,
     /// The origins whose scripts may use the HTTP endpoints.
     pub cors: Origins,
     /// The host names that unencrypted HTTP requests may contain. `None`: any.
@@ -127,12 +131,18 @@ impl Api {
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {
         let mut http = routes::routes(self.node.clone()).merge(self.metrics());
+        let mut own = Router::new();
         if self.options.json {
             let (node, services) = (self.node.clone(), services.clone());
-            http = http.merge(Gateway::new(node, services, self.receive_bytes()).routes());
+            let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
+            (http, own) = (http.merge(gateway.clone().etcd_routes()), gateway.own_routes());
+            if self.options.ui {
+                (http, own) = (http.merge(ui::entrance()), own.merge(ui::routes()));
+            }
         }
+        let own = unread_body::discard(origin::restrict(&self.options.cors, own));
         let http = unread_body::discard(http.fallback(grpc::gate::unknown));
-        let http = http::cors::allow(self.options.cors.clone(), http);
+        let http = http::cors::allow(self.options.cors.clone(), http).merge(own);
         match self.options.allowed_hosts.clone() {
             Some(hosts) => hosts::allow(hosts, http),
             None => http,
@@ -180,6 +190,8 @@ macro_rules! client_services {
         /// The gRPC services on the client port, each with its gate.
         pub struct ClientServices {
             $($field: Gate<$server<$service>>,)*
+            reflection: Gate<Reflection<false>>,
+            alpha_reflection: Gate<Reflection<true>>,
         }
 
         impl ClientServices {
@@ -192,7 +204,9 @@ macro_rules! client_services {
                         .accept_compressed(CompressionEncoding::Gzip);
                     let $field = Gate::new(server, state.clone());
                 )*
-                ClientServices { $($field,)* }
+                let reflection = Gate::new(Reflection, state.clone());
+                let alpha_reflection = Gate::new(Reflection, state);
+                ClientServices { $($field,)* reflection, alpha_reflection }
             }
         }
 
@@ -206,6 +220,8 @@ macro_rules! client_services {
                     $(<$server<$service> as NamedService>::NAME => {
                         Ok(self.$field.clone().call(request))
                     })*
+                    Reflection::<false>::NAME => Ok(self.reflection.clone().call(request)),
+                    Reflection::<true>::NAME => Ok(self.alpha_reflection.clone().call(request)),
                     _ => Err(Box::new(request)),
                 }
             }
@@ -222,6 +238,8 @@ client_services! {
     locks: LocksServer<holdfast::locks::LocksService> = |api| holdfast::locks::LocksService::new(api.queues.clone());
     elections: ElectionsServer<holdfast::elections::ElectionsService> =
         |api| holdfast::elections::ElectionsService::new(api.queues.clone());
+    inspector: InspectorServer<holdfast::inspector::InspectorService> =
+        |api| holdfast::inspector::InspectorService::new(api.node.clone());
     monitor: MonitorServer<holdfast::monitor::MonitorService> =
         |api| holdfast::monitor::MonitorService::new(api.node.clone());
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =

@@ -98,6 +98,7 @@ pub(super) mod flag {
     pub const LOCK_PREFIXES: &str = "holdfast-metrics-lock-prefixes";
     pub const COMPACT_WHEN_FULL: &str = "holdfast-compact-when-full";
     pub const HOLD_VERSION: &str = "holdfast-hold-version";
+    pub const UI: &str = "holdfast-ui";
     pub const WAIT_FOR_FOUNDERS: &str = "holdfast-wait-for-founders";
 }
 
@@ -287,7 +288,18 @@ pub struct ServerArgs {
     )]
     pub(super) enable_grpc_gateway: Option<String>,
 
-    /// Origins whose scripts may use the HTTP API in a browser (CORS), comma-separated [default: *]
+    /// Serve the page at /ui/, which needs the API as JSON [default: true]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args(0..=1),
+        require_equals = true,
+        default_missing_value = "true"
+    )]
+    pub(super) holdfast_ui: Option<String>,
+
+    /// Origins whose scripts may use the HTTP API in a browser (CORS), comma-separated. * does not include
+    /// holdfast.v1 and /ui/ [default: *]
     #[arg(long, value_name = "ORIGINS")]
     pub(super) cors: Option<String>,
 
@@ -457,6 +469,7 @@ impl ServerArgs {
             (flag::AUTH_TOKEN_TTL, &mut self.auth_token_ttl),
             (flag::BCRYPT_COST, &mut self.bcrypt_cost),
             (flag::JSON_GATEWAY, &mut self.enable_grpc_gateway),
+            (flag::UI, &mut self.holdfast_ui),
             (flag::CORS, &mut self.cors),
             (flag::HOST_WHITELIST, &mut self.host_whitelist),
             (flag::WORKER_THREADS, &mut self.holdfast_worker_threads),

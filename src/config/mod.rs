@@ -148,6 +148,8 @@ pub struct Config {
     pub tls: Tls,
     /// Whether to serve the API as JSON, too.
     pub json: bool,
+    /// Whether to serve the page at `/ui/`, if JSON is served.
+    pub ui: bool,
     pub cors: Origins,
     /// The host names that unencrypted HTTP requests may contain. `None`: any.
     pub allowed_hosts: Option<Vec<String>>,
@@ -525,6 +527,7 @@ impl ServerArgs {
                 "5m",
             )?,
             json: switch(flag::JSON_GATEWAY, self.enable_grpc_gateway, true)?,
+            ui: switch(flag::UI, self.holdfast_ui, true)?,
             // As in etcd, an empty list and * allow all hosts.
             allowed_hosts: allowed_hosts
                 .filter(|hosts| !hosts.is_empty() && !hosts.iter().any(|host| host == "*")),

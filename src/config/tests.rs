@@ -115,6 +115,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             jwt: None,
             tls: Tls::default(),
             json: true,
+            ui: true,
             cors: Origins::All,
             allowed_hosts: None,
             warnings: vec![],

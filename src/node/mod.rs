@@ -72,6 +72,7 @@ pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
 pub use reads::lock_list::LockQuery;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
+pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub(crate) use session_changes::ChangedRequests;
 pub use upgrade::Support;
 #[cfg(feature = "next-release")]

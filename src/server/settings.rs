@@ -62,6 +62,7 @@ pub(super) fn api_options(config: &Config) -> api::Options {
         lock_rules: config.lock_rules,
         tls_between_members: config.tls.outgoing.is_some(),
         json: config.json,
+        ui: config.ui,
         cors: config.cors.clone(),
         allowed_hosts: config.allowed_hosts.clone(),
     }

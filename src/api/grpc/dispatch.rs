@@ -19,6 +19,7 @@ use tonic::codegen::StdError;
 use tower::Service;
 
 use super::gate::{CountedResponse, GateFuture};
+use super::request_head::is_grpc;
 
 /// A call in a gated service. All generated servers return the same type.
 pub type GatedCall = GateFuture<BoxFuture<'static, Result<Response<Body>, Infallible>>>;
@@ -66,7 +67,9 @@ impl<S: Services> Service<Request<Body>> for Dispatch<S> {
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         // Cloning the URI is cheap, and the request cannot be moved while it is borrowed.
         let uri = request.uri().clone();
-        let result = match service_name(uri.path()) {
+        // Our own services have the same paths in JSON.
+        let is_json = |name: &str| name.starts_with("holdfast.") && !is_grpc(request.headers());
+        let result = match service_name(uri.path()).filter(|name| !is_json(name)) {
             Some(name) => self.services.call(name, request),
             None => Err(Box::new(request)),
         };

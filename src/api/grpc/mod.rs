@@ -7,7 +7,7 @@
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
 //! | [`status`] | codes and texts of all errors |
-//! | [`health`] | gRPC's standard health service |
+//! | [`health`], [`reflection`] | gRPC's standard services |
 
 pub(crate) mod call_turns;
 pub(crate) mod callers;
@@ -19,6 +19,7 @@ pub mod grant_tracker;
 pub mod health;
 pub(crate) mod large;
 pub(crate) mod poll_on_wake;
+pub(crate) mod reflection;
 pub(crate) mod request_head;
 pub mod status;
 pub(crate) mod stopping;

@@ -427,6 +427,19 @@ pub fn only_post() -> Status {
     Status::unimplemented("Method Not Allowed")
 }
 
+/// A request for `holdfast.v1` that is neither gRPC nor a POST of JSON.
+pub(crate) fn only_json_by_post() -> Status {
+    let text = "holdfast: send a POST with the header Content-Type: application/json";
+    with_reason(Status::invalid_argument(text), Reason::BadRequest)
+}
+
+/// A JSON request for a `method` of `holdfast.v1` that takes a stream.
+pub(crate) fn only_grpc(method: &str) -> Status {
+    Status::unimplemented(format!(
+        "holdfast: {method} needs gRPC; in JSON, use Acquire and Release"
+    ))
+}
+
 pub fn malformed_json(reason: String) -> Status {
     Status::invalid_argument(reason)
 }

@@ -15,7 +15,7 @@ use crate::types::Timestamp;
 
 /// Lists end at this size, so that a response stays below the 4 MiB that gRPC clients accept by default. The rest
 /// is for the header and the framing of a thousand items.
-const MAX_LISTED_BYTES: usize = (4 << 20) - (16 << 10);
+pub const MAX_LISTED_BYTES: usize = (4 << 20) - (16 << 10);
 
 /// A longer value of a place is left out.
 const MAX_SHOWN_VALUE_BYTES: usize = 1_024;
@@ -60,7 +60,7 @@ pub fn wire_token_status(status: TokenStatus) -> i32 {
     })
 }
 
-fn whole_ms(duration: Duration) -> i64 {
+pub fn whole_ms(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
@@ -132,8 +132,7 @@ impl ResponseBuilder<'_> {
         let held = granted_at.map(|granted| now.since(granted));
         let wall_ms = i64::try_from(self.node.clock().wall_ms()).unwrap_or(i64::MAX);
         let share = key.share();
-        let value = Some(key.record.value())
-            .filter(|it| share.is_some() && it.len() <= MAX_SHOWN_VALUE_BYTES);
+        let value = Some(key.record.value()).filter(|it| it.len() <= MAX_SHOWN_VALUE_BYTES);
         pb::Place {
             position: count(ahead),
             key: bytes::Bytes::copy_from_slice(key.record.key()),

@@ -1,7 +1,8 @@
-//! The services of `holdfast.v1`: [`locks`], [`elections`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
+//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 mod convert;
 pub mod elections;
+pub(crate) mod inspector;
 pub mod locks;
 pub(crate) mod monitor;
 pub(crate) mod session;

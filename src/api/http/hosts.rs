@@ -39,11 +39,16 @@ fn refusal(host: &str) -> Response {
     (StatusCode::MISDIRECTED_REQUEST, text).into_response()
 }
 
-/// The host in lower case, without port and brackets. Empty if the request has none.
-fn host(request: &Request) -> String {
+/// The host and port to which the request was sent. Empty if it has none.
+pub(super) fn authority(request: &Request) -> &str {
     let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     let authority = request.uri().authority().map(|authority| authority.as_str());
-    let host = header.or(authority).unwrap_or_default();
+    header.or(authority).unwrap_or_default()
+}
+
+/// The host in lower case, without port and brackets.
+fn host(request: &Request) -> String {
+    let host = authority(request);
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next(),
         None => host.split(':').next(),

@@ -1,11 +1,13 @@
-//! Plain HTTP: the [`routes`] for probes and metrics, and the [`gateway`] that serves etcd's API as JSON.
+//! Plain HTTP: the [`routes`] for probes and metrics, the [`gateway`] that serves the API as JSON, and the page in [`ui`].
 //!
-//! [`cors`], [`hosts`] and [`unread_body`] are layers around them.
+//! [`cors`], [`origin`], [`hosts`] and [`unread_body`] are layers around them.
 
 pub mod cors;
 pub(crate) mod gateway;
 pub(crate) mod hosts;
+pub(crate) mod origin;
 pub mod routes;
+pub(crate) mod ui;
 pub(crate) mod unread_body;
 
 #[doc(hidden)]

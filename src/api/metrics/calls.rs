@@ -140,9 +140,15 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
             ("Observe", RpcKind::ServerStream),
         ],
     ),
+    (
+        "holdfast.v1.Inspector",
+        &[("Survey", RpcKind::Unary), ("History", RpcKind::Unary), ("Rights", RpcKind::Unary)],
+    ),
     ("holdfast.v1.Monitor", &[("Health", RpcKind::Unary), ("Overview", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
+    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),
+    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),
 ];
 
 /// The status codes in numerical order, with Go's names.

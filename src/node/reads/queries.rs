@@ -6,7 +6,7 @@
 
 use crate::blocking::blocking;
 use crate::machine::{
-    Alarm, Candidacy, ForcedRelease, HashKv, Machine, QueueKey, Record, ReleaseRequest,
+    Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastPlace, QueueKey, Record, ReleaseRequest,
     RequestState, View, Want,
 };
 use crate::node::{Failure, Node};
@@ -162,6 +162,11 @@ impl Node {
     /// The request to release the lock that `key` holds.
     pub fn release_request(&self, key: &[u8]) -> Option<ReleaseRequest> {
         self.machine().place_info(key)?.release_request.clone()
+    }
+
+    /// The places that have left the queue `name`, newest first.
+    pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
+        self.machine().past_places(name)
     }
 
     /// The newest `limit` releases of the lock `name` by other clients than its holder, or only those of `token`.

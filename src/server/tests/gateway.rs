@@ -16,14 +16,14 @@ const LOCK_KEY: &str = "lock/4e";
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 
 /// An answer that is being received.
-struct HttpCall {
+pub(super) struct HttpCall {
     head: String,
     body: BufReader<TcpStream>,
 }
 
 /// Sends a request in HTTP/1.0, so that the answer is not chunked. Returns when the head of the answer has
 /// arrived.
-async fn begin(member: &Running, path: &str, headers: &str, body: &Value) -> HttpCall {
+pub(super) async fn begin(member: &Running, path: &str, headers: &str, body: &Value) -> HttpCall {
     let address = member.endpoint.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.unwrap();
     let body = body.to_string();
@@ -39,13 +39,13 @@ async fn begin(member: &Running, path: &str, headers: &str, body: &Value) -> Htt
 }
 
 impl HttpCall {
-    async fn line(&mut self) -> Value {
+    pub async fn line(&mut self) -> Value {
         let mut line = String::new();
         within("a line", self.body.read_line(&mut line)).await.unwrap();
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"))
     }
 
-    async fn rest(mut self) -> Value {
+    pub async fn rest(mut self) -> Value {
         let mut text = String::new();
         within("an answer", self.body.read_to_string(&mut text)).await.unwrap();
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))

@@ -13,6 +13,7 @@ mod gateway;
 mod grants;
 mod grpc;
 mod http;
+mod inspector;
 mod lagging;
 mod large;
 mod leaderless;

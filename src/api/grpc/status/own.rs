@@ -79,6 +79,10 @@ pub enum LockRefusal {
     },
     /// The cluster version is too low for sessions.
     NoSessions,
+    /// The same for the history of locks.
+    NoHistory,
+    /// `after` of a survey is not the `next` of another.
+    NotACursor,
     /// The client does not read its stream.
     SlowClient,
 }
@@ -152,6 +156,13 @@ impl From<LockRefusal> for Status {
             LockRefusal::Internal => {
                 own_status(Code::Internal, Reason::Unknown, "unexpected refusal")
             }
+            LockRefusal::NotACursor => bad("`after` is not the `next` of a survey"),
+            LockRefusal::NoHistory => own_status(
+                Code::Unimplemented,
+                Reason::ClusterVersion,
+                "the history of locks needs cluster version 2: run release 0.3.0 or later on every member, \
+                 and check `holdfast version`",
+            ),
             LockRefusal::NoSessions => own_status(
                 Code::Unimplemented,
                 Reason::ClusterVersion,

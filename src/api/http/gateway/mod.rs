@@ -1,8 +1,9 @@
-//! etcd's API as JSON over HTTP, for clients such as `curl`.
+//! etcd's API and `holdfast.v1` as JSON over HTTP, for browsers and clients such as `curl`.
 //!
 //! A request is converted into the corresponding gRPC call to this member's own services, and the response is
 //! converted back. So permissions, limits, fences and metrics are the same as for gRPC. No code here is
-//! specific to a method; two tables describe them ([`paths`], [`schema`]).
+//! specific to a method; [`schema`] describes them. etcd's methods have the [`paths`] that etcd gives them, and ours
+//! have those of gRPC.
 //!
 //! ```text
 //! body -> documents -> read -> frame -> service
@@ -22,13 +23,15 @@ mod response;
 mod schema;
 mod write;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use http::{Method, Request};
+use http::header::{ALLOW, CONTENT_TYPE};
+use http::{Method, Request, StatusCode};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
@@ -36,10 +39,12 @@ use crate::api::grpc::connection::Connection;
 use crate::api::grpc::dispatch::Services;
 use crate::api::grpc::grant_tracker::GrantTracker;
 use crate::api::grpc::large::BlockingPool;
-use crate::api::grpc::status;
+use crate::api::grpc::request_head::is_grpc;
+use crate::api::grpc::{gate, status};
 use crate::node::{Failure, Node};
 
 use self::messages::Messages;
+use self::schema::METHODS;
 
 /// The size limit of JSON, relative to the largest message. Base64 makes bytes a third longer, and the names of
 /// fields can be longer than their values.
@@ -63,45 +68,32 @@ impl Gateway {
         Gateway { node, services, max_json_bytes, pool: BlockingPool::default() }
     }
 
-    pub fn routes(self) -> Router {
-        let gateway = Arc::new(self);
-        let handler = any(move |request| {
-            let gateway = gateway.clone();
-            async move {
-                gateway
-                    .handle(request)
-                    .await
-                    .unwrap_or_else(|status| response::from_status(&status))
-            }
+    /// The routes of etcd's API.
+    pub fn etcd_routes(self: Arc<Self>) -> Router {
+        let handler = any(async move |request| {
+            self.serve_etcd(request).await.unwrap_or_else(|status| response::from_status(&status))
         });
         paths::ROOTS.iter().fold(Router::new(), |router, root| {
             router.route(root, handler.clone()).route(&format!("{root}{{*path}}"), handler.clone())
         })
     }
 
-    async fn handle(&self, request: Request<Body>) -> Result<Response, Status> {
-        match request::deadline(request.headers())? {
-            None => self.call(request, None).await,
-            Some(deadline) => timeout_at(deadline, self.call(request, Some(deadline)))
-                .await
-                .unwrap_or_else(|_| Err(Failure::TimedOut.into())),
-        }
+    /// The routes of `holdfast.v1`.
+    pub fn own_routes(self: Arc<Self>) -> Router {
+        let handler = any(async move |request| {
+            self.serve_own(request).await.unwrap_or_else(|status| response::from_status(&status))
+        });
+        let services = METHODS.iter().filter(|it| it.is_own()).map(|method| method.service);
+        BTreeSet::from_iter(services).into_iter().fold(Router::new(), |router, service| {
+            router.route(&format!("/{service}/{{*method}}"), handler.clone())
+        })
     }
 
-    /// Makes the call. A stream of responses ends at the `deadline`.
-    async fn call(
-        &self,
-        mut request: Request<Body>,
-        deadline: Option<Instant>,
-    ) -> Result<Response, Status> {
+    async fn serve_etcd(&self, mut request: Request<Body>) -> Result<Response, Status> {
+        let deadline = request::deadline(request.headers())?;
         // As in etcd, only a token authenticates a caller here. A client with a certificate gets an error.
         let connection = request.extensions_mut().get_mut::<Connection>();
-        let certificate_user = connection.and_then(|connection| {
-            // Grants cannot be tracked here: the JSON response lacks the mark header that the frame filter looks
-            // for.
-            connection.grant_tracker = GrantTracker::default();
-            connection.user.take()
-        });
+        let certificate_user = connection.and_then(|connection| connection.user.take());
         if certificate_user.is_some_and(|user| !user.is_empty()) && self.node.auth_enabled() {
             return Ok(response::no_login_by_certificate());
         }
@@ -109,6 +101,61 @@ impl Gateway {
             paths::method_at(request.uri().path()).ok_or_else(status::unknown_json_path)?;
         if request.method() != Method::POST {
             return Err(status::only_post());
+        }
+        self.call_until(method, request, deadline).await
+    }
+
+    async fn serve_own(&self, request: Request<Body>) -> Result<Response, Status> {
+        // Such a request has come to a port without gRPC.
+        if is_grpc(request.headers()) {
+            return Ok(gate::unknown(request).await.into_response());
+        }
+        let deadline = request::deadline(request.headers())?;
+        let method = schema::Method::find(&request.uri().path()[1..]);
+        let method = method.ok_or_else(status::unknown_json_path)?;
+        // Their clients must keep sending while they receive, which most clients of HTTP cannot.
+        if method.client_streaming {
+            return Err(status::only_grpc(method.name));
+        }
+        let refusal = || response::from_status(&status::only_json_by_post());
+        if request.method() != Method::POST {
+            let allow = [(ALLOW, "POST")];
+            return Ok((StatusCode::METHOD_NOT_ALLOWED, allow, refusal()).into_response());
+        }
+        // No form of another site can have this type, even in a browser that sends no origin.
+        let content_type = request.headers().get(CONTENT_TYPE).and_then(|it| it.to_str().ok());
+        let media_type = content_type.and_then(|it| it.split(';').next()).unwrap_or_default();
+        if !media_type.trim().eq_ignore_ascii_case("application/json") {
+            return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, refusal()).into_response());
+        }
+        self.call_until(method, request, deadline).await
+    }
+
+    async fn call_until(
+        &self,
+        method: &'static schema::Method,
+        request: Request<Body>,
+        deadline: Option<Instant>,
+    ) -> Result<Response, Status> {
+        let call = self.call(method, request, deadline);
+        match deadline {
+            None => call.await,
+            Some(deadline) => {
+                timeout_at(deadline, call).await.unwrap_or_else(|_| Err(Failure::TimedOut.into()))
+            }
+        }
+    }
+
+    /// Makes the call. A stream of responses ends at the `deadline`.
+    async fn call(
+        &self,
+        method: &'static schema::Method,
+        mut request: Request<Body>,
+        deadline: Option<Instant>,
+    ) -> Result<Response, Status> {
+        // Grants cannot be tracked here: the JSON response lacks the mark header that the frame filter looks for.
+        if let Some(connection) = request.extensions_mut().get_mut::<Connection>() {
+            connection.grant_tracker = GrantTracker::default();
         }
         let (max_bytes, pool) = (self.max_json_bytes, self.pool.clone());
         let call = request::read_call(method, request, max_bytes, pool).await?;

@@ -81,7 +81,8 @@ mod tests {
             format!("{}/{}", method.service, method.name)
         });
         let found = BTreeSet::from(found);
-        let all = METHODS.iter().map(|method| format!("{}/{}", method.service, method.name));
+        let all = METHODS.iter().filter(|method| !method.is_own());
+        let all = all.map(|method| format!("{}/{}", method.service, method.name));
         let without: Vec<_> = all.filter(|name| !found.contains(name)).collect();
         assert_eq!(without, ["etcdserverpb.KV/RangeStream"]);
     }

@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 
 use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::status;
+use crate::pb::holdfastpb::Reason;
 
 use super::MAX_INLINE_BYTES;
 use super::messages::Messages;
@@ -76,7 +77,7 @@ pub async fn stream(headers: &HeaderMap, mut messages: Messages, writer: Writer)
     let Some(first) = messages.next().await else { return Response::new(Body::empty()) };
     let (code, headers) = match &first {
         Ok(_) => (StatusCode::OK, metadata(headers)),
-        Err(status) => (http_status(status.code()), json_header()),
+        Err(status) => (http_status(status), json_header()),
     };
     let first = writer.line(first).await;
     let rest = stream::unfold((messages, writer), async |(mut messages, writer)| {
@@ -93,9 +94,9 @@ pub async fn stream(headers: &HeaderMap, mut messages: Messages, writer: Writer)
 /// The response for a failed call.
 pub fn from_status(status: &Status) -> Response {
     let mut response = Response::new(Body::from(error(status)));
-    *response.status_mut() = http_status(status.code());
+    *response.status_mut() = http_status(status);
     *response.headers_mut() = json_header();
-    if status.code() == Code::Unauthenticated
+    if response.status() == StatusCode::UNAUTHORIZED
         && let Ok(reason) = HeaderValue::from_str(status.message())
     {
         response.headers_mut().insert(WWW_AUTHENTICATE, reason);
@@ -115,7 +116,10 @@ pub fn no_login_by_certificate() -> Response {
 }
 
 fn error(status: &Status) -> String {
-    format!("{{\"code\":{},\"message\":{}}}", status.code() as i32, escaped(status.message()))
+    let (code, message) = (status.code() as i32, escaped(status.message()));
+    let reason =
+        status::reason_of(status).map(|it| format!(",\"reason\":\"{}\"", it.as_str_name()));
+    format!("{{\"code\":{code},\"message\":{message}{}}}", reason.unwrap_or_default())
 }
 
 fn json_header() -> HeaderMap {
@@ -132,8 +136,10 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     passed
 }
 
-fn http_status(code: Code) -> StatusCode {
-    match code {
+fn http_status(status: &Status) -> StatusCode {
+    match status.code() {
+        // The code for a caller without a token is etcd's INVALID_ARGUMENT.
+        _ if status::reason_of(status) == Some(Reason::Unauthenticated) => StatusCode::UNAUTHORIZED,
         Code::Ok => StatusCode::OK,
         // The client closed the request. This status code has no constant.
         Code::Cancelled => StatusCode::from_u16(499).expect("the status code has three digits"),

@@ -1,6 +1,6 @@
-//! etcd's methods and messages as tables, for the conversion between JSON and protobuf.
+//! The methods and messages of all client services as tables, for the conversion between JSON and protobuf.
 //!
-//! `build.rs` generates the tables from `proto/etcd/`.
+//! `build.rs` generates the tables from `proto/`.
 
 pub struct Method {
     pub service: &'static str,
@@ -16,6 +16,11 @@ impl Method {
     pub fn find(name: &str) -> Option<&'static Method> {
         let (service, name) = name.split_once('/')?;
         METHODS.iter().find(|method| method.service == service && method.name == name)
+    }
+
+    /// Whether it belongs to `holdfast.v1`, and not to etcd's API.
+    pub fn is_own(&self) -> bool {
+        self.service.starts_with("holdfast.")
     }
 }
 
