@@ -3,6 +3,7 @@
 //! A plain etcd has no such service. There `ls`, `show` and `watch` read the keys `NAME/LEASEHEX` that are
 //! attached to the lease in their name, and print a note.
 
+mod history;
 mod inferred;
 mod table;
 pub mod waiting;
@@ -57,6 +58,7 @@ const LOCKS_HELP: &str = "\
 Examples:
   holdfast locks                  all locks and elections: the same as holdfast locks ls
   holdfast locks show deploy      one lock, with its holder and waiters
+  holdfast locks history deploy   who has held it, and how that ended
   holdfast locks release deploy --token 52 --reason 'host is gone'";
 
 #[derive(Debug, Clone, Subcommand)]
@@ -80,6 +82,16 @@ enum Action {
     Watch {
         /// Name of the lock
         name: String,
+        #[command(flatten)]
+        common: CommonOptions,
+    },
+    /// Show the past holders and waiters of one lock, newest first, and how each ended
+    History {
+        /// Name of the lock
+        name: String,
+        /// At most this many [default: all that the cluster keeps]
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+        limit: Option<u32>,
         #[command(flatten)]
         common: CommonOptions,
     },
@@ -138,6 +150,11 @@ enum LocksError {
     Session(#[from] ClientError),
     #[error("release is not available: the members lack the service holdfast.v1.Locks")]
     NotAvailable,
+    #[error(
+        "the cluster keeps no history of locks: that needs Holdfast 0.3.0 or later on every member, and \
+         cluster version 2; see `holdfast version`"
+    )]
+    NoHistory,
     #[error("stale token {token}: {now}")]
     Stale { token: i64, now: String },
     #[error("standard output: {0}")]
@@ -197,6 +214,10 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
         Action::Watch { name, common } => {
             let endpoints = common.cluster.open()?;
             watch(endpoints, &name, common.output.is_json()).await
+        }
+        Action::History { name, limit, common } => {
+            let mut endpoints = common.cluster.open()?;
+            history::print(&mut endpoints, &name, limit.unwrap_or(0), common.output.is_json()).await
         }
         Action::Release { name, token, reason, by, common } => {
             let mut endpoints = common.cluster.open()?;

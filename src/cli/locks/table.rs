@@ -63,14 +63,18 @@ pub fn format_places(lock: &Lock, value: &Bytes) -> String {
     table
 }
 
-/// Who released a lock by force: the given name, and the user and address that the cluster recorded.
 fn releaser(forced: &Forced) -> String {
-    let known = [("user ", &forced.user), ("at ", &forced.by_client)];
+    releaser_text(&forced.by, &forced.user, &forced.by_client)
+}
+
+/// Who released a lock by force: the given name, and the user and address that the cluster recorded.
+pub fn releaser_text(by: &str, user: &str, client: &str) -> String {
+    let known = [("user ", user), ("at ", client)];
     let known = known.iter().filter(|(_, what)| !what.is_empty());
     let known = known.map(|(kind, what)| format!("{kind}{}", printable(what)));
     match known.collect::<Vec<_>>().join(" ") {
-        known if known.is_empty() => or_placeholder(&forced.by),
-        known => format!("{} ({known})", or_placeholder(&forced.by)),
+        known if known.is_empty() => or_placeholder(by),
+        known => format!("{} ({known})", or_placeholder(by)),
     }
 }
 
@@ -156,7 +160,7 @@ fn forced_json(forced: &Forced) -> Value {
     })
 }
 
-fn or_placeholder(text: &str) -> String {
+pub fn or_placeholder(text: &str) -> String {
     if text.is_empty() { PLACEHOLDER.to_owned() } else { printable(text) }
 }
 

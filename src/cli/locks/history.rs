@@ -1,0 +1,141 @@
+//! `locks history`: who has held a lock or waited for it, and how that ended.
+
+use serde_json::{Value, json};
+
+use super::table::{format_duration, or_placeholder, releaser_text};
+use super::{LocksError, write};
+use crate::cli::notice;
+use crate::cli::output::json_line;
+use crate::cli::table::aligned;
+use crate::client::endpoints::Endpoints;
+use crate::pb::holdfastpb::inspector_client::InspectorClient;
+use crate::pb::holdfastpb::past_place::End;
+use crate::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
+
+/// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.
+pub(super) async fn print(
+    endpoints: &mut Endpoints,
+    name: &str,
+    limit: u32,
+    is_json: bool,
+) -> Result<(), LocksError> {
+    let history = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
+        let request = HistoryRequest { name: name.to_owned().into(), limit };
+        async move { InspectorClient::new(channel).history(request).await }
+    });
+    let history = match history.await {
+        Err(error) if error.is_unimplemented() => return Err(LocksError::NoHistory),
+        history => history?,
+    };
+    if is_json {
+        let line = |place| json_line(&place_json(name, place, &history));
+        return write(history.places.iter().map(line).collect());
+    }
+    if history.places.is_empty() {
+        notice::print("this lock has no history; `holdfast locks show` has its present holder");
+    }
+    write(format(&history))
+}
+
+fn format(history: &HistoryResponse) -> String {
+    let header = ["TOKEN", "OWNER", "ADDRESS", "WAITED", "HELD", "ENDED", "HOW"];
+    let row = |place: &PastPlace| {
+        let owner = match (place.owner.as_str(), place.user.as_str()) {
+            (one, "") | ("", one) => or_placeholder(one),
+            (owner, user) => format!("{owner} ({user})"),
+        };
+        let held = place.granted.then(|| format_duration(place.held_ms));
+        vec![
+            place.token.to_string(),
+            owner,
+            or_placeholder(&place.client),
+            format_duration(place.waited_ms),
+            or_placeholder(&held.unwrap_or_default()),
+            format!("{} ago", format_duration(history.now_ms - place.ended_at_ms)),
+            how(place),
+        ]
+    };
+    aligned(&header, history.places.iter().map(row).collect())
+}
+
+fn how(place: &PastPlace) -> String {
+    let taker = releaser_text(&place.by, &place.by_user, &place.by_client);
+    let end = match place.end() {
+        End::Released | End::Revoked if !place.granted => "gave up",
+        End::Released => "released",
+        End::Revoked => "released: its lease was revoked",
+        End::Expired => "expired",
+        End::Forced => &format!("forced by {taker}: {}", place.reason),
+        End::ReleasedByOther => &format!("released by another client: {taker}"),
+        End::Deleted => "its key was deleted",
+        End::Detached => "its key was overwritten",
+        End::Abandoned => "disconnected while waiting",
+        End::Unknown => "unknown",
+    };
+    if !place.asked {
+        return end.to_owned();
+    }
+    let (by, reason) = (or_placeholder(&place.asked_by), or_placeholder(&place.asked_reason));
+    format!("{end}; asked for by {by}: {reason}")
+}
+
+fn place_json(name: &str, place: &PastPlace, history: &HistoryResponse) -> Value {
+    let asked = place.asked.then(|| json!({ "by": place.asked_by, "reason": place.asked_reason }));
+    json!({
+        "name": name,
+        "token": place.token,
+        "owner": place.owner,
+        "user": place.user,
+        "client": place.client,
+        "weight": place.weight,
+        "limit": place.limit,
+        "slot": place.slot,
+        "granted": place.granted,
+        "waited_ms": place.waited_ms,
+        "held_ms": place.held_ms,
+        "ended_at_ms": place.ended_at_ms,
+        "age_ms": history.now_ms - place.ended_at_ms,
+        "end": place.end().as_str_name().to_ascii_lowercase(),
+        "by": place.by,
+        "reason": place.reason,
+        "by_user": place.by_user,
+        "by_client": place.by_client,
+        "asked": asked,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_place_is_one_line_that_says_how_it_ended() {
+        let waiter = PastPlace {
+            token: 9,
+            owner: "a\nb".into(),
+            waited_ms: 1_500,
+            ended_at_ms: 9_000,
+            end: End::Revoked.into(),
+            ..PastPlace::default()
+        };
+        let holder = PastPlace {
+            token: 7,
+            owner: "me".into(),
+            user: "u".into(),
+            granted: true,
+            held_ms: 61_000,
+            end: End::Forced.into(),
+            by: "ops".into(),
+            by_user: "root".into(),
+            reason: "\x1bstuck".into(),
+            ..PastPlace::default()
+        };
+        let places = vec![waiter, holder];
+        assert_eq!(
+            format(&HistoryResponse { places, now_ms: 9_500, ..HistoryResponse::default() }),
+            "TOKEN  OWNER   ADDRESS  WAITED  HELD   ENDED     HOW\n\
+             9      a?b     -        1.5s    -      0.5s ago  gave up\n\
+             7      me (u)  -        0.0s    1m01s  9.5s ago  forced by ops (user root): ?stuck\n"
+        );
+    }
+}
