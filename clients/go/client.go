@@ -86,7 +86,7 @@ func (c *Client) shutDown() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, held := range s.holds {
-		return fmt.Errorf("holdfast: %q was not released in time, so it stays taken until the lease expires", held.name())
+		return fmt.Errorf("holdfast: %q was not released, and stays taken until the lease expires", held.name())
 	}
 	return errors.Join(errors.New("holdfast: the lease was not revoked, and expires by itself"), outage)
 }

@@ -198,7 +198,8 @@ func TestCloseAmidAllKindsOfCallsLeavesNoGoroutine(t *testing.T) {
 	calls := []func(context.Context) error{
 		func(ctx context.Context) error { return hf.Election("e", "v").Lead(ctx, work) },
 		func(ctx context.Context) error {
-			return hf.Group("g", "m").Shards(ctx, 3, func(ctx context.Context, _ int, h *Held) error { return work(ctx, h) })
+			shard := func(ctx context.Context, _ int, h *Held) error { return work(ctx, h) }
+			return hf.Group("g", "m").Shards(ctx, 3, shard)
 		},
 		func(ctx context.Context) (err error) {
 			for _, err = range hf.Observe(ctx, "e") {
@@ -267,8 +268,11 @@ func TestADowngradeChangesTheFence(t *testing.T) {
 			is(t, h.Downgrade(ctx), nil)
 		}
 		is(t, h.Proclaim(ctx, "v"), ErrInvalid)
+		m.send(field(9, 0x08, 1))
+		<-ctx.Done()
+		is(t, h.Downgrade(t.Context()), ErrLost)
 		return nil
-	}), nil)
+	}), ErrLost)
 }
 
 func TestWrongArgumentsAreInvalid(t *testing.T) {

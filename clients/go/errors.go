@@ -84,7 +84,8 @@ func invalid(format string, arguments ...any) error {
 }
 
 func fromLost(name string, lost wire.Lost) error {
-	return &LostError{Name: name, Reason: lost.Reason, User: lost.User, Unconfirmed: lost.Cause == wire.CauseUnconfirmed}
+	unconfirmed := lost.Cause == wire.CauseUnconfirmed
+	return &LostError{Name: name, Reason: lost.Reason, User: lost.User, Unconfirmed: unconfirmed}
 }
 
 func fromRefusal(name string, refused wire.Refused) error {

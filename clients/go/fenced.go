@@ -49,7 +49,8 @@ func (h *Held) Proclaim(ctx context.Context, value string) error {
 	if h.shared || h.lock.wants[0].Limit != 1 {
 		return invalid("%q is not held exclusively", h.name())
 	}
-	_, _, err := h.call(ctx, rpc.Call{Method: wire.ProclaimMethod, Request: wire.EncodeProclaim(h.name(), h.Token, value)})
+	request := wire.EncodeProclaim(h.name(), h.Token, value)
+	_, _, err := h.call(ctx, rpc.Call{Method: wire.ProclaimMethod, Request: request})
 	return err
 }
 

@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -154,7 +155,7 @@ func (h *Held) Downgrade(ctx context.Context) error {
 	}
 	select {
 	case <-done:
-		return h.downgradeErr
+		return cmp.Or(h.downgradeErr, h.Err())
 	case <-ctx.Done():
 		return ctx.Err()
 	}

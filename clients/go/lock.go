@@ -128,7 +128,13 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 		s.lastHandle++
 		held.handle = s.lastHandle
 		s.holds[held.handle] = held
-		s.step(protocol.Acquire{Handle: held.handle, Wants: l.wants, Try: l.wait == 0, Yield: l.yields, Watched: !l.unwatched})
+		s.step(protocol.Acquire{
+			Handle:  held.handle,
+			Wants:   l.wants,
+			Try:     l.wait == 0,
+			Yield:   l.yields,
+			Watched: !l.unwatched,
+		})
 	}
 	s.mu.Unlock()
 

@@ -19,6 +19,9 @@ import (
 	"holdfast.invalid/holdfast/internal/defect"
 )
 
+// timeout is long enough for a try on a busy machine.
+const timeout = 20 * time.Second
+
 type command struct {
 	Do, ID, Hold                    string
 	Name, Member, Owner, Key, Value string
@@ -98,7 +101,8 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 	switch c.Do {
 	case "connect":
 		config := holdfast.FromEnv()
-		config.Owner, config.TTL, config.Grace, config.Watchdog = c.Owner, seconds(c.TTL), seconds(c.Grace), seconds(c.Watchdog)
+		config.TTL, config.Grace, config.Watchdog = seconds(c.TTL), seconds(c.Grace), seconds(c.Watchdog)
+		config.Owner, config.Timeout = c.Owner, timeout
 		hf, err = holdfast.Connect(ctx, config)
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -108,9 +112,8 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 	case "lead":
 		err = hf.Election(c.Name, c.Value).Lead(ctx, work)
 	case "shards":
-		err = hf.Group(c.Name, c.Member).Shards(ctx, c.Count, func(ctx context.Context, shard int, h *holdfast.Held) error {
-			return d.work(ctx, c, shard, h)
-		})
+		work := func(ctx context.Context, shard int, h *holdfast.Held) error { return d.work(ctx, c, shard, h) }
+		err = hf.Group(c.Name, c.Member).Shards(ctx, c.Count, work)
 	case "group":
 		for members, err := range hf.Group(c.Name, c.Member).Join(ctx) {
 			if err != nil {

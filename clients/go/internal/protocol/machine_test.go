@@ -110,7 +110,8 @@ func TestADowngradeIsRepeatedUnlessItHasTakenEffect(t *testing.T) {
 	s.at(0, wire.Granted{ID: 1, Token: 5, Places: []wire.Held{{Name: "a", Limit: 1}}})
 	s.at(0, attached, Ready{}, relax)
 	s.at(second, doubt, Hangup{}, attach(3))
-	s.at(second, wire.Granted{ID: 1, Token: 5, Places: []wire.Held{{Name: "a", Limit: wire.ReadLimit}}}, Downgraded{Handle: 1})
+	relaxed := []wire.Held{{Name: "a", Limit: wire.ReadLimit}}
+	s.at(second, wire.Granted{ID: 1, Token: 5, Places: relaxed}, Downgraded{Handle: 1})
 	s.at(second, attached, Ready{})
 }
 

@@ -34,7 +34,8 @@ type request struct {
 
 // inOrder returns the requests from the oldest on, so that waiters that enter again keep their order.
 func (m *Machine) inOrder() []*request {
-	return slices.SortedFunc(maps.Values(m.requests), func(a, b *request) int { return cmp.Compare(a.Handle, b.Handle) })
+	byAge := func(a, b *request) int { return cmp.Compare(a.Handle, b.Handle) }
+	return slices.SortedFunc(maps.Values(m.requests), byAge)
 }
 
 func (m *Machine) acquire(acquire Acquire) {
@@ -150,7 +151,7 @@ func (m *Machine) reconcile() {
 			continue
 		}
 		m.forgetID(r)
-		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its place was removed while the client was not connected"})
+		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its place was removed during a reconnection"})
 		if r.state == waiting {
 			m.enter(r)
 		}

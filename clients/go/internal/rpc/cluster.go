@@ -118,7 +118,8 @@ func (c *Cluster) Call(ctx context.Context, call Call) (response []byte, metadat
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		member, conn := c.connection()
 		attempt, cancel := context.WithTimeout(limited, patience)
-		metadata, failure := c.authorized(attempt, member, conn, exchange{call.Method, call.Metadata, bytes.NewReader(request), keep})
+		once := exchange{call.Method, call.Metadata, bytes.NewReader(request), keep}
+		metadata, failure := c.authorized(attempt, member, conn, once)
 		cancel()
 		if failure == nil {
 			return response, metadata, nil

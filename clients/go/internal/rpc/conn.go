@@ -105,7 +105,8 @@ func (c *conn) run(ctx context.Context, call exchange, token string) (http.Heade
 	endpoint := c.url.String()
 	var connected atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
-	request, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), "POST", endpoint+call.method, call.body)
+	ctx = httptrace.WithClientTrace(ctx, trace)
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, endpoint+call.method, call.body)
 	if err != nil {
 		return nil, broken(endpoint, err)
 	}
