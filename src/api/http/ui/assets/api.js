@@ -37,6 +37,9 @@ export const login = {
   isNeeded: false,
   /** Whether the member has stopped accepting an earlier login. */
   hasEnded: false,
+  get hasToken() {
+    return sessionStorage.getItem(TOKEN) !== null;
+  },
 };
 
 /**

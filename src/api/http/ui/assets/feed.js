@@ -8,6 +8,8 @@ import { redraw } from "./dom.js";
 
 /** Data are stale when their successor is overdue by this much. */
 const OVERDUE_MS = 3000;
+/** How long the first call after a pause may take before old data count as stale. */
+const CATCH_UP_MS = 500;
 /** The longest wait between calls that fail. */
 const MAX_RETRY_MS = 4000;
 
@@ -40,7 +42,8 @@ export class Feed {
   #intervalMs;
   #receivedAt = performance.now();
   #failures = 0;
-  #timer = 0;
+  /** @type {number | undefined} When the call that is under way began. */
+  #askedAt;
   #isStopped = false;
 
   /**
@@ -55,7 +58,6 @@ export class Feed {
 
   stop() {
     this.#isStopped = true;
-    clearTimeout(this.#timer);
   }
 
   get ageMs() {
@@ -70,14 +72,23 @@ export class Feed {
 
   get isStale() {
     if (this.error) return this.error.isOutage;
-    return !isPaused() && this.ageMs > this.#intervalMs + OVERDUE_MS;
+    const waitedMs = performance.now() - (this.#askedAt ?? Number.POSITIVE_INFINITY);
+    return this.ageMs > this.#intervalMs + OVERDUE_MS && waitedMs > CATCH_UP_MS;
   }
 
   async #poll() {
-    if (!document.hidden && !isPaused()) await this.#refresh();
-    if (this.#isStopped) return;
-    const retryMs = Math.min((this.#failures * this.#intervalMs) / 4, MAX_RETRY_MS);
-    this.#timer = setTimeout(() => this.#poll(), Math.max(this.#intervalMs, retryMs));
+    while (!this.#isStopped) {
+      if (document.hidden || isPaused()) {
+        await new Promise((resolve) => addEventListener("redraw", resolve, { once: true }));
+        continue;
+      }
+      this.#askedAt = performance.now();
+      await this.#refresh();
+      this.#askedAt = undefined;
+      redraw();
+      const retryMs = Math.min((this.#failures * this.#intervalMs) / 4, MAX_RETRY_MS);
+      await new Promise((resolve) => setTimeout(resolve, Math.max(this.#intervalMs, retryMs)));
+    }
   }
 
   async #refresh() {
@@ -94,6 +105,5 @@ export class Feed {
       this.#failures += 1;
       if (!this.error.isOutage) this.data = undefined;
     }
-    redraw();
   }
 }

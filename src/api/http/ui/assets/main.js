@@ -4,7 +4,7 @@
 //                  |
 //               shell.js -> dom.js -> the document
 
-import { draw } from "./dom.js";
+import { draw, redraw } from "./dom.js";
 import { Feed, setPaused } from "./feed.js";
 import { onKey } from "./keyboard.js";
 import { readOverview, readPages, readRights } from "./read-cluster.js";
@@ -47,22 +47,22 @@ function drawPage() {
 function navigate() {
   const [before, old] = [route, view];
   if (old.feed !== context.overview) old.feed.stop();
-  setPaused(false);
   route = currentRoute();
   view = open(route);
   const isSameSubject = route.view === before.view && route.name === before.name;
   if (isSameSubject && route.options.after === before.options.after) {
     // Only the search, the order or the window differs. Old rows are calmer than none for a moment.
-    view.feed.data = old.feed.data;
+    if (!old.feed.isStale) view.feed.data = old.feed.data;
   } else {
     scrollTo(0, 0);
     page.querySelector("main")?.focus({ preventScroll: true });
   }
-  drawPage();
+  setPaused(false);
 }
 
 addEventListener("hashchange", navigate);
 addEventListener("redraw", drawPage);
+document.addEventListener("visibilitychange", redraw);
 addEventListener("keydown", onKey);
 setInterval(() => document.hidden || drawPage(), TICK_MS);
 drawPage();

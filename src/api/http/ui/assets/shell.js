@@ -91,10 +91,9 @@ function freshness({ data, isStale }) {
  */
 function account(rights, showsForm) {
   if (login.isNeeded) return !showsForm && h("a.button", { href: address("locks") }, "Log in");
-  if (!rights?.user) return undefined;
   return [
-    h("span.user", {}, words(rights.user)),
-    h("button", { type: "button", onclick: logOut }, "Log out"),
+    rights?.user && h("span.user", {}, words(rights.user)),
+    login.hasToken && h("button", { type: "button", onclick: logOut }, "Log out"),
   ];
 }
 

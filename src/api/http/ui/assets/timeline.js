@@ -14,7 +14,7 @@ import { plain, words } from "./text.js";
 /** @import { Client, Lock, PastPlace } from "./read-locks.js" */
 /** @import { Route } from "./route.js" */
 
-const MAX_LANES = 16;
+const MAX_LANES = 24;
 /** How many present holders, and how many present waiters, are drawn. */
 const MAX_PRESENT = 8;
 /** The default window reaches back to the end of this many places. */
@@ -44,11 +44,15 @@ const STEPS_MS = [
  * @param {Lock} lock
  * @param {PastPlace[]} past
  * @param {number} elapsedMs
+ * @param {{ windowMs: number }} scale The caller keeps it from one drawing to the next.
  */
-export function timeline(route, lock, past, elapsedMs) {
+export function timeline(route, lock, past, elapsedMs, scale) {
   const all = stays(lock, past, elapsedMs);
   if (all.length === 0) return undefined;
-  const windowMs = chooseWindow(route.options.window, all, past);
+  const neededMs = chooseWindow(route.options.window, all, past);
+  // The window shrinks only by much, so that it does not flip between two sizes.
+  if (neededMs > scale.windowMs || neededMs * 3 < scale.windowMs) scale.windowMs = neededMs;
+  const { windowMs } = scale;
   const visible = all.filter((it) => it.ended < windowMs);
   const { lanes, omitted } = arrange(visible);
   const undrawn = [lock.holding, lock.waiting].map((it) => Math.max(0, it - MAX_PRESENT));

@@ -41,16 +41,16 @@ export function keysView(route, { rights }) {
 /** @param {Key[]} keys */
 function rows(keys) {
   /** @param {Key} key */
-  const link = ({ name }) =>
-    h("a.name", { href: address("keys", name), title: plain(name) }, line(name));
+  const link = ({ name }) => h("a.name", { href: address("keys", name) }, line(name));
   return table(
     "Keys",
     [
-      { title: "Key", class: "lead", cell: link },
+      { title: "Key", class: "lead prose", cell: link },
       {
         title: "Value",
         class: "whole",
-        cell: ({ value }) => (value ? h("code", {}, line(value)) : NONE),
+        cell: ({ value }) =>
+          value ? h("code", {}, line(value.replace(/\r?\n[ \t]*/g, " "))) : NONE,
       },
       {
         title: "Size",

@@ -24,8 +24,8 @@ const MAX_ROWS = 100;
 /** @type {Column<Client>} */
 const ADDRESS = {
   title: "Address",
-  class: "medium faint spare",
-  cell: (it) => (it.address ? words(it.address) : NONE),
+  class: "medium spare",
+  cell: (it) => (it.address ? faint(words(it.address)) : NONE),
 };
 /** @type {Column<Client>} */
 const WEIGHT = { title: "Weight", class: "tiny number", cell: (it) => count(it.weight) };
@@ -39,6 +39,7 @@ export function lockView(route, { rights }) {
   const { name } = route;
   const feed = new Feed(() => readLock(name));
   const [title, whole, keys] = [line(name), wholeName(name), prefixSpan(`${name}/`)];
+  const scale = { windowMs: 0 };
 
   const draw = () => {
     const heading = h(
@@ -56,7 +57,7 @@ export function lockView(route, { rights }) {
       heading,
       whole,
       holders(lock, actions, rights.data !== undefined && !mayRelease, feed.elapsedMs),
-      timeline(route, lock, past ?? [], feed.elapsedMs),
+      timeline(route, lock, past ?? [], feed.elapsedMs, scale),
       lock.waiting > 0 && queue(lock, actions, feed.elapsedMs),
       history(lock, past),
     ];
@@ -98,7 +99,7 @@ function token({ kind }) {
  */
 function client(place) {
   const { value, asked } = place;
-  const request = asked?.told ? "Asked to release" : "Request not yet delivered, made";
+  const request = asked?.told ? "Asked to release" : "Asked to release (not delivered)";
   return [
     ...who(place),
     value !== "" && h("div.detail", {}, "Value: ", h("code", {}, line(value))),
@@ -129,7 +130,7 @@ function holders(lock, actions, isReadOnly, elapsedMs) {
   const rows = table(
     title,
     [
-      { title: "Owner", class: "lead", cell: client },
+      { title: "Owner", class: "lead prose", cell: client },
       ADDRESS,
       kind === "Semaphore" && WEIGHT,
       token(lock),
@@ -156,7 +157,7 @@ function queue(lock, actions, elapsedMs) {
     [
       {
         title: "Owner",
-        class: "lead",
+        class: "lead prose",
         cell: (it, index) => [h("span.position", {}, count(index + 1)), ...client(it)],
       },
       ADDRESS,
@@ -190,7 +191,7 @@ function history(lock, past) {
   const rows = table(
     "History",
     [
-      { title: "Owner", class: "lead large", cell: who },
+      { title: "Owner", class: "lead prose large", cell: who },
       { title: "How it ended", class: "prose", cell: howItEnded },
       token(lock),
       { title: "Waited", class: "small number", cell: (it) => exactDuration(it.waitedMs) },

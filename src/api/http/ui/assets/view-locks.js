@@ -8,7 +8,7 @@ import { badge, choices, empty, faint, figures, NONE, pager, search, table } fro
 import { kindBadge, lease, running } from "./places.js";
 import { readLocks } from "./read-locks.js";
 import { address } from "./route.js";
-import { line, plain, words } from "./text.js";
+import { line, words } from "./text.js";
 
 /** @import { Context, View } from "./shell.js" */
 /** @import { Lock } from "./read-locks.js" */
@@ -51,7 +51,7 @@ export function locksView(route, { rights }) {
 
 /** @param {Lock} lock */
 function link({ name }) {
-  return h("a.name", { href: address("locks", name), title: plain(name) }, line(name));
+  return h("a.name", { href: address("locks", name) }, line(name));
 }
 
 /** @param {Page | undefined} page */
@@ -73,8 +73,8 @@ function rows(locks, links, elapsedMs) {
   return table(
     "Locks",
     [
-      { title: "Name", class: "lead", cell: (_, index) => links[index] },
-      { title: "Kind", class: "medium", cell: (it) => [kindBadge(it), permits(it)] },
+      { title: "Name", class: "lead prose", cell: (_, index) => links[index] },
+      { title: "Kind", class: "medium double", cell: (it) => [kindBadge(it), permits(it)] },
       { title: "Holder", class: "double", cell: holder },
       {
         title: "Held for",
