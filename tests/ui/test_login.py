@@ -1,0 +1,78 @@
+"""With authentication, people log in, and see and do only what their roles allow."""
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from members import Cluster, running_cluster
+from screen import check_layout, column, figure, rows
+
+PASSWORD = "a pässword"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster(auth=True) as cluster:
+        for name in ("jobs/report", "payroll/secret", "shared/cache"):
+            cluster.hold(name, "worker")
+        cluster.add_user("few", PASSWORD, {"jobs/": "READWRITE", "shared/cache/": "READ"})
+        yield cluster
+
+
+def log_in(page: Page, user: str, password: str = PASSWORD) -> None:
+    page.get_by_label("User").fill(user)
+    page.get_by_label("Password").fill(password)
+    page.get_by_label("Password").press("Enter")
+
+
+def test_a_login_leads_to_the_address_that_was_opened(page: Page, cluster: Cluster) -> None:
+    page.goto(cluster.page("locks/payroll/secret"))
+    log_in(page, "root", "wrong")
+    expect(page.get_by_role("alert")).to_have_text("The user or the password is wrong.")
+    check_layout(page, "login")
+    log_in(page, "root", cluster.root_password)
+    expect(column(page, "Holder", "Owner")).to_have_text(["worker as root"])
+
+    page.get_by_role("button", name="Log out").click()
+    expect(page.get_by_role("heading", name="Log in")).to_be_visible()
+    assert page.evaluate("sessionStorage.length + localStorage.length") == 0
+    page.get_by_role("link", name="Cluster").click()
+    expect(rows(page, "Members")).to_have_count(3)
+
+
+def test_a_user_sees_and_does_only_what_the_role_allows(page: Page, cluster: Cluster) -> None:
+    page.goto(cluster.page())
+    log_in(page, "few")
+    expect(column(page, "Locks", "Name")).to_have_text(["jobs/report", "shared/cache"])
+    expect(figure(page, "In use")).to_have_text("2")
+
+    page.get_by_role("link", name="shared/cache").click()
+    expect(page.get_by_text("Your roles may not release this lock")).to_be_visible()
+    expect(rows(page, "Holder").get_by_role("button")).to_have_count(0)
+    check_layout(page, "few-rights")
+
+    page.get_by_role("link", name="Keys").click()
+    expect(column(page, "Keys", "Key")).to_contain_text(["jobs/report/", "shared/cache/"])
+    expect(rows(page, "Keys")).to_have_count(2)
+    for forbidden in ("locks/payroll/secret", "keys/payroll/secret"):
+        page.goto(cluster.page(forbidden))
+        expect(page.get_by_role("alert")).to_have_text("Your roles may not read this.")
+
+    page.goto(cluster.page("locks/jobs/report"))
+    page.get_by_role("button", name="Force").click()
+    page.get_by_label("Reason").fill("stuck")
+    page.get_by_role("checkbox").check()
+    page.get_by_role("button", name="Release by force").click()
+    expect(column(page, "History", "How it ended")).to_contain_text("by few: stuck (user few")
+
+
+def test_data_vanish_with_the_right_and_with_the_login(page: Page, cluster: Cluster) -> None:
+    cluster.add_user("leaving", PASSWORD, {"payroll/": "READ"})
+    page.goto(cluster.page("locks/payroll/secret"))
+    log_in(page, "leaving")
+    expect(rows(page, "Holder")).to_have_count(1)
+    cluster.call("v3/auth/user/revoke", name="leaving", role="leaving")
+    expect(rows(page, "Holder")).to_have_count(0)
+    cluster.call("v3/auth/user/changepw", name="leaving", password="another")
+    expect(page.get_by_text("Your login has ended")).to_be_visible()
