@@ -1,0 +1,245 @@
+//! Not a recipe: the driver of the conformance suite, whose README in `tests/conformance` has the protocol.
+//!
+//! Its deliberate defects need the feature `defects`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use holdfast_client::{Client, Config, Error, Grant, Held, Request};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock};
+
+static CLIENT: OnceLock<Client> = OnceLock::new();
+static JUMPED_MS: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Command {
+    id: String,
+    r#do: String,
+    ttl: f64,
+    grace: f64,
+    owner: String,
+    watchdog: Option<f64>,
+    wants: Vec<Want>,
+    wait: Option<f64>,
+    linger: bool,
+    name: String,
+    value: String,
+    member: String,
+    count: u32,
+    hold: String,
+    key: String,
+    seconds: f64,
+}
+
+#[derive(Deserialize)]
+struct Want {
+    name: String,
+    kind: String,
+    limit: Option<u32>,
+    weight: Option<u32>,
+}
+
+/// A command, and what later commands need of it.
+#[derive(Default)]
+struct Call {
+    command: Command,
+    release: Notify,
+    cancel: Notify,
+    grant: Mutex<Option<Grant>>,
+    /// Each running work reads this, so that `done` can wait for work that lingers.
+    works: Arc<RwLock<()>>,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    if std::env::var_os("HOLDFAST_CLIENT_DEFECT").is_some() && !cfg!(feature = "defects") {
+        return Err("build the driver with --features holdfast-client/defects".into());
+    }
+    let mut calls = BTreeMap::<String, Arc<Call>>::new();
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    while let Some(line) = lines.next_line().await? {
+        let command: Command = serde_json::from_str(&line)?;
+        match command.r#do.as_str() {
+            "release" => calls[&command.id].release.notify_one(),
+            "cancel" => calls[&command.id].cancel.notify_one(),
+            _ => {
+                let grant =
+                    calls.get(&command.hold).and_then(|it| it.grant.lock().unwrap().clone());
+                let call = Arc::new(Call { command, ..Call::default() });
+                calls.insert(call.command.id.clone(), call.clone());
+                tokio::spawn(async move {
+                    let done = tokio::select! {
+                        done = perform(call.clone(), grant) => done.unwrap_or_else(failure),
+                        () = call.cancel.notified() => json!({"error": "cancelled", "message": "on request"}),
+                    };
+                    drop(call.works.write().await);
+                    call.print("done", done);
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> {
+    let Command { name, key, value, .. } = &call.command;
+    let (command, seconds) = (&call.command, Duration::from_secs_f64);
+    let hf = || CLIENT.get().expect("connect comes first");
+    let grant = || grant.as_ref().expect("`hold` names a call that was granted");
+    match command.r#do.as_str() {
+        "connect" => {
+            let mut config = Config::from_env()?
+                .ttl(seconds(command.ttl))
+                .grace(seconds(command.grace))
+                .owner(&command.owner)
+                .timeout(Duration::from_secs(60))
+                .clock(|| boot_time() + Duration::from_millis(JUMPED_MS.load(Ordering::SeqCst)));
+            if let Some(watchdog) = command.watchdog {
+                config = config.watchdog(seconds(watchdog));
+            }
+            CLIENT.set(config.build()?).expect("connect comes once");
+        }
+        "acquire" => {
+            let requests = command.wants.iter().map(|want| request(hf(), want));
+            let mut request = requests.fold(hf().all([""; 0]), Request::and);
+            if let Some(wait) = command.wait {
+                request = request.wait(seconds(wait));
+            }
+            request.run(async |held| work(call.clone(), held, None).await).await?;
+        }
+        "lead" => {
+            let (election, call) = (hf().election(name).value(value), call.clone());
+            election.lead(async move |held| work(call.clone(), held, None).await).await?;
+        }
+        "shards" => {
+            let (group, call) = (hf().group(name, &command.member)?, call.clone());
+            let work = async move |shard, held| work(call.clone(), held, Some(shard)).await;
+            group.shards(command.count, work).await?;
+        }
+        "group" => {
+            let mut group = hf().group(name, &command.member)?;
+            loop {
+                let members: Vec<_> = group.members().await?.iter().map(|id| text(id)).collect();
+                call.print("members", json!({"members": members}));
+            }
+        }
+        "observe" => {
+            let mut observer = hf().observe(name)?;
+            loop {
+                let (value, token) =
+                    observer.next().await?.map(|it| (text(&it.value), it.token)).unzip();
+                call.print("leader", json!({"value": value, "token": token}));
+            }
+        }
+        "valid" => return Ok(json!({"valid": grant().valid()})),
+        "get" => return Ok(json!({"value": grant().get(key).await?.map(|it| text(&it))})),
+        "put" => _ = grant().put(key, value).await?,
+        "delete" => _ = grant().delete(key).await?,
+        "proclaim" => grant().proclaim(value).await?,
+        "downgrade" => grant().downgrade().await?,
+        "progress" => grant().progress(),
+        "jump" => _ = JUMPED_MS.fetch_add((command.seconds * 1e3) as u64, Ordering::SeqCst),
+        "block" => std::thread::sleep(seconds(command.seconds)),
+        "close" => _ = hf().close().await?,
+        other => panic!("unknown command {other:?}"),
+    }
+    Ok(json!({}))
+}
+
+fn request(hf: &Client, want: &Want) -> Request {
+    match want.kind.as_str() {
+        "lock" => hf.lock(&want.name),
+        "read" => hf.read(&want.name),
+        _ => hf.semaphore(&want.name, want.limit.unwrap_or(1)).weight(want.weight.unwrap_or(1)),
+    }
+}
+
+/// Work that lingers runs in a task of its own, which the library cannot drop.
+async fn work(call: Arc<Call>, held: Held, shard: Option<u32>) {
+    *call.grant.lock().unwrap() = Some(held.grant());
+    let places = held.places().into_iter();
+    let places =
+        places.map(|it| json!({"name": text(&it.name), "slot": it.slot, "floor": it.floor}));
+    let places: Vec<_> = places.collect();
+    call.print("granted", json!({"token": held.token(), "places": places, "shard": shard}));
+    let lingers = call.command.linger;
+    let _counted = call.works.clone().read_owned().await;
+    let work = Work { call, held, shard, is_running: true, _counted }.run();
+    if lingers { tokio::spawn(work).await.expect("the work does not panic") } else { work.await }
+}
+
+struct Work {
+    call: Arc<Call>,
+    held: Held,
+    shard: Option<u32>,
+    is_running: bool,
+    _counted: OwnedRwLockReadGuard<()>,
+}
+
+impl Work {
+    async fn run(mut self) {
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.held.lost(), if self.is_running => self.cancel(),
+                asked = self.held.asked() => {
+                    self.call.print("asked", json!({"by": asked.by, "reason": asked.reason}));
+                }
+                () = self.call.release.notified() => break,
+            }
+        }
+        self.is_running = false;
+    }
+
+    fn cancel(&mut self) {
+        if std::mem::take(&mut self.is_running) {
+            self.call.print("cancelled", json!({"shard": self.shard}));
+        }
+    }
+}
+
+impl Drop for Work {
+    fn drop(&mut self) {
+        self.cancel();
+        self.call.print("stopped", json!({"shard": self.shard}));
+    }
+}
+
+impl Call {
+    fn print(&self, event: &str, mut fields: Value) {
+        fields["event"] = event.into();
+        fields["id"] = self.command.id.as_str().into();
+        fields["at"] = boot_time().as_secs_f64().into();
+        println!("{fields}");
+    }
+}
+
+fn failure(error: Error) -> Value {
+    let kind = match error {
+        Error::Busy(_) => "busy",
+        Error::Lost(_) => "lost",
+        Error::Stale => "stale",
+        Error::Denied(_) => "denied",
+        Error::Unauthenticated(_) => "unauthenticated",
+        Error::Invalid(_) => "invalid",
+        Error::Unavailable(_) => "unavailable",
+        Error::Closed => "closed",
+        _ => "other",
+    };
+    json!({"error": kind, "message": error.to_string()})
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn boot_time() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    now.try_into().expect("the time since boot is not negative")
+}
