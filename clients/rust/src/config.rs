@@ -330,3 +330,56 @@ fn boot_time() -> Duration {
     let clock = rustix::time::ClockId::Monotonic;
     rustix::time::clock_gettime(clock).try_into().expect("the time since boot is not negative")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from(variables: &[(&str, &str)]) -> Result<Config, Error> {
+        Config::from_variables(|name| {
+            let found = variables.iter().find(|(it, _)| name.strip_prefix("ETCDCTL_") == Some(it));
+            Ok(found.map(|(_, value)| (*value).to_owned()))
+        })
+    }
+
+    #[test]
+    fn variables_mean_what_they_mean_to_etcdctl() {
+        let config = from(&[("ENDPOINTS", "a:1, b:2,"), ("USER", "app:se:cret"), ("CACERT", "")]);
+        let config = config.unwrap();
+        assert_eq!(config.settings.endpoints, ["a:1", "b:2"]);
+        assert_eq!(config.login, Some(("app".into(), "se:cret".into())));
+        assert_eq!(config.tls, Tls::default());
+        assert!(!format!("{config:?}").contains("cret"));
+        let config = from(&[("USER", "a:b"), ("PASSWORD", "c"), ("INSECURE_TRANSPORT", "False")]);
+        assert_eq!(config.clone().unwrap().login, Some(("a:b".into(), "c".into())));
+        assert!(config.unwrap().requires_tls);
+    }
+
+    #[test]
+    fn wrong_settings_are_named() {
+        let cases = [
+            (from(&[("USER", "app")]), "ETCDCTL_PASSWORD"),
+            (from(&[("CERT", "cert")]), "ETCDCTL_KEY"),
+            (from(&[("INSECURE_SKIP_TLS_VERIFY", "maybe")]), "true or false"),
+            (from(&[("ENDPOINTS", ",")]), "one endpoint"),
+            (from(&[("CACERT", "/missing/ca")]), "/missing/ca"),
+            (Ok(Config::default().ttl(Duration::ZERO)), "ttl must"),
+            (Ok(Config::default().ttl(Duration::MAX)), "ttl must"),
+            (Ok(Config::default().grace(Duration::from_secs(6))), "twice"),
+        ];
+        for (config, expected) in cases {
+            let error = config.and_then(Config::build).unwrap_err();
+            assert!(matches!(&error, Error::Invalid(text) if text.contains(expected)), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_is_a_host_and_a_port() {
+        assert_eq!(url("[::1]:2379", "https").unwrap(), "https://[::1]:2379/");
+        assert_eq!(url("http://a:1", "https").unwrap(), "http://a:1/");
+        for wrong in ["", "unix://a:1", "a:port", "a:65536", ":1", "a b:1", "user:secret@a:1"] {
+            let error = url(wrong, "http").expect_err(wrong);
+            assert!(!error.to_string().contains("secret"));
+        }
+    }
+}

@@ -244,3 +244,25 @@ impl Loss {
         Loss { cause: known.cause, reason, user: lost.user }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_trailer_decides_and_etcds_texts_stand_in_for_it() {
+        let mut status = Status::failed_precondition("holdfast: gone");
+        status.metadata_mut().insert("holdfast-reason", "SESSION_ENDED".parse().unwrap());
+        let refused = Error::Refused { reason: Reason::SessionEnded, message: "gone".into() };
+        assert_eq!(Error::from_status(&status), refused);
+
+        let reason = |status| Error::from_status(&status).reason();
+        let anonymous = Status::invalid_argument("etcdserver: user name is empty");
+        assert_eq!(reason(anonymous), Reason::Unauthenticated);
+        assert_eq!(reason(Status::unavailable("etcdserver: no leader")), Reason::NoLeader);
+        assert_eq!(reason(Status::unimplemented("")), Reason::ClusterVersion);
+        // Its write may still take effect, so it must not be repeated.
+        let timed_out = Error::from_status(&Status::unavailable("etcdserver: request timed out"));
+        assert!(matches!(timed_out, Error::Unavailable(_)) && !timed_out.is_transient());
+    }
+}

@@ -140,6 +140,7 @@ impl Group {
 
 /// Holds a membership, and enters again after each loss.
 async fn stay(mut request: Request) -> Error {
+    request.wish.unwatched = true;
     loop {
         match request.clone().acquire().await {
             Ok(held) => drop(held.lost().await),
@@ -171,4 +172,23 @@ fn owner(members: &BTreeSet<Bytes>, shard: u32) -> Option<&[u8]> {
     let suffix = format!("\0{shard}");
     let hash = |id: &&[u8]| Sha256::new().chain_update(id).chain_update(&suffix).finalize();
     members.iter().map(|id| &id[..]).max_by_key(hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn owners(ids: &[&'static str]) -> Vec<u8> {
+        let members = ids.iter().map(|id| Bytes::from(*id)).collect();
+        (0..16).map(|shard| owner(&members, shard).unwrap()[0]).collect()
+    }
+
+    #[test]
+    fn owners_are_those_of_the_other_clients_and_only_a_leavers_shards_move() {
+        let before = owners(&["a", "b", "c"]);
+        assert_eq!(before, b"bbaacbbbccbaccca");
+        for (before, after) in before.into_iter().zip(owners(&["a", "b"])) {
+            assert!(before == after || before == b'c');
+        }
+    }
 }

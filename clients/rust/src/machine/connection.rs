@@ -70,6 +70,10 @@ impl Machine {
         attempt == self.connection.attempt && self.has_stream()
     }
 
+    pub(super) fn attempt(&self) -> u64 {
+        self.connection.attempt
+    }
+
     fn has_stream(&self) -> bool {
         matches!(self.connection.phase, Phase::Attaching { .. } | Phase::Attached { .. })
     }

@@ -19,6 +19,8 @@
 
 mod connection;
 mod requests;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,6 +62,8 @@ pub struct Wish {
     pub plain_keys: bool,
     /// Whether it outlasts alarms from the start. Other requests do so once they have been queued.
     pub persistent: bool,
+    /// Whether it has no work whose progress the watchdog could expect.
+    pub unwatched: bool,
 }
 
 /// An input of the machine.

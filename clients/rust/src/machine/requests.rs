@@ -39,7 +39,7 @@ pub(super) struct Requests {
     leaving: BTreeMap<u64, Option<(Ticket, Option<Loss>)>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Entry {
     wish: Wish,
     /// `None` if it certainly has no place.
@@ -48,6 +48,8 @@ struct Entry {
     loss: Option<Loss>,
     /// The end of a wait, or the watchdog's next step.
     timer: Option<Duration>,
+    /// The latest request to leave, and the attempt on which it came.
+    asked: Option<(Asked, u64)>,
     /// Only the first has been sent.
     relaxes: VecDeque<Relax>,
 }
@@ -55,6 +57,14 @@ struct Entry {
 impl Requests {
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Whether nothing of any request remains.
+    #[cfg(test)]
+    pub(super) fn is_cleared(&self) -> bool {
+        let sets = [&self.unsent, &self.granted, &self.holding].map(BTreeSet::len);
+        let maps = [self.entries.len(), self.tickets.len(), self.timers.len(), self.leaving.len()];
+        sets == [0; 3] && maps == [0; 4] && self.stopping == 0
     }
 
     pub(super) fn has_waiters(&self) -> bool {
@@ -113,8 +123,7 @@ impl Machine {
             return self.report(ticket, Update::Failed(error));
         }
         let limit = wish.wait.map(|wait| if wait.is_zero() { self.settings.timeout } else { wait });
-        let relaxes = VecDeque::new();
-        let entry = Entry { wish, id: None, grant: None, loss: None, timer: None, relaxes };
+        let entry = Entry { wish, ..Entry::default() };
         assert!(self.requests.entries.insert(ticket, entry).is_none(), "ticket {ticket} is in use");
         self.requests.set_timer(ticket, limit.and_then(|limit| self.now.checked_add(limit)));
         self.requests.unsent.insert(ticket);
@@ -195,8 +204,9 @@ impl Machine {
     }
 
     pub(super) fn progress(&mut self, ticket: Ticket) {
-        let watchdog = self.settings.watchdog.filter(|_| !defect("ignore-watchdog"));
         if self.requests.holding.contains(&ticket) {
+            let unwatched = self.requests.entry(ticket).wish.unwatched || defect("ignore-watchdog");
+            let watchdog = self.settings.watchdog.filter(|_| !unwatched);
             self.requests.set_timer(ticket, watchdog.and_then(|it| self.now.checked_add(it)));
         }
     }
@@ -278,7 +288,13 @@ impl Machine {
             }
             Response::Asked(asked) => {
                 let Some(&ticket) = self.requests.tickets.get(&asked.id) else { return };
-                self.report(ticket, Update::Asked(Asked { by: asked.by, reason: asked.reason }));
+                let (asked, attempt) =
+                    (Asked { by: asked.by, reason: asked.reason }, self.attempt());
+                let last = self.requests.entry(ticket).asked.replace((asked.clone(), attempt));
+                // Each new stream repeats the latest one.
+                if last.is_none_or(|(last, on)| last != asked || on == attempt) {
+                    self.report(ticket, Update::Asked(asked));
+                }
             }
             Response::Refused(refused) => self.refused(&refused),
             Response::Relaxed(relaxed) => self.relaxed(&relaxed),
@@ -305,9 +321,8 @@ impl Machine {
     fn refused(&mut self, refused: &Refused) {
         let error = Error::refusal(refused.reason(), &refused.message);
         match (refused.command(), refused.reason()) {
-            (_, Reason::SessionEnded | Reason::Superseded | Reason::OutcomeUnknown) => {
-                self.fail(error);
-            }
+            (_, Reason::SessionEnded | Reason::Superseded | Reason::OutcomeUnknown)
+            | (_, Reason::NoLeader | Reason::Stopping) => self.fail(error),
             (Command::Leave, Reason::UnknownId) => self.left(refused.id, Some(Cause::Removed)),
             // The place must not stay. The answer to Attach names it, and it is left again.
             (Command::Leave, _) => self.fail(Error::Unavailable(error.detail())),
