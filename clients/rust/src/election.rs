@@ -71,6 +71,9 @@ impl Election {
     /// A loss, or another client's request to leave, drops `work`. Once all clones of its guard are dropped too, the
     /// candidate queues again at the back. So does a candidate that is asked while it waits.
     ///
+    /// In a spawned task, let `work` own what it uses, with `async move |term|`. The compiler cannot prove that a
+    /// closure which borrows is `Send`.
+    ///
     /// # Errors
     ///
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`].

@@ -96,6 +96,7 @@ impl Group {
     ///
     /// Each shard has one owner at a time, and only the shards of a member that comes or goes move. A move or a loss
     /// drops that shard's `work`. All of them run in the caller's task. Every member must use the same `count`.
+    /// In a spawned task, write `async move`, as for [`Election::lead`](crate::Election::lead).
     ///
     /// # Errors
     ///

@@ -68,6 +68,7 @@ pub struct Wish {
 
 /// An input of the machine.
 #[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "events are passed, not stored")]
 pub enum Event {
     /// Only time has passed.
     Tick,
