@@ -16,6 +16,8 @@ MEMBERS = 3
 # Seconds. No stall of a busy machine ends a session with this TTL.
 LONG_TTL = 60
 LOG_LINES = 15
+# No stall of a busy machine causes an election either.
+FLAGS = ("--election-timeout", "4000")
 
 
 class Proxy:
@@ -72,9 +74,9 @@ class Proxy:
 class Cluster(ExitStack):
     """Three members, with the harness's `settings`. Leaving it ends them and their clients."""
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, *flags: str, **settings: bool) -> None:
         super().__init__()
-        self._settings = settings
+        self._settings = {"flags": [*FLAGS, *flags], **settings}
 
     def __enter__(self) -> "Cluster":
         with ExitStack() as stack:

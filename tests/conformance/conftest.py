@@ -9,6 +9,11 @@ from drivers import CLIENTS
 from scene import Scene
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Starts with the long tests, which are those on real members."""
+    items.sort(key=lambda item: item.path.stem in ("test_orders", "test_rules"))
+
+
 @pytest.fixture(params=CLIENTS)
 def client(request: pytest.FixtureRequest) -> str:
     return str(request.param)

@@ -25,6 +25,7 @@ _COMMANDS = {
     "go": [str(GO_PROGRAMS / "driver")],
 }
 CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(_COMMANDS)).split(",")
+LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in CLIENTS})
 
 Event = dict[str, Any]
 Want = dict[str, Any]

@@ -29,7 +29,7 @@ def driver(drivers: dict[str, Driver], client: str) -> Driver:
 @pytest.fixture
 def other(drivers: dict[str, Driver], client: str) -> Driver:
     """A client in another language."""
-    return drivers[CLIENTS[CLIENTS.index(client) - 2 % len(CLIENTS)]]
+    return drivers[CLIENTS[(CLIENTS.index(client) + 2) % len(CLIENTS)]]
 
 
 @pytest.fixture
@@ -66,6 +66,16 @@ def test_readers_share_and_do_not_overtake_a_writer(
         assert not writer.seen("granted")
         reader.release().succeeds()
     assert writer.granted()["places"][0]["floor"] == writer.token
+
+
+def test_a_downgrade_admits_readers_and_no_writer(driver: Driver, other: Driver, name: str) -> None:
+    held = driver.hold(lock(name))
+    reader = other.acquire(read(name))
+    held.guard("downgrade").succeeds()
+    reader.granted()
+    reader.release().succeeds()
+    other.acquire(lock(name), wait=0).fails("busy")
+    assert held.guard("get", key="absent").succeeds()["value"] is None
 
 
 def test_a_semaphore_counts_weights_and_reuses_slots(

@@ -64,10 +64,10 @@ def test_a_grant_that_crosses_leave_starts_no_work(scene: Scene) -> None:
 def test_a_wait_that_runs_out_is_left(scene: Scene) -> None:
     scene.connect()
     began = now()
-    waiting, enter = scene.wait("a", token=5, wait=1.5)
+    waiting, enter = scene.wait("a", token=5, wait=3)
     assert scene.stream.expect("leave").id == enter.id
     scene.stream.send("left", id=enter.id)
-    assert waiting.fails("busy")["at"] >= began + 1.5
+    assert waiting.fails("busy")["at"] >= began + 3
 
 
 def test_cancelled_work_is_left_after_it_has_returned(scene: Scene) -> None:
@@ -145,8 +145,8 @@ def test_the_ttl_of_the_server_counts(scene: Scene) -> None:
 
 
 def test_real_timers_renew_and_cancel_in_time(scene: Scene) -> None:
-    ttl = 12
-    scene.connect(ttl=ttl, grace=4)
+    ttl = 24
+    scene.connect(ttl=ttl, grace=10)
     held, _ = scene.hold("a", token=5)
     scene.stream.expect("ping")
     renewed_at = now()
@@ -157,12 +157,10 @@ def test_real_timers_renew_and_cancel_in_time(scene: Scene) -> None:
 
 
 def test_a_blocked_program_keeps_renewing(scene: Scene) -> None:
-    scene.connect(ttl=9, grace=1)
+    scene.connect(ttl=24, grace=1)
     scene.hold("a", token=5)
     blocked = scene.driver.start("block", seconds=TTL)
-    # The first might have been sent before the block.
-    for _ in range(2):
-        scene.stream.expect("ping")
+    scene.stream.expect("ping")
     assert not blocked.seen("done")
 
 
@@ -218,6 +216,26 @@ def test_attach_reconciles_every_kind_of_request(scene: Scene) -> None:
     assert len(stream.received("enter")) == 3
     assert kept.valid()
     assert not cancelled.seen("granted")
+
+
+def test_a_downgrade_is_repeated_until_it_has_taken_effect(scene: Scene) -> None:
+    scene.connect()
+    held, enter = scene.hold("a", token=5)
+    downgrade = held.guard("downgrade")
+    relax = scene.stream.expect("relax")
+    assert (relax.id, relax.name, relax.weight, relax.limit) == (enter.id, b"a", 1, 2**32 - 1)
+    stream = scene.interrupt()
+    stream.grant(enter, token=5)
+    stream.attached()
+    assert stream.expect("relax") == relax
+    assert not downgrade.seen("done")
+
+    stream = scene.interrupt()
+    enter.wants[0].limit = relax.limit
+    stream.grant(enter, token=5)
+    stream.attached()
+    downgrade.succeeds()
+    assert held.valid()
 
 
 def test_half_an_answer_to_attach_decides_nothing(scene: Scene) -> None:

@@ -61,7 +61,7 @@ def test_logins_expire_and_permissions_count(tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_text(secrets.token_hex(32))
     tokens = f"jwt,sign-method=HS256,priv-key={key},ttl={LOGIN_SECONDS}s"
-    with Cluster(auth=True, flags=["--auth-token", tokens, "--bcrypt-cost", "4"]) as cluster:
+    with Cluster("--auth-token", tokens, "--bcrypt-cost", "4", auth=True) as cluster:
         cluster.etcdctl("user", "add", "app:secret")
         cluster.etcdctl("role", "add", "app")
         cluster.etcdctl("role", "grant-permission", "app", "--prefix", "readwrite", "app/")

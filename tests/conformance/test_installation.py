@@ -1,0 +1,87 @@
+"""Each library is installed outside the checkout as a user would, and takes a lock from there."""
+
+import shutil
+import subprocess
+import sys
+import tarfile
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster
+from drivers import ROOT, RUST_PROGRAMS, TARGET, environment
+
+pytestmark = pytest.mark.xdist_group("installation")
+
+PIP = (sys.executable, "-m", "pip")
+OFFLINE = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(TARGET / "clients/wheels")}
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster() as cluster:
+        yield cluster
+
+
+def run(folder: Path, *command: str | Path, **variables: str) -> str:
+    env = environment(OFFLINE | variables)
+    env.pop("PYTHONPATH", None)
+    return subprocess.check_output(command, cwd=folder, env=env, text=True)
+
+
+def copy_of(language: str, folder: Path) -> Path:
+    return Path(shutil.copytree(ROOT / "clients" / language, folder / "clients" / language))
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_pip_installs_the_package(cluster: Cluster, tmp_path: Path, source: str) -> None:
+    repository = tmp_path / "repository"
+    package = copy_of("python", repository)
+    if source == "wheel":
+        run(tmp_path, *PIP, "wheel", "--no-deps", package)
+        (wheel,) = tmp_path.glob("holdfast_client-*-py3-none-any.whl")
+        requirement = str(wheel)
+    else:
+        git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.invalid")
+        for arguments in (["init"], ["add", "."], ["commit", "--message=test"]):
+            run(repository, *git, *arguments, GIT_CONFIG_GLOBAL="/dev/null")
+        requirement = f"git+{repository.as_uri()}#subdirectory=clients/python"
+    run(tmp_path, sys.executable, "-m", "venv", "--without-pip", "venv")
+    python = tmp_path / "venv/bin/python"
+    run(tmp_path, *PIP, "--python", python, "install", "--no-compile", requirement)
+    shutil.copy(package / "examples/singleton.py", tmp_path)
+    shutil.rmtree(repository)
+
+    (installed,) = tmp_path.glob("venv/lib/*/site-packages")
+    assert (installed / "holdfast_client/py.typed").exists()
+    assert not (installed / "google/protobuf").exists()
+    assert "token" in run(tmp_path, python, "singleton.py", **cluster.variables)
+
+
+def test_go_builds_with_the_module_and_nothing_else(cluster: Cluster, tmp_path: Path) -> None:
+    library = copy_of("go", tmp_path)
+    module = run(library, "go", "list", "-m").strip()
+    application = Path(shutil.copytree(library / "examples/singleton", tmp_path / "application"))
+    run(application, "go", "mod", "init", "application")
+    run(application, "go", "mod", "edit", f"-replace={module}={library}")
+    run(application, "go", "mod", "tidy", GOPROXY="off")
+    assert len(run(application, "go", "list", "-m", "all").splitlines()) == 2
+    assert "token" in run(application, "go", "run", ".", **cluster.variables)
+
+
+def test_the_packaged_crate_has_every_file_of_its_build(tmp_path: Path) -> None:
+    """Compiling it again would take minutes, so this compares it with cargo's list of inputs."""
+    options = ["--offline", "--no-verify", "--allow-dirty", "--exclude-lockfile"]
+    run(ROOT, "cargo", "package", "--package=holdfast-client", "--target-dir", tmp_path, *options)
+    (crate,) = tmp_path.glob("package/*.crate")
+    with tarfile.open(crate) as archive:
+        files = {name.partition("/")[2] for name in archive.getnames()}
+        manifest = archive.extractfile(f"{crate.stem}/Cargo.toml")
+        assert manifest
+        assert "holdfast" not in tomllib.load(manifest)["dependencies"]
+    inputs = (RUST_PROGRAMS / "singleton.d").read_text().partition(": ")[2].split()
+    needed = {path.rpartition("clients/rust/")[2] for path in inputs}
+    assert "src/lib.rs" in needed
+    assert needed <= files
