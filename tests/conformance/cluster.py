@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from drivers import CLIENTS, TARGET, Driver, environment
-from inbox import PATIENCE, eventually
+from inbox import eventually
 
 ETCDCTL = os.environ.get("ETCDCTL", "etcdctl")
 MEMBERS = 3
@@ -143,8 +143,7 @@ class Cluster(ExitStack):
         return [self.connect(client, via, ttl, **variables) for client in CLIENTS]
 
     def etcdctl(self, *arguments: str) -> str:
-        limits = [f"--{limit}-timeout={PATIENCE.get()}s" for limit in ("dial", "command")]
-        command = [ETCDCTL, *limits, *arguments]
+        command = [ETCDCTL, *arguments]
         return subprocess.check_output(command, env=environment(self.variables), text=True)
 
     def places(self, name: str) -> list[str]:

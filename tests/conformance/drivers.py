@@ -27,6 +27,9 @@ _COMMANDS = {
 CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(_COMMANDS)).split(",")
 LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in CLIENTS})
 
+# The defaults are too short for a busy machine.
+TIMEOUTS = {"ETCDCTL_DIAL_TIMEOUT": "20s", "ETCDCTL_COMMAND_TIMEOUT": "20s"}
+
 Event = dict[str, Any]
 Want = dict[str, Any]
 
@@ -45,11 +48,12 @@ def semaphore(name: str, limit: int, weight: int = 1) -> Want:
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
     """This process's variables, without any that could lead a client to another server."""
-    return {
+    inherited = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(("ETCD", "HOLDFAST", "PG")) and not name.lower().endswith("_proxy")
-    } | dict(variables)
+    }
+    return inherited | TIMEOUTS | dict(variables)
 
 
 class Driver:

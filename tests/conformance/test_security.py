@@ -2,6 +2,7 @@
 
 import secrets
 import time
+from functools import partial
 from pathlib import Path
 
 import trustme
@@ -32,9 +33,10 @@ def test_names_and_authorities_are_verified(tmp_path: Path) -> None:
             driver.hold(lock(driver.client))
         # The members' certificates do not name this address.
         misnamed = cluster.proxies("127.0.0.2")
+        launch = partial(cluster.launch, ETCDCTL_COMMAND_TIMEOUT="3s")
         assert_no_lock_for_anyone(
-            [cluster.launch(client, misnamed) for client in CLIENTS]
-            + [cluster.launch(client, ETCDCTL_CACERT=stranger) for client in CLIENTS]
+            [launch(client, misnamed) for client in CLIENTS]
+            + [launch(client, ETCDCTL_CACERT=stranger) for client in CLIENTS]
         )
 
 

@@ -43,7 +43,7 @@ def work_once(driver: Driver, choices: random.Random) -> list[Interval]:
 
 def etcdctl_once(cluster: Cluster, choices: random.Random) -> list[Interval]:
     name = choices.choice(NAMES)
-    command = [ETCDCTL, "--dial-timeout=60s", "lock", f"--ttl={LONG_TTL}", name]
+    command = [ETCDCTL, "lock", f"--ttl={LONG_TTL}", name]
     variables = environment(cluster.variables)
     with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, text=True) as process:
         limit = threading.Timer(PATIENCE.get(), process.kill)
