@@ -16,8 +16,8 @@ MEMBERS = 3
 # Seconds. No stall of a busy machine ends a session with this TTL.
 LONG_TTL = 60
 LOG_LINES = 15
-# No stall of a busy machine causes an election either.
-FLAGS = ("--election-timeout", "4000")
+# No stall of a busy processor or disk causes an election either.
+FLAGS = ("--election-timeout", "4000", "--unsafe-no-fsync=true")
 
 
 class Proxy:

@@ -10,8 +10,9 @@ from scene import Scene
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Starts with the long tests, which are those on real members."""
-    items.sort(key=lambda item: item.path.stem in ("test_orders", "test_rules"))
+    """Starts with the long tests. The recipes follow when those have started their processes."""
+    later = {"test_examples": 1, "test_orders": 2, "test_rules": 2}
+    items.sort(key=lambda item: later.get(item.path.stem, 0))
 
 
 @pytest.fixture(params=CLIENTS)

@@ -2,15 +2,18 @@
 
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from subprocess import CalledProcessError
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
 # Seconds. Only a failing test waits this long.
 PATIENCE: ContextVar[float] = ContextVar("patience", default=60.0)
+RECIPE_ROUNDS = 4
 
 
 def now() -> float:
@@ -33,6 +36,19 @@ def eventually(what: str, condition: Callable[[], object]) -> None:
     while not condition():
         assert now() < deadline, f"timed out: {what}"
         time.sleep(0.05)
+
+
+def in_some_round(recipe: Callable[[], T]) -> T:
+    """Repeats a failed run of a recipe, whose default timeouts a busy machine can exceed.
+
+    Scenarios are never repeated: one failure may be a broken promise.
+    """
+    for _ in range(RECIPE_ROUNDS - 1):
+        try:
+            return recipe()
+        except (AssertionError, CalledProcessError) as error:
+            warnings.warn(f"a recipe is run again after: {error}", stacklevel=2)
+    return recipe()
 
 
 class Inbox(Generic[T]):

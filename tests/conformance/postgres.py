@@ -28,8 +28,8 @@ def postgres() -> Iterator[dict[str, str]]:
             shutil.chown(folder, user)
         variables = {"PGHOST": folder, "PGUSER": "holder", "PGDATABASE": "postgres"}
         env = environment(variables | {"LC_ALL": "C"})
-        initdb = [programs / "initdb", "--username=holder", "--auth=trust", "--no-sync", "data"]
-        subprocess.run(initdb, cwd=folder, user=user, env=env, check=True)
+        initdb = ["--username=holder", "--auth=trust", "--encoding=UTF8", "--no-sync", "data"]
+        subprocess.run([programs / "initdb", *initdb], cwd=folder, user=user, env=env, check=True)
         options = ["-D", "data", "-k", folder, "-c", "listen_addresses=", "-c", "fsync=off"]
         command = [programs / "postgres", *options]
         with subprocess.Popen(command, cwd=folder, user=user, env=env) as server:

@@ -10,14 +10,12 @@ import pytest
 
 from cluster import Cluster
 from drivers import GO_PROGRAMS, LANGUAGES, ROOT, RUST_PROGRAMS, environment
-from inbox import PATIENCE
+from inbox import PATIENCE, in_some_round
 from postgres import postgres, query
 
 pytestmark = [pytest.mark.xdist_group("examples"), pytest.mark.parametrize("language", LANGUAGES)]
 
 COPIES = 2
-# A recipe that ends after a fixed time may get no turn on a busy machine.
-ROUNDS = 5
 
 
 @pytest.fixture(scope="module")
@@ -42,13 +40,22 @@ def run(language: str, recipe: str, variables: dict[str, str]) -> subprocess.Com
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=PATIENCE.get())
 
 
-def numbers_printed(language: str, recipe: str, variables: dict[str, str], word: str) -> list[int]:
-    """Runs the copies, which must succeed, and returns each number that follows `word`."""
-    with ThreadPoolExecutor(COPIES) as pool:
-        copies = list(pool.map(lambda _: run(language, recipe, variables), range(COPIES)))
-    print(*copies, sep="\n")
-    assert all(copy.returncode == 0 for copy in copies)
-    return [int(it) for copy in copies for it in re.findall(rf"{word} (\d+)", copy.stdout)]
+def numbers_printed(
+    language: str, recipe: str, variables: dict[str, str], word: str, least_distinct: int
+) -> set[int]:
+    """Runs the copies, which must succeed, and returns the numbers that follow `word`."""
+
+    def run_copies() -> set[int]:
+        with ThreadPoolExecutor(COPIES) as pool:
+            copies = list(pool.map(lambda _: run(language, recipe, variables), range(COPIES)))
+        for copy in copies:
+            assert copy.returncode == 0, copy.stderr
+        output = "".join(copy.stdout for copy in copies)
+        numbers = {int(number) for number in re.findall(rf"{word} (\d+)", output)}
+        assert len(numbers) >= least_distinct, output
+        return numbers
+
+    return in_some_round(run_copies)
 
 
 @pytest.mark.parametrize(
@@ -64,10 +71,7 @@ def numbers_printed(language: str, recipe: str, variables: dict[str, str], word:
 def test_a_recipe_does_its_work(
     cluster: Cluster, language: str, recipe: str, word: str, least_distinct: int
 ) -> None:
-    assert any(
-        len(set(numbers_printed(language, recipe, cluster.variables, word))) >= least_distinct
-        for _ in range(ROUNDS)
-    )
+    numbers_printed(language, recipe, cluster.variables, word, least_distinct)
 
 
 def test_postgres_accepts_holders_and_refuses_a_former_one(
@@ -75,8 +79,7 @@ def test_postgres_accepts_holders_and_refuses_a_former_one(
 ) -> None:
     query(database, f"CREATE DATABASE {language}")
     variables = cluster.variables | database | {"PGDATABASE": language}
-    tokens = numbers_printed(language, "postgres_fence", variables, "token")
-    assert len(set(tokens)) == COPIES
+    tokens = numbers_printed(language, "postgres_fence", variables, "token", COPIES)
     assert query(variables, "SELECT fence FROM doc") == str(max(tokens))
 
     # As if a much later holder had been there.

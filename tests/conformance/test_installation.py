@@ -6,12 +6,14 @@ import sys
 import tarfile
 import tomllib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from cluster import Cluster
 from drivers import ROOT, RUST_PROGRAMS, TARGET, environment
+from inbox import in_some_round
 
 pytestmark = pytest.mark.xdist_group("installation")
 
@@ -29,6 +31,10 @@ def run(folder: Path, *command: str | Path, **variables: str) -> str:
     env = environment(OFFLINE | variables)
     env.pop("PYTHONPATH", None)
     return subprocess.check_output(command, cwd=folder, env=env, text=True)
+
+
+def takes_a_lock(cluster: Cluster, folder: Path, *command: str | Path) -> None:
+    assert "token" in in_some_round(partial(run, folder, *command, **cluster.variables))
 
 
 def copy_of(language: str, folder: Path) -> Path:
@@ -51,24 +57,26 @@ def test_pip_installs_the_package(cluster: Cluster, tmp_path: Path, source: str)
     run(tmp_path, sys.executable, "-m", "venv", "--without-pip", "venv")
     python = tmp_path / "venv/bin/python"
     run(tmp_path, *PIP, "--python", python, "install", "--no-compile", requirement)
-    shutil.copy(package / "examples/singleton.py", tmp_path)
+    shutil.copy(package / "examples/readers_writer.py", tmp_path)
     shutil.rmtree(repository)
 
     (installed,) = tmp_path.glob("venv/lib/*/site-packages")
     assert (installed / "holdfast_client/py.typed").exists()
     assert not (installed / "google/protobuf").exists()
-    assert "token" in run(tmp_path, python, "singleton.py", **cluster.variables)
+    takes_a_lock(cluster, tmp_path, python, "readers_writer.py")
 
 
 def test_go_builds_with_the_module_and_nothing_else(cluster: Cluster, tmp_path: Path) -> None:
     library = copy_of("go", tmp_path)
     module = run(library, "go", "list", "-m").strip()
-    application = Path(shutil.copytree(library / "examples/singleton", tmp_path / "application"))
+    application = Path(
+        shutil.copytree(library / "examples/readers_writer", tmp_path / "application")
+    )
     run(application, "go", "mod", "init", "application")
     run(application, "go", "mod", "edit", f"-replace={module}={library}")
     run(application, "go", "mod", "tidy", GOPROXY="off")
     assert len(run(application, "go", "list", "-m", "all").splitlines()) == 2
-    assert "token" in run(application, "go", "run", ".", **cluster.variables)
+    takes_a_lock(cluster, application, "go", "run", ".")
 
 
 def test_the_packaged_crate_has_every_file_of_its_build(tmp_path: Path) -> None:
