@@ -46,7 +46,7 @@ def test_pip_installs_the_package(cluster: Cluster, tmp_path: Path, source: str)
     repository = tmp_path / "repository"
     package = copy_of("python", repository)
     if source == "wheel":
-        run(tmp_path, *PIP, "wheel", "--no-deps", package)
+        run(tmp_path, *PIP, "wheel", "--no-deps", "--no-build-isolation", package)
         (wheel,) = tmp_path.glob("holdfast_client-*-py3-none-any.whl")
         requirement = str(wheel)
     else:

@@ -77,11 +77,13 @@ def contention(tasks: dict[str, Task]) -> Iterator[Callable[[int], None]]:
     def await_grants(count: int) -> None:
         since = len(history)
 
-        def enough() -> bool:
+        def enough(least: int) -> bool:
             grants = Counter(interval.client for interval in history[since:])
-            return any(it.done() for it in running) or all(grants[it] >= count for it in tasks)
+            return any(it.done() for it in running) or all(grants[it] >= least for it in tasks)
 
-        eventually(f"each client has {count} more grants", enough)
+        # The limit of time is for each step, so that only a standstill fails.
+        for least in range(1, count + 1):
+            eventually(f"each client has {least} more grants", partial(enough, least))
 
     with ThreadPoolExecutor(len(tasks) * TASKS_PER_CLIENT) as pool:
         running = [
