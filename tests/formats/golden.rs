@@ -285,6 +285,30 @@ fn a_session_and_its_place() {
     assert_eq!(Machine::load(&engine).expect("it loads").hash(), machine.hash());
 }
 
+#[test]
+fn a_place_in_the_history_of_its_lock() {
+    let (mut machine, mut engine) = (Machine::new(), Memory::new());
+    let (name, by, reason) = (bytes("lock"), "ops".to_owned(), "stuck".to_owned());
+    let ask =
+        RequestRelease { name: name.clone(), token: 2, by: by.clone(), reason: "soon".into() };
+    let release = Release { name, token: 2, forced: Some(Force { by, reason }) };
+    let release = ReleaseFrom { release, lease: LeaseId::NONE, client: "10.0.0.9:9".to_owned() };
+    let commands = [Command::RaiseVersion(ClusterVersion::SUPPORTED)]
+        .into_iter()
+        .chain(session_commands().into_iter().take(2).map(|(_, command)| command))
+        .chain([Command::RequestRelease(ask), Command::ReleaseFrom(release)]);
+    for (command, index) in commands.zip(1..) {
+        let mut batch = Batch::default();
+        let entry = CommandEntry { at: Timestamp(index * 1_000), ..entry_of(command) };
+        let outcome = machine.apply(Position { term: 1, index }, &entry, &mut batch);
+        outcome.expect("applied").reply.expect("not rejected");
+        engine.apply(batch).expect("stored");
+    }
+    let key = b"e\0\0\0\0\0\0\0\0";
+    let value = engine.get(key).expect("read").expect("the first row");
+    compare("stored_history.txt", &vec![("e-value".to_owned(), value)]);
+}
+
 /// All commands, and one in the name of each kind of principal.
 fn entries() -> Vec<(&'static str, CommandEntry)> {
     let changes = auth_changes().into_iter().map(|(name, it)| (name, Command::Auth(it)));
