@@ -41,6 +41,7 @@ Without a command it runs a server, as etcd does: without any flag a cluster of 
 127.0.0.1:2379, which keeps its data in default.holdfast/.
 
 Examples:
+  holdfast demo                          a temporary cluster to watch in a browser
   holdfast lock deploy -- ./deploy.sh    run a command while holding a lock
   holdfast locks                         who holds locks, and how many wait
   holdfast status                        the cluster at a glance

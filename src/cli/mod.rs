@@ -10,6 +10,7 @@ mod bench;
 mod boot_time;
 mod cluster;
 mod compare;
+mod demo;
 mod download;
 mod duration;
 mod flags_first;
@@ -63,6 +64,8 @@ pub enum Command {
     Import(restore::Options),
     /// Show the differences between two clusters or snapshot files, of Holdfast or etcd
     Compare(compare::Options),
+    /// Try Holdfast: three temporary members with competing workers, and a page that shows them
+    Demo(demo::Options),
 }
 
 /// Removes etcdctl's empty environment variables, because they count as not set.
@@ -96,6 +99,7 @@ pub fn run(command: Command) -> ExitCode {
         Command::Snapshot(options) => run_single_threaded(snapshot::run(options)),
         Command::Restore(options) => restore::restore(options),
         Command::Import(options) => restore::restore(options),
+        Command::Demo(options) => run_single_threaded(demo::run(options)),
         Command::Compare(options) => run_single_threaded(compare::run(options)),
     }
 }

@@ -5,6 +5,7 @@
 
 mod accounts;
 mod conventions;
+mod demo;
 mod jobs;
 mod listings;
 mod outages;
