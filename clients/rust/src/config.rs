@@ -181,8 +181,9 @@ impl Config {
         self
     }
 
-    /// Makes a holder lose its lock unless it calls [`progress`](crate::Grant::progress) this often. If its work
-    /// does not return then, the lock is released one TTL later. Other locks of the client are not affected.
+    /// Makes a holder lose its lock unless it calls [`progress`](crate::Grant::progress) this often. Cancelled work
+    /// that neither returns nor reports progress for a TTL, or for `limit` if that is longer, has its lock released.
+    /// Other locks of the client are not affected.
     pub fn watchdog(mut self, limit: Duration) -> Config {
         self.settings.watchdog = Some(limit);
         self

@@ -5,6 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::connection::MAX_PAUSE;
 use super::{Asked, Machine, Ticket, Update, Wish, quoted};
 use crate::defect::defect;
@@ -35,8 +37,17 @@ pub(super) struct Requests {
     /// How many holders are lost and have not left.
     stopping: usize,
     timers: BTreeSet<(Duration, Ticket)>,
-    /// Ids whose Leave is not answered, with the request that waits for the answer.
-    leaving: BTreeMap<u64, Option<(Ticket, Option<Loss>)>>,
+    /// Ids whose Leave is not answered.
+    leaving: BTreeMap<u64, Leaving>,
+}
+
+#[derive(Debug, Default)]
+struct Leaving {
+    id: u64,
+    /// The names whose key `NAME/LEASE` it may still have.
+    plain_names: Vec<Bytes>,
+    /// The request that waits for the answer, and its loss.
+    caller: Option<(Ticket, Option<Loss>)>,
 }
 
 #[derive(Debug, Default)]
@@ -91,21 +102,25 @@ impl Requests {
         self.timers.extend(at.map(|at| (at, ticket)));
     }
 
-    fn take_id(&mut self, ticket: Ticket) -> Option<u64> {
-        let id = self.entry(ticket).id.take()?;
+    /// Separates a request from its places, which the caller must leave unless they are gone.
+    fn take_id(&mut self, ticket: Ticket) -> Option<Leaving> {
+        let Entry { id, wish, .. } = self.entry(ticket);
+        let id = id.take()?;
+        let plain = wish.wants.iter().filter(|_| wish.plain_keys);
+        let plain_names = plain.map(|want| want.name.clone()).collect();
         self.tickets.remove(&id);
-        Some(id)
+        Some(Leaving { id, plain_names, caller: None })
     }
 
-    fn remove(&mut self, ticket: Ticket) -> (Option<u64>, Option<Loss>) {
+    fn remove(&mut self, ticket: Ticket) -> (Option<Leaving>, Option<Loss>) {
         self.set_timer(ticket, None);
-        let id = self.take_id(ticket);
+        let places = self.take_id(ticket);
         for set in [&mut self.unsent, &mut self.granted, &mut self.holding] {
             set.remove(&ticket);
         }
         let loss = self.entries.remove(&ticket).and_then(|entry| entry.loss);
         self.stopping -= usize::from(loss.is_some());
-        (id, loss)
+        (places, loss)
     }
 }
 
@@ -139,16 +154,20 @@ impl Machine {
         if self.requests.holding.contains(&ticket) {
             self.report(ticket, Update::Lost(Loss::new(Cause::Released)));
         }
-        let (id, loss) = self.requests.remove(ticket);
-        match (id, loss.filter(|loss| loss.cause != Cause::Released)) {
+        let (places, loss) = self.requests.remove(ticket);
+        match (places, loss.filter(|loss| loss.cause != Cause::Released)) {
             _ if was_waiting && defect("cancel-without-leave") => {}
-            (Some(id), loss) => self.leave_id(id, Some((ticket, loss))),
+            (Some(places), loss) => {
+                self.send_leave(Leaving { caller: Some((ticket, loss)), ..places })
+            }
             (None, loss) => self.report(ticket, Update::Left(loss)),
         }
     }
 
-    fn leave_id(&mut self, id: u64, caller: Option<(Ticket, Option<Loss>)>) {
-        self.requests.leaving.insert(id, caller);
+    /// Sends Leave now, or after the next Attach.
+    fn send_leave(&mut self, places: Leaving) {
+        let id = places.id;
+        self.requests.leaving.insert(id, places);
         if self.is_attached() {
             self.send(Request::Leave(Leave { id }));
         }
@@ -156,15 +175,15 @@ impl Machine {
 
     /// The id has no places any more. `cause` says why, if that was not its Leave.
     fn left(&mut self, id: u64, cause: Option<Cause>) {
-        if let Some(Some((ticket, loss))) = self.requests.leaving.remove(&id) {
+        if let Some((ticket, loss)) = self.requests.leaving.remove(&id).and_then(|it| it.caller) {
             self.report(ticket, Update::Left(loss.or(cause.map(Loss::new))));
         }
     }
 
     /// Ends a request that was not granted.
     fn reject(&mut self, ticket: Ticket, error: Error) {
-        if let (Some(id), _) = self.requests.remove(ticket) {
-            self.leave_id(id, None);
+        if let (Some(places), _) = self.requests.remove(ticket) {
+            self.send_leave(places);
         }
         self.report(ticket, Update::Failed(error));
     }
@@ -178,6 +197,7 @@ impl Machine {
         let entry = self.requests.entry(ticket);
         entry.loss = Some(loss.clone());
         entry.relaxes.clear();
+        self.progress(ticket);
         self.report(ticket, Update::Lost(loss));
         if defect("leave-before-return") {
             self.leave(ticket);
@@ -195,20 +215,25 @@ impl Machine {
         if !self.requests.is_waiting(ticket) {
             return self.lose(ticket, loss);
         }
-        if let Some(id) = self.requests.take_id(ticket) {
-            self.leave_id(id, None);
+        if let Some(places) = self.requests.take_id(ticket) {
+            self.send_leave(places);
         }
         self.requests.entry(ticket).grant = None;
         self.requests.granted.remove(&ticket);
         self.requests.unsent.insert(ticket);
     }
 
+    /// Restarts the watchdog of a granted request.
     pub(super) fn progress(&mut self, ticket: Ticket) {
-        if self.requests.holding.contains(&ticket) {
-            let unwatched = self.requests.entry(ticket).wish.unwatched || defect("ignore-watchdog");
-            let watchdog = self.settings.watchdog.filter(|_| !unwatched);
-            self.requests.set_timer(ticket, watchdog.and_then(|it| self.now.checked_add(it)));
+        let Some(entry) = self.requests.entries.get(&ticket) else { return };
+        if self.requests.is_waiting(ticket) {
+            return;
         }
+        let is_watched = !entry.wish.unwatched && !defect("ignore-watchdog");
+        // Cancelled work that hangs never leaves. It gets at least as long as if the renewals had stopped.
+        let least = if entry.loss.is_some() { self.settings.ttl } else { Duration::ZERO };
+        let limit = self.settings.watchdog.filter(|_| is_watched).map(|it| it.max(least));
+        self.requests.set_timer(ticket, limit.and_then(|it| self.now.checked_add(it)));
     }
 
     pub(super) fn relax(&mut self, ticket: Ticket, relax: Relax) {
@@ -276,7 +301,9 @@ impl Machine {
             Response::Lost(lost) => match (self.named(lost.id), lost.id, Loss::reported(lost)) {
                 (Some(ticket), _, loss) => self.displace(ticket, loss),
                 (None, id, loss) => {
-                    if let Some(Some((_, known))) = self.requests.leaving.get_mut(&id) {
+                    if let Some(Leaving { caller: Some((_, known)), .. }) =
+                        self.requests.leaving.get_mut(&id)
+                    {
                         known.get_or_insert(loss);
                     }
                 }
@@ -364,8 +391,8 @@ impl Machine {
         }
         for &id in reported {
             if !self.requests.tickets.contains_key(&id) {
-                self.requests.leaving.entry(id).or_default();
-                self.send(Request::Leave(Leave { id }));
+                let known = self.requests.leaving.remove(&id);
+                self.send_leave(known.unwrap_or(Leaving { id, ..Leaving::default() }));
             }
         }
         for (id, ticket) in self.requests.tickets.clone() {
@@ -419,13 +446,11 @@ impl Machine {
                 let error = self.timed_out(ticket);
                 self.reject(ticket, error);
             } else if self.requests.holding.contains(&ticket) {
-                // Work that hangs never leaves. It gets as long as if the renewals had stopped.
-                self.requests.set_timer(ticket, Some(self.now + self.settings.ttl));
                 self.lose(ticket, Loss::new(Cause::Stalled));
             } else {
                 self.requests.set_timer(ticket, None);
-                if let Some(id) = self.requests.take_id(ticket) {
-                    self.leave_id(id, None);
+                if let Some(places) = self.requests.take_id(ticket) {
+                    self.send_leave(places);
                 }
             }
         }
@@ -466,8 +491,9 @@ impl Machine {
     fn send_enter(&mut self, ticket: Ticket) {
         let requests = &mut self.requests;
         let Wish { wants, wait, plain_keys, .. } = requests.entry(ticket).wish.clone();
-        // Its key may be that of a place that is being left.
-        if plain_keys && !requests.leaving.is_empty() {
+        // Commands with different ids may overtake each other, and these two have the same key.
+        let mut taken = requests.leaving.values().flat_map(|places| &places.plain_names);
+        if plain_keys && taken.any(|name| wants.iter().any(|want| want.name == name)) {
             requests.unsent.insert(ticket);
             return;
         }

@@ -268,7 +268,8 @@ fn a_waiter_that_is_removed_enters_again_and_plain_keys_wait_for_the_leave() {
     assert_eq!(Scene::waiting(settings(), lock("x")).receive(lost(1)), "leave 1, enter 2");
     let mut scene = Scene::waiting(settings(), Wish { plain_keys: true, ..lock("x") });
     assert_eq!(scene.receive(lost(1)), "leave 1");
-    assert_eq!(scene.refuse(1, Command::Leave, Reason::UnknownId), "enter 2");
+    assert_eq!(scene.step(Event::Enter(2, Wish { plain_keys: true, ..lock("y") })), "enter 2");
+    assert_eq!(scene.refuse(1, Command::Leave, Reason::UnknownId), "enter 3");
 }
 
 #[test]
@@ -305,6 +306,16 @@ fn stalled_work_is_cancelled_and_left_a_ttl_later_if_it_hangs() {
     assert_eq!(scene.at(68.0).tick(), "ping 1");
     assert_eq!(scene.at(69.0).tick(), "leave 1");
     assert_eq!(scene.step(Event::Leave(1)), "1 left Stalled");
+}
+
+#[test]
+fn the_watchdog_does_not_hurry_work_that_stops_after_another_loss() {
+    let watchdog = Some(Duration::from_secs(1));
+    let mut scene = Scene::holding(Settings { watchdog, ..settings() });
+    assert_eq!(scene.receive(lost(1)), "1 lost Removed");
+    assert_eq!(scene.at(10.0).step(Event::Progress(1)), "");
+    assert_eq!(scene.at(69.0).tick(), "ping 1");
+    assert_eq!(scene.at(70.0).tick(), "leave 1");
 }
 
 #[test]
