@@ -41,9 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-changed={ASSETS}");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let next_release =
-        env::var_os("CARGO_FEATURE_NEXT_RELEASE").map(|_| "holdfast/next_release.proto");
-    let descriptors = protox::compile(FILES.into_iter().chain(next_release), ["proto"])?;
+    let descriptors = protox::compile(FILES, ["proto"])?;
     let for_clients = for_clients(descriptors.clone());
     let pool = DescriptorPool::from_file_descriptor_set(for_clients.clone())?;
     fs::write(out.join("gateway.rs"), tables(&pool)?)?;

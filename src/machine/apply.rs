@@ -52,8 +52,6 @@ impl Machine {
             alarms: &mut self.alarms,
             auth: &mut self.auth,
             version: &mut self.version,
-            #[cfg(feature = "next-release")]
-            marks: &mut self.marks,
             user: entry.user(),
             is_by_server: matches!(entry.principal, Some(super::Principal::Server)),
             joining_client: JoiningClient::default(),
@@ -104,8 +102,6 @@ pub(super) struct Edit<'m> {
     pub(super) alarms: &'m mut Alarms,
     pub(super) auth: &'m mut Arc<Auth>,
     pub(super) version: &'m mut ClusterVersion,
-    #[cfg(feature = "next-release")]
-    marks: &'m mut super::next_release::Marks,
     /// The authenticated user who proposed the entry; empty without one.
     pub(super) user: &'m str,
     /// Whether a member proposed the entry on its own, although a client could have.
@@ -179,10 +175,7 @@ impl<'m> Edit<'m> {
                 }
                 let member =
                     PublishedMember { name: name.clone(), client_urls: client_urls.clone() };
-                #[cfg(not(feature = "next-release"))]
                 let stored = codec::encode_member(&member);
-                #[cfg(feature = "next-release")]
-                let stored = super::next_release::encode_member(&member, *self.version);
                 self.writer.batch().put(schema::member_key(*id), stored);
                 self.members.insert(*id, member);
                 Ok(Reply::Done)
@@ -197,11 +190,6 @@ impl<'m> Edit<'m> {
                 if Places::uses_registrations(*self.version) && !self.places.has_registrations {
                     self.register_existing_places();
                 }
-                Ok(Reply::Done)
-            }
-            #[cfg(feature = "next-release")]
-            Command::Mark(mark) => {
-                self.marks.set(mark, self.writer.batch());
                 Ok(Reply::Done)
             }
             Command::Alarm(action) => self.alarm(*action),
@@ -299,8 +287,6 @@ impl<'m> Edit<'m> {
         if id.is_none() || self.leases.contains(id) {
             return Err(Rejection::LeaseExists(id));
         }
-        #[cfg(feature = "next-release")]
-        let ttl_seconds = super::next_release::granted_ttl(ttl_seconds, *self.version);
         let lease = Lease {
             ttl_seconds,
             deadline: lease::deadline(self.now, ttl_seconds),

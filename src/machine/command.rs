@@ -161,8 +161,6 @@ pub enum Command {
         shared: Vec<Fence>,
         write: WriteFrom,
     },
-    #[cfg(feature = "next-release")]
-    Mark(super::Mark),
 }
 
 /// The cluster version of [`Command::DropTombstones`].

@@ -35,8 +35,6 @@ mod incarnation;
 mod lease;
 mod locks;
 mod mvcc;
-#[cfg(feature = "next-release")]
-mod next_release;
 pub mod schema;
 mod snapshot;
 mod state;
@@ -69,8 +67,6 @@ pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
     Store, View,
 };
-#[cfg(feature = "next-release")]
-pub use next_release::{Mark, SINCE as NEXT_RELEASE_SINCE};
 pub use outcome::*;
 pub use properties::Operation;
 pub use record::{Record, RecordParts};

@@ -134,8 +134,6 @@ impl Command {
             | Command::AckReleaseRequest { .. } => internal,
             // `Node::check_version` makes an exception: the leader proposes it after asking all members.
             Command::RaiseVersion(_) => Properties { since: 1, ..internal },
-            #[cfg(feature = "next-release")]
-            Command::Mark(_) => Properties { since: super::NEXT_RELEASE_SINCE, ..internal },
         }
     }
 }

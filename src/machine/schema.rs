@@ -67,8 +67,6 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
         ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX | SESSION_PREFIX => {
             Some(Subject::Members)
         }
-        #[cfg(feature = "next-release")]
-        super::next_release::MARKS_PREFIX => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
         CLAIMS_PREFIX | PLACE_PREFIX => Some(Subject::Place),
         AUTH_PREFIX if key == AUTH_KEY => Some(Subject::Auth),

@@ -46,8 +46,6 @@ pub struct Machine {
     /// `None` while it cannot be compared with that of other members.
     pub(super) digest: Option<Digest>,
     pub(super) version: ClusterVersion,
-    #[cfg(feature = "next-release")]
-    pub(super) marks: super::next_release::Marks,
     scrubber: Scrubber,
     /// The meta record as of the last batch that was passed to the engine.
     stored_meta: Option<Meta>,
@@ -102,10 +100,7 @@ impl Machine {
         })?;
         scan(engine, schema::MEMBER_PREFIX, |key, value| {
             let id = schema::member_id(key).ok_or_else(|| codec::bad_key("member", key))?;
-            #[cfg(not(feature = "next-release"))]
             let member = codec::decode_member(value)?;
-            #[cfg(feature = "next-release")]
-            let member = super::next_release::decode_member(value)?;
             machine.members.insert(id, member);
             Ok(())
         })?;
@@ -144,8 +139,6 @@ impl Machine {
             machine.alarms.load(alarm, value);
             Ok(())
         })?;
-        #[cfg(feature = "next-release")]
-        let () = machine.marks = super::next_release::Marks::load(engine)?;
         let mut tables = auth::AuthLoader::default();
         if let Some(auth_meta) = engine.get(&schema::AUTH_KEY)? {
             tables.load_meta(&auth_meta)?;
@@ -202,8 +195,6 @@ impl Machine {
             now: meta.now,
             digest: meta.digest,
             version: meta.version,
-            #[cfg(feature = "next-release")]
-            marks: Default::default(),
             scrubber: Scrubber::new(),
             stored_meta,
         }
@@ -268,11 +259,6 @@ impl Machine {
     /// The cluster version, which all members support.
     pub fn version(&self) -> ClusterVersion {
         self.version
-    }
-
-    #[cfg(feature = "next-release")]
-    pub fn mark(&self, member: MemberId) -> u64 {
-        self.marks.get(member)
     }
 
     /// The first key that has its turn in the queue `name`: the lock's first holder.
@@ -438,13 +424,9 @@ impl Machine {
             .iter()
             .filter(|_| !mutant::is("snapshot-without-leases"))
             .map(|(id, lease)| (schema::lease_key(id).into(), codec::encode_lease(lease)));
-        #[cfg(not(feature = "next-release"))]
-        let encode_member = codec::encode_member;
-        #[cfg(feature = "next-release")]
-        let encode_member = |member: &_| super::next_release::encode_member(member, self.version);
         let members = self.members.iter();
-        let members =
-            members.map(|(id, member)| (schema::member_key(*id).into(), encode_member(member)));
+        let members = members
+            .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));
         let place_infos = self.places.by_key.iter();
         let place_infos = place_infos.filter(|_| !mutant::is("snapshot-without-labels"));
         let place_infos =
@@ -462,8 +444,6 @@ impl Machine {
         let alarms = alarms
             .map(|alarm| (schema::alarm_key(*alarm).into(), self.alarms.value(*alarm).into()));
         let auth = self.auth.pairs().into_iter();
-        #[cfg(feature = "next-release")]
-        let auth = auth.chain(self.marks.pairs());
         let auth = auth.filter(|_| !mutant::is("snapshot-without-auth"));
         let sessions = self.sessions.by_lease.iter().map(|(lease, session)| {
             (schema::session_key(*lease).into(), codec::encode_session(session))

@@ -58,11 +58,8 @@ impl ClusterVersion {
         ClusterVersion { number: 0, release: Release { major: 0, minor: 1, patch: 0 } };
 
     /// The newest version that this release supports.
-    pub const SUPPORTED: ClusterVersion = if cfg!(feature = "next-release") {
-        ClusterVersion { number: 3, release: Release::CURRENT }
-    } else {
-        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } }
-    };
+    pub const SUPPORTED: ClusterVersion =
+        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } };
 
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
     /// and the history of locks.

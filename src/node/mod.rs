@@ -75,8 +75,6 @@ pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub(crate) use session_changes::ChangedRequests;
 pub use upgrade::Support;
-#[cfg(feature = "next-release")]
-pub use upgrade::next_release::NextReleaseService;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
 use health::divergence;

@@ -355,16 +355,6 @@ impl Peer {
         MembershipClient::with_interceptor(self.control.clone(), self.identity.clone())
     }
 
-    #[cfg(feature = "next-release")]
-    pub fn next_release(
-        &self,
-    ) -> crate::pb::peer::next_release_client::NextReleaseClient<PeerChannel> {
-        crate::pb::peer::next_release_client::NextReleaseClient::with_interceptor(
-            self.control.clone(),
-            self.identity.clone(),
-        )
-    }
-
     pub fn queue(&self) -> QueueClient<PeerChannel> {
         QueueClient::with_interceptor(self.control.clone(), self.identity.clone())
             .max_decoding_message_size(MAX_FRAME_BYTES)

@@ -51,17 +51,12 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let sessions = Incoming::new(sessions, traffic.clone());
     let membership = Incoming::new(membership, traffic.clone());
     let reports = Incoming::new(reports, traffic.clone());
-    let routes = Routes::new(tower::Layer::layer(&checked(check_raft), raft))
+    Routes::new(tower::Layer::layer(&checked(check_raft), raft))
         .add_service(tower::Layer::layer(&checked(check.clone()), forward))
         .add_service(tower::Layer::layer(&checked(check.clone()), queue))
         .add_service(tower::Layer::layer(&checked(check.clone()), sessions))
         .add_service(tower::Layer::layer(&checked(check.clone()), reports))
         .add_service(tower::Layer::layer(&checked(check), membership))
         // This service takes unsigned calls: a joining member cannot sign yet.
-        .add_service(introduction);
-    #[cfg(feature = "next-release")]
-    let routes = routes.add_service(crate::pb::peer::next_release_server::NextReleaseServer::new(
-        crate::node::NextReleaseService { node: member.node.clone() },
-    ));
-    routes
+        .add_service(introduction)
 }

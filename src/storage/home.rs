@@ -54,13 +54,13 @@ impl Engines for SledEngines {
 }
 
 /// An engine whose file format differs from the released one, to test migrations.
-#[cfg(any(test, feature = "next-release"))]
+#[cfg(test)]
 #[derive(Debug, Clone, Copy)]
 pub struct NextSledEngines {
     pub cache_bytes: usize,
 }
 
-#[cfg(any(test, feature = "next-release"))]
+#[cfg(test)]
 impl Engines for NextSledEngines {
     fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
         Ok(Box::new(super::sled::SledWithFanout::<64>::open(dir, self.cache_bytes)?))
@@ -71,13 +71,8 @@ impl Engines for NextSledEngines {
     }
 }
 
-/// The engines of this release, on the real file system. The environment variable `HOLDFAST_NEXT_ENGINE` makes
-/// the artificial next release write another format.
+/// The engines of this release, on the real file system.
 pub fn engines(cache_bytes: usize) -> Arc<dyn Engines> {
-    #[cfg(feature = "next-release")]
-    if std::env::var_os("HOLDFAST_NEXT_ENGINE").is_some() {
-        return Arc::new(NextSledEngines { cache_bytes });
-    }
     Arc::new(SledEngines { cache_bytes })
 }
 

@@ -16,8 +16,7 @@ impl Release {
     /// The release of this program.
     pub const CURRENT: Release = Release {
         major: number(env!("CARGO_PKG_VERSION_MAJOR")),
-        // The artificial next release, for testing upgrades.
-        minor: number(env!("CARGO_PKG_VERSION_MINOR")) + cfg!(feature = "next-release") as u16,
+        minor: number(env!("CARGO_PKG_VERSION_MINOR")),
         patch: number(env!("CARGO_PKG_VERSION_PATCH")),
     };
 }

@@ -73,7 +73,6 @@ const CONFINED: [Confined; 4] = [
             "raft/",
             "node/proposals/forward.rs",
             "node/membership/service.rs",
-            "node/upgrade/next_release.rs",
             "concurrency/peer_service.rs",
         ],
         reason: "protobuf is for the wire: between members it stops where messages are decoded",

@@ -125,15 +125,6 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     info_gauge(page, "etcd_server_version", "The API's version.", label);
     let release = node.support().release.to_string();
     info_gauge(page, "holdfast_build_info", "The release of this member.", ("version", &release));
-    #[cfg(feature = "next-release")]
-    {
-        let marks = node.own_mark();
-        page.gauge(
-            "holdfast_next_release_marks",
-            "What only the next release can replicate.",
-            marks,
-        );
-    }
     let name = "holdfast_cluster_version";
     let help = "The cluster version, which all members support. It rises after an upgrade.";
     page.gauge(name, help, node.cluster_version().number);

@@ -336,8 +336,6 @@ impl Auth {
             | Command::AckReleaseRequest { .. }
             | Command::Alarm(AlarmAction::BeginDigest)
             | Command::RaiseVersion(_) => Ok(()),
-            #[cfg(feature = "next-release")]
-            Command::Mark(_) => Ok(()),
         }
     }
 }

@@ -160,7 +160,7 @@ fn a_restart_a_snapshot_and_a_compaction_keep_the_history_but_a_backup_has_none(
     }
     assert_eq!(past(&member, "n"), past(&other, "n"));
     other.install(member.machine.image().for_backup().unwrap().0);
-    assert_eq!(past(&other, "n").is_empty(), !cfg!(feature = "next-release"));
+    assert!(past(&other, "n").is_empty());
 }
 
 #[test]

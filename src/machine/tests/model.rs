@@ -408,8 +408,6 @@ impl Model {
                 Reply::LeaseExpired(over.len())
             }
             Command::Tick | Command::PublishMember { .. } | Command::RaiseVersion(_) => Reply::Done,
-            #[cfg(feature = "next-release")]
-            Command::Mark(_) => Reply::Done,
             command => return self.queue_command(work, command),
         })
     }

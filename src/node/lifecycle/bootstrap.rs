@@ -320,8 +320,6 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().promote_added_voters());
     tasks.spawn(node.clone().run_divergence_check());
     tasks.spawn(node.clone().raise_cluster_version());
-    #[cfg(feature = "next-release")]
-    tasks.spawn(node.clone().propose_marks());
     tasks.spawn(node.clone().run_disk_space_check());
     tasks.spawn(node.hub().clone().run_deferred_wake_ups());
     if let Some(mode) = settings.auto_compaction {

@@ -4,9 +4,6 @@
 //! is unreachable, runs an earlier release, or has pinned the version. Until it is raised, any member can be
 //! rolled back. [`ClusterVersion`] lists what each version allows.
 
-#[cfg(feature = "next-release")]
-pub(super) mod next_release;
-
 use std::sync::Arc;
 use std::time::Duration;
 

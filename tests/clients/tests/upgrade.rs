@@ -15,7 +15,7 @@ use holdfast_client_tests::holders::{HEX_METHODS, LockClients};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
-use holdfast_client_tests::program::{next_release, program, releases};
+use holdfast_client_tests::program::{program, releases};
 use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::watchers::Watchers;
 use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
@@ -214,31 +214,6 @@ async fn writes_and_locks_continue_while_released_members_are_upgraded_and_downg
         ];
         replace_under_load(&mut cluster, released, &passes).await;
     }
-}
-
-/// The next release adds a command, a stored kind, a form of a record, a message between members and a rule.
-/// Members use them as soon as the cluster version allows it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_and_locks_continue_while_members_change_to_the_next_release_and_back() {
-    if target_is_etcd() {
-        return;
-    }
-    let mut cluster = Cluster::start(3).await;
-    wait_for_version_above(&cluster, 1.0).await;
-    let passes = [
-        Pass { program: next_release(), order: Order::LeaderLast, holds: true },
-        Pass { program: program(), order: Order::LeaderFirst, holds: true },
-        Pass { program: next_release(), order: Order::LeaderFirst, holds: false },
-    ];
-    replace_under_load(&mut cluster, program(), &passes).await;
-    for member in 0..cluster.size() {
-        eventually(SOON, "the member uses what is new", || async {
-            let marks = cluster.metric(member, "holdfast_next_release_marks").await;
-            marks.filter(|marks| *marks > 0.0)
-        })
-        .await;
-    }
-    assert_downgrade_is_refused(&mut cluster, program()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -46,21 +46,6 @@ pub fn releases() -> [&'static Path; 2] {
     found.each_ref().map(PathBuf::as_path)
 }
 
-/// The artificial next release, to which this build can be upgraded: `HOLDFAST_NEXT_BIN`.
-///
-/// # Panics
-///
-/// If it is not set, or names no file.
-pub fn next_release() -> &'static Path {
-    static NEXT: OnceLock<PathBuf> = OnceLock::new();
-    NEXT.get_or_init(|| {
-        required(
-            "HOLDFAST_NEXT_BIN",
-            "cargo build --features next-release --target-dir target/next",
-        )
-    })
-}
-
 /// The program that a variable names; `made_by` makes such a program.
 fn required(variable: &str, made_by: &str) -> PathBuf {
     let path = std::env::var_os(variable);
