@@ -78,7 +78,7 @@ impl LocksService {
 }
 
 /// A permit for one of [`MAX_STREAMS`].
-struct StreamPermit(Arc<AtomicUsize>);
+pub(super) struct StreamPermit(Arc<AtomicUsize>);
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {

@@ -38,6 +38,6 @@ pub(super) fn write(page: &mut Page, node: &Node) {
     }
     let help = "Writes through this member that were refused because of a stale fencing token.";
     page.counter("holdfast_fences_refused_total", help, node.refused_fences());
-    let help = "Hold streams that are open on this member.";
+    let help = "Session and Hold streams that are open on this member.";
     page.gauge("holdfast_sessions", help, node.meters().sessions.get());
 }

@@ -48,8 +48,9 @@ impl Reports {
         self.0.remove(&id);
     }
 
+    /// Whether a request waits, or has not been read yet.
     pub fn has_waiter(&self) -> bool {
-        self.0.values().any(|request| request.told == Told::Queued)
+        self.0.values().any(|request| matches!(request.told, Told::Nothing | Told::Queued))
     }
 
     /// The message about the standing of request `id` in `state`, if that is news. `None` as state: it has no places.

@@ -14,7 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Incoming, MAX_QUEUED_MESSAGES, Responses, SessionClient, serve, with_end};
+use super::{
+    Incoming, MAX_QUEUED_MESSAGES, Responses, SessionClient, StreamPermit, serve, with_end,
+};
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::node::{Node, Role, until_true};
 use crate::pb::holdfastpb as pb;
@@ -39,12 +41,12 @@ pub(super) fn to_leader(
     role: Role,
     client: SessionClient,
     incoming: BoxStream<'static, Incoming>,
-    permit: impl Send + 'static,
+    permit: StreamPermit,
 ) -> Responses {
     let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let (ended, end) = oneshot::channel();
     node.background().clone().spawn(async move {
-        let _permit = permit;
+        let _open = (permit, node.meters().sessions.enter());
         let mut stopping = node.stopping();
         let result = tokio::select! {
             biased;
@@ -145,8 +147,7 @@ impl sessions_server::Sessions for ForwardedSessions {
         }
         let incoming =
             frames.scan((), |(), frame| std::future::ready(frame.ok().and_then(|it| decode(&it))));
-        // The follower has counted the stream against its limit.
-        let responses = serve(self.node.clone(), client, incoming.boxed(), ());
+        let responses = serve(self.node.clone(), client, incoming.boxed(), None);
         let frames =
             responses.map(|response| frame::encode(&ByteBuf::from(response?.encode_to_vec())));
         Ok(Response::new(frames.boxed()))

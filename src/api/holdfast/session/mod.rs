@@ -18,6 +18,7 @@ use tonic::{Request, Status, Streaming};
 
 pub(crate) use forward::ForwardedSessions;
 
+use super::locks::StreamPermit;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::{self, LockRefusal};
@@ -52,7 +53,7 @@ type Responses = BoxStream<'static, Result<pb::SessionResponse, Status>>;
 pub(super) async fn start(
     node: Arc<Node>,
     request: Request<Streaming<pb::SessionRequest>>,
-    permit: impl Send + 'static,
+    permit: StreamPermit,
 ) -> Result<Responses, Status> {
     if !node.supports_soon(SESSIONS_SINCE).await {
         return Err(LockRefusal::NoSessions.into());
@@ -74,7 +75,7 @@ pub(super) async fn start(
         () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
     };
     let responses = match role.leader == Some(node.identity().member_id) {
-        true => serve(node, client, incoming, permit),
+        true => serve(node, client, incoming, Some(permit)),
         false => forward::to_leader(node, role, client, incoming, permit),
     };
     // If a message could not be read, the task has taken that for the client's end.
@@ -101,18 +102,19 @@ fn from_connection(
     futures::stream::unfold(Some((requests, failed)), next).boxed()
 }
 
-/// Serves a stream on the leader, in a task that outlives the client's connection.
+/// Serves a stream on the leader, in a task that outlives the client's connection. A forwarded stream has no
+/// permit, because the follower has counted it.
 fn serve(
     node: Arc<Node>,
     client: SessionClient,
     incoming: BoxStream<'static, Incoming>,
-    permit: impl Send + 'static,
+    permit: Option<StreamPermit>,
 ) -> Responses {
     let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let (ended, end) = oneshot::channel();
     let responder = node.clone();
     node.background().clone().spawn(async move {
-        let _permit = permit;
+        let _open = permit.map(|permit| (permit, node.meters().sessions.enter()));
         let mut stopping = node.stopping();
         let result = tokio::select! {
             biased;
