@@ -442,7 +442,11 @@ impl Locks for LocksService {
             header: responses.header(),
             token: result.token,
             told: result.delivered,
-            holder: result.holder.as_ref().map(|holder| responses.place(holder, 0, now)),
+            // The caller need not have the right to read the value.
+            holder: result
+                .holder
+                .as_ref()
+                .map(|holder| pb::Place { value: Bytes::new(), ..responses.place(holder, 0, now) }),
         }))
     }
 

@@ -189,7 +189,7 @@ impl<'a> SessionStream<'a> {
                     }
                 }
                 Some(done) = self.in_flight.next() => self.on_done(done)?,
-                () = self.changes.any() => self.changed.append(&mut self.changes.take()),
+                () = self.changes.any() => self.changed.extend(self.changes.take()),
                 message = from_client.next(), if reads => match message {
                     Some(FromClient::Ping(ping)) => self.ping = Some(ping),
                     Some(FromClient::Order(order)) => self.orders.push(order),
@@ -281,7 +281,7 @@ impl<'a> SessionStream<'a> {
                     return Err(Failure::NoLeader);
                 }
                 self.is_renewing = false;
-                self.changed.append(&mut self.changes.take());
+                self.changed.extend(self.changes.take());
                 let overtakes = mutant::is("session-renewed-overtakes-loss");
                 let before = if overtakes { BTreeSet::new() } else { self.changed.clone() };
                 self.confirmation = Some((ToClient::Renewed { ping }, before));

@@ -298,7 +298,11 @@ impl Auth {
                         access.queue(Right::Read, &want.name)
                     })
                 }
-                _ => access().map(drop),
+                SessionAction::Relax(relax) => access()?.key(Right::Write, &relax.key(*lease)),
+                SessionAction::Close => access()?.lease(Right::Write, leases, *lease),
+                SessionAction::Open { .. }
+                | SessionAction::Attach { .. }
+                | SessionAction::Leave { .. } => access().map(drop),
             },
             Command::LeaseGrant { .. } => self.check_user(principal),
             Command::LeaseRevoke { id } => access()?.lease(Right::Write, leases, *id),

@@ -92,6 +92,13 @@ impl Enter {
     }
 }
 
+impl Relax {
+    /// The key that it writes, if it has an effect.
+    pub(in crate::machine) fn key(&self, lease: LeaseId) -> Bytes {
+        request_key(&self.name, lease, self.id)
+    }
+}
+
 /// Why a command of a session has no effect. The order is part of the digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SessionRejection {

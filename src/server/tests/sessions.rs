@@ -8,6 +8,7 @@ use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
 use crate::api::grpc::status::reason_of;
+use crate::machine::{Alarm, AlarmAction, AlarmKind, Command};
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::{LeaseRevokeRequest, PutRequest};
@@ -261,6 +262,29 @@ async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
 }
 
 #[tokio::test]
+async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
+    let members = three().await;
+    let mut bystander = Stream::open(&members[1]).await;
+    let mut busy = Vec::new();
+    for _ in 0..10 {
+        let mut stream = Stream::open(&members[1]).await;
+        stream.take(1, &[("n", READ)]).await;
+        busy.push(stream);
+    }
+    // The alarm holds up each Leave, and the commands with its id behind it. They exceed the connection's window.
+    let alarm = Alarm { member: members[0].node().identity().member_id, kind: AlarmKind::Corrupt };
+    members[0].node().propose(None, Command::Alarm(AlarmAction::Raise(alarm))).await.unwrap();
+    let name = "n".repeat(100_000);
+    for stream in &busy {
+        stream.send(Request::Leave(Leave { id: 1 }));
+        (0..60).for_each(|_| stream.send(Request::Enter(enter(1, &[(&name, READ)]))));
+    }
+    for id in 1..=100 {
+        assert!(matches!(bystander.ask(Request::Ping(Ping { id })).await, Response::Renewed(_)));
+    }
+}
+
+#[tokio::test]
 async fn a_loss_is_sent_before_a_later_renewal() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -403,6 +427,11 @@ async fn a_session_belongs_to_its_user() {
     own.take(3, &[("rw2", READ)]).await;
     own.leave(1).await;
     Stream::open_as(member, &user).await.take(1, &[("rw", WRITE)]).await;
+
+    let secret = PutRequest { key: "secret".into(), lease: own.lease, ..PutRequest::default() };
+    KvClient::new(member.connect().await).put(by(&root, secret)).await.unwrap();
+    own.send(Request::Close(Close {}));
+    assert_eq!(own.end().await, denied, "it would delete a key of another user");
 }
 
 #[tokio::test]

@@ -83,8 +83,6 @@ pub enum LockRefusal {
     NoHistory,
     /// `after` of a survey is not the `next` of another.
     NotACursor,
-    /// The client does not read its stream.
-    SlowClient,
 }
 
 impl From<LockRefusal> for Status {
@@ -145,10 +143,6 @@ impl From<LockRefusal> for Status {
                 unavailable(Reason::OutcomeUnknown, "the outcome is not known")
             }
             LockRefusal::Stopping => unavailable(Reason::Stopping, "the member stops"),
-            LockRefusal::SlowClient => unavailable(
-                Reason::OutcomeUnknown,
-                "the client does not read its stream: attach again",
-            ),
             LockRefusal::TimedOut => late(Reason::OutcomeUnknown, "timed out"),
             LockRefusal::DeadlineNear => {
                 late(Reason::NotGrantedInTime, "not granted before the deadline")

@@ -1,10 +1,11 @@
 //! `Locks/Session` on the member that receives it: serves the stream if it leads, and else forwards it.
 //!
 //! - [`convert`]: the messages;
-//! - [`forward`]: the way from a follower to the leader.
+//! - [`forward`], [`link`]: the way from a follower to the leader.
 
 mod convert;
 mod forward;
+mod link;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,10 +157,10 @@ async fn run(
 }
 
 /// `messages`, and then the error with which their task has ended, if any.
-fn with_end(
-    messages: impl Stream<Item = pb::SessionResponse> + Send + 'static,
+fn with_end<T: Send + 'static>(
+    messages: impl Stream<Item = T> + Send + 'static,
     end: oneshot::Receiver<Result<(), Status>>,
-) -> Responses {
+) -> BoxStream<'static, Result<T, Status>> {
     let error = |end: Result<Result<(), Status>, _>| {
         std::future::ready(end.unwrap_or_else(|_| Err(LockRefusal::Stopping.into())).err().map(Err))
     };
