@@ -46,13 +46,6 @@ pub fn releases() -> [&'static Path; 2] {
     found.each_ref().map(PathBuf::as_path)
 }
 
-/// The program that a variable names; `made_by` makes such a program.
-fn required(variable: &str, made_by: &str) -> PathBuf {
-    let path = std::env::var_os(variable);
-    let path = path.unwrap_or_else(|| panic!("{variable} names no program: `{made_by}` makes it"));
-    existing(path.into(), &format!("{variable} names no file"))
-}
-
 /// etcd's command line client: `ETCDCTL`, else the first `etcdctl` on the path.
 ///
 /// # Panics
