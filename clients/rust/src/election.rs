@@ -6,9 +6,12 @@ use tonic::metadata::MetadataMap;
 use crate::calls::{Changes, Effect};
 use crate::client::Client;
 use crate::error::Error;
+use crate::fallback;
 use crate::held::{Grant, Held};
 use crate::pb::holdfast::observe_response::Response;
-use crate::pb::holdfast::{ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse};
+use crate::pb::holdfast::{
+    ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse, Reason,
+};
 use crate::request::Request;
 
 /// An observer keeps this many unread changes.
@@ -39,7 +42,11 @@ impl Client {
                     None => {}
                 }
             };
-            session.follow("/holdfast.v1.Elections/Observe", request, receive).await
+            let name = request.name.clone();
+            match session.follow("/holdfast.v1.Elections/Observe", request, receive).await {
+                error if error.reason() != Reason::ClusterVersion => error,
+                _ => fallback::observe(&session, &name, report).await,
+            }
         });
         Ok(Observer { changes, _client: self.clone() })
     }
@@ -108,11 +115,17 @@ impl Grant {
     /// As [`Grant::put`].
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), Error> {
         self.check()?;
-        let (name, value) = (self.places().swap_remove(0).name, value.as_ref().to_vec().into());
-        let request = ProclaimRequest { name, term: self.token(), value };
+        let (name, value) =
+            (self.places().swap_remove(0).name, Bytes::copy_from_slice(value.as_ref()));
+        let request = ProclaimRequest { name, term: self.token(), value: value.clone() };
         let path = "/holdfast.v1.Elections/Proclaim";
         let answer = self.view.session.call(path, Effect::Writes, request, MetadataMap::new());
-        answer.await.map(drop::<tonic::Response<ProclaimResponse>>)
+        match answer.await {
+            Err(error) if error.reason() == Reason::ClusterVersion => {
+                fallback::proclaim(self, value).await
+            }
+            answer => answer.map(drop::<tonic::Response<ProclaimResponse>>),
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 
 use crate::calls::Effect;
 use crate::error::Error;
+use crate::fallback;
 use crate::held::Grant;
 use crate::pb::etcd::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RequestOp,
@@ -67,6 +68,7 @@ impl Grant {
         A: Message + Default + 'static,
     {
         self.check()?;
+        let is_probed = fallback::probe_fences(&self.view.session).await?;
         let (places, mut fences) = (self.places(), MetadataMap::new());
         for place in &places {
             let header =
@@ -76,7 +78,7 @@ impl Grant {
         }
         let answer = self.view.session.call(path, effect, request, fences).await?;
         let checked = answer.metadata().get("holdfast-fence-checked");
-        if checked.is_none_or(|checked| *checked != places.len().to_string()) {
+        if !is_probed && checked.is_none_or(|checked| *checked != places.len().to_string()) {
             let text = "the call took effect without its fence: only Holdfast checks fences";
             return Err(Error::refusal(Reason::ClusterVersion, text));
         }

@@ -31,6 +31,13 @@
 //! No client can stop a process that is paused between its check and its write. So pass [`Grant::token`] to the store
 //! that the lock protects, and let it refuse smaller tokens. The example `postgres_fence` shows how.
 //!
+//! # etcd and earlier clusters
+//!
+//! Exclusive locks and elections also work on etcd, and on Holdfast before cluster version 2, even while that is
+//! upgraded. Other requests fail there with [`Reason::ClusterVersion`], and so do fenced calls on etcd.
+//!
+//! # Runtimes
+//!
 //! The futures of this crate run on any executor. The crate does not print, exit or install signal handlers.
 
 #![forbid(unsafe_code)]
@@ -43,6 +50,7 @@ mod defect;
 mod dial;
 mod election;
 mod error;
+mod fallback;
 mod group;
 mod held;
 mod keys;

@@ -7,12 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryFutureExt, stream};
+use futures::{Stream, StreamExt, TryFutureExt};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use tokio::sync::mpsc;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
@@ -83,9 +82,8 @@ impl Link {
     /// Opens `Locks/Session`.
     pub async fn session(
         &self,
-        mut requests: mpsc::UnboundedReceiver<SessionRequest>,
+        requests: impl Stream<Item = SessionRequest> + Send + 'static,
     ) -> Result<BoxStream<'static, Result<SessionResponse, Status>>, Status> {
-        let requests = stream::poll_fn(move |context| requests.poll_recv(context));
         self.streaming("/holdfast.v1.Locks/Session", requests).await
     }
 

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::dial::Connector;
 use crate::error::{Error, Loss};
+use crate::fallback::Fallback;
 use crate::link::{Link, Login};
 use crate::machine::{Action, Asked, Event, Machine, Settings, Status, Ticket, Update, Wish};
 use crate::pb::holdfast::SessionRequest;
@@ -44,6 +45,7 @@ pub(crate) struct Session {
     pub status: watch::Sender<Status>,
     /// The connection on which the session is attached. Other calls use it too, because the renewals check it.
     pub link: watch::Sender<Option<Link>>,
+    pub fallback: Fallback,
     pid: u32,
     core: Mutex<Core>,
     wake: Notify,
@@ -96,6 +98,7 @@ impl Session {
             runtime,
             status: watch::Sender::default(),
             link: watch::Sender::default(),
+            fallback: Fallback::default(),
             pid: std::process::id(),
             core: Mutex::new(core),
             wake: Notify::new(),
@@ -218,7 +221,7 @@ impl Session {
         let ended = async {
             let link =
                 Link::connect(urls[endpoint].clone(), connector.clone(), login.clone()).await?;
-            let mut responses = link.session(requests).await?;
+            let mut responses = self.fallback.open(&link, requests).await?;
             while let Some(message) = responses.next().await {
                 // A message of a later release is empty here.
                 let Some(response) = message?.response else { continue };
