@@ -37,6 +37,13 @@ impl BootTime {
     }
 }
 
+impl From<Duration> for BootTime {
+    /// From a reading of `CLOCK_BOOTTIME`.
+    fn from(since_start: Duration) -> BootTime {
+        BootTime(since_start)
+    }
+}
+
 impl Add<Duration> for BootTime {
     type Output = BootTime;
 

@@ -15,7 +15,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
 use super::notice;
-use super::outage::Outage;
+use super::outage;
 use super::progress::Progress;
 use crate::api::etcd::maintenance::NO_BACKUP;
 use crate::client::ClientError;
@@ -163,7 +163,7 @@ async fn receive<T>(
     if is_learner {
         return part.await.map_err(Failure::Call);
     }
-    let received = Outage::new(Some(endpoints.time_limit()), None).beside(endpoints, part).await;
+    let received = outage::beside(endpoints, part).await;
     received
         .map_err(|error| Failure::Final(error.into()))?
         .ok_or(Failure::Switched)?

@@ -3,8 +3,8 @@
 //! Most subcommands are clients that use the public API over the network, and no server code in this process.
 //! `restore` only works on files.
 //!
-//! Each variant of [`Command`] has the module of its name. `lock` and `elect` keep their place with [`session`] and run
-//! their command with [`job`]. The other modules parse arguments and format output.
+//! Each variant of [`Command`] has the module of its name. `lock` and `elect` keep their place with the crate
+//! `holdfast-client` and run their command with [`job`]. The other modules parse arguments and format output.
 
 mod bench;
 mod boot_time;
@@ -23,7 +23,6 @@ mod outage;
 mod output;
 mod progress;
 mod restore;
-mod session;
 mod snapshot;
 mod snapshot_target;
 mod status;

@@ -1,15 +1,16 @@
-//! Keeps a command that waits, follows or saves at a member that is part of the cluster.
+//! Notices that a command which waits, follows or saves has lost the cluster.
 //!
 //! A long call cannot tell a quiet member from one that is cut off or gone, so the member is probed meanwhile. The
-//! call is given up only for an endpoint that is healthy, because it may continue once an outage is over.
+//! call is given up only for an endpoint that is healthy, because it may continue once an outage is over. A session
+//! moves by itself, and only needs its outages reported and limited.
 
 use std::time::Duration;
 
+use holdfast_client::Client;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
-use crate::cli::notice;
-use crate::client::endpoints::Endpoints;
+use super::notice;
+use crate::client::endpoints::{CALL_TIMEOUT, Endpoints};
 use crate::client::{ClientError, RETRY_PAUSE};
 
 /// The pause between two probes of the member that has the call.
@@ -17,135 +18,119 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter outage, such as an election, is not reported.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// After this many calls in a row have failed at once, members count as unreachable although they answer probes.
-const MAX_QUICK_FAILURES: usize = 10;
+/// Waits for `call`, which is at the current endpoint. Returns `None` if that has failed two probes first and
+/// `endpoints` has switched to a healthy one, which takes at most about 5 s.
+///
+/// # Errors
+///
+/// [`ClientError::Unreachable`] if no endpoint is healthy for [`Endpoints::time_limit`].
+pub async fn beside<T>(
+    endpoints: &mut Endpoints,
+    call: impl Future<Output = T>,
+) -> Result<Option<T>, ClientError> {
+    tokio::select! {
+        biased;
+        result = call => Ok(Some(result)),
+        switched = switch_from_failed(endpoints) => switched.map(|()| None),
+    }
+}
 
-/// Tracks how long no endpoint has been healthy.
-pub struct Outage {
-    last_contact: Instant,
-    /// How long an outage may last; `None` means without a limit.
+async fn switch_from_failed(endpoints: &mut Endpoints) -> Result<(), ClientError> {
+    let mut outage = Outage::new();
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        if endpoints.probe().await.is_ok() {
+            outage.end();
+            continue;
+        }
+        let mut switched = endpoints.clone();
+        if !switched.switch_to_healthy().await {
+            if outage.since.elapsed() >= endpoints.time_limit() {
+                return Err(switched.unreachable_error().await);
+            }
+            outage.report(&switched).await;
+            continue;
+        }
+        outage.end();
+        if endpoints.probe().await.is_err() {
+            *endpoints = switched;
+            return Ok(());
+        }
+    }
+}
+
+/// Runs while `client` waits for a lock, and returns when an outage has lasted for `limit` or lasts after `deadline`.
+/// A cluster that was never reached is more likely a mistake, and gets only [`Endpoints::time_limit`].
+pub async fn of_session(
+    client: &Client,
+    endpoints: &Endpoints,
     limit: Option<Duration>,
-    /// When the command stops waiting.
     deadline: Option<Instant>,
-    /// How many calls have failed since then.
-    late_failures: usize,
-    /// How many calls have failed since the last contact.
-    quick_failures: usize,
+) -> ClientError {
+    let (mut outage, mut status, mut was_reached) = (Outage::new(), client.status(), false);
+    let mut has_reported_refusal = false;
+    loop {
+        sleep(RETRY_PAUSE).await;
+        let now = status.borrow().clone();
+        if now.endpoint.is_some() || now.refusal.is_some() {
+            was_reached = true;
+            outage.end();
+            match now.refusal {
+                Some(refusal) if !std::mem::replace(&mut has_reported_refusal, true) => {
+                    notice::print(format_args!("{refusal}; still waiting"));
+                }
+                Some(_) => {}
+                None => {
+                    _ = status.wait_for(|status| status.endpoint.is_none()).await;
+                    outage.end();
+                }
+            }
+            continue;
+        }
+        let mut endpoints = endpoints.clone();
+        endpoints.follow(&now);
+        let limit = if was_reached { limit } else { Some(endpoints.time_limit()) };
+        let is_over = limit.is_some_and(|limit| outage.since.elapsed() >= limit)
+            || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        if is_over && !now.failures.is_empty() {
+            let verdict = async {
+                // A member that answers probes may only be slow.
+                if endpoints.switch_to_healthy().await {
+                    sleep(2 * CALL_TIMEOUT).await;
+                }
+                endpoints.unreachable_error().await
+            };
+            tokio::select! {
+                error = verdict => return error,
+                _ = status.wait_for(|status| status.endpoint.is_some()) => {}
+            }
+        } else if was_reached {
+            outage.report(&endpoints).await;
+        }
+    }
+}
+
+/// The time since a member has last answered.
+struct Outage {
+    since: Instant,
     is_reported: bool,
-    is_silent: bool,
 }
 
 impl Outage {
-    pub fn new(limit: Option<Duration>, deadline: Option<Instant>) -> Outage {
-        Outage {
-            last_contact: Instant::now(),
-            limit,
-            deadline,
-            late_failures: 0,
-            quick_failures: 0,
-            is_reported: false,
-            is_silent: false,
-        }
+    fn new() -> Outage {
+        Outage { since: Instant::now(), is_reported: false }
     }
 
-    /// For a call in the background: an outage neither ends it nor is reported.
-    pub fn silent() -> Outage {
-        Outage { is_silent: true, ..Outage::new(None, None) }
-    }
-
-    /// Runs beside a call to the current endpoint. Returns when that has failed two probes and `endpoints` has
-    /// switched to a healthy one, which takes at most about 5 s.
-    ///
-    /// # Errors
-    ///
-    /// [`ClientError::Unreachable`] if no endpoint is healthy at the limit or the deadline.
-    async fn watch(&mut self, endpoints: &mut Endpoints) -> Result<(), ClientError> {
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            if endpoints.probe().await.is_ok() {
-                self.end();
-                continue;
-            }
-            let mut switched = endpoints.clone();
-            if !switched.switch_to_healthy().await {
-                self.continues(&switched).await?;
-                continue;
-            }
-            self.end();
-            if endpoints.probe().await.is_err() {
-                *endpoints = switched;
-                return Ok(());
-            }
-        }
-    }
-
-    /// Waits for `call`, which is at the current endpoint. Returns `None` if [`Outage::watch`] has switched to
-    /// another one first.
-    pub async fn beside<T>(
-        &mut self,
-        endpoints: &mut Endpoints,
-        call: impl Future<Output = T>,
-    ) -> Result<Option<T>, ClientError> {
-        tokio::select! {
-            biased;
-            result = call => Ok(Some(result)),
-            switched = self.watch(endpoints) => switched.map(|()| None),
-        }
-    }
-
-    /// Switches to a healthy endpoint after a call has failed with `failure`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Outage::watch`], and if calls still fail after the deadline.
-    pub async fn recover(
-        &mut self,
-        endpoints: &mut Endpoints,
-        failure: &Status,
-    ) -> Result<(), ClientError> {
-        endpoints.record_failure(failure);
-        self.late_failures += usize::from(self.is_after_deadline());
-        // One more than the endpoints, because a login may have expired.
-        if self.late_failures > endpoints.len() {
-            return Err(endpoints.unreachable_error().await);
-        }
-        self.quick_failures += 1;
-        if self.quick_failures > MAX_QUICK_FAILURES {
-            self.continues(endpoints).await?;
-            sleep(PROBE_INTERVAL).await;
-        }
-        loop {
-            sleep(RETRY_PAUSE).await;
-            // The outage ends only when the next call lasts.
-            if endpoints.switch_to_healthy().await {
-                return Ok(());
-            }
-            self.continues(endpoints).await?;
-        }
-    }
-
-    /// Records that a member has answered.
-    pub fn end(&mut self) {
-        (self.last_contact, self.quick_failures) = (Instant::now(), 0);
-        if std::mem::take(&mut self.is_reported) {
+    fn end(&mut self) {
+        if std::mem::replace(self, Outage::new()).is_reported {
             notice::print("the cluster is reachable again");
         }
     }
 
-    pub fn is_after_deadline(&self) -> bool {
-        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
-    }
-
-    /// Records that no endpoint is healthy.
-    async fn continues(&mut self, endpoints: &Endpoints) -> Result<(), ClientError> {
-        let length = self.last_contact.elapsed();
-        if self.is_after_deadline() || self.limit.is_some_and(|limit| length >= limit) {
-            return Err(endpoints.unreachable_error().await);
-        }
-        if length >= REPORT_AFTER && !self.is_reported && !self.is_silent {
+    async fn report(&mut self, endpoints: &Endpoints) {
+        if self.since.elapsed() >= REPORT_AFTER && !self.is_reported {
             notice::print(format_args!("{}; still waiting", endpoints.unreachable_error().await));
             self.is_reported = true;
         }
-        Ok(())
     }
 }

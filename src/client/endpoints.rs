@@ -22,7 +22,7 @@ use super::{ClientError, RETRY_PAUSE};
 use crate::dial::Dial;
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::tls::speaks_tls;
+use crate::tls::{Dialer, speaks_tls};
 
 /// The timeout of a call that does not wait for other clients.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,8 +34,6 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The head start of each endpoint over the next one when all are probed, so that healthy ones are used in turn.
 const PROBE_STAGGER: Duration = Duration::from_millis(50);
-/// How many calls of [`Endpoints::first_answer`] stay open while no member answers.
-const MAX_OPEN_ATTEMPTS: u32 = 8;
 /// The maximum of bytes to read from `/health`.
 const HEALTH_BYTES: usize = 1 << 10;
 
@@ -49,6 +47,8 @@ const NO_LEADER: &str = "it has no leader: a majority of the members must run an
 pub struct Endpoints {
     members: Vec<Member>,
     current: usize,
+    dialer: Arc<Dialer>,
+    dial_timeout: Duration,
     login: Option<Arc<Login>>,
     time_limit: Duration,
     /// The last error of each member that has failed, by its index.
@@ -96,7 +96,15 @@ impl Endpoints {
         });
         let members = members.collect::<Result<_, _>>()?;
         let (time_limit, failures) = (CALL_TIMEOUT, BTreeMap::new());
-        Ok(Endpoints { members, current: 0, login: None, time_limit, failures })
+        Ok(Endpoints {
+            members,
+            current: 0,
+            dialer,
+            dial_timeout,
+            login: None,
+            time_limit,
+            failures,
+        })
     }
 
     /// Sets the login, which the first call uses to get a token.
@@ -112,6 +120,29 @@ impl Endpoints {
     /// How long all members may be unreachable before a caller gives up.
     pub fn time_limit(&self) -> Duration {
         self.time_limit
+    }
+
+    /// The settings for a session at these endpoints, with the same TLS and login.
+    pub fn session_config(&self) -> holdfast_client::Config {
+        let (dialer, limit) = (self.dialer.clone(), self.dial_timeout);
+        let dial = move |url: Uri| {
+            tokio::time::timeout(limit, dialer.dial(&url))
+                .map(|dialed| dialed.map_err(std::io::Error::from)?)
+        };
+        let urls = self.members.iter().map(Member::endpoint);
+        let config = holdfast_client::Config::default().endpoints(urls).connector(dial);
+        self.login.iter().fold(config, |config, login| login.apply_to(config))
+    }
+
+    /// Takes over the member at which a session is attached, and why the others have failed.
+    pub fn follow(&mut self, session: &holdfast_client::Status) {
+        for (at, member) in self.members.iter().enumerate() {
+            let url = member.endpoint();
+            self.failures.extend(session.failures.get(&url).map(|failure| (at, failure.clone())));
+            if session.endpoint == Some(url) {
+                self.current = at;
+            }
+        }
     }
 
     pub fn channel(&self) -> Channel {
@@ -203,36 +234,6 @@ impl Endpoints {
         false
     }
 
-    /// Makes `call` until it succeeds, and stays with the member that has answered. After each `interval` it also
-    /// tries the next endpoint but keeps the earlier calls open, because an overloaded member is slow but alive.
-    pub async fn first_answer<T, F>(&mut self, interval: Duration, call: impl Fn(Channel) -> F) -> T
-    where
-        F: Future<Output = Result<T, Status>>,
-    {
-        let (mut calls, mut latest) = (FuturesUnordered::new(), 0_u64);
-        loop {
-            latest += 1;
-            let attempt = (latest, self.current, self.members[self.current].clone());
-            let limited = within(interval * MAX_OPEN_ATTEMPTS, call(self.channel()));
-            calls.push(limited.map(move |result| (attempt, result)));
-            let mut next_attempt = std::pin::pin!(sleep(interval));
-            loop {
-                tokio::select! {
-                    Some(((number, at, member), result)) = calls.next() => match result {
-                        Ok(answer) => {
-                            (self.current, self.members[at]) = (at, member);
-                            return answer;
-                        }
-                        Err(_) if number == latest => next_attempt.set(sleep(RETRY_PAUSE)),
-                        Err(_) => {}
-                    },
-                    () = &mut next_attempt => break,
-                }
-            }
-            self.rotate();
-        }
-    }
-
     /// Tries `call` on each endpoint in turn until one responds. Gives up once all were tried and `limit` has
     /// passed. Each attempt is limited to [`CALL_TIMEOUT`], so `call` must not block on other clients.
     ///
@@ -273,6 +274,11 @@ impl Endpoints {
 impl Member {
     fn address(&self) -> &str {
         self.url.authority().map_or("", |authority| authority.as_str())
+    }
+
+    /// The URL without the slash of its empty path.
+    fn endpoint(&self) -> String {
+        self.url.to_string().trim_end_matches('/').to_owned()
     }
 
     fn reconnected(&self) -> Member {
@@ -367,27 +373,9 @@ pub fn is_retryable(status: &Status) -> bool {
     }
 }
 
-/// Whether an alarm, a full disk or a limit refuses a call. That lasts until an operator acts or load falls.
-pub fn is_refused_for_now(status: &Status) -> bool {
-    matches!(status.code(), Code::ResourceExhausted | Code::DataLoss) && !is_retryable(status)
-}
-
 /// Whether this is the error of a learner for a call that only voters serve.
 pub fn is_learner_error(status: &Status) -> bool {
     status.message().ends_with("rpc not supported for learner")
-}
-
-/// Whether `status` means that the lease or key of a holder or waiter is gone. Every member would report the same.
-pub fn is_session_ended(status: &Status) -> bool {
-    match status.code() {
-        Code::NotFound | Code::FailedPrecondition => !is_learner_error(status),
-        // etcd's lock and election services use this code for every error.
-        Code::Unknown => {
-            let ends = ["requested lease not found", "session is expired"];
-            ends.iter().any(|end| status.message().ends_with(end))
-        }
-        _ => false,
-    }
 }
 
 /// The root cause of an error. The transport's own text only says that something has failed.
@@ -402,11 +390,14 @@ pub fn reason(status: &Status) -> String {
 pub fn rejection_message(status: &Status) -> String {
     let message = status.message().trim_start_matches("holdfast: ");
     if message.ends_with(NO_USER) {
-        return format!(
-            "the cluster requires a login ({NO_USER}): give --user, or set ETCDCTL_USER"
-        );
+        return login_required();
     }
     message.to_owned()
+}
+
+/// The text for [`NO_USER`], for people.
+pub fn login_required() -> String {
+    format!("the cluster requires a login ({NO_USER}): give --user, or set ETCDCTL_USER")
 }
 
 pub fn root_cause(error: &dyn Error) -> String {
@@ -422,12 +413,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ended_session_is_distinguished_from_a_failure() {
-        assert!(is_session_ended(&Status::not_found("holdfast: lease not found")));
-        assert!(is_session_ended(&Status::unknown("etcdserver: requested lease not found")));
-        assert!(!is_session_ended(&Status::unknown("context canceled")));
+    fn a_call_that_a_learner_refuses_is_retried_on_other_endpoints() {
         let learner = Status::failed_precondition("etcdserver: rpc not supported for learner");
-        assert!(!is_session_ended(&learner) && is_retryable(&learner));
+        assert!(is_retryable(&learner));
     }
 
     #[test]

@@ -114,6 +114,11 @@ impl Login {
         Login { name, password: Secret(password), token: Mutex::default() }
     }
 
+    /// Makes a session log in as this user.
+    pub fn apply_to(&self, config: holdfast_client::Config) -> holdfast_client::Config {
+        config.login(&self.name, &self.password.0)
+    }
+
     /// Returns the token for a call through `channel`. Logs in if necessary.
     async fn token(self: &Arc<Self>, channel: transport::Channel) -> Result<Token, Status> {
         let cached = self.cached_token().clone();

@@ -1,7 +1,7 @@
 //! Connections to a cluster as its client, for the commands and for discovery.
 //!
 //! [`endpoints`] tries the members in turn, [`login`] adds the user's token to each call, and [`tls`] has the options
-//! for encrypted connections.
+//! for encrypted connections. Locks are held through the crate `holdfast-client`, with the same options.
 
 pub mod endpoints;
 pub mod login;
@@ -16,7 +16,7 @@ use crate::tls::TlsError;
 /// The pause between two attempts.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a call failed, or a place in a queue was lost.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("endpoint {0}: write http:// or https://")]
@@ -27,8 +27,6 @@ pub enum ClientError {
     Tls(#[from] TlsError),
     #[error("no password for user {0}: give --password, or set ETCDCTL_PASSWORD")]
     NoPassword(String),
-    #[error("the place in the queue was lost: {0}")]
-    Ended(String),
     #[error("the cluster is out of reach: {0}")]
     Unreachable(String),
     #[error("{}", endpoints::rejection_message(.0))]

@@ -13,6 +13,7 @@ mod guard;
 mod sentinel;
 mod signals;
 mod spawn;
+mod state;
 mod stop;
 mod terminal;
 mod tree;
@@ -35,9 +36,9 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::watch;
 
 use super::notice;
-use super::session::{HoldState, wait_until};
 use guard::{KILL_PAUSES, Order, Report};
 pub use signals::Signals;
+pub use state::{HoldState, wait_until};
 pub use stop::{OnLost, StopPolicy};
 use terminal::Terminal;
 
@@ -219,7 +220,7 @@ impl Progress {
     }
 }
 
-/// Starts the job, and then passes renewals, the loss and signals to the guard.
+/// Starts the job, and then passes renewals, the loss, a transfer and signals to the guard.
 async fn send_orders(
     mut socket: WriteHalf<'_>,
     variables: Vec<(String, Option<String>)>,
@@ -230,11 +231,16 @@ async fn send_orders(
     let deadlines = |state: &HoldState| policy.deadlines(state.since, state.ttl);
     let mut order = Order::Start { variables, deadlines: deadlines(&state.borrow()) };
     state.mark_changed();
+    let (mut transfers, mut has_yielded) = (state.clone(), false);
     loop {
         // If the guard has ended, its reports end too.
         _ = socket.write_all(&guard::line(&order)).await;
         order = tokio::select! {
             signal = signals.next() => Order::Signal(signal),
+            Ok(_) = transfers.wait_for(|state| state.yields), if !has_yielded => {
+                has_yielded = true;
+                Order::Signal(libc::SIGTERM)
+            }
             Ok(()) = state.changed() => {
                 let state = state.borrow_and_update();
                 if state.loss.is_some() { Order::Lost } else { Order::Renewed(deadlines(&state)) }

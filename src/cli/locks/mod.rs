@@ -1,4 +1,5 @@
-//! `locks` and `elections`: show holders, waiters and proclaimed values, and release locks by force.
+//! `locks` and `elections`: show holders, waiters and proclaimed values, release locks by force, and transfer
+//! leadership.
 //!
 //! A plain etcd has no such service. There `ls`, `show` and `watch` read the keys `NAME/LEASEHEX` that are
 //! attached to the lease in their name, and print a note.
@@ -6,6 +7,7 @@
 mod history;
 mod inferred;
 mod table;
+pub mod transfer;
 pub mod waiting;
 
 use std::io::{self, Write};
@@ -21,9 +23,8 @@ use tonic::Code;
 use super::cluster::ClusterOptions;
 use super::lock::default_owner;
 use super::notice;
-use super::outage::Outage;
+use super::outage;
 use super::output::{OutputOptions, json_line};
-use super::session::owner_text;
 use crate::client::ClientError;
 use crate::client::endpoints::{Endpoints, reason, with_leader};
 use crate::client::login::Channel;
@@ -34,6 +35,7 @@ use crate::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
 use crate::types::text::escaped;
+pub use table::{SHARED_LIMIT, owner_text};
 
 const EXIT_UNREACHABLE: u8 = 76;
 
@@ -57,13 +59,13 @@ pub struct Options {
 const LOCKS_HELP: &str = "\
 Examples:
   holdfast locks                  all locks and elections: the same as holdfast locks ls
-  holdfast locks show deploy      one lock, with its holder and waiters
+  holdfast locks show deploy      one lock, with its holders and waiters
   holdfast locks history deploy   who has held it, and how that ended
   holdfast locks release deploy --token 52 --reason 'host is gone'";
 
 #[derive(Debug, Clone, Subcommand)]
 enum Action {
-    /// List locks and elections, one per line
+    /// List locks and elections, one line per holder
     Ls {
         /// Only names with this prefix
         #[arg(default_value = "")]
@@ -71,7 +73,7 @@ enum Action {
         #[command(flatten)]
         common: CommonOptions,
     },
-    /// Show one lock with its holder and waiters
+    /// Show one lock with its holders and waiters
     Show {
         /// Name of the lock
         name: String,
@@ -133,6 +135,8 @@ enum ElectionsAction {
         #[command(flatten)]
         common: CommonOptions,
     },
+    /// Make a waiting candidate the leader, by asking those ahead of it to yield
+    Transfer(transfer::Options),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -157,6 +161,8 @@ enum LocksError {
     NoHistory,
     #[error("stale token {token}: {now}")]
     Stale { token: i64, now: String },
+    #[error(transparent)]
+    Transfer(#[from] transfer::TransferError),
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
 }
@@ -170,8 +176,10 @@ pub async fn run(options: Options) -> ExitCode {
 /// Runs the subcommand `elections`.
 pub async fn elections(options: ElectionsOptions) -> ExitCode {
     let all = ElectionsAction::Ls { prefix: String::new(), common: options.common };
-    let ElectionsAction::Ls { prefix, common } = options.action.unwrap_or(all);
-    code(list_elections(&prefix, &common).await)
+    code(match options.action.unwrap_or(all) {
+        ElectionsAction::Ls { prefix, common } => list_elections(&prefix, &common).await,
+        ElectionsAction::Transfer(options) => transfer::run(options).await,
+    })
 }
 
 fn code(done: Result<(), LocksError>) -> ExitCode {
@@ -276,11 +284,12 @@ async fn release(
     });
     match released.await {
         Err(ClientError::Refused(status)) if status.code() == Code::FailedPrecondition => {
-            let holder = get(endpoints, name).await?.holder;
-            let name = escaped(name.as_bytes());
-            let now = match holder {
+            let lock = get(endpoints, name).await?;
+            let (name, others) = (escaped(name.as_bytes()), table::other_holders_text(&lock));
+            let now = match &lock.holder {
                 Some(holder) => {
-                    format!("{name} is held by {}, token {}", owner_text(&holder), holder.token)
+                    let (owner, token) = (owner_text(holder), holder.token);
+                    format!("{name} is held by {owner}, token {token}{others}")
                 }
                 None => format!("nobody holds {name}"),
             };
@@ -288,7 +297,8 @@ async fn release(
         }
         released => released?,
     };
-    let place = before.holder.iter().chain(&before.waiters).find(|place| place.token == token);
+    let mut places = table::holders(&before).iter().chain(&before.waiters);
+    let place = places.find(|place| place.token == token);
     let owner = place.map_or_else(|| "a holder that no longer exists".to_owned(), owner_text);
     let text = match common.output.is_json() {
         true => json_line(&json!({ "name": name, "token": token, "taken_from": owner })),
@@ -299,7 +309,9 @@ async fn release(
 
 async fn list_elections(prefix: &str, common: &CommonOptions) -> Result<(), LocksError> {
     let mut endpoints = common.cluster.open()?;
-    let locks = list(&mut endpoints, prefix).await?;
+    let mut locks = list(&mut endpoints, prefix).await?;
+    // The members of a group have values too, but only an exclusive holder leads.
+    locks.retain(|lock| !lock.holder.as_ref().is_some_and(table::is_shared));
     let mut elections = with_values(&endpoints, locks).await?;
     // Holders of locks do not proclaim a value.
     elections.retain(|(_, value)| !value.is_empty());
@@ -365,13 +377,16 @@ async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>
 /// Prints the lock after each change until a signal ends the process. If the member fails, the next endpoint is
 /// used and prints the current state again.
 async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), LocksError> {
-    let mut header = !json;
+    let mut was_plain = false;
     let mut on_change = |lock: Lock| {
         print(&[lock], json, |locks| {
             let text = table::format_locks(locks);
-            let rows = if header { 0 } else { text.find('\n').map_or(0, |at| at + 1) };
-            header = false;
-            text[rows..].to_owned()
+            // A state with shared holders has more columns and several lines, so it gets a header of its own.
+            let is_plain = !locks[0].holder.as_ref().is_some_and(table::is_shared);
+            match std::mem::replace(&mut was_plain, is_plain) && is_plain {
+                true => text.split_once('\n').map_or("", |(_, rows)| rows).to_owned(),
+                false => text,
+            }
         })
     };
     loop {
@@ -411,8 +426,7 @@ async fn next_message<T>(
     responses: &mut tonic::Streaming<T>,
 ) -> Result<Result<T, String>, ClientError> {
     let address = endpoints.address().to_owned();
-    let mut outage = Outage::new(Some(endpoints.time_limit()), None);
-    let why = match outage.beside(endpoints, responses.message()).await? {
+    let why = match outage::beside(endpoints, responses.message()).await? {
         Some(Ok(Some(message))) => return Ok(Ok(message)),
         Some(Ok(None)) => "the stream ended".to_owned(),
         Some(Err(status)) => reason(&status),
@@ -442,6 +456,7 @@ fn print_with_value(
         let mut json = table::json(lock);
         if lock.holder.is_some() {
             json["holder"]["value"] = String::from_utf8_lossy(value).into();
+            json["holders"][0] = json["holder"].clone();
         }
         json_line(&json)
     };

@@ -12,11 +12,91 @@ use crate::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
 /// The text for a missing or unknown value.
 const PLACEHOLDER: &str = "-";
 
-/// One line per lock, with its holder.
+/// The limit of a place that `holdfast lock --shared` or a library's read lock has taken.
+pub const SHARED_LIMIT: u32 = u32::MAX;
+
+/// The holders of `lock`, as far as they are listed.
+pub fn holders(lock: &Lock) -> &[Place] {
+    if lock.holders.is_empty() { lock.holder.as_slice() } else { &lock.holders }
+}
+
+/// The number of holders, listed or not. Releases before 0.3.0 do not send it.
+fn holding(lock: &Lock) -> usize {
+    holders(lock).len().max(usize::try_from(lock.holding).unwrap_or(0))
+}
+
+/// Whether other places can hold the lock together with `place`.
+pub fn is_shared(place: &Place) -> bool {
+    place.limit > 1
+}
+
+/// The owner of a place, for people. Shows the key if the name is unknown.
+pub fn owner_text(place: &Place) -> String {
+    match (place.owner.as_str(), place.user.as_str()) {
+        ("", "") => format!("key {}", escaped(&place.key)),
+        ("", user) => format!("user {}", printable(user)),
+        (owner, "") => printable(owner),
+        (owner, user) => format!("{} (user {})", printable(owner), printable(user)),
+    }
+}
+
+/// What follows the name of the first holder: ` and 2 others`, or nothing.
+pub fn other_holders_text(lock: &Lock) -> String {
+    match holding(lock) {
+        0 | 1 => String::new(),
+        2 => " and 1 other".to_owned(),
+        all => format!(" and {} others", all - 1),
+    }
+}
+
+/// One line per holder of each lock.
 pub fn format_locks(locks: &[Lock]) -> String {
-    let header = ["NAME", "HOLDER", "ADDRESS", "LEASE", "LEFT", "HELD", "TOKEN", "WAITERS"];
-    let rows = locks.iter().map(|lock| row(lock, lock.holder.as_ref(), lock.waiting.to_string()));
-    aligned(&header, rows.collect())
+    let rows = locks.iter().flat_map(|lock| holder_rows(lock, &lock.waiting.to_string()));
+    with_shares("WAITERS", rows.collect())
+}
+
+/// A row, and the place that it shows.
+type Row<'a> = (Vec<String>, Option<&'a Place>);
+
+/// The rows of the holders, or one row for a lock without any.
+fn holder_rows<'a>(lock: &'a Lock, last: &str) -> Vec<Row<'a>> {
+    let listed = holders(lock).iter().map(|place| (row(lock, Some(place), last), Some(place)));
+    let mut rows: Vec<Row> = listed.collect();
+    let unlisted = holding(lock) - rows.len();
+    if rows.is_empty() || unlisted > 0 {
+        let mut cells = row(lock, None, last);
+        if unlisted > 0 {
+            cells[1] = format!("({unlisted} more)");
+        }
+        rows.push((cells, None));
+    }
+    rows
+}
+
+/// Aligns `rows`, whose last column is `last`. Weights and slots follow if any of the places is shared.
+fn with_shares(last: &str, rows: Vec<Row>) -> String {
+    let mut header = vec!["NAME", "HOLDER", "ADDRESS", "LEASE", "LEFT", "HELD", "TOKEN", last];
+    let has_shares = rows.iter().any(|(_, place)| place.is_some_and(is_shared));
+    if has_shares {
+        header.extend(["WEIGHT", "SLOT"]);
+    }
+    let extended = rows.into_iter().map(|(mut cells, place)| {
+        if has_shares {
+            let slot = place.filter(|place| is_shared(place)).and_then(|place| place.slot);
+            let shares = [place.map(weight_text), slot.map(|slot| slot.to_string())];
+            cells.extend(shares.map(|cell| cell.unwrap_or_else(|| PLACEHOLDER.to_owned())));
+        }
+        cells
+    });
+    aligned(&header, extended.collect())
+}
+
+fn weight_text(place: &Place) -> String {
+    match (place.weight, place.limit) {
+        _ if !is_shared(place) => "exclusive".to_owned(),
+        (1, SHARED_LIMIT) => "shared".to_owned(),
+        (weight, limit) => format!("{weight}/{limit}"),
+    }
 }
 
 /// One line per election, with its leader and the proclaimed value.
@@ -24,7 +104,7 @@ pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
     let header =
         ["NAME", "LEADER", "ADDRESS", "LEASE", "LEFT", "LEADS", "TERM", "WAITING", "VALUE"];
     let rows = elections.iter().map(|(lock, value)| {
-        let mut row = row(lock, lock.holder.as_ref(), lock.waiting.to_string());
+        let mut row = row(lock, lock.holder.as_ref(), &lock.waiting.to_string());
         row.push(value_text(value));
         row
     });
@@ -34,21 +114,26 @@ pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
 /// One line per place in the queue of a lock. Below them are requests to release the lock, forced releases, and
 /// the proclaimed value.
 pub fn format_places(lock: &Lock, value: &Bytes) -> String {
-    let header = ["NAME", "HOLDER", "ADDRESS", "LEASE", "LEFT", "HELD", "TOKEN", "POSITION"];
-    let holder = lock.holder.as_ref();
-    let mut rows = vec![row(lock, holder, holder.map_or(PLACEHOLDER, |_| "holder").to_owned())];
+    let mut rows = holder_rows(lock, lock.holder.as_ref().map_or(PLACEHOLDER, |_| "holder"));
     for place in &lock.waiters {
         let waits = match place.inferred {
             true => place.position.to_string(),
             false => format!("{} (waits {})", place.position, format_duration(place.waited_ms)),
         };
-        rows.push(row(lock, Some(place), waits));
+        rows.push((row(lock, Some(place), &waits), Some(place)));
     }
-    let mut table = aligned(&header, rows);
-    if !value.is_empty() {
+    let mut table = with_shares("POSITION", rows);
+    if lock.holders.is_empty() && !value.is_empty() {
         table += &format!("value: {}\n", value_text(value));
     }
-    if let Some(asked) = holder.and_then(|holder| holder.asked.as_ref()) {
+    for place in lock.holders.iter().chain(&lock.waiters).filter(|place| !place.value.is_empty()) {
+        table += &format!("value of token {}: {}\n", place.token, value_text(&place.value));
+    }
+    for place in holders(lock).iter().chain(&lock.waiters) {
+        let Some(asked) = &place.asked else { continue };
+        if is_shared(place) || place.position > 0 {
+            table += &format!("token {} was ", place.token);
+        }
         let told = if asked.told { "told" } else { "not told yet" };
         let (by, reason) = (or_placeholder(&asked.by), or_placeholder(&asked.reason));
         table +=
@@ -79,7 +164,7 @@ pub fn releaser_text(by: &str, user: &str, client: &str) -> String {
 }
 
 /// A table row with the name of the lock, the details of one place, and `last`.
-fn row(lock: &Lock, place: Option<&Place>, last: String) -> Vec<String> {
+fn row(lock: &Lock, place: Option<&Place>, last: &str) -> Vec<String> {
     let mut row = vec![escaped(&lock.name)];
     match place {
         None => row.extend([PLACEHOLDER; 6].map(str::to_owned)),
@@ -91,7 +176,7 @@ fn row(lock: &Lock, place: Option<&Place>, last: String) -> Vec<String> {
                 (false, owner, user) => format!("{owner} ({user})"),
             };
             let known = |time: String| if place.inferred { PLACEHOLDER.to_owned() } else { time };
-            let holds = place.position == 0;
+            let holds = place.position == 0 || place.slot.is_some();
             row.extend([
                 or_placeholder(&owner),
                 or_placeholder(&place.client),
@@ -106,7 +191,7 @@ fn row(lock: &Lock, place: Option<&Place>, last: String) -> Vec<String> {
             ]);
         }
     }
-    row.push(last);
+    row.push(last.to_owned());
     row
 }
 
@@ -115,6 +200,9 @@ pub fn json(lock: &Lock) -> Value {
     json!({
         "name": String::from_utf8_lossy(&lock.name),
         "holder": lock.holder.as_ref().map(place_json),
+        "holders": holders(lock).iter().map(place_json).collect::<Vec<_>>(),
+        "holding": holding(lock),
+        "held_weight": lock.held_weight.max(lock.holder.is_some().into()),
         "waiters": lock.waiters.iter().map(place_json).collect::<Vec<_>>(),
         "waiting": lock.waiting,
         "forced": lock.forced.iter().map(forced_json).collect::<Vec<_>>(),
@@ -127,7 +215,7 @@ fn place_json(place: &Place) -> Value {
             "by": asked.by, "reason": asked.reason, "age_ms": asked.age_ms, "told": asked.told,
         })
     });
-    json!({
+    let mut json = json!({
         "position": place.position,
         "owner": place.owner,
         "user": place.user,
@@ -143,7 +231,15 @@ fn place_json(place: &Place) -> Value {
         "held_ms": place.held_ms,
         "held_since_unix_ms": place.held_since_unix_ms,
         "asked": asked,
-    })
+        // Releases before 0.3.0 send none of these three.
+        "weight": place.weight.max(1),
+        "limit": place.limit.max(1),
+        "slot": place.slot.or((place.position == 0).then_some(0)),
+    });
+    if !place.value.is_empty() {
+        json["value"] = String::from_utf8_lossy(&place.value).into();
+    }
+    json
 }
 
 fn forced_json(forced: &Forced) -> Value {
@@ -164,7 +260,7 @@ pub fn or_placeholder(text: &str) -> String {
     if text.is_empty() { PLACEHOLDER.to_owned() } else { printable(text) }
 }
 
-fn value_text(value: &Bytes) -> String {
+pub fn value_text(value: &Bytes) -> String {
     printable(&shortened(&String::from_utf8_lossy(value), MAX_SHOWN_CHARS))
 }
 
@@ -225,6 +321,36 @@ mod tests {
             "NAME  LEADER  ADDRESS     LEASE  LEFT  LEADS  TERM  WAITING  VALUE\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42    1        host:1\n"
         );
+    }
+
+    #[test]
+    fn shared_holders_have_a_line_each_with_weight_and_slot() {
+        let mut lock = held();
+        let first = Place { weight: 2, limit: 5, slot: Some(0), ..lock.holder.clone().unwrap() };
+        let second = Place { position: 1, token: 43, slot: Some(1), ..first.clone() };
+        let second = Place { weight: 1, limit: SHARED_LIMIT, value: "b".into(), ..second };
+        (lock.holders, lock.holding, lock.held_weight) = (vec![first, second], 2, 3);
+        lock.waiters[0].position = 2;
+        assert_eq!(
+            format_places(&lock, &Bytes::new()),
+            "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  POSITION        WEIGHT     SLOT\n\
+             jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     holder          2/5        0\n\
+             jobs  me      10.0.0.1:5  1f     8.2s  1m23s  43     holder          shared     1\n\
+             jobs  a?b     10.0.0.1:5  1f     8.2s  -      50     2 (waits 1.5s)  exclusive  -\n\
+             value of token 43: b\n"
+        );
+        lock.holding = 30;
+        assert_eq!(other_holders_text(&lock), " and 29 others");
+        assert!(format_locks(&[lock]).lines().nth(3).unwrap().starts_with("jobs  (28 more)"));
+    }
+
+    #[test]
+    fn a_lock_of_an_earlier_release_is_exclusive_in_json() {
+        let lock = json(&held());
+        assert_eq!(lock["holders"], json!([lock["holder"]]));
+        let (holder, waiter) = (&lock["holder"], &lock["waiters"][0]);
+        assert_eq!([&lock["holding"], &lock["held_weight"], &holder["weight"]], [1, 1, 1]);
+        assert_eq!([&holder["slot"], &waiter["slot"]], [&json!(0), &Value::Null]);
     }
 
     #[test]

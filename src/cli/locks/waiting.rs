@@ -3,9 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::{find, table};
+use super::find;
+use super::table::{self, owner_text};
 use crate::cli::notice;
-use crate::cli::session::owner_text;
 use crate::client::endpoints::Endpoints;
 use crate::pb::holdfastpb::Lock;
 use crate::types::text::escaped;
@@ -14,24 +14,26 @@ use crate::types::text::escaped;
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Prints the holder of lock `name` on standard error while `owner` waits for it: after a second, and whenever
-/// the holder or the position has changed. Never returns.
-pub async fn show(mut endpoints: Endpoints, name: String, owner: String) -> Infallible {
+/// Prints on standard error who holds the first of `names` that `owner` waits for: after a second, and whenever the
+/// holder or the position has changed. Never returns.
+pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> Infallible {
     let mut last_shown = None;
     tokio::time::sleep(INITIAL_DELAY).await;
     loop {
-        // Errors are reported at the end of the wait.
-        if let Ok((lock, _)) = find(&mut endpoints, &name).await
-            && let Some(holder) = &lock.holder
-        {
+        for name in names {
+            // Errors are reported at the end of the wait.
+            let Ok((lock, _)) = find(&mut endpoints, name).await else { break };
+            let is_own = table::holders(&lock).iter().any(|holder| holder.owner == owner);
+            let Some(holder) = lock.holder.as_ref().filter(|_| !is_own) else { continue };
             let waiters_ahead =
                 lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
-            let state = Some((holder.token, waiters_ahead));
-            if last_shown != state && holder.owner != owner {
+            let state = Some((name, holder.token, waiters_ahead));
+            if last_shown != state {
                 let name = escaped(name.as_bytes());
                 notice::print(format_args!("waiting for {name}: {}", text(&lock, waiters_ahead)));
                 last_shown = state;
             }
+            break;
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -47,6 +49,7 @@ fn text(lock: &Lock, waiters_ahead: usize) -> String {
     if !holder.inferred {
         text += &format!(" for {}", table::format_duration(holder.held_ms));
     }
+    text += &table::other_holders_text(lock);
     match waiters_ahead {
         0 => {}
         1 => text += ", 1 other before you",

@@ -6,12 +6,15 @@
 mod accounts;
 mod conventions;
 mod demo;
+mod earlier;
 mod jobs;
 mod listings;
+mod modes;
 mod outages;
 mod proxy;
 mod saves;
 mod terminal;
+mod transfers;
 
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};

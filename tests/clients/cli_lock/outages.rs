@@ -98,10 +98,6 @@ async fn waiters_keep_their_places_through_an_outage_that_is_longer_than_their_t
 
 #[tokio::test]
 async fn closed_connections_change_nothing() {
-    // etcd deletes the key of a call whose connection is closed.
-    if is_etcd() {
-        return;
-    }
     let (cluster, at) = member().await;
     let keeps = async |command: &[&str]| {
         let proxy = Proxy::start(&at).await;

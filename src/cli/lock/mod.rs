@@ -1,0 +1,224 @@
+//! `lock` and `elect`: run a command while holding a lock or leading an election.
+
+mod fence;
+mod options;
+mod place;
+mod variables;
+
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use futures::future::OptionFuture;
+use holdfast_client::Error;
+use tokio::time::{Instant, timeout};
+
+use super::boot_time::BootTime;
+use super::job::{self, HoldState, Job, Outcome, Signals, wait_until};
+use super::locks::waiting;
+use super::{notice, outage, run_single_threaded};
+use crate::client::endpoints::{Endpoints, NO_USER, login_required};
+use crate::client::login;
+pub use options::{ElectOptions, LockOptions};
+use options::{HoldOptions, Wanted};
+use place::{HeldPlace, ReleaseResult};
+
+/// The lock was lost or transferred while the command ran.
+const EXIT_LOST: u8 = 74;
+/// Another client holds the lock.
+const EXIT_NOT_ACQUIRED: u8 = 75;
+const EXIT_USAGE: u8 = 2;
+const EXIT_UNREACHABLE: u8 = 76;
+/// The same codes as in shells.
+const EXIT_NOT_RUNNABLE: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
+
+/// How long the check of fences may delay the exit after a short job.
+const FENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the subcommand `lock`.
+pub fn lock(options: LockOptions) -> ExitCode {
+    match options.wanted() {
+        Ok(wanted) => run(&wanted, &options.hold_options),
+        Err(reason) => run_single_threaded(async { failed(reason, EXIT_USAGE).into() }),
+    }
+}
+
+/// Runs the subcommand `elect`.
+pub fn elect(options: ElectOptions) -> ExitCode {
+    run(&options.wanted(), &options.hold_options)
+}
+
+/// The default name of this client, which others see.
+pub fn default_owner() -> String {
+    let host = rustix::system::uname();
+    format!("{}:{}", host.nodename().to_string_lossy(), std::process::id())
+}
+
+fn run(wanted: &Wanted, options: &HoldOptions) -> ExitCode {
+    let job =
+        (!options.command.is_empty()).then(|| Job::prepare(&options.command, options.policy()));
+    run_single_threaded(async {
+        let prepared = job.transpose().and_then(|job| {
+            job.as_ref().map(Job::reaper).transpose()?.map(tokio::spawn);
+            Ok((job, Signals::new()?))
+        });
+        ExitCode::from(match prepared {
+            Ok((job, mut signals)) => wait_and_hold(wanted, job, options, &mut signals).await,
+            Err(error) => failed(format_args!("cannot supervise a command: {error}"), 1),
+        })
+    })
+}
+
+fn failed(reason: impl std::fmt::Display, code: u8) -> u8 {
+    notice::print(reason);
+    code
+}
+
+/// Returns the exit code.
+async fn wait_and_hold(
+    wanted: &Wanted,
+    job: Option<Job>,
+    options: &HoldOptions,
+    signals: &mut Signals,
+) -> u8 {
+    let mut endpoints = match options.cluster.open() {
+        Ok(endpoints) => endpoints,
+        Err(error) => return failed(error, EXIT_USAGE),
+    };
+    let owner = options.owner.clone().unwrap_or_else(default_owner);
+    let client = match place::client(&endpoints, &owner, options.ttl) {
+        Ok(client) => client,
+        Err(error) => return failed(error, 1),
+    };
+    let deadline = options.wait().and_then(|wait| Instant::now().checked_add(wait));
+    let limit = options.cluster.command_timeout;
+    let acquired = tokio::select! {
+        biased;
+        signal = signals.next_ending() => Err(128 + u8::try_from(signal).unwrap_or(0)),
+        Some(error) = OptionFuture::from(job.as_ref().map(Job::guard_ended)) => {
+            Err(failed(format_args!("cannot supervise a command: {error}"), 1))
+        }
+        acquired = place::acquire(&client, wanted, deadline) => acquired.map_err(not_acquired),
+        error = outage::of_session(&client, &endpoints, limit, deadline) => {
+            Err(failed(error, EXIT_UNREACHABLE))
+        }
+        never = waiting::show(endpoints.clone(), &wanted.names, &owner), if io::stderr().is_terminal() => {
+            match never {}
+        }
+    };
+    match acquired {
+        Ok(held) => {
+            endpoints.follow(&client.status().borrow());
+            let place = HeldPlace::new(client, held, wanted.clone());
+            hold(wanted, place, endpoints, job, options, signals).await
+        }
+        Err(code) => {
+            place::abandon(&client).await;
+            code
+        }
+    }
+}
+
+/// Reports `error`, and returns the exit code.
+fn not_acquired(error: Error) -> u8 {
+    match error {
+        Error::Busy(busy) => {
+            let name = String::from_utf8_lossy(&busy.name);
+            let holder = place::holder_text(busy.holder.clone(), busy.position);
+            failed(format_args!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
+        }
+        Error::Unavailable(_) => failed(error, EXIT_UNREACHABLE),
+        Error::Unauthenticated(text) if text.contains(NO_USER) => failed(login_required(), 1),
+        error => failed(error, 1),
+    }
+}
+
+/// Runs the job while holding the lock, and releases the lock afterwards. Returns the exit code.
+async fn hold(
+    wanted: &Wanted,
+    place: HeldPlace,
+    endpoints: Endpoints,
+    job: Option<Job>,
+    options: &HoldOptions,
+    signals: &mut Signals,
+) -> u8 {
+    let hold_until = options.hold_at_least.map(|length| BootTime::now() + length);
+    let fence_check = tokio::spawn(fence::warn_if_ignored(endpoints));
+    let outcome = match job {
+        Some(job) => {
+            let mut variables = variables::for_job(&place.grant, &wanted.mode);
+            let removed = login::VARIABLES.into_iter().filter(|_| !options.keep_login);
+            variables.extend(removed.map(|name| (name.to_owned(), None)));
+            job.run(variables, place.state.clone(), signals).await
+        }
+        None => hold_without_job(&place, options, signals).await,
+    };
+    let (name, has_yielded, mut code_if_lost) =
+        (wanted.text(), place.state.borrow().yields, EXIT_LOST);
+    let code = match outcome {
+        // The job has not finished its work, whatever its own code says.
+        Outcome::Exited(_) if has_yielded => EXIT_LOST,
+        Outcome::Exited(status) => {
+            if let Some(hold_until) = hold_until.filter(|_| !signals.has_received_ending()) {
+                // A loss after the job's end does not affect its work.
+                if place.state.borrow().loss.is_none() && !hold_until.remaining().is_zero() {
+                    code_if_lost = job::code(status);
+                }
+                let end =
+                    |state: &HoldState| if state.is_over() { state.since } else { hold_until };
+                tokio::select! {
+                    () = wait_until(place.state.clone(), end) => {}
+                    _ = signals.next_ending() => {}
+                }
+            }
+            job::code(status)
+        }
+        Outcome::Lost => EXIT_LOST,
+        Outcome::NotStarted { reason, is_missing } => {
+            let program =
+                options.command.first().map_or("standard output".into(), |it| it.to_string_lossy());
+            let code = if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_RUNNABLE };
+            failed(format_args!("{program}: {reason}"), code)
+        }
+    };
+    // The check prints its result itself.
+    let (released, _) = tokio::join!(place.release(), timeout(FENCE_CHECK_TIMEOUT, fence_check));
+    match released {
+        ReleaseResult::Released => code,
+        ReleaseResult::Gone(_) if code == EXIT_LOST => code,
+        ReleaseResult::Gone(reason) => {
+            failed(format_args!("{name} was lost before it was released: {reason}"), code_if_lost)
+        }
+        ReleaseResult::Unknown(reason) => {
+            failed(format_args!("{name} stays locked until its lease expires: {reason}"), code)
+        }
+    }
+}
+
+/// Prints what is held, and waits for a signal, a transfer or the loss of the lock.
+async fn hold_without_job(
+    place: &HeldPlace,
+    options: &HoldOptions,
+    signals: &mut Signals,
+) -> Outcome {
+    let text = variables::output(&place.grant, options.output.is_json());
+    let mut out = io::stdout();
+    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
+    }
+    let end = |state: &HoldState| match state.is_over() {
+        true => state.since,
+        false => options.policy().deadlines(state.since, state.ttl).stop_at,
+    };
+    tokio::select! {
+        () = wait_until(place.state.clone(), end) => {
+            let state = place.state.borrow();
+            if !state.yields {
+                state.print_loss();
+            }
+            Outcome::Lost
+        }
+        _ = signals.next_ending() => Outcome::Exited(Default::default()),
+    }
+}

@@ -1,0 +1,222 @@
+//! Takes, keeps and releases the place of `lock` or `elect`, on a session of the crate `holdfast-client`.
+
+use std::mem::ManuallyDrop;
+use std::time::Duration;
+
+use holdfast_client::pb::holdfast;
+use holdfast_client::{Asked, Cause, Client, Closed, Error, Grant, Held, Loss, Request};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::options::{Mode, Wanted};
+use crate::cli::job::HoldState;
+use crate::cli::locks::{owner_text, transfer};
+use crate::cli::notice;
+use crate::client::endpoints::Endpoints;
+use crate::pb::holdfastpb::Place;
+
+/// With a long TTL, only this shows a waiter that its member is silent or has no leader.
+const WAITING_PING_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a release may take before the session is closed instead, which tries the other members too.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit of a try at a member that answers renewals.
+const TRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest TTL that a session takes, over a hundred years.
+const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// Creates the session on the current runtime. It connects at its first request.
+pub fn client(endpoints: &Endpoints, owner: &str, ttl: Duration) -> Result<Client, Error> {
+    let config = endpoints.session_config().owner(owner).ttl(ttl.min(MAX_TTL)).timeout(TRY_TIMEOUT);
+    // The job's guard has its own, earlier deadlines. The intervals allow three attempts within two thirds of the TTL.
+    config
+        .grace(Duration::ZERO)
+        .ping_interval(ttl / 4)
+        .waiting_ping_interval(WAITING_PING_INTERVAL)
+        .answer_timeout((ttl / 8).clamp(Duration::from_millis(200), Duration::from_secs(1)))
+        .runtime(tokio::runtime::Handle::current())
+        .build()
+}
+
+/// Waits for the grant, at most until `deadline`. A candidate that is asked to yield goes to the end of the queue.
+pub async fn acquire(
+    client: &Client,
+    wanted: &Wanted,
+    deadline: Option<Instant>,
+) -> Result<Held, Error> {
+    while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+        let waiter = request(client, wanted).enter()?;
+        loop {
+            tokio::select! {
+                biased;
+                // A request to yield that came with the grant is left for the leader.
+                granted = waiter.granted() => return granted,
+                asked = waiter.asked() => if yields(wanted, &asked) {
+                    break;
+                },
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => break,
+            }
+        }
+    }
+    // This finds out who holds the lock. It also takes a free one, however short the wait was.
+    request(client, wanted).wait(Duration::ZERO).acquire().await
+}
+
+fn request(client: &Client, Wanted { names, mode }: &Wanted) -> Request {
+    let (weight, limit) = mode.share();
+    let each = names.iter().map(|name| client.semaphore(name, limit).weight(weight));
+    let request = each.reduce(Request::and).expect("the command line has a name");
+    match mode {
+        Mode::Leader { value } => request.value(value).plain_keys(),
+        Mode::Exclusive if names.len() == 1 => request.plain_keys(),
+        _ => request,
+    }
+}
+
+/// Reports a release request, and returns whether to give way: only a candidate does, and only for a transfer.
+fn yields(wanted: &Wanted, Asked { by, reason, .. }: &Asked) -> bool {
+    let (by, name) = (if by.is_empty() { "somebody" } else { by }, wanted.text());
+    let yields = matches!(wanted.mode, Mode::Leader { .. }) && reason.starts_with(transfer::REASON);
+    let answer = if yields { "; yielding" } else { "" };
+    notice::print(format_args!("{by} asks for the lock {name}: {reason}{answer}"));
+    yields
+}
+
+/// The holder of a lock that was not acquired, for people.
+pub fn holder_text(holder: Option<holdfast::Place>, position: i64) -> String {
+    let Some(holder) = holder else {
+        return format!("it has no holder, {position} ahead in the queue");
+    };
+    let (token, lease) = (holder.token, holder.lease);
+    let client = if holder.client.is_empty() { "" } else { &format!(" at {}", holder.client) };
+    let queue = if holder.limit > 1 { &format!("; {position} in the queue") } else { "" };
+    let owner = owner_text(&Place {
+        key: holder.key,
+        owner: holder.owner,
+        user: holder.user,
+        ..Place::default()
+    });
+    format!("held by {owner}{client}, token {token}, lease {lease:x}{queue}")
+}
+
+/// Ends the session of a wait that is given up, which removes its place from the queue.
+pub async fn abandon(client: &Client) {
+    if let Err(error) = client.close().await {
+        notice::print(format_args!(
+            "the place in the queue remains until its lease expires: {error}"
+        ));
+    }
+}
+
+/// A granted request. If this is dropped, as in a panic, the lease is left to expire, because the job may still run.
+pub struct HeldPlace {
+    pub grant: Grant,
+    pub state: watch::Receiver<HoldState>,
+    client: Client,
+    held: ManuallyDrop<Held>,
+    keeper: AbortOnDropHandle<()>,
+}
+
+/// The result of a release.
+pub enum ReleaseResult {
+    Released,
+    /// The place was lost before the release.
+    Gone(String),
+    /// No member answered, so the lease expires by itself.
+    Unknown(String),
+}
+
+impl HeldPlace {
+    pub fn new(client: Client, held: Held, wanted: Wanted) -> HeldPlace {
+        // Without a confirmed renewal, every deadline has passed.
+        let mut first = HoldState {
+            since: Duration::ZERO.into(),
+            ttl: Duration::ZERO,
+            loss: None,
+            yields: false,
+        };
+        update(&mut first, &client, &held);
+        let (sender, state) = watch::channel(first);
+        let keeper = tokio::spawn(keep(client.clone(), held.grant(), wanted, sender));
+        let (grant, keeper) = (held.grant(), AbortOnDropHandle::new(keeper));
+        HeldPlace { grant, state, client, held: ManuallyDrop::new(held), keeper }
+    }
+
+    /// Releases the place and ends the session. Takes at most 6 s.
+    pub async fn release(self) -> ReleaseResult {
+        drop(self.keeper);
+        let known = self.grant.check().err();
+        let released =
+            timeout(RELEASE_TIMEOUT, ManuallyDrop::into_inner(self.held).release()).await;
+        match (known, released, self.client.close().await) {
+            (Some(loss), ..) | (None, Ok(Err(Error::Lost(loss))), _) => {
+                ReleaseResult::Gone(reason(loss))
+            }
+            (None, Ok(Ok(())), _) | (None, _, Ok(Closed::Revoked)) => ReleaseResult::Released,
+            (None, _, Ok(Closed::NoSession)) => ReleaseResult::Gone(LEASE_ENDED.to_owned()),
+            (None, _, Err(error)) => ReleaseResult::Unknown(error.to_string()),
+        }
+    }
+}
+
+const LEASE_ENDED: &str = "the lease ended";
+
+fn reason(loss: Loss) -> String {
+    match loss.cause {
+        Cause::Unconfirmed => HoldState::UNCONFIRMED.to_owned(),
+        Cause::SessionEnded => LEASE_ENDED.to_owned(),
+        _ => loss.reason,
+    }
+}
+
+/// Publishes renewals, a transfer and the loss.
+async fn keep(client: Client, grant: Grant, wanted: Wanted, state: watch::Sender<HoldState>) {
+    let mut status = client.status();
+    loop {
+        state.send_modify(|state| update(state, &client, &grant));
+        if state.borrow().loss.is_some() {
+            return;
+        }
+        tokio::select! {
+            _ = grant.lost() => {}
+            Ok(()) = status.changed() => {}
+            asked = grant.asked() => if yields(&wanted, &asked) {
+                state.send_modify(|state| state.yields = true);
+            },
+        }
+    }
+}
+
+/// A renewal counts only if the place is still held after it.
+fn update(state: &mut HoldState, client: &Client, grant: &Grant) {
+    let lease = client.status().borrow().lease;
+    match (grant.check(), lease) {
+        (Err(loss), _) => state.loss = Some(reason(loss)),
+        (Ok(()), Some(lease)) => (state.since, state.ttl) = (lease.confirmed_at.into(), lease.ttl),
+        (Ok(()), None) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_holder_is_named_as_far_as_it_is_known() {
+        let key =
+            holdfast::Place { key: "jobs/1f".into(), token: 7, lease: 31, ..Default::default() };
+        let named =
+            holdfast::Place { owner: "host:1".into(), client: "10.0.0.1:5".into(), ..key.clone() };
+        let both = holdfast::Place { user: "alice".into(), ..named.clone() };
+        let user = holdfast::Place { owner: String::new(), limit: 2, ..both.clone() };
+        for (holder, expected) in [
+            (key, "key jobs/1f, token 7, lease 1f"),
+            (named, "host:1 at 10.0.0.1:5, token 7, lease 1f"),
+            (both, "host:1 (user alice) at 10.0.0.1:5, token 7, lease 1f"),
+            (user, "user alice at 10.0.0.1:5, token 7, lease 1f; 3 in the queue"),
+        ] {
+            assert_eq!(holder_text(Some(holder), 3), format!("held by {expected}"));
+        }
+        assert_eq!(holder_text(None, 2), "it has no holder, 2 ahead in the queue");
+    }
+}
