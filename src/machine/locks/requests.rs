@@ -81,15 +81,16 @@ impl Machine {
             is_detached |= self.keys.get(key)?.lease() != lease;
             let requests = asked.into_iter().chain(info.release_request.iter().map(|it| (key, it)));
             asked = requests.max_by_key(|(_, it)| (!it.delivered, it.at));
-            if let Some(slot) = share.slot {
+            let borrows_turn = mutant::is("granted-by-one-name")
+                && keys.iter().any(|key| self.places.has_slot(key));
+            if let Some(slot) = share.slot.or(borrows_turn.then_some(0)) {
                 let floor = self.holders_beside(key)?.floor()?;
                 let floor = if mutant::is("floor-is-token") { token } else { floor };
                 let (key, weight, limit) = (key.clone(), share.weight, share.limit);
                 places.push(HeldPlace { key, weight, limit, slot, floor });
             }
         }
-        let is_granted =
-            places.len() == keys.len() || !places.is_empty() && mutant::is("granted-by-one-name");
+        let is_granted = places.len() == keys.len();
         let standing = match () {
             () if !is_complete => RequestStanding::Incomplete,
             () if is_detached => RequestStanding::Detached,

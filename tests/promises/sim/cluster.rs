@@ -381,7 +381,14 @@ impl Run {
             let quiet_period = self.rng.random_range(Duration::ZERO..Duration::from_secs(2));
             self.advance(sim, quiet_period)?;
         }
-        Ok(())
+        let calls = self.cluster.record.calls.borrow();
+        match calls.iter().filter(|call| matches!(call.response, Response::Entered { .. })).count()
+        {
+            grants @ ..10 => {
+                Err(format!("only {grants} grants to sessions: the run proved nothing"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn inject_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {

@@ -29,6 +29,11 @@ pub fn set_time(elapsed: Duration) {
     NOW_NS.store(BEGINNING_NS + elapsed_ns, Ordering::Relaxed);
 }
 
+/// The time of the last [`set_time`].
+pub fn elapsed() -> Duration {
+    Duration::from_nanos(NOW_NS.load(Ordering::Relaxed) - BEGINNING_NS)
+}
+
 fn random_u64() -> u64 {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut z = RNG_STATE.fetch_add(STEP, Ordering::Relaxed).wrapping_add(STEP);

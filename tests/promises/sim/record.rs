@@ -1,7 +1,7 @@
 //! The record of a run: the input of the rules, and a trace whose hash identifies the run.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ impl Record {
         keep_earliest(&mut self.terms_seen.borrow_mut(), term);
     }
 
-    /// Checks the record up to `now` against all rules, and returns the first violation.
+    /// Checks the record up to `now` against all rules, and returns the first violation of each.
     pub fn check(&self, founders: usize, now: Duration) -> Result<(), String> {
         let witnessed = self.witnessed.borrow();
         let witness = Witness::from_changes(&witnessed.changes).map_err(|v| v.to_string())?;
@@ -114,8 +114,15 @@ impl Record {
         let history = History::new(&calls, &witnessed.changes)
             .with_untracked(|change| !change.deleted && change.value.is_empty());
         let timeline = Timeline::new(self, now);
-        if let Some(violation) = holdfast_rules::check(&history, &timeline).1.first() {
-            return Err(violation.to_string());
+        let (mut violations, mut rules) =
+            (holdfast_rules::check(&history, &timeline).1, BTreeSet::new());
+        violations.retain(|violation| rules.insert(violation.rule));
+        if !violations.is_empty() {
+            return Err(violations
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join("\nand "));
         }
         let founders: Vec<String> = (0..founders).map(member::peer_url).collect();
         let assumptions =

@@ -19,8 +19,13 @@ impl LockClients {
     /// Adds `programs` programs, each with a session of its own. Call it once, at cluster version 2 or later.
     pub fn add_sessions(&mut self, programs: usize) {
         let names = (0..self.run.names).map(|name| format!("{QUEUES}{name}")).collect();
-        let settings =
-            Settings { names, fenced_prefix: FENCED, ttl_seconds: TTL_SECONDS, pause: PAUSE };
+        let settings = Settings {
+            names,
+            long_name: format!("{QUEUES}long"),
+            fenced_prefix: FENCED,
+            ttl_seconds: TTL_SECONDS,
+            pause: PAUSE,
+        };
         let shared = Arc::new(Programs::new(Shared(self.run.clone()), settings));
         for program in 0..programs {
             let mut endpoints = self.run.endpoints.clone();

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_client::{Client, Config, Error, Held as Guard};
+use holdfast_client::{Client, Config, Error, Held as Guard, Reason};
 use holdfast_rules::{Call, Database, Held, Request, Response, Share};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -22,7 +22,11 @@ use rand::{Rng, SeedableRng};
 use tokio::time::{sleep, timeout};
 
 /// The tasks of one program.
-const TASKS: u64 = 3;
+const TASKS: u64 = 4;
+/// One task of each program holds a semaphore of its own for seconds, so that renewals and faults fall into its holds.
+const LONG_SHARE: Share = Share { weight: 1, limit: 2 };
+const LONG_ROUNDS: u32 = 12;
+const BETWEEN_ROUNDS: Duration = Duration::from_millis(300);
 /// Longer than any fault, so that a request that is never granted breaks a rule before it gives up.
 const LONG_WAIT: Duration = Duration::from_secs(60);
 const SHORT_WAIT: Duration = Duration::from_millis(100);
@@ -47,6 +51,8 @@ pub trait Recorder {
 pub struct Settings {
     /// The locks. One that is listed twice is chosen twice as often.
     pub names: Vec<String>,
+    /// The semaphore that is held for long.
+    pub long_name: String,
     /// The prefix of the keys of fenced writes.
     pub fenced_prefix: &'static str,
     pub ttl_seconds: u32,
@@ -70,6 +76,13 @@ pub enum Process {
     Mortal,
 }
 
+#[derive(Clone, Copy)]
+struct Task<'a> {
+    client: &'a Client,
+    process: Process,
+    holds_long: bool,
+}
+
 /// A granted request.
 struct Grant {
     token: i64,
@@ -85,41 +98,46 @@ impl<R: Recorder> Programs<R> {
     pub async fn run(&self, config: Config, process: Process, seed: u64) -> Client {
         let config = config.ttl(Duration::from_secs(self.settings.ttl_seconds.into()));
         let client = config.grace(GRACE).build().expect("the settings are valid");
-        let random = |task| StdRng::seed_from_u64(seed.wrapping_mul(TASKS).wrapping_add(task));
-        join_all((0..TASKS).map(|task| self.task(&client, process, random(task)))).await;
+        let tasks = (0..TASKS).map(|number| {
+            let random = StdRng::seed_from_u64(seed.wrapping_mul(TASKS).wrapping_add(number));
+            self.repeat(Task { client: &client, process, holds_long: number == 0 }, random)
+        });
+        join_all(tasks).await;
         client
     }
 
-    async fn task(&self, client: &Client, process: Process, mut random: StdRng) {
+    async fn repeat(&self, task: Task<'_>, mut random: StdRng) {
+        let mut paused = None;
         while !self.recorder.is_stopping() {
-            let former = self.request(client, process, &mut random).await;
+            let former = self.request(task, &mut random).await;
             sleep(self.settings.pause.mul_f64(random.random())).await;
-            // As a holder that was paused after its last check.
+            // A holder that was paused after its last check writes much later.
             if let Some(former) = former.filter(|_| random.random_ratio(1, 2)) {
-                self.store(&former);
+                paused.replace(former).iter().for_each(|earlier| self.store(earlier));
             }
         }
     }
 
     /// Makes one request and leaves it. Returns its grant, if it had one.
-    async fn request(
-        &self,
-        client: &Client,
-        process: Process,
-        random: &mut StdRng,
-    ) -> Option<Grant> {
-        let (wants, value) = (self.draw_wants(random), self.unique_value());
+    async fn request(&self, task: Task<'_>, random: &mut StdRng) -> Option<Grant> {
+        let (Task { client, process, holds_long }, value) = (task, self.unique_value());
+        let (wants, rounds) = match holds_long {
+            true => (vec![(self.settings.long_name.clone(), LONG_SHARE)], LONG_ROUNDS),
+            false => (self.draw_wants(random), 1),
+        };
         let requests = wants.iter().map(|(name, share)| {
             client.semaphore(name, share.limit).weight(share.weight).value(&value)
         });
         let request = requests.reduce(holdfast_client::Request::and).expect("there is a name");
         let short = SHORT_WAIT.mul_f64(random.random()) + Duration::from_millis(1);
-        let (request, only_if_free, drop_after) = match random.random_range(0..8) {
-            0 => (request.wait(Duration::ZERO), true, LONG_WAIT),
-            1 => (request.wait(short), false, LONG_WAIT),
-            2 => (request, false, short),
-            _ => (request, false, LONG_WAIT),
+        let (wait, drop_after) = match random.random_range(0..8) {
+            0 => (Some(Duration::ZERO), LONG_WAIT),
+            1 => (Some(short), LONG_WAIT),
+            2 => (None, short),
+            _ => (None, LONG_WAIT),
         };
+        let request = wait.into_iter().fold(request, holdfast_client::Request::wait);
+        let only_if_free = wait == Some(Duration::ZERO);
         let ttl_seconds = self.settings.ttl_seconds.into();
         let enter = Request::Enter {
             wants: wants.clone(),
@@ -145,12 +163,13 @@ impl<R: Recorder> Programs<R> {
                 }
                 Ok(Err(Error::Busy(_))) if only_if_free => Response::Busy,
                 Ok(Err(Error::Busy(_))) | Err(_) => Response::Cancelled,
-                Ok(Err(Error::Unavailable(_) | Error::Refused { .. })) => Response::Unknown,
+                Ok(Err(Error::Unavailable(_))) if wait.is_some() => Response::Unknown,
+                Ok(Err(error)) if error.reason() == Reason::NoSpace => Response::Unknown,
                 Ok(Err(error)) => panic!("a correct request for {wants:?} failed: {error:?}"),
             }
         })
         .await;
-        Some(self.hold(granted?, wants, random).await)
+        Some(self.hold(granted?, wants, rounds, random).await)
     }
 
     fn draw_wants(&self, random: &mut StdRng) -> Vec<(String, Share)> {
@@ -169,10 +188,17 @@ impl<R: Recorder> Programs<R> {
         &self,
         guard: Guard,
         mut wants: Vec<(String, Share)>,
+        rounds: u32,
         random: &mut StdRng,
     ) -> Grant {
         let grant = Grant { token: guard.token(), places: places(&guard) };
-        let work = self.work(&guard, &grant, random);
+        let work = async {
+            self.work(&guard, &grant, random).await;
+            for _ in (1..rounds).take_while(|_| !self.recorder.is_stopping()) {
+                sleep(BETWEEN_ROUNDS).await;
+                self.work(&guard, &grant, random).await;
+            }
+        };
         let is_valid = self.while_valid(&guard, &grant, &wants, work).await;
         let (name, share) = wants[0].clone();
         if is_valid && share != Share::READER && random.random_ratio(1, 3) {
@@ -240,8 +266,8 @@ impl<R: Recorder> Programs<R> {
             self.call(request, async {
                 match guard.put(key, value).await {
                     Ok(revision) => Response::Done { revision },
-                    Err(Error::Unavailable(_)) => Response::Unknown,
-                    Err(error) => Response::Rejected { code: 0, text: error.to_string() },
+                    Err(Error::Stale | Error::Lost(_)) => Response::Lost,
+                    Err(_) => Response::Unknown,
                 }
             })
             .await;

@@ -155,7 +155,7 @@ pub enum Response {
     Entered { token: i64, revision: i64, places: Vec<Held> },
     /// A request that was not to wait has found one of its locks taken.
     Busy,
-    /// The guard became invalid while the program still wanted it.
+    /// The guard became invalid while the program still wanted it, or its fenced write was refused as stale.
     Lost,
     /// Whether the database has accepted the write.
     Stored { accepted: bool },

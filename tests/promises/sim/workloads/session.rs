@@ -16,7 +16,8 @@ use rand::Rng;
 use turmoil::Sim;
 
 use super::lock::NAME;
-use crate::client::{Client, done, now};
+use crate::client::{Client, done};
+use crate::determinism;
 use crate::member::{self, CLIENT_PORT};
 use crate::record::Record;
 
@@ -29,7 +30,9 @@ const TTL_SECONDS: u32 = 3;
 pub fn sessions(sim: &mut Sim<'_>, record: Rc<Record>, members: usize, seed: u64) -> Vec<IpAddr> {
     let names = NAMES.map(str::to_owned).to_vec();
     let pause = Duration::from_millis(400);
-    let settings = Settings { names, fenced_prefix: "fenced/", ttl_seconds: TTL_SECONDS, pause };
+    let long_name = "long".to_owned();
+    let settings =
+        Settings { names, long_name, fenced_prefix: "fenced/", ttl_seconds: TTL_SECONDS, pause };
     let programs = Rc::new(Programs::new(Shared(record), settings));
     let seeds = Rc::new(Cell::new(seed));
     let hosts = (0..PROCESSES).map(|number| {
@@ -58,6 +61,11 @@ fn config(process: usize, members: usize) -> Config {
         .runtime(tokio::runtime::Handle::current())
 }
 
+/// The destructors of a killed process run outside its host.
+fn now() -> Duration {
+    turmoil::sim_elapsed().unwrap_or_else(determinism::elapsed)
+}
+
 struct Shared(Rc<Record>);
 
 impl Recorder for Shared {
@@ -67,7 +75,7 @@ impl Recorder for Shared {
 
     fn push(&self, call: Call) -> usize {
         if call.ended != Duration::MAX {
-            self.0.log(&format!("program {call}"));
+            self.0.log_at(now(), &format!("program {call}"));
         }
         self.0.push(call)
     }
@@ -76,7 +84,7 @@ impl Recorder for Shared {
         response.revision().into_iter().for_each(|revision| self.0.observe_revision(revision));
         let call = &mut self.0.calls.borrow_mut()[index];
         (call.response, call.ended) = (response, now());
-        self.0.log(&format!("program {call}"));
+        self.0.log_at(now(), &format!("program {call}"));
     }
 
     fn is_stopping(&self) -> bool {

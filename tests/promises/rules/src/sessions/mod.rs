@@ -122,7 +122,7 @@ impl<'a> Checker<'a> {
                 }
             }
             (_, Response::Busy) => self.summary.busy += 1,
-            (_, Response::Lost) => self.summary.lost += 1,
+            (Request::Valid { .. }, Response::Lost) => self.summary.lost += 1,
             (Request::Enter { .. }, Response::Cancelled) => self.summary.cancelled += 1,
             _ => {}
         }
