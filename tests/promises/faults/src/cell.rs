@@ -33,6 +33,9 @@ pub enum Workload {
     Member,
     /// Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed and stopped.
     Command,
+    /// The Rust client in all modes, beside `etcdctl lock`, Hold and the clients of `lock` on the same names. Not with
+    /// members of a release.
+    Session,
 }
 
 /// What happens to the members.
@@ -133,6 +136,11 @@ impl Cell {
         (name(self.workload.to_possible_value()), name(self.fault.to_possible_value()))
     }
 
+    /// Whether members of a release take part, at the start or later.
+    pub fn needs_release(self) -> bool {
+        self.mixed || self.fault == Fault::Upgrade
+    }
+
     /// The cell's name, without characters that are awkward in a path.
     pub fn file_name(&self) -> String {
         self.to_string().replace([':', '@', '+'], "-")
@@ -156,11 +164,13 @@ impl Fault {
 
 impl Workload {
     /// The minimum of successful operations per second, before any fault, for a valid run. Lease
-    /// clients mostly wait, most transfers fail their comparison, and each job starts several processes.
+    /// clients mostly wait, most transfers fail their comparison, each job starts several processes, and sessions
+    /// hold their locks for a while.
     pub fn least_rate(self) -> f64 {
         match self {
             Workload::Lease | Workload::Txn => 200.0,
             Workload::Command => 3.0,
+            Workload::Session => 100.0,
             _ => 300.0,
         }
     }

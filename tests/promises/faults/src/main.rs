@@ -162,6 +162,9 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     if options.rate.is_some() && cell.workload != Workload::Register {
         return Err("only register can be given a rate".to_owned());
     }
+    if cell.workload == Workload::Session && cell.needs_release() {
+        return Err("a cluster with members of a release has no sessions; use lock".to_owned());
+    }
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().map_err(|e| format!("{}: {e}", binary.display()))?,
         None => program::program().to_owned(),
@@ -181,7 +184,8 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
         retention: options.retention,
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
-        released: (cell.mixed || cell.fault == Fault::Upgrade)
+        released: cell
+            .needs_release()
             .then(|| program::releases()[(seed % 2) as usize].to_string_lossy().into_owned()),
     };
     println!("{} for {} s, seed {}, {}", setup.cell(), setup.seconds, setup.seed, setup.version);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use holdfast_client_tests::timestamp;
 use holdfast_rules::agreement::KvHash;
 use holdfast_rules::watches::Record;
-use holdfast_rules::{Call, Change, Outcome, Request};
+use holdfast_rules::{Call, Change, Outcome};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -69,8 +69,7 @@ impl Line {
     /// The call that this line is about.
     pub fn span(&self) -> Option<Span> {
         match self {
-            // Not an RPC.
-            Line::Call(Call { request: Request::Work { .. }, .. }) => None,
+            Line::Call(call) if !call.request.is_sent() => None,
             Line::Call(call) => Some(Span {
                 member: call.member,
                 began: call.began,

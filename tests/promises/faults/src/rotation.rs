@@ -19,8 +19,17 @@ const MIXED_EVERY: usize = 3;
 pub fn turn(number: usize) -> Vec<Cell> {
     let faults: Vec<Fault> = Fault::value_variants().iter().copied().filter(is_supported).collect();
     (number * CELLS_PER_TURN..(number + 1) * CELLS_PER_TURN)
-        .map(|index| cell(&faults, index))
+        .map(|index| runnable(cell(&faults, index)))
         .collect()
+}
+
+/// A cluster with members of a release has no sessions, so their members restart with the same program.
+fn runnable(cell: Cell) -> Cell {
+    match (cell.workload, cell.fault) {
+        (Workload::Session, Fault::Upgrade) => Cell { fault: Fault::Kill, mixed: false, ..cell },
+        (Workload::Session, _) => Cell { mixed: false, ..cell },
+        _ => cell,
+    }
 }
 
 /// Whether this machine and the available binaries support `fault`.
@@ -46,7 +55,7 @@ fn cell(faults: &[Fault], index: usize) -> Cell {
     // Within a row, each workload gets a different fault. The next row advances each by one.
     let fault = faults[(row + column * faults.len() / workloads.len()) % faults.len()];
     let five = (index + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
-    let mixed = (index + cycle) % MIXED_EVERY == 1 && has_released();
+    let mixed = (row + column + cycle) % MIXED_EVERY == 1 && has_released();
     Cell { workload: workloads[column], fault, members: five.then_some(5), mixed }
 }
 
@@ -65,6 +74,15 @@ mod tests {
             let pairs = pairs.map(|c| Cell { members: None, mixed: false, ..c });
             let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
             assert_eq!(pairs.len(), count * Workload::value_variants().len());
+        }
+    }
+
+    #[test]
+    fn sessions_never_meet_members_of_a_release() {
+        for fault in Fault::value_variants().iter().copied() {
+            let cell = Cell { workload: Workload::Session, fault, members: None, mixed: true };
+            assert!(!runnable(cell).needs_release(), "{cell}");
+            assert!(runnable(Cell { workload: Workload::Lock, ..cell }).needs_release(), "{cell}");
         }
     }
 

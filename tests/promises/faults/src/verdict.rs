@@ -379,7 +379,7 @@ impl Judge<'_> {
             Workload::Txn => self.check_txns(&calls),
             Workload::Watch => self.check_watches(calls),
             Workload::Lease => self.check_leases(&calls),
-            Workload::Lock | Workload::Election => self.check_locks(calls),
+            Workload::Lock | Workload::Election | Workload::Session => self.check_locks(calls),
             Workload::Member => self.check_membership(&calls),
             Workload::Command => self.check_jobs(),
         }
@@ -502,6 +502,10 @@ impl Judge<'_> {
             if observed < 20 {
                 self.invalid.push(format!("the observers received only {observed} leaders"));
             }
+        }
+        if self.setup.workload == Workload::Session {
+            let missing = summary.sessions.missing();
+            self.invalid.extend(missing.map(|what| format!("the sessions had no {what}")));
         }
         self.report_wake_ups(&summary);
     }

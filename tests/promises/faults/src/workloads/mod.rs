@@ -22,6 +22,10 @@ use crate::record::{Line, Span, millis};
 /// The numbers of lock clients and locks, chosen so that some clients always wait, but never for long.
 const HOLDERS: usize = 36;
 const NAMES: usize = 12;
+/// The same for `session`, with the number of processes, and of clients of each other kind.
+const SESSION_NAMES: usize = 6;
+const SESSIONS: usize = 4;
+const BESIDE_SESSIONS: usize = 2;
 
 const LOCKS: &[Method] = &[
     Method::Lock,
@@ -70,6 +74,14 @@ impl RunningWorkload {
                 RunningWorkload::Lock(LockClients::without_witness(
                     cluster, HOLDERS, NAMES, methods, seed,
                 ))
+            }
+            Workload::Session => {
+                let mut clients =
+                    LockClients::without_witness(cluster, LOCKS.len(), SESSION_NAMES, LOCKS, seed);
+                clients.add_hold_streams(BESIDE_SESSIONS);
+                clients.add_etcdctl(BESIDE_SESSIONS);
+                clients.add_sessions(SESSIONS);
+                RunningWorkload::Lock(clients)
             }
             Workload::Election => {
                 let observers = observers::Observers::start(cluster, NAMES);
