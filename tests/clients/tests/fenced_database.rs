@@ -7,11 +7,13 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::time::Duration;
 
+use holdfast_client::{Client, Config, Held, Request};
 use holdfast_client_tests::check::{SOON, eventually_blocking};
 use holdfast_client_tests::raw::{self, LockRequest, LockResponse};
 use holdfast_client_tests::wire::{RangeRequest, WireClient};
-use holdfast_client_tests::{Cluster, within};
+use holdfast_client_tests::{Cluster, eventually, target_is_etcd, within};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -127,34 +129,164 @@ async fn lock(wire: &WireClient, name: &str) -> (i64, i64) {
     (lease, wire.range(range).await.expect("a range").kvs[0].create_revision)
 }
 
+/// The table of the document, with [`ROW`] and [`SLOT_ROWS`].
+struct Accounts {
+    database: Postgres,
+    statements: BTreeMap<String, String>,
+}
+
+/// What a holder passes to the statements.
+#[derive(Clone, Copy)]
+struct Fence {
+    row: &'static str,
+    token: i64,
+    floor: i64,
+}
+
+/// The row of a lock, and those of the slots of a semaphore of two.
+const ROW: &str = "alice";
+const SLOT_ROWS: [&str; 2] = ["slot 0", "slot 1"];
+
+impl Fence {
+    fn exclusive(token: i64) -> Fence {
+        Fence { row: ROW, token, floor: token }
+    }
+
+    fn of_lock(held: &Held) -> Fence {
+        Fence { row: ROW, token: held.token(), floor: held.floor() }
+    }
+
+    fn of_slot(held: &Held) -> Fence {
+        Fence { row: SLOT_ROWS[held.slot() as usize], ..Fence::exclusive(held.token()) }
+    }
+}
+
+impl Accounts {
+    fn create() -> Accounts {
+        let (database, statements) = (Postgres::start(), documented());
+        let names: Vec<&str> = statements.keys().map(String::as_str).collect();
+        assert_eq!(names, ["CREATE", "UPDATE balance", "UPDATE fence"]);
+        database.run(&statements["CREATE"]);
+        for row in SLOT_ROWS.iter().chain([&ROW]) {
+            database.run(&format!("INSERT INTO account VALUES ('{row}', 100)"));
+        }
+        Accounts { database, statements }
+    }
+
+    fn run(&self, name: &str, Fence { row, token, floor }: Fence, balance: i64) -> String {
+        let sql = self.statements[name].replace("$token", &token.to_string());
+        let sql = sql.replace("$floor", &floor.to_string()).replace("$id", &format!("'{row}'"));
+        self.database.run(&sql.replace("$balance", &balance.to_string()))
+    }
+
+    /// Whether the write is accepted.
+    fn write(&self, fence: Fence, balance: i64) -> bool {
+        self.run("UPDATE balance", fence, balance) == "UPDATE 1"
+    }
+
+    /// Raises the fence. Returns the balance, unless it is refused.
+    fn read(&self, fence: Fence) -> Option<i64> {
+        let printed = self.run("UPDATE fence", fence, 0);
+        printed.strip_suffix("\nUPDATE 1").map(|balance| balance.parse().expect("a number"))
+    }
+}
+
 #[tokio::test]
 async fn a_database_refuses_a_stale_holder() {
-    let database = Postgres::start();
-    let documented = documented();
-    let names: Vec<&str> = documented.keys().map(String::as_str).collect();
-    assert_eq!(names, ["CREATE", "UPDATE balance", "UPDATE fence"]);
-    let sql = |name: &str, token: i64, balance: i64| {
-        let filled = documented[name].replace("$token", &token.to_string());
-        filled.replace("$balance", &balance.to_string()).replace("$id", "'alice'")
-    };
-    let write = |token, balance| database.run(&sql("UPDATE balance", token, balance));
-    let take_over = |token| database.run(&sql("UPDATE fence", token, 0));
-    database.run(&sql("CREATE", 0, 0));
-    database.run("INSERT INTO account VALUES ('alice', 100)");
-
+    let accounts = Accounts::create();
     let cluster = Cluster::start(1).await;
     let wire = WireClient::connect(&cluster.endpoint(0)).await;
     let (lease, first) = lock(&wire, "account/alice").await;
-    assert_eq!(write(first, 90), "UPDATE 1");
+    let first = Fence::exclusive(first);
+    assert!(accounts.write(first, 90));
     // The first holder loses its lease without noticing.
     wire.lease_revoke(lease).await.expect("the end of the lease");
-    let (_, second) = lock(&wire, "account/alice").await;
-    assert!(second > first, "{second} after {first}");
-    assert_eq!(write(first, 80), "UPDATE 1", "the row has not seen the new holder yet");
-    assert_eq!(take_over(second), "80\nUPDATE 1");
-    assert_eq!(write(first, 70), "UPDATE 0");
-    assert_eq!(take_over(first), "UPDATE 0");
-    assert_eq!(write(second, 60), "UPDATE 1");
-    assert_eq!(write(first, 50), "UPDATE 0");
-    assert_eq!(database.run("SELECT balance, fence FROM account"), format!("60|{second}"));
+    let second = Fence::exclusive(lock(&wire, "account/alice").await.1);
+    assert!(accounts.write(first, 80), "the row has not seen the new holder yet");
+    assert_eq!(accounts.read(second), Some(80));
+    assert!(!accounts.write(first, 70));
+    assert_eq!(accounts.read(first), None);
+    assert!(accounts.write(second, 60));
+    assert!(!accounts.write(first, 50));
+    let row = accounts.database.run("SELECT balance, fence FROM account WHERE id = 'alice'");
+    assert_eq!(row, format!("60|{}", second.token));
+}
+
+/// A member with sessions, whose holders each have a client of their own.
+struct Holders {
+    cluster: Cluster,
+    wire: WireClient,
+}
+
+impl Holders {
+    async fn start() -> Holders {
+        let cluster = Cluster::start(1).await;
+        eventually(SOON, "the cluster has sessions", || async {
+            cluster.metric(0, "holdfast_cluster_version").await.filter(|version| *version >= 2.0)
+        })
+        .await;
+        Holders { wire: WireClient::connect(&cluster.endpoint(0)).await, cluster }
+    }
+
+    async fn take(&self, request: impl FnOnce(&Client) -> Request) -> Held {
+        let config = Config::default().endpoints(self.cluster.endpoints());
+        let client = config.ttl(Duration::from_secs(60)).build().expect("a client");
+        within(SOON, "the grant", request(&client).acquire()).await.expect("granted")
+    }
+
+    /// Ends the holder's lease, as a long pause of its process does.
+    async fn expire(&self, held: Held) {
+        self.wire.lease_revoke(held.lease()).await.expect("the end of the lease");
+    }
+}
+
+#[tokio::test]
+async fn a_database_accepts_living_readers_and_writers_and_refuses_those_that_were_succeeded() {
+    if target_is_etcd() {
+        return;
+    }
+    let (accounts, holders) = (Accounts::create(), Holders::start().await);
+    let older = holders.take(|client| client.read("alice")).await;
+    let newer = holders.take(|client| client.read("alice")).await;
+    let readers = [Fence::of_lock(&newer), Fence::of_lock(&older)];
+    assert_eq!(readers.map(|reader| accounts.read(reader)), [Some(100); 2], "both hold");
+    holders.expire(older).await;
+    holders.expire(newer).await;
+
+    let held = holders.take(|client| client.lock("alice")).await;
+    let writer = Fence::of_lock(&held);
+    assert!(accounts.write(writer, 90));
+    assert_eq!(readers.map(|reader| accounts.read(reader)), [None; 2], "a writer has followed");
+
+    held.downgrade().await.expect("a downgrade");
+    let beside = holders.take(|client| client.read("alice")).await;
+    assert_eq!(accounts.read(Fence::of_lock(&beside)), Some(90));
+    assert_eq!(accounts.read(writer), Some(90), "it still holds, as a reader");
+    holders.expire(held).await;
+    holders.expire(beside).await;
+
+    let held = holders.take(|client| client.lock("alice")).await;
+    let writer = Fence::of_lock(&held);
+    assert!(accounts.write(writer, 80));
+    holders.expire(held).await;
+    let reader = holders.take(|client| client.read("alice")).await;
+    assert_eq!(accounts.read(Fence::of_lock(&reader)), Some(80));
+    assert!(!accounts.write(writer, 70), "a reader has followed");
+}
+
+#[tokio::test]
+async fn a_database_refuses_a_former_holder_of_a_slot_while_an_older_holder_lives() {
+    if target_is_etcd() {
+        return;
+    }
+    let (accounts, holders) = (Accounts::create(), Holders::start().await);
+    let permit = || holders.take(|client| client.semaphore("exports", 2));
+    let (oldest, expiring) = (permit().await, permit().await);
+    let (living, former) = (Fence::of_slot(&oldest), Fence::of_slot(&expiring));
+    assert!(accounts.write(former, 90) && accounts.write(living, 91), "both hold");
+    holders.expire(expiring).await;
+    let successor = permit().await;
+    assert_eq!(accounts.read(Fence::of_slot(&successor)), Some(90), "it has the free slot");
+    assert!(!accounts.write(former, 80));
+    assert!(accounts.write(living, 81) && accounts.write(Fence::of_slot(&successor), 82));
 }

@@ -10,17 +10,21 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use etcd_client::{GetOptions, LockOptions, PutOptions};
+use holdfast_client::{Client, Config};
 use holdfast_client_tests::check::{AFTER_ELECTION, SOON, report};
+use holdfast_client_tests::hold_stream::HoldStream;
 use holdfast_client_tests::holders::{HEX_METHODS, LockClients};
 use holdfast_client_tests::load::Load;
 use holdfast_client_tests::lock_command::LockCommand;
+use holdfast_client_tests::pb::holdfast::v1::{SessionRequest, SessionResponse, session_request};
 use holdfast_client_tests::process::{Exit, Finished, run_program_to_end};
 use holdfast_client_tests::program::{program, releases};
 use holdfast_client_tests::variables::seed;
 use holdfast_client_tests::watchers::Watchers;
-use holdfast_client_tests::{Cluster, Etcdctl, eventually, target_is_etcd};
+use holdfast_client_tests::{Cluster, Etcdctl, eventually, raw, target_is_etcd, within};
 use serde_json::Value;
 use tokio::task::block_in_place;
+use tonic::Code;
 
 /// If true, members keep the cluster version, which allows a downgrade. The released version ignores it.
 const HOLD_VERSION: &str = "HOLDFAST_HOLD_VERSION";
@@ -36,6 +40,9 @@ const CLIENTS: usize = 16;
 const NAMES: usize = 4;
 /// Clients that are programs of the released version.
 const COMMANDS: usize = 2;
+
+/// Outlasts a test without any renewal.
+const LONG_TTL_SECONDS: i64 = 600;
 
 /// The timeout of a command that does not wait for a lock.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -244,6 +251,106 @@ async fn upgrade_watched_members(released: &Path) {
     report(&format!("{} revisions, {summary:?}", reported.last));
     check_agreement(&mut cluster).await;
     assert_downgrade_is_refused(&mut cluster, released).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_begin_after_an_upgrade_from_the_first_release() {
+    upgrade_to_sessions(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_begin_after_an_upgrade_from_the_second_release() {
+    upgrade_to_sessions(1).await;
+}
+
+/// Upgrades the members of a release under load, while Hold and `etcdctl lock` each keep a lock.
+async fn upgrade_to_sessions(release: usize) {
+    if target_is_etcd() {
+        return;
+    }
+    let seed = seed();
+    report(&format!("upgrade to sessions: SEED={seed}"));
+    let mut cluster = released_cluster(releases()[release], 3).await;
+    let channel = raw::channel(&cluster.endpoint(0)).await;
+    let hold = HoldStream::granted(&channel, "by-hold", LONG_TTL_SECONDS).await.expect("a grant");
+    let ttl = format!("--ttl={LONG_TTL_SECONDS}");
+    let recipe = Etcdctl::all(&cluster).spawn(&["lock", "by-etcdctl", &ttl]);
+    block_in_place(|| recipe.line());
+    let mut etcd = cluster.client(0).await;
+    let lease = etcd.lease_grant(LONG_TTL_SECONDS, None).await.expect("a lease").id();
+    let data = format!("data/{lease:x}.1");
+    etcd.put(&*data, "kept", Some(PutOptions::new().with_lease(lease))).await.expect("a put");
+    let mut clients = LockClients::start(&cluster, CLIENTS / 4, NAMES, HEX_METHODS, seed);
+    clients.add_hold_streams(1);
+    clients.add_etcdctl(1);
+
+    let (mut left, mut replaced) = ((0..cluster.size()).collect::<HashSet<_>>(), Vec::new());
+    while !left.is_empty() {
+        clients.wait_for_grants(GRANTS * (1 + replaced.len())).await;
+        for member in 0..cluster.size() {
+            assert_eq!(
+                open_session(&cluster, member).await,
+                Code::Unimplemented,
+                "{left:?} are left"
+            );
+        }
+        let (.., began) = replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
+        replaced.push((began, Instant::now()));
+    }
+    wait_for_version_above(&cluster, 1.0).await;
+    clients.add_sessions(2);
+    for member in 0..cluster.size() {
+        assert_eq!(open_session(&cluster, member).await, Code::Ok);
+    }
+
+    let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
+    let mut etcd = cluster.client(0).await;
+    let revoke = async { drop(etcd.lease_revoke(hold.lease).await.expect("its lease has lasted")) };
+    assert_excludes_shared_holders(&client, "by-hold", revoke).await;
+    let interrupt = async { assert_eq!(block_in_place(|| recipe.interrupt()), Some(0)) };
+    assert_excludes_shared_holders(&client, "by-etcdctl", interrupt).await;
+    let held =
+        client.lock("data").try_acquire().await.expect("an answer").expect("data is no place");
+    assert_eq!(held.get(&data).await.expect("a read"), Some(b"kept".to_vec()));
+    drop(held);
+    client.close().await.expect("the session closes");
+
+    clients.wait_for_session_grants(GRANTS).await;
+    let (summary, broken) = clients.finish(&cluster, replaced).await.check();
+    assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
+    report(&format!("{:?}", summary.sessions));
+    check_agreement(&mut cluster).await;
+}
+
+/// The code with which a member answers Open. A session that it opens expires by itself.
+async fn open_session(cluster: &Cluster, member: usize) -> Code {
+    let open = session_request::Request::Open(session_request::Open::default());
+    let channel = raw::channel(&cluster.endpoint(member)).await;
+    eventually(AFTER_ELECTION, "an answer to Open", || async {
+        let requests = tokio_stream::iter([SessionRequest { request: Some(open.clone()) }]);
+        let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
+        let answer = async {
+            let path = "/holdfast.v1.Locks/Session";
+            raw::streaming::<_, SessionResponse>(&channel, path, requests).await?.message().await
+        };
+        let code = answer.await.map_or_else(|status| status.code(), |_| Code::Ok);
+        (code != Code::Unavailable).then_some(code)
+    })
+    .await
+}
+
+/// A reader and a holder of a semaphore get `name` only after `release`, and then together.
+async fn assert_excludes_shared_holders(client: &Client, name: &str, release: impl Future) {
+    let requests = [client.read(name), client.semaphore(name, 2)];
+    for request in requests.clone() {
+        let held = request.try_acquire().await.expect("an answer");
+        assert!(held.is_none(), "{held:?} beside the holder from before the upgrade");
+    }
+    let waiters = requests.map(|request| request.enter().expect("a waiter"));
+    release.await;
+    for waiter in &waiters {
+        drop(within(AFTER_ELECTION, "the grant", waiter.granted()).await.expect("granted"));
+    }
 }
 
 async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
