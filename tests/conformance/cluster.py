@@ -16,8 +16,10 @@ MEMBERS = 3
 # Seconds. No stall of a busy machine ends a session with this TTL.
 LONG_TTL = 60
 LOG_LINES = 15
+# On a busy machine, a start or an election can take longer than the harness waits.
+HARNESS_ATTEMPTS = 4
 # No stall of a busy processor or disk causes an election either.
-FLAGS = ("--election-timeout", "4000", "--unsafe-no-fsync=true")
+FLAGS = ("--election-timeout", "4000", "--heartbeat-interval", "400", "--unsafe-no-fsync=true")
 
 
 class Proxy:
@@ -108,9 +110,12 @@ class Cluster(ExitStack):
     def do(self, do: str, **fields: Any) -> dict[str, Any]:
         assert self._harness.stdin
         assert self._harness.stdout
-        print(f"harness: {do} {fields}")
-        print(json.dumps({"do": do, **fields}), file=self._harness.stdin, flush=True)
-        reply: dict[str, Any] = json.loads(self._harness.stdout.readline())
+        for _ in range(HARNESS_ATTEMPTS):
+            print(f"harness: {do} {fields}")
+            print(json.dumps({"do": do, **fields}), file=self._harness.stdin, flush=True)
+            reply: dict[str, Any] = json.loads(self._harness.stdout.readline())
+            if not reply.get("error", "").startswith("timed out"):
+                break
         assert "error" not in reply, reply
         return reply
 
