@@ -170,7 +170,7 @@ impl Workload {
         match self {
             Workload::Lease | Workload::Txn => 200.0,
             Workload::Command => 3.0,
-            Workload::Session => 100.0,
+            Workload::Session => 30.0,
             _ => 300.0,
         }
     }
