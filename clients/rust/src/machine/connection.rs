@@ -260,8 +260,10 @@ impl Machine {
                 return self.finish(Err(self.status.unavailable()));
             }
         }
-        if self.answer_deadline().is_some_and(|at| now >= at) {
-            let waited = self.answer_timeout();
+        if let Some(asked_at) = self.asked_at()
+            && let waited = self.answer_timeout(asked_at)
+            && now >= asked_at.saturating_add(waited)
+        {
             self.connection.timeouts += 1;
             self.fail(Error::Unavailable(format!("no answer within {waited:.1?}")));
         }
@@ -303,13 +305,17 @@ impl Machine {
         Some(lease.confirmed_at + limits.fold(lease.ttl / 3, Duration::min))
     }
 
+    /// When the question was sent whose answer is awaited.
+    fn asked_at(&self) -> Option<Duration> {
+        match self.connection.phase {
+            Phase::Attaching { since, .. } => Some(since),
+            Phase::Attached { asked_at, .. } if !defect("ignore-silence") => asked_at,
+            _ => None,
+        }
+    }
+
     fn answer_deadline(&self) -> Option<Duration> {
-        let asked_at = match self.connection.phase {
-            Phase::Attaching { since, .. } => since,
-            Phase::Attached { asked_at, .. } if !defect("ignore-silence") => asked_at?,
-            _ => return None,
-        };
-        Some(asked_at.saturating_add(self.answer_timeout()))
+        self.asked_at().map(|asked_at| asked_at.saturating_add(self.answer_timeout(asked_at)))
     }
 
     fn first_answer_timeout(&self) -> Duration {
@@ -318,10 +324,15 @@ impl Machine {
     }
 
     /// Doubles with each round in which no member has answered in time, or a slow cluster would never be reached.
-    fn answer_timeout(&self) -> Duration {
-        let first = self.first_answer_timeout();
-        let rounds = self.connection.timeouts / self.settings.endpoints.len();
-        let grown = first.saturating_mul(1 << rounds.min(8)).min(MAX_GROWN_TIMEOUT).max(first);
+    /// Holders may not last for a round. So it doubles with each late answer, while half of their time remains for others.
+    fn answer_timeout(&self, asked_at: Duration) -> Duration {
+        let (first, timeouts) = (self.first_answer_timeout(), self.connection.timeouts);
+        let doubled = |times: usize| first.saturating_mul(1 << times.min(8));
+        let cancel_at = self.cancel_at().filter(|_| self.requests.has_holders());
+        let left = cancel_at.unwrap_or_default().saturating_sub(asked_at);
+        let grown =
+            doubled(timeouts / self.settings.endpoints.len()).max(doubled(timeouts).min(left / 2));
+        let grown = grown.min(MAX_GROWN_TIMEOUT).max(first);
         if self.is_closing() { grown.min(CLOSE_ANSWER_TIMEOUT) } else { grown }
     }
 }

@@ -78,6 +78,10 @@ impl Requests {
         sets == [0; 3] && maps == [0; 4] && self.stopping == 0
     }
 
+    pub(super) fn has_holders(&self) -> bool {
+        !self.holding.is_empty()
+    }
+
     pub(super) fn has_waiters(&self) -> bool {
         self.entries.len() > self.holding.len() + self.stopping
     }
@@ -363,7 +367,7 @@ impl Machine {
             (Command::Enter | Command::Unknown, _) => {
                 let Some(ticket) = self.unplace_waiter(refused.id) else { return };
                 let is_persistent = self.requests.entry(ticket).wish.persistent;
-                if is_persistent && (error.is_alarm() || error.is_transient()) {
+                if error.is_transient() || is_persistent && error.is_alarm() {
                     self.requests.unsent.insert(ticket);
                     self.requests.resend_at = Some(self.now + MAX_PAUSE);
                 } else {
@@ -432,7 +436,7 @@ impl Machine {
     }
 
     /// When the work of all holders is cancelled.
-    fn cancel_at(&self) -> Option<Duration> {
+    pub(super) fn cancel_at(&self) -> Option<Duration> {
         Some(self.status.lease?.until().saturating_sub(self.settings.grace))
     }
 

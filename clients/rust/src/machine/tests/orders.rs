@@ -417,3 +417,24 @@ fn requests_do_not_gather_without_limit_during_an_outage() {
     }
     assert_eq!(scene.step(Event::Enter(10_000, lock("x"))), "10000 failed TooManyPlaces");
 }
+
+#[test]
+fn a_holder_outlasts_members_that_are_all_a_little_slow() {
+    let mut scene =
+        Scene::holding(Settings { answer_timeout: Some(Duration::from_secs(1)), ..settings() });
+    assert_eq!(scene.at(20.0).tick(), "ping 1");
+    assert_eq!(scene.at(21.0).tick(), "disconnect, connect 1, attach 2");
+    assert_eq!(scene.at(22.3).tick(), "");
+    scene.receive(granted(1, 5));
+    assert_eq!(scene.receive(attached(7, 2)), "");
+    assert_eq!(scene.at(41.0).tick(), "ping 2");
+    assert_eq!(scene.at(42.3).tick(), "");
+}
+
+#[test]
+fn an_overloaded_cluster_is_asked_again() {
+    let mut scene = Scene::open(settings());
+    assert_eq!(scene.step(Event::Enter(1, lock("x"))), "enter 1");
+    assert_eq!(scene.refuse(1, Command::Enter, Reason::TooManyRequests), "");
+    assert_eq!(scene.at(1.0).tick(), "enter 2");
+}
