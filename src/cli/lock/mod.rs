@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use holdfast_client::Error;
+use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
 use super::boot_time::BootTime;
@@ -99,7 +99,10 @@ async fn wait_and_hold(
         Some(error) = OptionFuture::from(job.as_ref().map(Job::guard_ended)) => {
             Err(failed(format_args!("cannot supervise a command: {error}"), 1))
         }
-        acquired = place::acquire(&client, wanted, deadline) => acquired.map_err(not_acquired),
+        acquired = place::acquire(&client, wanted, deadline) => {
+            let has_waited = options.wait() != Some(Duration::ZERO) && deadline.is_some_and(|at| Instant::now() >= at);
+            acquired.map_err(|error| not_acquired(error, wanted, has_waited))
+        }
         error = outage::of_session(&client, &endpoints, limit, deadline) => {
             Err(failed(error, EXIT_UNREACHABLE))
         }
@@ -120,13 +123,20 @@ async fn wait_and_hold(
     }
 }
 
-/// Reports `error`, and returns the exit code.
-fn not_acquired(error: Error) -> u8 {
+/// Reports `error`, and returns the exit code. If the command `has_waited` for all its time, an alarm or a limit
+/// has only kept it from finding out who holds the lock.
+fn not_acquired(error: Error, wanted: &Wanted, has_waited: bool) -> u8 {
     match error {
         Error::Busy(busy) => {
             let name = String::from_utf8_lossy(&busy.name);
             let holder = place::holder_text(busy.holder.clone(), busy.position);
             failed(format_args!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
+        }
+        Error::Refused {
+            reason: Reason::NoSpace | Reason::Corrupt | Reason::TooManyRequests,
+            ..
+        } if has_waited => {
+            failed(format_args!("{} not acquired: {error}", wanted.text()), EXIT_NOT_ACQUIRED)
         }
         Error::Unavailable(_) => failed(error, EXIT_UNREACHABLE),
         Error::Unauthenticated(text) if text.contains(NO_USER) => failed(login_required(), 1),
