@@ -189,7 +189,9 @@ impl<'a> SessionStream<'a> {
                     }
                 }
                 Some(done) = self.in_flight.next() => self.on_done(done)?,
-                () = self.changes.any() => self.changed.extend(self.changes.take()),
+                () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
+                    self.changed.extend(self.changes.take());
+                }
                 message = from_client.next(), if reads => match message {
                     Some(FromClient::Ping(ping)) => self.ping = Some(ping),
                     Some(FromClient::Order(order)) => self.orders.push(order),
