@@ -72,6 +72,8 @@ pub async fn of_session(
     loop {
         sleep(RETRY_PAUSE).await;
         let now = status.borrow().clone();
+        // The session may have been attached only between two rounds.
+        was_reached |= now.lease.is_some();
         if now.endpoint.is_some() || now.refusal.is_some() {
             was_reached = true;
             outage.end();
