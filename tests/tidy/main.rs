@@ -217,7 +217,7 @@ fn every_mutant_is_in_the_table_and_every_line_of_it_is_a_mutant() {
 fn documents_refer_to_files_and_headings_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = vec![root.join("README.md")];
-    for folder in ["benches", "deploy", "docs", "proto", "src", "tests"] {
+    for folder in ["benches", "clients", "deploy", "docs", "proto", "src", "tests"] {
         collect_files(&root.join(folder), &mut files);
     }
     let mut found = Vec::new();

@@ -13,7 +13,8 @@ fn every_field_and_value_is_as_in_proto() {
         texts(&root.join("../../proto")).iter().flat_map(|it| proto_lines(it)).collect();
     let sources = texts(&root.join("src"));
     let messages = sources.iter().filter(|text| text.contains("#[prost("));
-    let written: BTreeSet<_> = messages.flat_map(|it| rust_lines(it)).collect();
+    let written: BTreeSet<_> =
+        messages.flat_map(|it| rust_lines(it)).map(in_terms_of_proto).collect();
     assert!(written.contains("sessionrequest.enter.wants 2 repeated want"), "{written:#?}");
 
     let wrong: Vec<_> = written.difference(&defined).collect();
@@ -21,6 +22,35 @@ fn every_field_and_value_is_as_in_proto() {
     let is_needed = |line: &&String| ["sessionre", "reason."].iter().any(|it| line.starts_with(it));
     let missing: Vec<_> = defined.difference(&written).filter(is_needed).collect();
     assert!(missing.is_empty(), "not in src/pb/: {missing:#?}");
+}
+
+/// The fallback's reduced messages have names of their own, and `()` for a message whose fields they ignore.
+fn in_terms_of_proto(line: String) -> String {
+    let renamed = [
+        ("holdgranted.", "holdresponse.granted."),
+        ("holdlost.cause 2 single int32", "holdresponse.lost.cause 2 single cause"),
+        ("holdlost.", "holdresponse.lost."),
+        ("holdopen.", "holdrequest.open."),
+        ("revokerequested.", "holdresponse.revokerequested."),
+        ("leaserequest.", "leaserevokerequest."),
+        ("leaseresponse.", "leasegrantresponse."),
+    ];
+    let line = renamed
+        .iter()
+        .find_map(|(own, name)| Some(format!("{name}{}", line.strip_prefix(own)?)))
+        .unwrap_or(line);
+    let kinds = [
+        ("holdrequest.open ", "open"),
+        ("holdrequest.ping ", "ping"),
+        ("holdresponse.granted ", "granted"),
+        ("holdresponse.lost ", "lost"),
+        ("holdresponse.notgranted ", "notgranted"),
+        ("watchresponse.events 11 repeated vec", "event"),
+    ];
+    match (kinds.iter().find(|(field, _)| line.starts_with(field)), line.rsplit_once(' ')) {
+        (Some((_, kind)), Some((field, _))) => format!("{field} {kind}"),
+        _ => line,
+    }
 }
 
 fn texts(path: &Path) -> Vec<String> {

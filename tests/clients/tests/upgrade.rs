@@ -305,7 +305,7 @@ async fn upgrade_to_sessions(release: usize) {
 
     let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
     let mut etcd = cluster.client(0).await;
-    let revoke = async { drop(etcd.lease_revoke(hold.lease).await.expect("its lease has lasted")) };
+    let revoke = async { _ = etcd.lease_revoke(hold.lease).await.expect("its lease has lasted") };
     assert_excludes_shared_holders(&client, "by-hold", revoke).await;
     let interrupt = async { assert_eq!(block_in_place(|| recipe.interrupt()), Some(0)) };
     assert_excludes_shared_holders(&client, "by-etcdctl", interrupt).await;
