@@ -2,6 +2,7 @@
 
 use tonic::service::Routes;
 
+use crate::api::grpc::status;
 use crate::api::holdfast::monitor::ReportService;
 use crate::api::holdfast::session::ForwardedSessions;
 use crate::concurrency::peer_service::QueueService;
@@ -51,12 +52,16 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let sessions = Incoming::new(sessions, traffic.clone());
     let membership = Incoming::new(membership, traffic.clone());
     let reports = Incoming::new(reports, traffic.clone());
-    Routes::new(tower::Layer::layer(&checked(check_raft), raft))
+    let routes = Routes::new(tower::Layer::layer(&checked(check_raft), raft))
         .add_service(tower::Layer::layer(&checked(check.clone()), forward))
         .add_service(tower::Layer::layer(&checked(check.clone()), queue))
         .add_service(tower::Layer::layer(&checked(check.clone()), sessions))
         .add_service(tower::Layer::layer(&checked(check.clone()), reports))
         .add_service(tower::Layer::layer(&checked(check), membership))
         // This service takes unsigned calls: a joining member cannot sign yet.
-        .add_service(introduction)
+        .add_service(introduction);
+    let unknown = async |uri: http::Uri| {
+        status::unknown_peer_path(uri.path()).into_http::<axum::body::Body>()
+    };
+    Routes::from(routes.into_axum_router().fallback(unknown))
 }

@@ -417,6 +417,16 @@ pub fn unknown_path(path: &str, served: Option<&str>) -> Status {
     }
 }
 
+/// The error for a call to `path` on the peer port. Members rely on UNIMPLEMENTED for the services of later releases.
+pub(crate) fn unknown_peer_path(path: &str) -> Status {
+    if path.starts_with("/holdfast.peer.") {
+        return Status::unimplemented("");
+    }
+    Status::failed_precondition(
+        "holdfast: this is a member's peer port; use its client port, usually 2379",
+    )
+}
+
 /// A path under `/v3/` without a method.
 pub fn unknown_json_path() -> Status {
     Status::not_found("Not Found")

@@ -435,6 +435,15 @@ async fn a_session_belongs_to_its_user() {
 }
 
 #[tokio::test]
+async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
+    let members = cluster(1, &[]).await;
+    let url = members[0].node().members()[0].peer_urls[0].clone();
+    let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();
+    let refused = LocksClient::new(channel).list(ListRequest::default()).await.unwrap_err();
+    assert!(refused.message().contains("use its client port"), "{refused:?}");
+}
+
+#[tokio::test]
 async fn an_earlier_cluster_version_has_no_sessions() {
     let members = cluster(1, &["--holdfast-hold-version"]).await;
     let refused = Stream::begin(&members[0], "", Request::Open(Open::default()), 0).await;
