@@ -40,7 +40,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Ask:
-    """Another client's request to release, as by `holdfast locks release`."""
+    """Another client's request to release, as by `holdfast elections transfer`."""
 
     by: str
     reason: str
