@@ -13,6 +13,7 @@
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
+//! HOLDFAST_SIM_UNTIL=T   after this Unix time, only the first 100 runs still begin
 //! ```
 
 mod agreement;
@@ -33,6 +34,7 @@ use std::fmt;
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::thread;
+use std::time::UNIX_EPOCH;
 
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -52,6 +54,9 @@ const LEASE_SEEDS: std::ops::Range<u64> = 2..6;
 const HOLDS_EVERY: u64 = 5;
 /// Seeds that are multiples of this also run [`Scenario::Sessions`].
 const SESSIONS_EVERY: u64 = 15;
+
+/// The runs that no time limit leaves out.
+const LEAST_RUNS: usize = 100;
 
 fn main() -> ExitCode {
     let child = env::var(CHILD_ENV).unwrap_or_default();
@@ -77,20 +82,25 @@ fn main() -> ExitCode {
     if arguments.iter().any(|argument| argument == "--only-sessions") {
         return report(&seeds.map(Run::Sessions).collect::<Vec<_>>());
     }
-    let runs = corpus_seeds.chain(seeds.clone()).map(Run::Faults);
+    let runs = seeds.clone().map(Run::Faults);
     let runs = runs
         .chain(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
     let runs =
         runs.chain(seeds.clone().filter(|seed| seed.is_multiple_of(HOLDS_EVERY)).map(Run::Holds));
     let runs = runs
         .chain(seeds.clone().filter(|seed| seed.is_multiple_of(SESSIONS_EVERY)).map(Run::Sessions));
-    let runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
-    report(&runs)
+    let mut runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
+    // So that a time limit shortens all scenarios alike.
+    runs.sort_by_key(|run| run.seed());
+    report(&corpus_seeds.map(Run::Faults).chain(runs).collect::<Vec<_>>())
 }
 
 fn report(runs: &[Run]) -> ExitCode {
-    let failed = run_all(runs);
-    println!("{} runs, {} failed: {failed:?}", runs.len(), failed.len());
+    let (failed, left_out) = run_all(runs);
+    println!("{} runs, {} failed: {failed:?}", runs.len() - left_out, failed.len());
+    if left_out > 0 {
+        println!("NOT TESTED: the last {left_out} runs, because HOLDFAST_SIM_UNTIL has passed");
+    }
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -180,18 +190,23 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
     std::process::exit(i32::from(!outcome.violations.is_empty()));
 }
 
-/// Runs each in its own process, one per processor at a time, and returns the failures.
+/// Runs each in its own process, one per processor at a time, and returns the failures and how many did not begin in time.
 #[allow(clippy::disallowed_methods, reason = "the threads only wait for processes")]
-fn run_all(runs: &[Run]) -> Vec<Run> {
+fn run_all(runs: &[Run]) -> (Vec<Run>, usize) {
+    let until = env_number("HOLDFAST_SIM_UNTIL").unwrap_or(u64::MAX);
+    let is_late = || UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > until);
     let workers = thread::available_parallelism().map_or(1, usize::from);
-    let waiting = Mutex::new(runs.iter().copied());
+    let waiting = Mutex::new(runs.iter().copied().enumerate().peekable());
     let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 loop {
-                    let run = waiting.lock().expect("not poisoned").next();
-                    let Some(run) = run else { return };
+                    let run = waiting
+                        .lock()
+                        .expect("not poisoned")
+                        .next_if(|(number, _)| *number < LEAST_RUNS || !is_late());
+                    let Some((_, run)) = run else { return };
                     if !passes(run) {
                         failed.lock().expect("not poisoned").push(run);
                     }
@@ -201,7 +216,7 @@ fn run_all(runs: &[Run]) -> Vec<Run> {
     });
     let mut failed = failed.into_inner().expect("not poisoned");
     failed.sort_unstable();
-    failed
+    (failed, waiting.into_inner().expect("not poisoned").count())
 }
 
 fn passes(run: Run) -> bool {
