@@ -139,6 +139,7 @@ impl Stream {
         let (requests, outgoing) = mpsc::unbounded();
         let (lease, recorded) = (open.lease, recorded(own_lease, open.wait_ms));
         let (began, mut locks, mut stream) = (now(), LocksClient::new(client.channel()), None);
+        let (record, member) = (client.record.clone(), Some(client.member()));
         let call = async {
             send(&requests, hold_request::Request::Open(open));
             let mut messages = locks.hold(outgoing).await?.into_inner();
@@ -152,7 +153,14 @@ impl Stream {
                         (header, Message::NotGranted(_)) => return Ok((header, Response::Cancelled)),
                         _ => {}
                     },
-                    _ = pings.tick() => send(&requests, hold_request::Request::Ping(Ping { id: 0 })),
+                    _ = pings.tick() => {
+                        send(&requests, hold_request::Request::Ping(Ping { id: 0 }));
+                        // The run may end before this call does.
+                        if lease != 0 {
+                            let (request, response) = (Request::KeepAlive { lease }, Response::Unknown);
+                            record.push(Call { member, request, response, began, ended: now() });
+                        }
+                    }
                 }
             };
             let (key, token) = (text(&granted.key), Some(granted.token));
