@@ -52,7 +52,7 @@ class Held(Guard):
             raise RuntimeError("this guard is already in an `async with` block")
         self._task = task = _current_task()
         self._cancelling = task.cancelling()
-        self._listener = partial(_call_soon, task.get_loop(), self._cancel_if_ended)
+        self._listener = partial(self._wake_if_ended, task.get_loop())
         self._ticket.keeper = None
         self._ticket.changes.listeners.add(self._listener)
         if not self.valid:
@@ -72,6 +72,11 @@ class Held(Guard):
         is_ours = task is not None and self._has_cancelled and task.uncancel() <= self._cancelling
         if (was_lost and error is None) or (is_ours and isinstance(error, asyncio.CancelledError)):
             self._ticket.raise_error()
+
+    def _wake_if_ended(self, loop: asyncio.AbstractEventLoop) -> None:
+        # All shards of a member share their changes, and waking the loop takes a system call.
+        if self._ticket.error and not self._has_cancelled:
+            _call_soon(loop, self._cancel_if_ended)
 
     def _cancel_if_ended(self) -> None:
         if self._task and self._ticket.error and not self._ticket.is_released:
