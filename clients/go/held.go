@@ -123,7 +123,7 @@ func (h *Held) Asked() <-chan Ask {
 	return h.asks
 }
 
-// Progress tells the [Config.Watchdog] that the work is not stuck.
+// Progress notifies the [Config.Watchdog] that the work is not stuck.
 func (h *Held) Progress() {
 	s := h.lock.client.session
 	s.mu.Lock()

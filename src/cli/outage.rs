@@ -1,6 +1,6 @@
 //! Notices that a command which waits, follows or saves has lost the cluster.
 //!
-//! A long call cannot tell a quiet member from one that is cut off or gone, so the member is probed meanwhile. The
+//! A long call cannot distinguish a quiet member from one that is cut off or gone, so the member is probed meanwhile. The
 //! call is given up only for an endpoint that is healthy, because it may continue once an outage is over. A session
 //! moves by itself, and only needs its outages reported and limited.
 

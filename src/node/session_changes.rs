@@ -1,4 +1,4 @@
-//! Tells the stream of each session which of its requests an entry has changed.
+//! Notifies the stream of each session of the requests that an entry has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! What a holder is told about its grant: the variables of a job, or the output without one.
+//! What a holder receives with its grant: the variables of a job, or the output without one.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

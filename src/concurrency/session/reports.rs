@@ -1,4 +1,4 @@
-//! What the client of a stream has been told about each request, and what it has to be told next.
+//! What a stream has sent about each request, and which message is due next.
 //!
 //! Messages follow from the present state of a request, not from its changes. So a slow client receives only the
 //! latest state, and a new stream needs nothing from the old one.
@@ -13,7 +13,7 @@ use crate::machine::{Command, RequestStanding, RequestState};
 use crate::node::Node;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum Sent {
     Nothing,
     Queued,
     Granted,
@@ -25,23 +25,23 @@ enum Asked {
     Never,
     /// The entry that records the delivery is in flight.
     Recording,
-    Told,
+    Delivered,
 }
 
 struct Request {
     token: i64,
-    told: Told,
+    sent: Sent,
     asked: Asked,
 }
 
-/// The requests that have places, as far as the client has been told.
+/// The requests that have places, as far as the stream has reported them.
 #[derive(Default)]
 pub(super) struct Reports(BTreeMap<u64, Request>);
 
 impl Reports {
     /// Begins to report on a request.
     pub fn add(&mut self, id: u64, token: i64) {
-        self.0.insert(id, Request { token, told: Told::Nothing, asked: Asked::Never });
+        self.0.insert(id, Request { token, sent: Sent::Nothing, asked: Asked::Never });
     }
 
     pub fn remove(&mut self, id: u64) {
@@ -50,7 +50,7 @@ impl Reports {
 
     /// Whether a request waits, or has not been read yet.
     pub fn has_waiter(&self) -> bool {
-        self.0.values().any(|request| matches!(request.told, Told::Nothing | Told::Queued))
+        self.0.values().any(|request| matches!(request.sent, Sent::Nothing | Sent::Queued))
     }
 
     /// The message about the standing of request `id` in `state`, if that is news. `None` as state: it has no places.
@@ -61,17 +61,17 @@ impl Reports {
         state: Option<&RequestState>,
     ) -> Option<ToClient> {
         let request = self.0.get_mut(&id)?;
-        let (token, told) = (request.token, request.told);
+        let (token, sent) = (request.token, request.sent);
         let lost = |cause: Cause, reason| {
             let forced = node.forced_release_of(token);
             let loss =
                 forced.map_or_else(|| cause.with_reason(reason), |it| loss_from_release(&it));
-            (Told::Lost, ToClient::Lost { id, loss })
+            (Sent::Lost, ToClient::Lost { id, loss })
         };
-        let news = match (told, state.map(|state| &state.standing)) {
-            (Told::Lost, _)
-            | (Told::Queued | Told::Granted, Some(RequestStanding::Waiting))
-            | (Told::Granted, Some(RequestStanding::Granted { .. })) => None,
+        let news = match (sent, state.map(|state| &state.standing)) {
+            (Sent::Lost, _)
+            | (Sent::Queued | Sent::Granted, Some(RequestStanding::Waiting))
+            | (Sent::Granted, Some(RequestStanding::Granted { .. })) => None,
             (_, None | Some(RequestStanding::Incomplete)) => {
                 Some(lost(Cause::KeyDeleted, "the key was deleted"))
             }
@@ -79,14 +79,14 @@ impl Reports {
                 Some(lost(Cause::Detached, "the key was taken from its lease"))
             }
             (_, Some(RequestStanding::Waiting)) => {
-                Some((Told::Queued, ToClient::Queued { id, token }))
+                Some((Sent::Queued, ToClient::Queued { id, token }))
             }
             (_, Some(RequestStanding::Granted { revision, places })) => {
                 let (revision, places) = (*revision, places.clone());
-                Some((Told::Granted, ToClient::Granted { id, token, revision, places }))
+                Some((Sent::Granted, ToClient::Granted { id, token, revision, places }))
             }
         };
-        request.told = news.as_ref().map_or(told, |(told, _)| *told);
+        request.sent = news.as_ref().map_or(sent, |(sent, _)| *sent);
         if state.is_none() {
             self.0.remove(&id);
         }
@@ -96,9 +96,10 @@ impl Reports {
     /// The message about a request to release, if that is news, and the command that records its delivery. Each stream
     /// repeats the latest one, because the previous stream may have lost it.
     pub fn asked(&mut self, id: u64, state: &RequestState) -> Option<(ToClient, Command)> {
-        let request = self.0.get_mut(&id).filter(|request| request.told != Told::Lost)?;
+        let request = self.0.get_mut(&id).filter(|request| request.sent != Sent::Lost)?;
         let (key, wish) = state.asked.as_ref()?;
-        if request.asked == Asked::Recording || request.asked == Asked::Told && wish.delivered {
+        if request.asked == Asked::Recording || request.asked == Asked::Delivered && wish.delivered
+        {
             return None;
         }
         request.asked = Asked::Recording;
@@ -111,7 +112,7 @@ impl Reports {
 
     pub fn delivery_recorded(&mut self, id: u64) {
         if let Some(request) = self.0.get_mut(&id) {
-            request.asked = Asked::Told;
+            request.asked = Asked::Delivered;
         }
     }
 }

@@ -67,7 +67,7 @@ pub enum Request {
     Relax { key: String, share: Share },
     /// Not an RPC: the program no longer wants the request with `value`, granted or not.
     Leave { value: String },
-    /// Like `Leave`, in a process that may die before it has told the cluster.
+    /// Like `Leave`, in a process that may die before it has notified the cluster.
     Abandon { value: String },
     /// Not an RPC: for the duration of this record, the guard of `key` was valid, and the program used `share`.
     Valid { key: String, share: Share },
