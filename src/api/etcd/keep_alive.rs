@@ -96,6 +96,27 @@ fn renew(node: &Node, id: LeaseId) -> PendingRenewal {
     PendingRenewal { id, header, renewal: node.lease_renew(id), started_at, is_repeated: false }
 }
 
+/// The TTL to state for lease `id`, whose grant began at `began`. The answer to a grant promises as much as that to a
+/// keep-alive, so a lease whose grant took a second is renewed.
+///
+/// # Errors
+///
+/// [`Failure::TimedOut`] if the lease has ended already, or its renewal takes the whole TTL.
+pub(super) async fn ttl_after_grant(
+    node: &Node,
+    id: LeaseId,
+    ttl_seconds: i64,
+    began: Instant,
+) -> Result<i64, Failure> {
+    if began.elapsed().as_secs() == 0 {
+        return Ok(ttl_seconds);
+    }
+    let mut pending = renew(node, id);
+    let renewed = (&mut pending.renewal).await?;
+    let left = renewed.map(|ttl_seconds| ttl_seconds - pending.lost_seconds());
+    left.filter(|left| *left > 0).ok_or(Failure::TimedOut)
+}
+
 impl PendingRenewal {
     /// The whole seconds of the TTL that may have passed.
     fn lost_seconds(&self) -> i64 {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::machine::{Command, Rejection, Reply, Right};
@@ -14,7 +15,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::types::{KeyRange, LeaseId};
 
-use super::keep_alive::KeepAlives;
+use super::keep_alive::{self, KeepAlives};
 use super::{convert, header};
 use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::{callers, status};
@@ -46,11 +47,13 @@ impl Lease for LeaseService {
         let min_seconds = self.node.limits().min_lease_ttl_seconds;
         let ttl_seconds = convert::lease_ttl_seconds(request.ttl, min_seconds)?;
         let caller = callers::caller(&self.node, &metadata).await?;
+        let began = Instant::now();
         let Applied { revision, reply: Reply::LeaseGranted { id, ttl_seconds } } =
             self.grant(caller, LeaseId(request.id), ttl_seconds).await?
         else {
             return Err(status::mismatched_reply());
         };
+        let ttl_seconds = keep_alive::ttl_after_grant(&self.node, id, ttl_seconds, began).await?;
         Ok(Response::new(LeaseGrantResponse {
             header: Some(header::at(&self.node, revision)),
             id: id.0,

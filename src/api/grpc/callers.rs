@@ -68,10 +68,11 @@ pub fn caller_now(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure
     node.caller_now(credentials(metadata))
 }
 
-/// Waits briefly for a token that this member does not know yet.
+/// Waits for a token that this member does not know yet.
 pub async fn wait_for_token(node: &Node, metadata: &MetadataMap) {
     if node.auth_enabled() {
-        node.await_token(token(metadata)).await;
+        // If this member cannot catch up, the lookup of the token fails.
+        _ = node.await_token(token(metadata)).await;
     }
 }
 

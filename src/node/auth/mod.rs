@@ -284,7 +284,7 @@ impl Node {
         self.shared.auth.table.load_full()
     }
 
-    /// Authenticates the caller. Waits briefly if its token is not stored here yet.
+    /// Authenticates the caller. Waits if its token is not stored here yet.
     ///
     /// # Errors
     ///
@@ -293,21 +293,28 @@ impl Node {
         if !self.auth_enabled() {
             return Ok(Caller::default());
         }
-        self.await_token(credentials.token).await;
+        self.await_token(credentials.token).await?;
         self.caller_now(credentials)
     }
 
-    /// Waits until this member has applied the entry that `token` refers to, for at most an election timeout.
-    pub async fn await_token(&self, token: Option<&str>) {
+    /// Waits until this member has applied the entry that `token` refers to, or has found that there is no such entry.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Node::read_barrier`]. The token may be valid, and another member may accept it.
+    pub async fn await_token(&self, token: Option<&str>) -> Result<(), Failure> {
         let index = token.and_then(|token| token.rsplit_once('.')?.1.parse().ok());
         if let Some(index) = index
             && self.auth_enabled()
             && index > self.applied_index()
         {
-            // If the entry was not applied in time, the lookup of the token fails.
-            let applied = self.wait_applied(index);
-            let _ = tokio::time::timeout(self.limits.election_timeout, applied).await;
+            return tokio::select! {
+                biased;
+                applied = self.wait_applied(index) => applied,
+                caught_up = self.read_barrier() => caught_up,
+            };
         }
+        Ok(())
     }
 
     /// Like [`Node::caller`], without waiting.
