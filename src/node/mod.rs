@@ -96,6 +96,9 @@ use crate::storage::StateWriter;
 use crate::types::{ClusterId, LeaseId, MemberId};
 use crate::watch::Hub;
 
+/// After this time a call times out even if entries still cross a slow link.
+const MAX_SLOW_CALL: Duration = Duration::from_secs(600);
+
 /// Why a call has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
@@ -473,9 +476,22 @@ impl Node {
         &self,
         call: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        match tokio::time::timeout(self.limits.call_timeout, call).await {
-            Ok(result) => result,
-            Err(_) => Err(Failure::TimedOut),
+        tokio::select! {
+            biased;
+            result = call => result,
+            () = self.call_timeout() => Err(Failure::TimedOut),
+        }
+    }
+
+    /// Returns when a call that begins now times out. While entries cross a slow link, the timeout starts anew.
+    async fn call_timeout(&self) {
+        let (timeout, began) = (self.limits.call_timeout, tokio::time::Instant::now());
+        tokio::time::sleep(timeout).await;
+        while let Some(age) = self.traffic().slow_transfers.age().filter(|age| *age < timeout)
+            && began.elapsed() < MAX_SLOW_CALL
+            && !self.disk_stalled()
+        {
+            tokio::time::sleep(timeout - age).await;
         }
     }
 

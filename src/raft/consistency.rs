@@ -35,6 +35,26 @@ const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(10);
 const DATA_LOST: &str = "this member has lost data that it had stored";
 const CONTRADICTION: &str = "the leader's log contradicts entries that this member has committed";
 
+/// Refuses the appends that openraft makes by mistake, when one of its tasks is overtaken by another. The sender checks
+/// this, and so does the receiver, because a leader of an earlier release does not.
+///
+/// # Errors
+///
+/// ABORTED. The leader then starts another stream, from its present state.
+pub(super) fn check_request(request: &AppendEntriesRequest<Raft>) -> Result<(), Status> {
+    // openraft checks that this member leads before it reads the commit index (openraft issue 2245). With the index
+    // of a later term, the peer could apply entries of this term that were overwritten since.
+    if request.leader_commit.is_some_and(|it| it.leader_id.term > request.vote.leader_id.term) {
+        return Err(Status::aborted("the term of this stream has ended"));
+    }
+    // A purge can remove entries that a stream is about to read. The gap would stop the peer's log.
+    let next_index = request.prev_log_id.map_or(0, |prev| prev.index + 1);
+    if request.entries.first().is_some_and(|first| first.log_id.index != next_index) {
+        return Err(Status::aborted("the entries for this stream were purged"));
+    }
+    Ok(())
+}
+
 /// Compares messages with this member's votes and entries.
 pub struct ConsistencyCheck {
     me: u64,

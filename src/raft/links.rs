@@ -1,8 +1,8 @@
 //! Connections to the other members.
 //!
-//! Each peer has two: one for small and urgent messages (heartbeats, votes, reads, renewals) and one for entries,
-//! proposals and snapshots, so that a large message does not delay a heartbeat. Both connect at first use and again
-//! after a failure. They close when the member is removed.
+//! Each peer has three: one for small and urgent messages (heartbeats, votes, reads, renewals), one for entries,
+//! proposals and snapshots, and one for sessions. So a large message does not delay a heartbeat. They connect at first
+//! use and again after a failure, and close when the member is removed.
 //!
 //! When the peer URLs of a member change, new connections use the new ones, even if openraft still passes the
 //! old ones. An open connection stays open, because the member keeps its old address until it restarts.
@@ -28,10 +28,11 @@ use tower::Service;
 
 use super::frame::MAX_FRAME_BYTES;
 use super::incarnation::{INCARNATION_KEY, IncarnationCheck, Purpose};
+use super::silence::{PING_INTERVAL, PING_TIMEOUT, SilenceLimit};
 use super::traffic::{Outgoing, Traffic};
 use super::types::PeerNode;
 use crate::clock::Clock;
-use crate::dial::{Dial, Stream, Tcp, WatchedDial, is_secure};
+use crate::dial::{Dial, DialFuture, Stream, Tcp, WatchedDial, is_secure};
 use crate::pb::peer::forward_client::ForwardClient;
 use crate::pb::peer::introduction_client::IntroductionClient;
 use crate::pb::peer::membership_client::MembershipClient;
@@ -51,6 +52,8 @@ pub const ORIGIN_KEY: &str = "holdfast-origin";
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A TLS handshake takes more round trips, and signatures by two members that may be busy.
 const SECURE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Disables HTTP/2's timeout for pings, on connections that have a [`SilenceLimit`].
+const NO_PING_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
@@ -200,10 +203,14 @@ impl Links {
         }
         let traffic = self.traffic.for_peer(MemberId(target));
         let urls = Urls::new(node.peer_urls);
+        let open_bulk = || open(&urls, Arc::new(BulkDial(self.dial.clone())), NO_PING_TIMEOUT);
         let peer = Peer {
-            control: Outgoing::new(open(&urls, &self.watched_dial())?, traffic.clone()),
-            bulk: Outgoing::new(open(&urls, &self.dial)?, traffic.clone()),
-            sessions: Outgoing::new(open(&urls, &self.dial)?, traffic.clone()),
+            control: Outgoing::new(
+                open(&urls, self.watched_dial(), PING_TIMEOUT)?,
+                traffic.clone(),
+            ),
+            bulk: Outgoing::new(open_bulk()?, traffic.clone()),
+            sessions: Outgoing::new(open_bulk()?, traffic.clone()),
             identity: self.identity_for(target),
             urls,
             closed: CancellationToken::new(),
@@ -244,7 +251,7 @@ impl Links {
         for url in &node.peer_urls {
             let address = parse(url)?;
             let connector = connector(Urls::new(vec![url.clone()]), self.dial.clone());
-            match endpoint(address).connect_with_connector(connector).await {
+            match endpoint(address, PING_TIMEOUT).connect_with_connector(connector).await {
                 Ok(channel) => {
                     return Ok(RaftClient::with_interceptor(channel, self.identity_for(target)));
                 }
@@ -265,12 +272,22 @@ fn parse(url: &str) -> Result<Uri, Status> {
     url.parse().map_err(|error| Status::unavailable(format!("peer URL {url}: {error}")))
 }
 
-fn endpoint(url: Uri) -> Endpoint {
+/// Makes connections for large messages, behind which a ping may wait for long.
+struct BulkDial(Arc<dyn Dial>);
+
+impl Dial for BulkDial {
+    fn dial(&self, url: &Uri) -> DialFuture {
+        let limit = |stream| Box::new(SilenceLimit::new(stream)) as Box<dyn Stream>;
+        self.0.dial(url).map(move |dialled| dialled.map(limit)).boxed()
+    }
+}
+
+fn endpoint(url: Uri, ping_timeout: Duration) -> Endpoint {
     Endpoint::from(url)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(3))
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(ping_timeout)
         .keep_alive_while_idle(true)
 }
 
@@ -283,15 +300,15 @@ pub fn join_client(
     urls: &[String],
     dial: &Arc<dyn Dial>,
 ) -> Result<IntroductionClient<Channel>, Status> {
-    open(&Urls::new(urls.to_vec()), dial).map(IntroductionClient::new)
+    open(&Urls::new(urls.to_vec()), dial.clone(), PING_TIMEOUT).map(IntroductionClient::new)
 }
 
 /// A channel that connects when first used and again after a failure.
-fn open(urls: &Urls, dial: &Arc<dyn Dial>) -> Result<Channel, Status> {
+fn open(urls: &Urls, dial: Arc<dyn Dial>, ping_timeout: Duration) -> Result<Channel, Status> {
     let parsed = urls.get().iter().map(|url| parse(url)).collect::<Result<Vec<Uri>, Status>>()?;
     let mut parsed = parsed.into_iter();
     let first = parsed.next().ok_or_else(|| Status::unavailable("the member has no peer URL"))?;
-    Ok(endpoint(first).connect_with_connector_lazy(connector(urls.clone(), dial.clone())))
+    Ok(endpoint(first, ping_timeout).connect_with_connector_lazy(connector(urls.clone(), dial)))
 }
 
 type Connection = TokioIo<Box<dyn Stream>>;
@@ -493,7 +510,7 @@ mod tests {
     struct Refusing(Mutex<Vec<String>>);
 
     impl Dial for Refusing {
-        fn dial(&self, url: &Uri) -> crate::dial::DialFuture {
+        fn dial(&self, url: &Uri) -> DialFuture {
             self.0.lock().unwrap().push(url.to_string());
             async { Err(io::ErrorKind::ConnectionRefused.into()) }.boxed()
         }

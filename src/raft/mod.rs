@@ -10,7 +10,7 @@
 //! | [`restored_log`] | the start of the log in a cluster made from a saved state |
 //! | [`network`], [`peer_service`] | openraft's calls to other members, and the calls it receives |
 //! | [`links`], [`frame`], [`wire`], [`traffic`] | connections, message format, metrics |
-//! | [`receipts`] | signs of progress while a large message arrives |
+//! | [`receipts`], [`silence`] | signs of progress while a large message arrives, and their absence |
 //! | [`confirmations`] | proof of leadership for linearizable reads |
 //! | [`failover`] | detection of a dead leader before any election timeout |
 //! | [`consistency`] | checks messages against this member's own log |
@@ -31,6 +31,7 @@ pub mod network;
 pub mod peer_service;
 pub(crate) mod receipts;
 pub mod restored_log;
+mod silence;
 pub mod snapshot;
 pub mod traffic;
 pub mod transfer;

@@ -1,13 +1,15 @@
 //! Sends openraft's calls to the other members.
 //!
 //! Appends and heartbeats are sent on streams that stay open, one stream for each of openraft's replication
-//! tasks. openraft opens a session for each heartbeat, and a separate RPC for each would cost more than its
-//! content. Heartbeats use another connection than entries ([`super::links`]). A stream is given up only if neither
+//! tasks. A separate RPC for each would cost more than its content.
+//! [`heartbeats`] use another connection than entries ([`super::links`]). A stream is given up only if neither
 //! answers nor [receipts] arrive.
 //!
 //! A commit-only message (a new commit index without entries) is delayed until this member has no other work.
 //! The client's response then goes out first, and the next append often carries the commit index anyway. The
 //! follower does not acknowledge a commit-only message, because it has nothing new to report.
+
+mod heartbeats;
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -28,8 +30,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
+use self::heartbeats::Heartbeats;
 use super::confirmations::{Confirmations, RequestNumber};
-use super::consistency::ConsistencyCheck;
+use super::consistency::{ConsistencyCheck, check_request};
 use super::frame;
 use super::links::{Links, Peer};
 use super::log_retention::LogRetention;
@@ -71,36 +74,45 @@ impl RaftNetworkFactory<Raft> for NetworkFactory {
 
     async fn new_client(&mut self, target: u64, node: &PeerNode) -> Network {
         let traffic = self.links.traffic().for_peer(MemberId(target));
-        Network {
+        let remote = Remote {
             links: self.links.clone(),
             confirmations: self.confirmations.clone(),
             consistency: self.consistency.clone(),
-            log_retention: self.log_retention.clone(),
             target,
             node: node.clone(),
             traffic,
+        };
+        Network {
+            remote,
+            log_retention: self.log_retention.clone(),
             appends: None,
-            carries_entries: true,
+            heartbeats: None,
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> Network {
-        Network { carries_entries: false, ..self.new_client(target, node).await }
+        Network { heartbeats: Some(Heartbeats::default()), ..self.new_client(target, node).await }
     }
 }
 
 /// One of openraft's clients for a peer. Replication, heartbeats, votes and snapshots have one each.
 pub struct Network {
+    remote: Remote,
+    log_retention: Arc<LogRetention>,
+    /// The stream that the last session left in a usable state.
+    appends: Option<AppendLink>,
+    /// Only the client for heartbeats has them.
+    heartbeats: Option<Heartbeats>,
+}
+
+/// The peer, and the checks and records of its answers.
+struct Remote {
     links: Arc<Links>,
     confirmations: Arc<Confirmations>,
     consistency: Arc<ConsistencyCheck>,
-    log_retention: Arc<LogRetention>,
     target: u64,
     node: PeerNode,
     traffic: Arc<PeerTraffic>,
-    /// The stream that the last session left in a usable state.
-    appends: Option<AppendLink>,
-    carries_entries: bool,
 }
 
 struct AppendLink {
@@ -116,13 +128,43 @@ impl AppendLink {
     }
 }
 
-impl Network {
+impl Remote {
     fn peer(&self) -> Result<Peer, RPCError<Raft>> {
         self.links.peer(self.target, &self.node).map_err(rpc_error)
     }
 
-    /// Records the `response` to the request `sent`.
-    fn record_response(&self, sent: &SentRequest, response: &StreamAppendResult<Raft>) {
+    /// Numbers `request`, which is sent next. `is_alone`: no earlier request of its stream is unanswered.
+    fn encode(
+        &self,
+        request: &AppendEntriesRequest<Raft>,
+        is_alone: bool,
+    ) -> Result<(Frame, SentRequest), RPCError<Raft>> {
+        check_request(request).map_err(rpc_error)?;
+        let term = request.vote.leader_id.term;
+        let frame = frame::encode(&wire::AppendRequest::from(request)).map_err(rpc_error)?;
+        let sent = SentRequest {
+            term,
+            number: self.confirmations.next(),
+            bytes: frame.body.len(),
+            heartbeat_at: (is_alone && request.entries.is_empty()).then(|| self.links.now()),
+        };
+        let confirmed = self.confirmations.confirmed(self.target, term);
+        let slow = self.links.traffic().slow_transfers.is_active();
+        Ok((Frame { confirmed, slow, ..frame }, sent))
+    }
+
+    /// Checks and records the response to the request `sent`. A refusal may answer a request that needed no answer.
+    fn decode(
+        &self,
+        frame: &Frame,
+        sent: Option<SentRequest>,
+    ) -> Result<StreamAppendResult<Raft>, RPCError<Raft>> {
+        let response: wire::AppendResponse = frame::decode(frame).map_err(rpc_error)?;
+        let response = StreamAppendResult::<Raft>::from(response);
+        if let Err(StreamAppendError::HigherVote(vote)) = &response {
+            self.consistency.check_vote(vote).map_err(rpc_error)?;
+        }
+        let Some(sent) = sent else { return Ok(response) };
         if let Some(at) = sent.heartbeat_at {
             self.traffic.round_trip.observe(self.links.now().saturating_sub(at));
         }
@@ -130,6 +172,7 @@ impl Network {
             let confirmed = last.map_or(0, |last| last.index + 1);
             self.confirmations.record_ack(self.target, sent.term, sent.number, confirmed);
         }
+        Ok(response)
     }
 
     fn check_vote_response(
@@ -143,7 +186,7 @@ impl Network {
     async fn open_appends(&self, deadline: Duration) -> Result<AppendLink, RPCError<Raft>> {
         let (requests, outgoing) = mpsc::channel(APPENDS_IN_FLIGHT);
         let peer = self.peer()?;
-        let mut client = if self.carries_entries { peer.raft_bulk() } else { peer.raft() };
+        let mut client = peer.raft_bulk();
         let call = client.append(receipts::request(ReceiverStream::new(outgoing)));
         let responses = with_deadline(deadline, call).await?.into_inner();
         Ok(AppendLink { requests, responses, closed: peer.closed().clone() })
@@ -250,25 +293,16 @@ where
                     self.send(request).await?;
                 }
                 Step::Response(Ok(Some(frame))) if frame.receipt => {
-                    self.last_progress_at = Instant::now()
+                    self.last_progress_at = Instant::now();
+                    self.network.remote.links.traffic().slow_transfers.observe(&frame);
                 }
                 Step::Response(Ok(Some(frame))) => {
                     self.last_progress_at = Instant::now();
-                    let response: wire::AppendResponse =
-                        frame::decode(&frame).map_err(rpc_error)?;
-                    let response = StreamAppendResult::<Raft>::from(response);
-                    match &response {
-                        Ok(last) => {
-                            let last = last.map_or(0, |last| last.index);
-                            self.peer_last = self.peer_last.map(|last_index| last_index.max(last));
-                        }
-                        Err(StreamAppendError::HigherVote(vote)) => {
-                            self.network.consistency.check_vote(vote).map_err(rpc_error)?;
-                        }
-                        Err(StreamAppendError::Conflict(_)) => {}
-                    }
-                    if let Some(sent) = self.in_flight.pop_front() {
-                        self.network.record_response(&sent, &response);
+                    let response =
+                        self.network.remote.decode(&frame, self.in_flight.pop_front())?;
+                    if let Ok(last) = response {
+                        let last = last.map_or(0, |last| last.index);
+                        self.peer_last = self.peer_last.map(|last_index| last_index.max(last));
                     }
                     return Ok(Some(response));
                 }
@@ -319,27 +353,13 @@ where
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<Raft>) -> Result<(), RPCError<Raft>> {
-        let term = request.vote.leader_id.term;
-        // openraft checks that this member leads before it reads the commit index (openraft issue 2245). With the index
-        // of a later term, the peer could apply entries of this term that were overwritten since.
-        if request.leader_commit.is_some_and(|commit| commit.leader_id.term > term) {
-            return Err(rpc_error(Status::aborted("the term of this stream has ended")));
-        }
+        let (frame, sent) = self.network.remote.encode(&request, self.in_flight.is_empty())?;
         self.quiet = self.has_sent && request.entries.is_empty();
         self.has_sent = true;
         if !request.entries.is_empty() {
             self.peer_last.get_or_insert(request.prev_log_id.map_or(0, |prev| prev.index));
         }
-        let frame = frame::encode(&wire::AppendRequest::from(&request)).map_err(rpc_error)?;
-        let confirmed = self.network.confirmations.confirmed(self.network.target, term);
-        let frame = Frame { quiet: self.quiet, confirmed, ..frame };
-        let is_heartbeat = self.in_flight.is_empty() && request.entries.is_empty();
-        let sent = SentRequest {
-            term,
-            number: self.network.confirmations.next(),
-            bytes: frame.body.len(),
-            heartbeat_at: is_heartbeat.then(|| self.network.links.now()),
-        };
+        let frame = Frame { quiet: self.quiet, ..frame };
         // Fails if the peer has closed its side. The reason follows among the responses.
         let is_closed = self.link.requests.send(frame).await.is_err();
         if is_closed {
@@ -412,10 +432,14 @@ impl RaftNetworkV2<Raft> for Network {
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
+            if let Some(heartbeats) = &mut self.heartbeats {
+                let answer = heartbeats.send(&self.remote, &first, deadline).await;
+                return Ok(futures::stream::iter([answer]).boxed());
+            }
             let input = futures::stream::iter([first]).chain(input);
             let link = match self.appends.take() {
                 Some(link) if link.is_usable() => link,
-                _ => self.open_appends(deadline).await?,
+                _ => self.remote.open_appends(deadline).await?,
             };
             let session = Session {
                 network: self,
@@ -453,11 +477,11 @@ impl RaftNetworkV2<Raft> for Network {
         request: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        let mut client = self.peer()?.raft();
+        let mut client = self.remote.peer()?.raft();
         let message = wire::VoteRequest::from(&request);
         let response: wire::VoteResponse =
             unary_call(option.hard_ttl(), &message, async |frame| client.vote(frame).await).await?;
-        self.check_vote_response(response.into())
+        self.remote.check_vote_response(response.into())
     }
 
     async fn pre_vote(
@@ -465,12 +489,12 @@ impl RaftNetworkV2<Raft> for Network {
         request: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        let mut client = self.peer()?.raft();
+        let mut client = self.remote.peer()?.raft();
         let message = wire::VoteRequest::from(&request);
         let response: wire::VoteResponse =
             unary_call(option.hard_ttl(), &message, async |frame| client.pre_vote(frame).await)
                 .await?;
-        self.check_vote_response(response.into())
+        self.remote.check_vote_response(response.into())
     }
 
     async fn transfer_leader(
@@ -478,7 +502,7 @@ impl RaftNetworkV2<Raft> for Network {
         request: TransferLeaderRequest<Raft>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Raft>, RPCError<Raft>> {
-        let mut client = self.peer()?.raft();
+        let mut client = self.remote.peer()?.raft();
         let message = wire::TransferRequest::from(&request);
         let call = async |frame| client.transfer_leader(frame).await;
         let response: wire::TransferResponse =
@@ -493,11 +517,12 @@ impl RaftNetworkV2<Raft> for Network {
         cancel: impl Future<Output = ReplicationClosed> + openraft::OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
+        let Remote { links, target, node, consistency, .. } = &self.remote;
         let call = async {
             let sender = SnapshotSender::new(vote, snapshot).map_err(rpc_error)?;
-            let connect = || Ok(self.links.peer(self.target, &self.node)?.raft_bulk());
+            let connect = || Ok(links.peer(*target, node)?.raft_bulk());
             let vote = sender.run(connect).await.map_err(rpc_error)?;
-            self.consistency.check_vote(&vote).map_err(rpc_error)?;
+            consistency.check_vote(&vote).map_err(rpc_error)?;
             Ok::<_, RPCError<Raft>>(SnapshotResponse::new(vote))
         };
         tokio::select! {
@@ -508,209 +533,4 @@ impl RaftNetworkV2<Raft> for Network {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Mutex;
-
-    use futures::FutureExt;
-    use openraft::EntryPayload;
-    use openraft::alias::CommittedLeaderIdOf;
-    use tonic::{Request, Response};
-
-    use super::*;
-    use crate::clock::ManualClock;
-    use crate::pb::peer::raft_server::{self, RaftServer};
-    use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
-    use crate::raft::types::{LogEntry, LogId};
-    use crate::types::{ClusterId, MemberId};
-    use crate::vfs::MemVfs;
-
-    fn log_id(index: u64) -> LogId {
-        LogId { leader_id: CommittedLeaderIdOf::<Raft>::new(1), index }
-    }
-
-    fn request(prev: u64, entries: &[u64]) -> AppendEntriesRequest<Raft> {
-        let entry = |index: &u64| LogEntry { log_id: log_id(*index), payload: EntryPayload::Blank };
-        AppendEntriesRequest {
-            vote: Vote::new_committed(1, 1),
-            prev_log_id: Some(log_id(prev)),
-            entries: entries.iter().map(entry).collect(),
-            leader_commit: Some(log_id(prev)),
-        }
-    }
-
-    /// A follower that accepts everything, and records whether each request wanted an answer.
-    #[derive(Clone, Default)]
-    struct Follower {
-        quiet: Arc<Mutex<Vec<bool>>>,
-        streams: Arc<Mutex<usize>>,
-        /// The follower answers with this later vote.
-        vote: Arc<Mutex<Option<Vote>>>,
-    }
-
-    #[tonic::async_trait]
-    impl raft_server::Raft for Follower {
-        type AppendStream = BoxStream<'static, Result<Frame, Status>>;
-        type InstallSnapshotStream = BoxStream<'static, Result<Frame, Status>>;
-
-        async fn append(
-            &self,
-            request: Request<Streaming<Frame>>,
-        ) -> Result<Response<Self::AppendStream>, Status> {
-            *self.streams.lock().unwrap() += 1;
-            let (seen, vote) = (self.quiet.clone(), self.vote.clone());
-            let answers = request.into_inner().filter_map(move |frame| {
-                let frame = frame.unwrap();
-                seen.lock().unwrap().push(frame.quiet);
-                let asked: wire::AppendRequest<'_> = frame::decode(&frame).unwrap();
-                let asked = AppendEntriesRequest::from(asked);
-                let last = asked.entries.last().map(|entry| entry.log_id).or(asked.prev_log_id);
-                let later = *vote.lock().unwrap();
-                let response =
-                    later.map_or(Ok(last), |vote| Err(StreamAppendError::HigherVote(vote)));
-                let response = wire::AppendResponse::from(response);
-                std::future::ready((!frame.quiet).then(|| frame::encode(&response)))
-            });
-            Ok(Response::new(answers.boxed()))
-        }
-
-        async fn vote(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn pre_vote(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn leads(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn transfer_leader(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-            Err(Status::unimplemented(""))
-        }
-
-        async fn install_snapshot(
-            &self,
-            _: Request<Streaming<Frame>>,
-        ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
-            Err(Status::unimplemented(""))
-        }
-    }
-
-    async fn network(follower: &Follower) -> Network {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let incoming = tonic::transport::server::TcpIncoming::from(listener);
-        let server = tonic::transport::Server::builder()
-            .add_service(RaftServer::new(follower.clone()))
-            .serve_with_incoming(incoming);
-        tokio::spawn(server);
-        let links =
-            Arc::new(Links::new(ClusterId(1), MemberId(1), Arc::new(ManualClock::default())));
-        let node = PeerNode { name: "peer".to_owned(), peer_urls: vec![url] };
-        let options = LogOptions { writer_mode: WriterMode::Inline, ..LogOptions::default() };
-        let log = LogStore::open(Arc::new(MemVfs::default()), "/log".into(), options).unwrap();
-        let consistency = Arc::new(ConsistencyCheck::new(MemberId(1), log));
-        let (confirmations, log_retention) = (Arc::default(), Arc::default());
-        let mut factory = NetworkFactory { links, confirmations, consistency, log_retention };
-        factory.new_client(2, &node).await
-    }
-
-    /// Runs one session with `requests`, and returns the answers.
-    async fn session(
-        network: &mut Network,
-        requests: Vec<AppendEntriesRequest<Raft>>,
-    ) -> Vec<Option<LogId>> {
-        let option = RPCOption::new(Duration::from_secs(5));
-        let responses = network.stream_append(futures::stream::iter(requests), option).await;
-        let answers = responses.unwrap().map(|response| response.unwrap().unwrap());
-        answers.collect().await
-    }
-
-    #[tokio::test]
-    async fn a_commit_index_is_sent_with_the_next_entries_or_not_answered() {
-        let follower = Follower::default();
-        let mut network = network(&follower).await;
-        let requests = vec![request(1, &[]), request(1, &[2]), request(2, &[]), request(2, &[3])];
-        let answers = session(&mut network, requests).await;
-        // The first request of a session asks how much the peer has.
-        assert_eq!(answers, [1, 2, 3].map(|index| Some(log_id(index))));
-        assert_eq!(*follower.quiet.lock().unwrap(), [false, false, false]);
-
-        let answers = session(&mut network, vec![request(3, &[4]), request(4, &[])]).await;
-        assert_eq!(answers, [Some(log_id(4))]);
-        assert_eq!(*follower.streams.lock().unwrap(), 1, "sessions share a stream");
-        // The peer may still refuse the last request, so the next session opens a new stream.
-        let answers = session(&mut network, vec![request(4, &[5])]).await;
-        assert_eq!(answers, [Some(log_id(5))]);
-        assert_eq!(*follower.streams.lock().unwrap(), 2);
-    }
-
-    #[tokio::test]
-    async fn a_stream_ends_once_the_log_is_no_longer_kept_for_its_peer() {
-        let follower = Follower::default();
-        let mut network = network(&follower).await;
-        let answers = session(&mut network, vec![request(1, &[2]), request(2, &[3])]).await;
-        assert_eq!(answers.len(), 2);
-        network.log_retention.release(9);
-        let option = RPCOption::new(Duration::from_secs(5));
-        let requests = futures::stream::iter(vec![request(3, &[4]), request(4, &[5])]);
-        let mut responses = network.stream_append(requests, option).await.unwrap();
-        let error = responses.next().await.expect("an answer").expect_err("it needs entry 5");
-        assert!(matches!(error, RPCError::Network(_)), "tried again at once: {error}");
-        drop(responses);
-        let answers = session(&mut network, vec![request(4, &[])]).await;
-        assert_eq!(answers, [Some(log_id(4))], "a heartbeat needs no entries");
-        let answers = session(&mut network, vec![request(9, &[10]), request(10, &[11])]).await;
-        assert_eq!(answers.len(), 2, "the peer already has the purged entries");
-    }
-
-    #[tokio::test]
-    async fn a_later_vote_without_a_record_here_does_not_reach_openraft() {
-        let follower = Follower::default();
-        let mut network = network(&follower).await;
-        let fault = network.consistency.watch_fault();
-        let unary_call = async |network: &mut Network| {
-            let option = RPCOption::new(Duration::from_secs(5));
-            let requests = futures::stream::iter(vec![request(1, &[2])]);
-            let mut responses = network.stream_append(requests, option).await.unwrap();
-            responses.next().await.expect("an answer")
-        };
-        *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 2));
-        assert!(matches!(
-            unary_call(&mut network).await,
-            Ok(Err(StreamAppendError::HigherVote(_)))
-        ));
-        assert!(fault.borrow().is_none(), "another member leads");
-        *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 1));
-        unary_call(&mut network).await.expect_err("this member has led in term 5");
-        assert!(fault.borrow().is_some(), "it must stop");
-    }
-
-    #[tokio::test]
-    async fn the_commit_index_of_a_later_term_is_not_sent() {
-        let follower = Follower::default();
-        let mut network = network(&follower).await;
-        let later = LogId { leader_id: CommittedLeaderIdOf::<Raft>::new(3), index: 2 };
-        let requests = futures::stream::iter([AppendEntriesRequest {
-            leader_commit: Some(later),
-            ..request(1, &[2])
-        }]);
-        let mut responses =
-            network.stream_append(requests, RPCOption::new(Duration::from_secs(5))).await.unwrap();
-        responses.next().await.expect("a result").expect_err("refused");
-        assert!(follower.quiet.lock().unwrap().is_empty());
-    }
-
-    #[tokio::test]
-    async fn no_peer_is_called_before_the_first_request() {
-        let follower = Follower::default();
-        let mut network = network(&follower).await;
-        let option = RPCOption::new(Duration::from_secs(5));
-        let pause = futures::stream::pending::<AppendEntriesRequest<Raft>>();
-        assert!(network.stream_append(pause, option).now_or_never().is_none());
-        assert_eq!(*follower.streams.lock().unwrap(), 0);
-        assert_eq!(session(&mut network, Vec::new()).await, []);
-        assert_eq!(*follower.streams.lock().unwrap(), 0);
-    }
-}
+mod tests;

@@ -19,20 +19,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest,
+};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, mpsc, oneshot, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::applier::Applier;
-use super::consistency::ConsistencyCheck;
+use super::consistency::{ConsistencyCheck, check_request};
 use super::failover::FastFailover;
 use super::frame;
 use super::incarnation::IncarnationCheck;
-use super::receipts;
+use super::receipts::{self, SlowTransfers};
 use super::transfer::{self, ResponseSender, SnapshotReceiver};
 use super::types::{Raft, Vote};
 use super::wire;
@@ -68,6 +70,7 @@ pub struct PeerService {
     pub lost_acked_entries: watch::Sender<bool>,
     pub consistency: Arc<ConsistencyCheck>,
     pub snapshot_barrier: SnapshotBarrier,
+    pub(crate) slow_transfers: Arc<SlowTransfers>,
 }
 
 impl PeerService {
@@ -233,6 +236,7 @@ struct AppendChecks {
     incarnation: Arc<IncarnationCheck>,
     consistency: Arc<ConsistencyCheck>,
     snapshot_barrier: SnapshotBarrier,
+    slow_transfers: Arc<SlowTransfers>,
 }
 
 impl AppendChecks {
@@ -259,7 +263,9 @@ async fn next_append(
     let Some(frame) = frames.message().await? else { return Ok(None) };
     let request: AppendEntriesRequest<Raft> =
         frame::decode::<wire::AppendRequest<'_>>(&frame)?.into();
+    check_request(&request)?;
     checks.consistency.check_append(&request)?;
+    checks.slow_transfers.observe(&frame);
     let mut append = None;
     if !request.entries.is_empty() {
         checks.admission.accept(frame.body.len())?;
@@ -302,7 +308,9 @@ impl raft_server::Raft for PeerService {
         // openraft's input cannot carry an error. A damaged request, or one for which the disk has no room,
         // ends the stream, and the leader opens another.
         let (contact, failover) = (self.contact.clone(), self.failover.clone());
-        let receipts = receipts::for_request(&request);
+        let slow_transfers = self.slow_transfers.clone();
+        let receipts =
+            receipts::for_request(&request).inspect_ok(move |it| slow_transfers.observe(it));
         let pending_appends = PendingAppends::default();
         let pending_responses = pending_appends.clone();
         let (early_sender, early_responses) = mpsc::unbounded_channel();
@@ -311,6 +319,7 @@ impl raft_server::Raft for PeerService {
             incarnation: self.incarnation.clone(),
             consistency: self.consistency.clone(),
             snapshot_barrier: self.snapshot_barrier.clone(),
+            slow_transfers: self.slow_transfers.clone(),
         };
         let requests =
             futures::stream::unfold((request.into_inner(), AppendGuard::None), move |state| {
@@ -401,18 +410,24 @@ impl raft_server::Raft for PeerService {
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         self.check_participation()?;
         let (responses, outgoing) = mpsc::channel(1);
-        let outgoing =
-            futures::stream::select(ReceiverStream::new(outgoing), receipts::for_request(&request));
+        let receipts = receipts::for_request(&request);
+        let consistency = self.consistency.clone();
         let (raft, snapshot_receiver) = (self.raft.clone(), self.snapshot_receiver.clone());
         let (has_disk_space, snapshot_barrier) =
             (self.admission.has_disk_space.clone(), self.snapshot_barrier.clone());
         // Runs in its own task, so that the received data outlives the connection.
         tokio::spawn(async move {
-            let parts = request.into_inner();
+            // Both sides see the receipts, so neither gives up while a chunk is on its way.
+            let receipts =
+                receipts.inspect_ok(|receipt| _ = responses.try_send(Ok(receipt.clone())));
+            let closed = Err(Status::unavailable("the snapshot's connection was closed"));
+            let parts = request.into_inner().chain(futures::stream::iter([closed]));
+            let parts = Box::pin(futures::stream::select(parts, receipts));
             let response = install(
                 &raft,
                 &snapshot_receiver,
                 &snapshot_barrier,
+                &consistency,
                 parts,
                 &responses,
                 &*has_disk_space,
@@ -421,7 +436,7 @@ impl raft_server::Raft for PeerService {
             // Fails if the leader has closed the stream. It will ask again.
             let _ = responses.send(response).await;
         });
-        Ok(Response::new(outgoing.boxed()))
+        Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
     }
 }
 
@@ -430,7 +445,8 @@ async fn install(
     raft: &RaftHandle,
     snapshot_receiver: &SnapshotReceiver,
     snapshot_barrier: &SnapshotBarrier,
-    mut parts: Streaming<Frame>,
+    consistency: &ConsistencyCheck,
+    mut parts: impl Stream<Item = Result<Frame, Status>> + Unpin,
     responses: &ResponseSender,
     has_disk_space: &(dyn Fn() -> bool + Send + Sync),
 ) -> Result<Frame, Status> {
@@ -447,6 +463,18 @@ async fn install(
     }
     let snapshot = incoming.receive(&mut parts, responses, has_disk_space).await?;
     let _no_appends = snapshot_barrier.wait_for_appends(raft, incoming.vote).await?;
+    let last = incoming.meta.last_log_id;
+    if consistency.has(last) {
+        // If the log reaches beyond the snapshot, openraft would apply none of those entries until it receives a new
+        // one. The log leads to the same state, so commit it instead.
+        let (vote, entries) = (incoming.vote, Vec::new());
+        let commit = AppendEntriesRequest { vote, prev_log_id: last, entries, leader_commit: last };
+        return match raft.append_entries(commit).await.map_err(unavailable)? {
+            AppendEntriesResponse::Success => transfer::installed(vote),
+            AppendEntriesResponse::HigherVote(higher) => transfer::installed(higher),
+            _ => Err(Status::aborted("the log has changed during the snapshot's transfer")),
+        };
+    }
     let response =
         raft.install_full_snapshot(incoming.vote, snapshot).await.map_err(unavailable)?;
     transfer::installed(response.vote)
@@ -504,6 +532,7 @@ mod tests {
             incarnation: Arc::default(),
             consistency: Arc::new(ConsistencyCheck::new(MemberId(1), log)),
             snapshot_barrier: SnapshotBarrier::default(),
+            slow_transfers: Arc::default(),
         };
         // `prev`: the entry that an append without entries refers to. `confirmed`: the number of confirmed
         // entries.

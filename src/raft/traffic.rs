@@ -16,7 +16,7 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use super::links;
-use super::receipts::Arrivals;
+use super::receipts::{Arrivals, SlowTransfers};
 use crate::metrics::{Counter, Histogram, ROUND_TRIP_BOUNDS_US};
 use crate::types::MemberId;
 
@@ -36,6 +36,7 @@ pub struct PeerTraffic {
 #[derive(Debug, Default)]
 pub struct Traffic {
     peers: Mutex<BTreeMap<MemberId, Arc<PeerTraffic>>>,
+    pub(crate) slow_transfers: Arc<SlowTransfers>,
 }
 
 impl Traffic {
@@ -93,8 +94,8 @@ impl http_body::Body for CountingBody {
         match &frame {
             Some(Ok(frame)) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
-                if let Some(arrivals) = &this.arrivals {
-                    arrivals.on_piece(bytes);
+                if let (Some(arrivals), Some(piece)) = (&mut this.arrivals, frame.data_ref()) {
+                    arrivals.on_piece(piece);
                 }
                 match this.direction {
                     Direction::Out => this.traffic.sent_bytes.add(bytes as u64),

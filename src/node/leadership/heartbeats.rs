@@ -2,8 +2,7 @@
 //!
 //! openraft uses a single setting as both the heartbeat interval and the response timeout. On a link with a
 //! longer round trip every heartbeat would time out, and an idle leader would lose its lease permanently.
-//! Crediting a late response to the next heartbeat is no solution: linearizable reads would then rely on a
-//! confirmation from before they began.
+//! So that setting is as long as openraft allows, and this task sets the interval.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -80,7 +80,10 @@ impl Node {
                             acked.map(|acked| acked.elapsed())
                         }
                     }
-                    Some(_) => contact.silence(),
+                    // A large entry that is on its way also shows that the leader runs.
+                    Some(_) => contact.silence().map(|silence| {
+                        silence.min(self.traffic().slow_transfers.age().unwrap_or(silence))
+                    }),
                 };
                 (term, leader, silence)
             };

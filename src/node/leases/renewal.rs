@@ -24,7 +24,7 @@ use crate::types::LeaseId;
 /// The maximum of renewals in one batch, and of the bytes of their keys. Only a single key may be larger.
 const RENEWALS_PER_BATCH: usize = 10_000;
 const KEY_BYTES_PER_BATCH: usize = 1 << 20;
-/// How long renewals wait for the batches in flight. With the call timeout, this limits the number of those.
+/// How long renewals wait for the batches in flight. With the longest call timeout, this limits the number of those.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 type RenewalResult = Result<Option<i64>, Failure>;

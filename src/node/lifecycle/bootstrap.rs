@@ -56,6 +56,11 @@ pub const ENGINE_CACHE_BYTES: usize = 8 << 20;
 /// The limit for one check of the leader, as a fraction of the election timeout.
 const LEADER_CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
 
+/// openraft's core also sends to this queue of its own, and deadlocks if it is full. While a disk hangs, the timer adds
+/// 18 notifications per election timeout, so the default is reached in an hour and this limit in weeks. Memory is
+/// allocated as needed.
+const MAX_RAFT_NOTIFICATIONS: u64 = 1 << 26;
+
 /// A running member: the node, the service for its peers, and their background tasks.
 pub struct Member {
     pub node: Arc<Node>,
@@ -259,7 +264,7 @@ async fn assemble(
     let (decided, participation) = watch::channel(Participation::Pending);
     match data_loss_check {
         Some(check) => tasks.spawn(check.run(decided)),
-        None => tasks.spawn(earlier_copy_check(me, &node.links, &raft, &failover).run(decided)),
+        None => tasks.spawn(earlier_copy_check(&node).run(decided)),
     }
     let inputs = TaskInputs {
         has_leader: has_leader_sender,
@@ -285,6 +290,7 @@ async fn assemble(
         lost_acked_entries: watch::Sender::new(false),
         consistency,
         snapshot_barrier: SnapshotBarrier::default(),
+        slow_transfers: node.traffic().slow_transfers.clone(),
     });
     Ok((node, peer_service, tasks, participation))
 }
@@ -328,13 +334,9 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().publish_client_urls(settings.client_urls.clone()));
 }
 
-/// The check for a member with data. `raft` must not have received anything from other members yet.
-fn earlier_copy_check(
-    me: MemberId,
-    links: &Arc<Links>,
-    raft: &RaftHandle,
-    failover: &Arc<FastFailover>,
-) -> EarlierCopyCheck {
+/// The check for a member with data. Its `node` must not have received anything from other members yet.
+fn earlier_copy_check(node: &Node) -> EarlierCopyCheck {
+    let (me, raft) = (node.identity.member_id, &node.raft);
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let found = StoredProgress {
@@ -346,9 +348,10 @@ fn earlier_copy_check(
         me,
         found,
         others: others.map(|(id, node)| (*id, node.clone())).collect(),
-        links: links.clone(),
+        response_timeout: node.limits.election_timeout.max(RESPONSE_TIMEOUT),
+        links: node.links.clone(),
         raft: raft.clone(),
-        failover: failover.clone(),
+        failover: node.leadership.failover.clone(),
     }
 }
 
@@ -405,6 +408,7 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
         // openraft purges nothing by itself: `run_log_purge` decides.
         max_in_snapshot_log_to_keep: u64::MAX,
         max_payload_entries: settings.sizes.entries_per_message,
+        notification_channel_size: Some(MAX_RAFT_NOTIFICATIONS),
         install_snapshot_timeout: 600_000,
         broadcast_submitted_on_append: Some(true),
         enable_pre_vote: Some(true),

@@ -10,12 +10,13 @@
 //! (`raft/peer_service.rs`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::data_loss_check::{Participation, RESPONSE_TIMEOUT, allow_elections};
+use super::data_loss_check::{Participation, allow_elections};
 use crate::mutant;
 use crate::node::Node;
 use crate::raft::failover::FastFailover;
@@ -60,6 +61,7 @@ pub struct EarlierCopyCheck {
     pub found: StoredProgress,
     /// The other members of the cluster.
     pub others: Vec<(u64, PeerNode)>,
+    pub response_timeout: Duration,
     pub links: Arc<Links>,
     pub raft: RaftHandle,
     pub failover: Arc<FastFailover>,
@@ -70,7 +72,7 @@ impl EarlierCopyCheck {
     pub async fn run(self, participation: watch::Sender<Participation>) {
         let requests = self.others.iter().map(|(id, node)| async {
             let response =
-                tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_confirmed(*id, node)).await;
+                tokio::time::timeout(self.response_timeout, self.fetch_confirmed(*id, node)).await;
             // Members that are down, or whose release does not support the question, are ignored.
             response.ok().and_then(Result::ok).unwrap_or_default()
         });

@@ -33,8 +33,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -149,11 +149,7 @@ impl Node {
                 return Err(refusal.into());
             }
         }
-        match tokio::time::timeout(self.limits.call_timeout, self.change_via_leader(&change)).await
-        {
-            Ok(result) => result,
-            Err(_) => Err(Failure::TimedOut.into()),
-        }
+        self.with_timeout(self.change_via_leader(&change).map(Ok)).await?
     }
 
     async fn change_via_leader(&self, change: &Change) -> Result<Changed, ChangeFailure> {
@@ -240,7 +236,7 @@ impl Node {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         };
-        let made = tokio::time::timeout(self.limits.call_timeout, made).await;
+        let made = self.with_timeout(made.map(Ok)).await;
         let verdict = made.unwrap_or(Verdict::TimedOut);
         if matches!(change, Change::Promote { .. }) {
             match &verdict {

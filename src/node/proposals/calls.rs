@@ -12,8 +12,9 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
+use super::write_limit::Permit;
 use crate::machine::{Outcome, Rejection, Reply};
 use crate::node::Failure;
 
@@ -48,7 +49,7 @@ struct Call {
     sent: Option<Sent>,
     /// The write-limit permit. Held until the proposal is applied or lost, because it delays later entries
     /// until then.
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Permit>,
     /// The caller has stopped waiting.
     is_abandoned: bool,
 }
@@ -87,7 +88,7 @@ impl Calls {
         id: u64,
         payload: Bytes,
         sent: Option<Sent>,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<Permit>,
     ) -> Result<AnswerReceiver, Failure> {
         let (answer, receiver) = oneshot::channel();
         let mut inner = self.lock();
@@ -226,7 +227,7 @@ mod tests {
         let calls = Calls::default();
         let limit = Arc::new(Semaphore::new(3));
         for id in 1..=3 {
-            let permit = limit.clone().try_acquire_owned().ok();
+            let permit = limit.clone().try_acquire_owned().ok().map(Permit::from);
             let how = if id == 3 { None } else { sent(3, 1) };
             drop(calls.open(id, Bytes::from_static(b"x"), how, permit).expect("open"));
             calls.abandon(id);

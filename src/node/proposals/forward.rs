@@ -5,14 +5,14 @@
 //! reading the old stream. Once the follower has applied the barrier, all proposals of the old stream that it has not
 //! applied are lost, and it sends them again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::sync::{Notify, mpsc, watch};
@@ -20,6 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::calls::Sent;
+use super::window::Share;
+use super::write_limit::must_wait;
 use crate::machine::{Command, CommandEntry};
 use crate::node::{DiskSpace, Failure, Node, Role, locked};
 use crate::pb::peer::{Frame, forward_server};
@@ -33,9 +35,10 @@ const MESSAGES_IN_FLIGHT: usize = 8;
 const PROPOSALS_QUEUED: usize = 1024;
 /// The maximum size of a message. Only a single proposal may be larger.
 const MESSAGE_BYTES: usize = 1 << 20;
+/// The messages that the leader reads while an earlier one waits for its window. The follower's write limit bounds their
+/// bytes. Beyond this, the stream is not read.
+const MESSAGES_READ_AHEAD: usize = 1024;
 
-/// The time limit for the leader to accept a stream or to return its read index.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two attempts to reach a leader that does not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How long forwarded proposals wait for this member to become leader of their term before the stream is
@@ -136,7 +139,7 @@ impl Node {
         let (messages, outgoing) = mpsc::channel(MESSAGES_IN_FLIGHT);
         let mut client = peer.forward_bulk();
         let open = client.propose(receipts::request(ReceiverStream::new(outgoing)));
-        let mut response = match tokio::time::timeout(RESPONSE_TIMEOUT, open).await {
+        let mut response = match tokio::time::timeout(self.limits.call_timeout, open).await {
             Ok(Ok(accepted)) => accepted.into_inner(),
             Ok(Err(status)) => return status,
             Err(_) => return Status::unavailable("no answer within the deadline"),
@@ -151,8 +154,9 @@ impl Node {
         let ended = async {
             loop {
                 match response.message().await {
-                    // Reading it shows the connection to be alive.
-                    Ok(Some(frame)) if frame.receipt => {}
+                    Ok(Some(frame)) if frame.receipt => {
+                        self.traffic().slow_transfers.observe(&frame)
+                    }
                     Ok(_) => return Status::unavailable("the leader closed the stream"),
                     Err(status) => return status,
                 }
@@ -192,7 +196,7 @@ impl Node {
         self.with_timeout(call.answer()).await.map(drop)
     }
 
-    /// Requests a read point from `leader`. For `follows_term` see [`Node::confirm_for_follower`].
+    /// Requests a read point from `leader`. Has no timeout. For `follows_term` see [`Node::confirm_for_follower`].
     pub(in crate::node) async fn request_read_point(
         &self,
         leader: MemberId,
@@ -202,10 +206,8 @@ impl Node {
         let mut client = peer.forward();
         let query = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
         let query = Frame { follows_term, ..query };
-        match tokio::time::timeout(RESPONSE_TIMEOUT, client.read_index(query)).await {
-            Ok(Ok(answer)) => frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader),
-            Ok(Err(_)) | Err(_) => Err(Failure::NoLeader),
-        }
+        let answer = client.read_index(query).await.map_err(|_| Failure::NoLeader)?;
+        frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader)
     }
 }
 
@@ -273,7 +275,10 @@ impl forward_server::Forward for ForwardService {
             *newest += 1;
             *newest
         };
-        let (node, receipts) = (self.node.clone(), receipts::for_request(&request));
+        let (node, slow_transfers) =
+            (self.node.clone(), self.node.traffic().slow_transfers.clone());
+        let receipts =
+            receipts::for_request(&request).inspect_ok(move |it| slow_transfers.observe(it));
         let run = async move {
             let ended = node.append_forwarded(request.into_inner(), newest, number).await;
             Err(ended)
@@ -316,13 +321,16 @@ impl Node {
         number: u64,
     ) -> Status {
         let refused = Arc::new(Notify::new());
-        let on_refused: OnRefused = {
-            let refused = refused.clone();
-            Arc::new(move |_, _| refused.notify_one())
-        };
+        let mut read_ahead = VecDeque::new();
         loop {
+            let next = async {
+                match read_ahead.pop_front() {
+                    Some(message) => Ok(Some(message)),
+                    None => messages.message().await,
+                }
+            };
             let message = tokio::select! {
-                message = messages.message() => message,
+                message = next => message,
                 // Do not repeat the proposal here: it could follow the barrier of a newer stream. The follower does it
                 // once this stream has ended.
                 () = refused.notified() => return Status::unavailable("a proposal was refused"),
@@ -342,6 +350,17 @@ impl Node {
                 }
                 return Status::unavailable("not leading");
             }
+            let share = match self.admit_forwarded(&proposals, &mut messages, &mut read_ahead).await
+            {
+                Ok(share) => share,
+                Err(status) => return status,
+            };
+            let refused = refused.clone();
+            let on_refused: OnRefused = Arc::new(move |_, _| {
+                // openraft keeps this callback until the entries are applied or lost.
+                let _in_flight = &share;
+                refused.notify_one();
+            });
             let newest = newest.lock().await;
             if *newest != number {
                 return Status::aborted("replaced by a newer stream");
@@ -364,6 +383,36 @@ impl Node {
             }
             if self.append_now(term, payloads, &on_refused).await.is_err() {
                 return Status::unavailable("stopping");
+            }
+        }
+    }
+
+    /// Waits until the window has room for `proposals`, unless none of them has to wait. Meanwhile `messages` are read
+    /// into `read_ahead`, because only then does the follower get receipts.
+    async fn admit_forwarded(
+        &self,
+        proposals: &Proposals,
+        messages: &mut Streaming<Frame>,
+        read_ahead: &mut VecDeque<Frame>,
+    ) -> Result<Option<Share>, Status> {
+        let bytes = proposals.payloads.iter().map(|payload| payload.len() as u64).sum();
+        let share = self.proposals.window.try_enter(bytes);
+        let waits = |payload: &ByteBuf| {
+            CommandEntry::decode(0, payload).is_ok_and(|it| must_wait(&it.command, || self.view()))
+        };
+        if share.is_some() || !proposals.payloads.iter().any(waits) {
+            return Ok(share);
+        }
+        let mut share = std::pin::pin!(self.proposals.window.enter(bytes));
+        loop {
+            tokio::select! {
+                biased;
+                share = &mut share => return Ok(Some(share)),
+                // The follower also closes the stream when the leader changes.
+                message = messages.message(), if read_ahead.len() < MESSAGES_READ_AHEAD => {
+                    let closed = || Status::unavailable("closed by the other side");
+                    read_ahead.push_back(message?.ok_or_else(closed)?);
+                }
             }
         }
     }

@@ -6,15 +6,17 @@
 //! 3. The entry is applied on every member. The member that received the call answers it.
 //!
 //! [`space`] refuses commands for which the cluster has no space. While many writes are in flight, further ones
-//! wait in [`write_limit`].
+//! wait in [`write_limit`]. On a slow network, [`window`] limits their bytes.
 
 pub(super) mod append;
 pub(super) mod calls;
 pub(super) mod forward;
 pub(super) mod propose;
 pub(super) mod space;
+mod window;
 pub(super) mod write_limit;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::raft::types::OnRefused;
@@ -22,6 +24,7 @@ use crate::raft::types::OnRefused;
 pub(super) struct ProposalState {
     next_call: AtomicU64,
     write_limit: write_limit::WriteLimit,
+    window: Arc<window::Window>,
     outbox: append::Outbox,
     /// Called with each of this member's own proposals that openraft refused.
     on_refused: OnRefused,
@@ -35,6 +38,7 @@ impl ProposalState {
         ProposalState {
             next_call: AtomicU64::new(first_call),
             write_limit: Default::default(),
+            window: Arc::default(),
             outbox: Default::default(),
             on_refused,
             forwarder: forward::Forwarder::new(),

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::calls::{Answer, AnswerReceiver, Sent};
+use super::write_limit::Permit;
 use crate::machine::{Command, CommandEntry, Origin, Principal};
 use crate::mutant;
 use crate::node::{Applied, DiskSpace, Failure, Node};
@@ -117,7 +117,7 @@ impl Node {
         command: Command,
         at: Timestamp,
         sent: Option<Sent>,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<Permit>,
     ) -> Result<(OpenCall<'_>, Bytes), Failure> {
         let id = self.proposals.next_call();
         let origin = Origin { member: self.identity.member_id, call: id };

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::window::Share;
 use crate::machine::{
     Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Txn, TxnOp, View, WriteFrom,
 };
@@ -42,6 +43,19 @@ const MAX_ADMISSION_GAP: Duration = Duration::from_secs(2);
 
 /// Rejections are delayed by this long, because many clients retry immediately and each rejection has a cost.
 const REJECTION_PAUSE: Duration = Duration::from_millis(100);
+
+/// Counts a write as in flight until it is dropped.
+pub(crate) struct Permit {
+    _units: OwnedSemaphorePermit,
+    _bytes: Option<Share>,
+}
+
+#[cfg(test)]
+impl From<OwnedSemaphorePermit> for Permit {
+    fn from(units: OwnedSemaphorePermit) -> Permit {
+        Permit { _units: units, _bytes: None }
+    }
+}
 
 pub(in crate::node) struct WriteLimit {
     capacity: Arc<Semaphore>,
@@ -119,11 +133,22 @@ impl Node {
     /// # Errors
     ///
     /// [`Failure::TooManyRequests`] if it would wait for more than half of the time that a call may take.
-    pub(super) async fn admit(
+    pub(super) async fn admit(&self, command: &Command) -> Result<Option<Permit>, Failure> {
+        let bytes = command.growth_bytes();
+        let Some(units) = self.take_units(command, bytes).await? else { return Ok(None) };
+        let window = &self.proposals.window;
+        let share = match window.try_enter(bytes) {
+            None if must_wait(command, || self.view()) => Some(window.enter(bytes).await),
+            share => share,
+        };
+        Ok(Some(Permit { _units: units, _bytes: share }))
+    }
+
+    async fn take_units(
         &self,
         command: &Command,
+        bytes: u64,
     ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-        let bytes = command.growth_bytes();
         let units = u32::try_from(1 + bytes / BYTES_PER_UNIT).unwrap_or(CAPACITY).min(CAPACITY);
         let limit = &self.proposals.write_limit;
         if let Ok(permit) = limit.capacity.clone().try_acquire_many_owned(units) {
@@ -184,7 +209,7 @@ impl Node {
 /// Whether `command` must queue when the limit is reached. Renewals and releases bypass the queue, because
 /// other clients depend on them. So does deleting a single leased key, which is probably a lock or a
 /// registration.
-fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
+pub(super) fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
     // If the queue key already exists, its owner is rejoining after a lost connection and bypasses the limit.
     let exists = |place: &Enqueue| view().get(&place.key()).is_some();
     let has_lease = |key: &[u8]| view().get(key).is_some_and(|pair| pair.lease() != LeaseId::NONE);

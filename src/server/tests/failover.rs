@@ -400,3 +400,15 @@ async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
     let now = members[leader].node().role();
     assert_eq!((now.term, now.leader), (term, Some(id(&members[leader]))));
 }
+
+/// The target may be removed just before the transfer begins.
+#[tokio::test]
+async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
+    let members = cluster(1, &["--election-timeout=500"]).await;
+    let node = members[0].node();
+    let term = node.role().term;
+    node.begin_transfer(node.identity().member_id.0 ^ 1).await.unwrap();
+    let write = node.propose_untimed(None, crate::machine::Command::Tick);
+    within("the write", write).await.unwrap();
+    assert!(node.role().term > term);
+}

@@ -1,13 +1,16 @@
-//! Leases and holds on a follower that reaches the leader, but receives no entries.
+//! Leases, holds and tokens on a follower that reaches the leader, but receives no entries.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::auth::{by, guard};
 use super::failover::leader_of;
 use super::locks::Hold;
 use super::*;
-use crate::machine::tests::grant;
+use crate::machine::tests::{grant, put};
 use crate::machine::{Command, DeleteRange};
+use crate::pb::etcdserverpb::LeaseGrantRequest;
+use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::holdfastpb::hold_request::{Open, Ping, Request};
 use crate::pb::holdfastpb::hold_response::Response;
 use crate::pb::holdfastpb::locks_client::LocksClient;
@@ -25,9 +28,13 @@ struct Proxied {
 
 impl Proxied {
     async fn start() -> Proxied {
-        let (mut held, mut proxies) = (Vec::new(), JoinSet::new());
         // The leader must stay, although this machine may be busy.
-        let members = cluster_of(3, &["--election-timeout=10000"], async |setup| {
+        Proxied::start_with("--election-timeout=10000").await
+    }
+
+    async fn start_with(flag: &str) -> Proxied {
+        let (mut held, mut proxies) = (Vec::new(), JoinSet::new());
+        let members = cluster_of(3, &[flag], async |setup| {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             setup.peer_url = format!("http://{}", listener.local_addr().unwrap());
             let (sender, receiver) = watch::channel(false);
@@ -107,4 +114,69 @@ async fn no_renewal_of_a_hold_overtakes_the_loss_of_its_key() {
     cluster.set_lagging(false);
     let next = hold.next().await;
     assert!(matches!(next, Response::Lost(_)), "{next:?}");
+}
+
+#[tokio::test]
+async fn a_renewal_waits_for_only_one_of_the_large_writes_of_all_members() {
+    const LARGE: usize = 300 << 10;
+    let cluster = Proxied::start().await;
+    let nodes = [0, 1, 2].map(|n| cluster.members[(cluster.leader + n) % 3].node());
+    let leader = nodes[0];
+    let (revision, index) = (leader.header().revision, leader.status().raft_index);
+    let hold = |held| [1, 2].map(|n| cluster.held[(cluster.leader + n) % 3].send_replace(held));
+    hold(true);
+    let writes = nodes.iter().cycle().take(9);
+    let writes = writes.map(|node| node.propose(None, Command::Put(put("k", &"x".repeat(LARGE)))));
+    let renewal = async {
+        let has_arrived = || {
+            let peers = leader.traffic().all();
+            peers.iter().all(|(_, traffic)| traffic.received_bytes.get() > LARGE as u64)
+        };
+        while !has_arrived() || leader.status().raft_index == index {
+            tokio::task::yield_now().await;
+        }
+        let renewal = leader.propose(None, Command::LeaseRenew { ids: vec![LeaseId(7)] });
+        tokio::join!(biased; renewal, async { hold(false) }).0
+    };
+    let all = async { tokio::join!(futures::future::try_join_all(writes), renewal) };
+    let (written, renewed) = within("the writes and the renewal", all).await;
+    written.unwrap();
+    assert_eq!(renewed.unwrap().revision, revision + 1);
+}
+
+#[tokio::test]
+async fn a_grant_that_a_lagging_follower_answers_late_is_renewed_first() {
+    let cluster = Proxied::start().await;
+    let leader = cluster.members[cluster.leader].node();
+    let mut leases = LeaseClient::new(cluster.members[cluster.follower].connect().await);
+    cluster.set_lagging(true);
+    let deadline = || leader.inspect().leases().get(LeaseId(7)).map(|lease| lease.deadline);
+    let catch_up = async {
+        let first = eventually(leader, "the grant", deadline).await;
+        let is_old = || first.since(leader.inspect().now()) <= Duration::from_secs(599);
+        eventually(leader, "a second of the TTL", || is_old().then_some(())).await;
+        cluster.set_lagging(false);
+        first
+    };
+    let grant = within("the answer", leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }));
+    let (granted, first) = tokio::join!(grant, catch_up);
+    granted.unwrap();
+    assert!(deadline().unwrap().since(first) >= Duration::from_secs(1));
+}
+
+#[tokio::test]
+async fn a_follower_that_cannot_catch_up_does_not_call_a_new_token_invalid() {
+    let cluster = Proxied::start_with("--election-timeout=3000").await;
+    let (leader, follower) = (&cluster.members[cluster.leader], &cluster.members[cluster.follower]);
+    guard(&leader.connect().await).await;
+    within("the users", follower.node().read_barrier()).await.unwrap();
+    let mut leases = LeaseClient::new(follower.connect().await);
+    let mut grant = async |token: &str| {
+        let request = by(token, LeaseGrantRequest { id: 0, ttl: 600 });
+        within("an answer", leases.lease_grant(request)).await.map_err(|status| status.code())
+    };
+    assert_eq!(grant("invented.999999").await.unwrap_err(), tonic::Code::Unauthenticated);
+    cluster.set_lagging(true);
+    let token = within("a login", leader.node().log_in("u", "u's password".into())).await.unwrap();
+    assert_eq!(grant(&token).await.unwrap_err(), tonic::Code::Unavailable);
 }

@@ -40,14 +40,14 @@ async fn proxy(listener: TcpListener, target: SocketAddr, is_slow: watch::Receiv
     }
 }
 
-/// The value needs seven seconds on the one slow link: first on that to the leader, in the other cluster on that to
-/// a follower. A sender that gives up starts again, so the value would never arrive.
+/// The value needs longer than the call timeout on the one slow link: first on that to the leader, in the other cluster
+/// on that to a follower. A sender that gives up starts again, so the value would never arrive.
 #[tokio::test]
 async fn a_large_write_crosses_a_slow_link() {
     let run = async |slow_after_leader: usize| {
         let (mut switches, mut proxies) = (Vec::new(), JoinSet::new());
         // The leader must stay, although this machine may be busy.
-        let members = cluster_of(3, &["--election-timeout=4000"], async |setup| {
+        let members = cluster_of(3, &["--election-timeout=3000"], async |setup| {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             setup.peer_url = format!("http://{}", listener.local_addr().unwrap());
             let (switch, is_slow) = watch::channel(false);
@@ -57,8 +57,8 @@ async fn a_large_write_crosses_a_slow_link() {
         .await;
         let leader = leader_of(&members).await;
         switches[(leader + slow_after_leader) % 3].send_replace(true);
-        let large = Command::Put(put("large", &"x".repeat(70 * PACKET_BYTES)));
-        let applied = members[(leader + 1) % 3].node().propose_untimed(None, large);
+        let large = Command::Put(put("large", &"x".repeat(120 * PACKET_BYTES)));
+        let applied = members[(leader + 1) % 3].node().propose(None, large);
         within("the write", applied).await.unwrap();
     };
     tokio::join!(run(0), run(1));

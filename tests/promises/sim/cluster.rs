@@ -30,7 +30,8 @@ use crate::record::Record;
 use crate::timeline::{ELECTION_TIMEOUT, RESPONSE_LIMIT};
 use crate::{determinism, workloads};
 
-/// The maximum network latency without faults.
+/// The least and the maximum network latency without faults.
+pub const MIN_LATENCY: Duration = Duration::from_micros(200);
 pub const LATENCY: Duration = Duration::from_millis(3);
 const TICK: Duration = Duration::from_millis(2);
 /// The maximum time to sync a batch of the log.
@@ -173,7 +174,7 @@ pub fn simulator(seed: u64, tick: Duration) -> turmoil::Builder {
         .rng_seed(seed)
         .tick_duration(tick)
         .simulation_duration(Duration::from_secs(3_600))
-        .min_message_latency(Duration::from_micros(200))
+        .min_message_latency(MIN_LATENCY)
         .max_message_latency(LATENCY)
         .tcp_capacity(65_536)
         .enable_random_order();
@@ -416,7 +417,7 @@ impl Run {
         self.advance(sim, quiet_period)?;
         let leader = self.cluster.record.leader.get().ok_or("no member reports a leader")?;
         let injected = TimedFault::against_leases(seed, &mut self.rng, members, leader);
-        if matches!(injected.fault, Fault::NarrowLink { .. }) {
+        if matches!(injected.fault, Fault::NarrowLink { .. } | Fault::Distant(_)) {
             self.cluster
                 .record
                 .reachable

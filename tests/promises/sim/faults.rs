@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use turmoil::Sim;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, LATENCY, MIN_LATENCY};
 use crate::{member, throttle};
 
 const MIN_DURATION: Duration = Duration::from_millis(100);
@@ -28,6 +28,9 @@ const SLOW_DISK_DURATION: std::ops::Range<Duration> =
     Duration::from_secs(4)..Duration::from_secs(9);
 /// The bytes per second of a narrow link.
 const NARROW_LINK_RATE: std::ops::Range<u64> = (4 << 10)..(16 << 10);
+/// The latency of a distant member. Both ways together exceed the time that openraft waits for a heartbeat's answer.
+const DISTANT_LATENCY: std::ops::Range<Duration> =
+    Duration::from_millis(140)..Duration::from_millis(170);
 /// Longer than the leases of the clients.
 const LONG_FAULT: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(9);
 /// Longer than an answer may be old, but too short to break a connection.
@@ -35,6 +38,8 @@ const ANSWER_DELAY: std::ops::Range<Duration> =
     Duration::from_millis(2_000)..Duration::from_millis(2_800);
 /// Long enough for a session to move to another member, and often for its lease to expire.
 const CLIENT_FAULT: std::ops::Range<Duration> = Duration::from_secs(2)..Duration::from_secs(6);
+/// This one of every 20 seeds tests leases with [`Fault::Distant`].
+pub const DISTANT_SEED: u64 = 7;
 const JUMP_MS: i64 = 300_000;
 const OPERATIONS: [Operation; 5] =
     [Operation::Write, Operation::Sync, Operation::Resize, Operation::Name, Operation::SyncDir];
@@ -65,6 +70,8 @@ pub enum Fault {
     Hold(Vec<usize>),
     /// Raises the maximum network latency.
     Slow(Duration),
+    /// Every message between members takes this long.
+    Distant(Duration),
     /// The link to this follower is slower than the clients' writes, so it lags by more than a TTL.
     NarrowLink {
         member: usize,
@@ -179,7 +186,7 @@ impl TimedFault {
         TimedFault { fault, duration }
     }
 
-    /// One of four faults, chosen by `kind`, that put leases at risk although their clients are healthy.
+    /// One of five faults, chosen by `kind`, that put leases at risk although their clients are healthy.
     pub fn against_leases(
         kind: u64,
         rng: &mut StdRng,
@@ -192,6 +199,9 @@ impl TimedFault {
             Fault::Crash(others.take(members / 2 + 1).collect(), CrashKind::Kill)
         };
         let (fault, duration) = match kind % 4 {
+            _ if kind % 20 == DISTANT_SEED => {
+                (Fault::Distant(rng.random_range(DISTANT_LATENCY)), LONG_FAULT)
+            }
             0 => (
                 Fault::NarrowLink { member, bytes_per_second: rng.random_range(NARROW_LINK_RATE) },
                 LONG_FAULT,
@@ -254,7 +264,8 @@ impl TimedFault {
                     sim.hold(a, b);
                 }
             }
-            Fault::Slow(up_to) => set_max_latency(sim, cluster, *up_to),
+            Fault::Slow(up_to) => set_latency(sim, cluster, MIN_LATENCY, *up_to),
+            Fault::Distant(latency) => set_latency(sim, cluster, *latency, *latency),
             Fault::NarrowLink { member, bytes_per_second } => {
                 throttle::limit_requests_to(Some((member::address(*member), *bytes_per_second)));
             }
@@ -302,7 +313,7 @@ impl TimedFault {
                     sim.release(a, b);
                 }
             }
-            Fault::Slow(_) => set_max_latency(sim, cluster, crate::cluster::LATENCY),
+            Fault::Slow(_) | Fault::Distant(_) => set_latency(sim, cluster, MIN_LATENCY, LATENCY),
             Fault::SlowDisk { member, .. } => cluster.disk(*member).limit_rate(None),
             Fault::FullDisk(member, _) => cluster.disk(*member).set_capacity(u64::MAX),
             Fault::DiskError { member, survival, .. } => {
@@ -331,10 +342,11 @@ fn repair(sim: &Sim<'_>, cluster: &Cluster, members: &[usize]) {
     }
 }
 
-fn set_max_latency(sim: &Sim<'_>, cluster: &Cluster, up_to: Duration) {
+fn set_latency(sim: &Sim<'_>, cluster: &Cluster, least: Duration, up_to: Duration) {
     let all: Vec<IpAddr> = (0..=cluster.members()).map(member::address).collect();
     for a in &all {
         for b in all.iter().filter(|b| *b > a) {
+            sim.set_link_latency(*a, *b, least);
             sim.set_link_max_message_latency(*a, *b, up_to);
         }
     }

@@ -49,7 +49,7 @@ const CORPUS: &str = include_str!("corpus");
 /// Seeds that are multiples of this run twice and must produce the same trace.
 const REPLAY_EVERY: u64 = 20;
 /// These of every 20 seeds also run [`Scenario::Leases`], one for each of its faults.
-const LEASE_SEEDS: std::ops::Range<u64> = 2..6;
+const LEASE_SEEDS: [u64; 5] = [2, 3, 4, 5, faults::DISTANT_SEED];
 /// Seeds that are multiples of this also run [`Scenario::Holds`].
 const HOLDS_EVERY: u64 = 5;
 /// Seeds that are multiples of this also run [`Scenario::Sessions`].
