@@ -59,6 +59,16 @@ pub enum Fault {
     Lossy,
     /// Packets of the leader, a follower, or all arrive late, some twice and some out of order.
     SlowNet,
+    /// Each connection between members carries 1 Mbit/s, and a large write goes through a follower.
+    Narrow,
+    /// Round trips between members take 200 ms.
+    Distant,
+    /// A follower lags by more than a TTL, behind a narrow link.
+    Lag,
+    /// SIGKILL to a majority without the leader, for longer than a TTL.
+    LeaderSurvives,
+    /// SIGKILL to a majority with the leader, for longer than a TTL.
+    FollowerSurvives,
     /// The disk of the leader or a follower makes few writes a second.
     SlowDisk,
     /// The disk of the leader or a follower has no space left.
@@ -80,7 +90,7 @@ pub enum Fault {
     /// The leader or a follower restarts with the other binary: the released one or the one under
     /// test.
     Upgrade,
-    /// These faults one after another, in random order.
+    /// The short ones of these faults one after another, in random order.
     All,
 }
 
@@ -148,6 +158,10 @@ impl Cell {
 }
 
 impl Fault {
+    /// The faults that last longer than a TTL. They are not part of `all`.
+    pub const AGAINST_LEASES: [Fault; 5] =
+        [Fault::Narrow, Fault::Distant, Fault::Lag, Fault::LeaderSurvives, Fault::FollowerSurvives];
+
     /// Whether this is a disk fault, for which each member needs its own disk.
     pub fn needs_disks(self) -> bool {
         matches!(

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use holdfast_client_tests::shell::{run, run_with_input};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::packet_delay::{self, Relay};
+use crate::packet_delay::{self, Relay, Shape};
 
 /// The timeout for a new namespace to appear.
 const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,9 +104,9 @@ impl Net {
         run_with_input("nft", &["-f", "-"], &rule).map(|_| ())
     }
 
-    /// Delays packets on these links from now on, and duplicates and reorders some.
-    pub fn delay(&self, links: &[Link], seed: u64) -> Result<(), String> {
-        let relay = Relay::start("bridge", seed)?;
+    /// Delays packets on these links from now on.
+    pub fn delay(&self, links: &[Link], shape: Shape) -> Result<(), String> {
+        let relay = Relay::start("bridge", shape)?;
         *self.relay.lock().expect("not poisoned") = Some(relay);
         let mut rules = "add table netdev faults\n".to_owned();
         for (from, to) in links {

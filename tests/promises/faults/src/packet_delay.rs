@@ -1,4 +1,4 @@
-//! Delays, duplicates and reorders Ethernet frames.
+//! Delays Ethernet frames, as a link of some [`Shape`] would.
 //!
 //! The target kernel has no `netem`. During the fault, packet filters redirect traffic between
 //! members to a tap device in the bridge, and a thread writes each frame back to that device when
@@ -39,6 +39,10 @@ const REORDER_RATE: f64 = 0.04;
 
 /// The limit of queued frames; further ones are dropped, as in any switch.
 const MAX_QUEUED_FRAMES: usize = 20_000;
+/// A narrow connection drops frames that would wait for longer.
+const MAX_QUEUE_TIME: Duration = Duration::from_millis(500);
+/// Where they are in a frame with an IPv4 header without options.
+const ADDRESSES_AND_PORTS: Range<usize> = 26..38;
 /// Larger than any frame: the kernel splits large segments for a device without offloads.
 const FRAME_BYTES: usize = 4096;
 
@@ -46,6 +50,22 @@ const TUN: &str = "/dev/net/tun";
 const TUNSETIFF: Opcode = opcode::write::<i32>(b'T', 202);
 /// `IFF_TAP | IFF_NO_PI`: Ethernet frames without a packet information header.
 const TAP: u16 = 0x0002 | 0x1000;
+
+/// What the links do with frames.
+#[derive(Debug, Clone, Copy)]
+pub enum Shape {
+    /// The delay varies, and some frames are duplicated or reordered.
+    Erratic {
+        seed: u64,
+    },
+    Distant {
+        one_way: Duration,
+    },
+    /// The rate is that of each connection, as behind a router with fair queueing.
+    Narrow {
+        bytes_per_second: u32,
+    },
+}
 
 /// Frame statistics.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +101,7 @@ impl Relay {
     /// # Errors
     ///
     /// If the kernel has no such devices.
-    pub fn start(bridge: &str, seed: u64) -> Result<Relay, String> {
+    pub fn start(bridge: &str, shape: Shape) -> Result<Relay, String> {
         let tap = open().map_err(|e| format!("{TUN}: {e}"))?;
         // A bridge adopts the lowest MAC address of its ports. Use a high one, so that the bridge's
         // address does not change while clients are connected.
@@ -94,7 +114,7 @@ impl Relay {
         let counts: Arc<Mutex<Counts>> = Arc::default();
         let thread = std::thread::spawn({
             let (stop, counts) = (stop.clone(), counts.clone());
-            move || relay(tap, Links::new(seed), &stop, &counts)
+            move || relay(tap, Links::new(shape), &stop, &counts)
         });
         Ok(Relay { stop, counts, thread: Some(thread) })
     }
@@ -182,7 +202,10 @@ struct Link {
 /// The held frames of all links. A link is a pair of source and destination MAC addresses.
 #[derive(Debug)]
 struct Links {
+    shape: Shape,
     random: StdRng,
+    /// For each narrow connection: when it has carried all its frames.
+    free_at: HashMap<Vec<u8>, Instant>,
     held: BinaryHeap<Reverse<QueuedFrame>>,
     links: HashMap<[u8; 12], Link>,
     number: u64,
@@ -190,8 +213,11 @@ struct Links {
 }
 
 impl Links {
-    fn new(seed: u64) -> Links {
+    fn new(shape: Shape) -> Links {
+        let seed = if let Shape::Erratic { seed } = shape { seed } else { 0 };
         Links {
+            shape,
+            free_at: HashMap::new(),
             random: StdRng::seed_from_u64(seed),
             held: BinaryHeap::new(),
             links: HashMap::new(),
@@ -212,6 +238,26 @@ impl Links {
             self.counts.lost += 1;
             return;
         }
+        self.counts.delayed += 1;
+        match self.shape {
+            Shape::Erratic { .. } => self.hold_erratically(addresses, frame, now),
+            Shape::Distant { one_way } => self.hold(frame, now + one_way),
+            Shape::Narrow { bytes_per_second } => {
+                let connection = frame.get(ADDRESSES_AND_PORTS).unwrap_or_default();
+                let free_at = self.free_at.entry(connection.to_vec()).or_insert(now);
+                let length = u32::try_from(frame.len()).expect("a frame is small");
+                let due = now.max(*free_at) + Duration::from_secs(1) * length / bytes_per_second;
+                if due - now > MAX_QUEUE_TIME {
+                    self.counts.lost += 1;
+                    return;
+                }
+                *free_at = due;
+                self.hold(frame, due);
+            }
+        }
+    }
+
+    fn hold_erratically(&mut self, addresses: &[u8; 12], frame: &[u8], now: Instant) {
         let random = &mut self.random;
         let draw = |random: &mut StdRng| Duration::from_millis(random.random_range(DELAY_MS));
         let link = self.links.entry(*addresses).or_insert_with(|| Link {
@@ -229,17 +275,16 @@ impl Links {
             link.last_due = link.last_due.max(now + link.delay);
             link.last_due
         };
-        self.counts.delayed += 1;
         let duplicate_due = random.random_bool(DUPLICATE_RATE).then(|| due + draw(random) / 2);
         self.counts.duplicated += u64::from(duplicate_due.is_some());
         for due in [Some(due), duplicate_due].into_iter().flatten() {
-            self.number += 1;
-            self.held.push(Reverse(QueuedFrame {
-                due,
-                number: self.number,
-                frame: frame.to_vec(),
-            }));
+            self.hold(frame, due);
         }
+    }
+
+    fn hold(&mut self, frame: &[u8], due: Instant) {
+        self.number += 1;
+        self.held.push(Reverse(QueuedFrame { due, number: self.number, frame: frame.to_vec() }));
     }
 
     fn next_due(&self) -> Option<Instant> {
@@ -259,6 +304,8 @@ impl Links {
 mod tests {
     use super::*;
 
+    const ERRATIC: Shape = Shape::Erratic { seed: 7 };
+
     /// A frame of link `link` with this number in it.
     fn frame(link: u8, number: u16) -> Vec<u8> {
         let mut frame = vec![link; 12];
@@ -270,7 +317,7 @@ mod tests {
     #[test]
     fn frames_are_delayed_duplicated_and_reordered() {
         let began = Instant::now();
-        let mut links = Links::new(7);
+        let mut links = Links::new(ERRATIC);
         let (mut arrived, mut now) = (Vec::new(), began);
         for n in 0..1100_u16 {
             now = began + Duration::from_millis(u64::from(n));
@@ -304,7 +351,7 @@ mod tests {
     #[test]
     fn a_full_queue_drops_frames() {
         let now = Instant::now();
-        let mut links = Links::new(7);
+        let mut links = Links::new(ERRATIC);
         for _ in 0..MAX_QUEUED_FRAMES + 100 {
             links.enqueue(&frame(1, 0), now);
         }
@@ -317,7 +364,7 @@ mod tests {
 
     #[test]
     fn frames_other_than_ipv4_are_ignored() {
-        let mut links = Links::new(7);
+        let mut links = Links::new(ERRATIC);
         links.enqueue(&[0xff; 60], Instant::now());
         links.enqueue(&[8], Instant::now());
         assert!(links.next_due().is_none());

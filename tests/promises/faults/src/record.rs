@@ -165,6 +165,10 @@ pub enum EventKind {
         files: Vec<String>,
         refused: bool,
     },
+    /// A promise that the fault itself checks was not kept.
+    Broken {
+        what: String,
+    },
     Healed {
         description: String,
     },

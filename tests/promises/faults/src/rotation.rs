@@ -1,6 +1,9 @@
 //! Divides all cells into turns of twelve, so that running every turn covers everything. Each turn
 //! has all workloads, twelve faults, clusters of three and five members, and clusters with members
 //! of the released version.
+//!
+//! The last cell of a turn has one of the long faults against leases. Few calls succeed during those, so
+//! they are paired only with the workloads that depend on leases.
 
 use clap::ValueEnum;
 use holdfast_client_tests::program::RELEASES;
@@ -8,8 +11,8 @@ use holdfast_client_tests::program::RELEASES;
 use crate::cell::{Cell, Fault, Workload};
 use crate::{disks, nemesis, packet_delay};
 
-/// Cells of one turn.
-const CELLS_PER_TURN: usize = 12;
+/// Cells of one turn, without the last one.
+const CELLS_PER_TURN: usize = 11;
 /// One cell in this many has five members; which ones changes with each cycle.
 const FIVE_MEMBERS_EVERY: usize = 4;
 /// Likewise, one cell in this many has a mixed-version cluster.
@@ -17,10 +20,20 @@ const MIXED_EVERY: usize = 3;
 
 /// The cells of turn `number`. Any number is valid.
 pub fn turn(number: usize) -> Vec<Cell> {
-    let faults: Vec<Fault> = Fault::value_variants().iter().copied().filter(is_supported).collect();
+    let faults = Fault::value_variants().iter().copied().filter(is_supported);
+    let (long, faults): (Vec<Fault>, Vec<Fault>) =
+        faults.partition(|fault| Fault::AGAINST_LEASES.contains(fault));
     (number * CELLS_PER_TURN..(number + 1) * CELLS_PER_TURN)
         .map(|index| runnable(cell(&faults, index)))
+        .chain([long_cell(&long, number)])
         .collect()
+}
+
+fn long_cell(faults: &[Fault], turn: usize) -> Cell {
+    let variants =
+        [(Workload::Lease, false), (Workload::Lock, false), (Workload::Lease, has_released())];
+    let (workload, mixed) = variants[turn / faults.len() % variants.len()];
+    Cell { workload, fault: faults[turn % faults.len()], members: None, mixed }
 }
 
 /// A cluster with members of a release has no sessions, so their members restart with the same program.
@@ -38,7 +51,9 @@ fn is_supported(fault: &Fault) -> bool {
         Fault::None => false,
         Fault::ClockJump => nemesis::clocks_can_jump(),
         Fault::SlowDisk => disks::can_throttle(),
-        Fault::SlowNet => packet_delay::is_supported(),
+        Fault::SlowNet | Fault::Narrow | Fault::Distant | Fault::Lag => {
+            packet_delay::is_supported()
+        }
         Fault::Upgrade => has_released(),
         _ => true,
     }
@@ -75,6 +90,13 @@ mod tests {
             let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
             assert_eq!(pairs.len(), count * Workload::value_variants().len());
         }
+    }
+
+    #[test]
+    fn each_long_fault_meets_leases_and_locks() {
+        let cells = (0..15).map(|turn| long_cell(&Fault::AGAINST_LEASES, turn));
+        let pairs: HashSet<_> = cells.map(Cell::names).collect();
+        assert_eq!(pairs.len(), 2 * Fault::AGAINST_LEASES.len());
     }
 
     #[test]

@@ -241,6 +241,9 @@ impl Judge<'_> {
                     "members {members:?} do not serve {limit_ms} ms after a fault at {}",
                     seconds(event.at)
                 )),
+                EventKind::Broken { what } => {
+                    self.violations.push(format!("{what}, at {}", seconds(event.at)));
+                }
                 EventKind::Hashes { revision, hashes } => {
                     if hashes_diverge(hashes.iter().flatten().copied()) {
                         self.violations

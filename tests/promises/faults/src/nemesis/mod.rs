@@ -9,10 +9,12 @@
 //!
 //! | fault | confirmed by |
 //! | --- | --- |
-//! | `kill`, `upgrade` | no process |
+//! | `kill`, `upgrade`, `leader-survives`, `follower-survives` | no process |
 //! | `pause` | process state `T` |
 //! | partitions, `lossy` | packets that nftables has dropped |
-//! | `slow-net` | a slow round trip between two members' namespaces |
+//! | `narrow` | frames that the relay has delayed |
+//! | `lag` | the follower has not applied the large write at the end |
+//! | `slow-net`, `distant` | a slow round trip between two members' namespaces |
 //! | `slow-disk` | a slow sync |
 //! | `full-disk` | ENOSPC for another writer |
 //! | `io-error` | the member has exited by itself |
@@ -23,6 +25,7 @@
 //! | `snapshot` | the follower has another state directory afterwards |
 
 mod clock;
+mod leases;
 mod membership;
 mod network;
 mod power;
@@ -98,6 +101,7 @@ struct ActiveFault {
     /// At least `required` of these members must serve during the fault.
     healthy: Vec<usize>,
     required: usize,
+    least_duration: Duration,
     /// How to heal the fault.
     undo: Undo,
 }
@@ -110,7 +114,14 @@ impl ActiveFault {
         healthy: Vec<usize>,
         undo: Undo,
     ) -> ActiveFault {
-        ActiveFault { targets, description, required: healthy.len(), healthy, undo }
+        ActiveFault {
+            targets,
+            description,
+            required: healthy.len(),
+            healthy,
+            least_duration: Duration::ZERO,
+            undo,
+        }
     }
 }
 
@@ -120,6 +131,7 @@ enum Undo {
     Connect,
     /// Stops delaying packets. The link between these two members is among the delayed ones.
     RemoveDelay(usize, usize),
+    Leases(leases::LeaseFault),
     /// Removes the write limit of this member's disk.
     Unthrottle(usize),
     /// Frees the space on this member's disk.
@@ -182,10 +194,11 @@ impl<'a> Nemesis<'a> {
                 return self.recover().await;
             }
         };
-        let ActiveFault { targets, description, healthy, required, undo } = injected;
+        let ActiveFault { targets, description, healthy, required, least_duration, undo } =
+            injected;
         self.log.record(EventKind::Injected { targets: targets.clone(), description });
         let hold = Duration::from_millis(self.random.random_range(FAULT_DURATION_MS));
-        let hold = tokio::time::sleep(hold);
+        let hold = tokio::time::sleep(hold.max(least_duration));
         let availability = async {
             if required > 0 {
                 let serving = self.count_serving(&healthy, required).await;
@@ -279,6 +292,11 @@ impl<'a> Nemesis<'a> {
             | Fault::PartitionRing
             | Fault::Lossy => self.disconnect(fault, leader),
             Fault::SlowNet => self.slow_net(leader),
+            Fault::Narrow
+            | Fault::Distant
+            | Fault::Lag
+            | Fault::LeaderSurvives
+            | Fault::FollowerSurvives => self.endanger_leases(fault, leader).await,
             Fault::SlowDisk => self.slow_disk(leader),
             Fault::FullDisk => self.fill_disk(leader),
             Fault::IoError => self.break_disk(leader),
@@ -313,6 +331,7 @@ impl<'a> Nemesis<'a> {
             Undo::Resume(_) => self.confirm_paused(targets),
             Undo::Connect => self.confirm_disconnected(),
             Undo::RemoveDelay(from, to) => self.confirm_delayed(*from, *to),
+            Undo::Leases(active) => self.confirm_endangered(active).await,
             Undo::Unthrottle(member) => self.confirm_slow(*member),
             Undo::FreeSpace(member) => self.confirm_full(*member),
             Undo::SetClock(member) => self.confirm_clock_jump(*member),
@@ -351,6 +370,7 @@ impl<'a> Nemesis<'a> {
                 self.net.heal()?;
                 "packet delay removed".to_owned()
             }
+            Undo::Leases(active) => self.heal_endangered(active).await?,
             Undo::Unthrottle(member) => {
                 self.disks[member].throttle(0)?;
                 format!("the disk of {member} is fast")

@@ -5,7 +5,7 @@ use rand::Rng;
 use super::{ActiveFault, Nemesis, Undo};
 use crate::cell::Fault;
 use crate::net::{Link, between, ring};
-use crate::packet_delay::MIN_DELAY;
+use crate::packet_delay::{MIN_DELAY, Shape};
 
 const LOSS_PERCENT: u32 = 20;
 
@@ -60,7 +60,10 @@ impl Nemesis<'_> {
             Fault::PartitionRing => (all_members, size / 2 + 1),
             _ => (self.others(&targets), size - targets.len()),
         };
-        Ok(ActiveFault { targets, description, healthy, required, undo: Undo::Connect })
+        Ok(ActiveFault {
+            required,
+            ..ActiveFault::new(targets, description, healthy, Undo::Connect)
+        })
     }
 
     /// Delays packets. No link is cut, so all members must keep serving.
@@ -78,7 +81,7 @@ impl Nemesis<'_> {
         links.retain(|(from, to)| from != to);
         links.sort_unstable();
         links.dedup();
-        self.net.delay(&links, self.random.random())?;
+        self.net.delay(&links, Shape::Erratic { seed: self.random.random() })?;
         let description = format!("{whose} packets are delayed, leader {leader}");
         let (from, to) = links[0];
         Ok(ActiveFault::new(targets, description, all_members, Undo::RemoveDelay(from, to)))
