@@ -30,10 +30,10 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while no entry is applied: only reads allocate memory then.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A process that uses less than this does not use huge pages.
-const HUGE_PAGES_MIN_BYTES: u64 = 64 << 20;
+/// A process that uses less than this does not use huge pages. The caches of a busy member without data take half of it.
+const HUGE_PAGES_MIN_BYTES: u64 = 128 << 20;
 /// A member is idle, and disables huge pages, after [`CHECKS_UNTIL_IDLE`] consecutive checks with at most this
-/// many new entries each.
+/// many new entries and revisions each.
 const FEW_ENTRIES: u64 = 10;
 const CHECKS_UNTIL_IDLE: u32 = 5;
 
@@ -61,7 +61,7 @@ pub fn second_state_fits(data_bytes: u64, max_process_bytes: Option<u64>) -> boo
 
 /// Prepares for loading a state that takes `bytes` on the disk.
 pub fn prepare_for_load(bytes: u64) {
-    if bytes >= HUGE_PAGES_MIN_BYTES / 2 {
+    if bytes >= HUGE_PAGES_MIN_BYTES / 4 {
         use_huge_pages(true);
     }
 }
@@ -84,10 +84,13 @@ impl Node {
         let Some(memory_bytes) = self.limits.memory_bytes else { return };
         let process_bytes = self.limits.process_bytes.unwrap_or(u64::MAX);
         let (mut checked_index, mut stable_checks, mut has_huge_pages) = (0, 0, None);
+        let mut checked_revision = 0;
         loop {
             let index = self.next_applied(checked_index).await;
-            let entries = index.abs_diff(checked_index);
-            checked_index = index;
+            // Under load, one entry has hundreds of commands.
+            let revision = self.view().revision();
+            let entries = index.abs_diff(checked_index).max(revision.abs_diff(checked_revision));
+            (checked_index, checked_revision) = (index, revision);
             stable_checks = if entries <= FEW_ENTRIES { stable_checks + 1 } else { 0 };
             let used_bytes = anonymous_memory_bytes();
             let is_busy = stable_checks < CHECKS_UNTIL_IDLE;
