@@ -165,6 +165,8 @@ fn targets(level: LogLevel) -> Targets {
         .with_target(env!("CARGO_CRATE_NAME"), level.filter())
         // sled warns if the program `sync` is missing. `storage/sled.rs` does that job itself.
         .with_target("sled", level.filter().min(LevelFilter::ERROR))
+        // Its thread reports the closing of the database as an error. A real one fails the next write too.
+        .with_target("sled::metadata_store", LevelFilter::OFF)
         .with_target("openraft", openraft)
 }
 
