@@ -82,12 +82,13 @@ impl SnapshotStreamer {
         let (send_timeout, in_etcd_format) = (self.send_timeout, node.supports(ETCD_FORMAT_SINCE));
         let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
         let (end, ended) = oneshot::channel();
-        node.background().spawn(async move {
+        let node = node.clone();
+        node.background().clone().spawn(async move {
             let pieces = PieceSender::new(pieces, send_timeout);
             let sent = async {
                 match in_etcd_format {
-                    true => send_in_etcd_format(image, header, pieces).await,
-                    false => send(image, header, pieces).await,
+                    true => send_in_etcd_format(&node, image, header, pieces).await,
+                    false => send(&node, image, header, pieces).await,
                 }
             };
             let outcome = tokio::select! {
@@ -150,15 +151,6 @@ impl PieceSender {
         (self.remaining_bytes, self.started_at) = (bytes, Instant::now());
     }
 
-    /// Yields to other tasks. Fails if the client has disconnected.
-    async fn yield_now(&self) -> Result<(), Failure> {
-        if self.pieces.is_closed() {
-            return Err(Failure::Stopping);
-        }
-        tokio::task::yield_now().await;
-        Ok(())
-    }
-
     async fn put(&mut self, bytes: Vec<u8>) -> Result<(), Failure> {
         let mut bytes = Bytes::from(bytes);
         while !bytes.is_empty() {
@@ -180,50 +172,82 @@ impl PieceSender {
     }
 }
 
-/// Computes the size of the file, then encodes and sends `image`. Other tasks run after each chunk.
-async fn send(image: Image, header: Header, mut sender: PieceSender) -> Result<(), Failure> {
-    let mut size = SizeCounter::new(&header);
-    for chunk in image.clone() {
-        size.add(&chunk);
-        sender.yield_now().await?;
+/// Runs one step of `work` on `state`, and fails if the client has disconnected.
+async fn step<S: Send + 'static, T: Send + 'static>(
+    node: &Node,
+    sender: &PieceSender,
+    mut state: S,
+    work: impl FnOnce(&mut S) -> Result<T, Fault> + Send + 'static,
+) -> Result<(S, T), Failure> {
+    if sender.pieces.is_closed() {
+        return Err(Failure::Stopping);
     }
-    sender.begin(size.total());
-    let (mut encoder, bytes) = Encoder::begin(&header);
-    sender.put(bytes).await?;
-    for chunk in image {
-        sender.put(encoder.block(&chunk)).await?;
-        sender.yield_now().await?;
-    }
-    sender.put(encoder.end()).await
+    let stepped = node.in_background(move || work(&mut state).map(|done| (state, done))).await?;
+    stepped.map_err(|fault| {
+        tracing::error!(%fault, "the state cannot be saved");
+        Failure::Unknown
+    })
 }
 
-/// As [`send`], in the format that etcd's tools read.
-async fn send_in_etcd_format(
+/// Computes the size of the file, then encodes and sends `image`.
+async fn send(
+    node: &Node,
     image: Image,
     header: Header,
     mut sender: PieceSender,
 ) -> Result<(), Failure> {
-    let unreadable = |fault: Fault| {
-        tracing::error!(%fault, "the state cannot be saved");
-        Failure::Unknown
-    };
-    let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
-    let plan = loop {
-        if let Some(plan) = planner.advance().map_err(unreadable)? {
-            break plan;
-        }
-        sender.yield_now().await?;
-    };
-    drop(planner);
-    sender.begin(etcd::file_bytes(plan));
-    let mut encoder = etcd::Encoder::write(plan, image, header).map_err(unreadable)?;
-    let mut is_done = false;
-    while !is_done {
-        is_done = encoder.advance().map_err(unreadable)?.is_some();
-        sender.put(encoder.take()).await?;
-        tokio::task::yield_now().await;
+    let (mut counting, mut has_more) = ((image.clone(), SizeCounter::new(&header)), true);
+    while has_more {
+        let count = |(image, size): &mut (Image, SizeCounter)| {
+            Ok(image.next().map(|chunk| size.add(&chunk)).is_some())
+        };
+        (counting, has_more) = step(node, &sender, counting, count).await?;
     }
-    Ok(())
+    let (counted, size) = counting;
+    drop(counted);
+    sender.begin(size.total());
+    let (encoder, first) = Encoder::begin(&header);
+    let (mut encoding, mut next) = ((image, encoder), Some(first));
+    while let Some(bytes) = next {
+        sender.put(bytes).await?;
+        let encode = |(image, encoder): &mut (Image, Encoder)| {
+            Ok(image.next().map(|chunk| encoder.block(&chunk)))
+        };
+        (encoding, next) = step(node, &sender, encoding, encode).await?;
+    }
+    sender.put(encoding.1.end()).await
+}
+
+/// As [`send`], in the format that etcd's tools read.
+async fn send_in_etcd_format(
+    node: &Node,
+    image: Image,
+    header: Header,
+    mut sender: PieceSender,
+) -> Result<(), Failure> {
+    let start =
+        |(image, header): &mut (Image, Header)| etcd::Encoder::plan(image.clone(), header.clone());
+    let (source, mut encoder) = step(node, &sender, (image, header), start).await?;
+    let mut plan = None;
+    while plan.is_none() {
+        (encoder, plan) = step(node, &sender, encoder, etcd::Encoder::advance).await?;
+    }
+    let plan = plan.expect("the loop has ended");
+    sender.begin(etcd::file_bytes(plan));
+    let restart = move |planner: &mut Option<etcd::Encoder>| {
+        drop(planner.take());
+        etcd::Encoder::write(plan, source.0, source.1)
+    };
+    let (_, mut encoder) = step(node, &sender, Some(encoder), restart).await?;
+    loop {
+        let encode = |it: &mut etcd::Encoder| Ok((it.advance()?.is_some(), it.take()));
+        let (next, (is_done, bytes)) = step(node, &sender, encoder, encode).await?;
+        encoder = next;
+        sender.put(bytes).await?;
+        if is_done {
+            return node.in_background(move || drop(encoder)).await;
+        }
+    }
 }
 
 #[cfg(test)]

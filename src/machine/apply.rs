@@ -37,6 +37,19 @@ impl Machine {
         entry: &CommandEntry,
         batch: &mut Batch,
     ) -> Result<Outcome, Fault> {
+        let outcome = self.apply_unfinished(position, entry, batch)?;
+        self.finish_batch(batch);
+        Ok(outcome)
+    }
+
+    /// As [`Machine::apply`], but leaves out the changes that the next entries would replace. `batch` must not be stored
+    /// before [`Machine::finish_batch`].
+    pub(crate) fn apply_unfinished(
+        &mut self,
+        position: Position,
+        entry: &CommandEntry,
+        batch: &mut Batch,
+    ) -> Result<Outcome, Fault> {
         if let Command::RaiseVersion(version) = &entry.command {
             version.check()?;
         }
@@ -84,7 +97,6 @@ impl Machine {
             let compacted = self.history.compacted();
             self.digest.map(|digest| digest.with_outcome(position, self.now, compacted, &outcome))
         };
-        self.store_meta(batch);
         Ok(outcome)
     }
 }
@@ -345,17 +357,20 @@ impl<'m> Edit<'m> {
         let attached_to = prev.as_ref().map_or(LeaseId::NONE, |prev| prev.lease());
         let created = prev.is_none();
         let record = self.writer.put(key, value, lease, prev);
+        // The lease and the queue share this copy.
+        let mut shared_key = None;
         if attached_to != lease {
             if !mutant::is("lease-keeps-moved-key") {
                 self.leases.detach(attached_to, key);
             }
             if !lease.is_none() {
-                let exists = self.leases.attach(lease, Bytes::copy_from_slice(record.key()));
+                let key = shared_key.insert(Bytes::copy_from_slice(key));
+                let exists = self.leases.attach(lease, key.clone());
                 assert!(exists, "lease {lease} was checked before");
             }
         }
         if created {
-            self.join_queue(&record);
+            self.join_queue(&record, shared_key);
         } else if attached_to != lease && self.places.is_place(key) {
             self.places.lease_changed(key, lease);
             // The client may have lost the lock that it holds by this key.
@@ -389,7 +404,7 @@ impl<'m> Edit<'m> {
 
 /// Stores a lease that was granted or renewed, and adds the effect.
 fn store_lease(effects: &mut Vec<Effect>, batch: &mut Batch, id: LeaseId, lease: &Lease) {
-    batch.put(schema::lease_key(id), codec::encode_lease(lease));
+    batch.put(schema::lease_key(id), codec::encode_lease(&lease.terms()));
     let &Lease { deadline, renewed_at_index, .. } = lease;
     effects.push(Effect::LeaseHeld { id, deadline, renewed_at_index });
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::lease::Lease;
+use super::lease::{Lease, LeaseTerms};
 use super::locks::{ForcedRelease, MAX_HOLDERS, PlaceInfo, Registration, Session, Share};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
@@ -170,24 +170,15 @@ pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, 
     }))
 }
 
-/// A lease without its keys.
-#[derive(Serialize, Deserialize)]
-struct StoredLease {
-    ttl_seconds: i64,
-    deadline: Timestamp,
-    renewed_at_index: u64,
-}
-
-pub(super) fn encode_lease(lease: &Lease) -> Vec<u8> {
-    let &Lease { ttl_seconds, deadline, renewed_at_index, keys: _ } = lease;
-    encode(&StoredLease { ttl_seconds, deadline, renewed_at_index }, 27)
+pub(super) fn encode_lease(terms: &LeaseTerms) -> Vec<u8> {
+    encode(terms, 27)
 }
 
 pub(super) fn decode_lease(key: &[u8], bytes: &[u8]) -> Result<(LeaseId, Lease), Fault> {
     let id = schema::lease_id(key).ok_or_else(|| bad_key("lease", key))?;
-    let stored: StoredLease =
+    let stored: LeaseTerms =
         decode(bytes).map_err(|reason| corrupt(format!("lease {id}"), reason))?;
-    let StoredLease { ttl_seconds, deadline, renewed_at_index } = stored;
+    let LeaseTerms { ttl_seconds, deadline, renewed_at_index } = stored;
     Ok((id, Lease { ttl_seconds, deadline, renewed_at_index, keys: Default::default() }))
 }
 
@@ -346,7 +337,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     decode_borrowed(bytes)
 }
 
-fn decode_borrowed<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
+pub(super) fn decode_borrowed<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
     decode_as(FORMAT, bytes)
 }
 

@@ -11,8 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::ExpiredLease;
+use super::table::Table;
 use crate::mutant;
 use crate::types::{LeaseId, Timestamp};
 
@@ -27,8 +29,25 @@ pub struct Lease {
     pub keys: BTreeSet<Bytes>,
 }
 
+/// A lease without its keys, as it is stored.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct LeaseTerms {
+    pub ttl_seconds: i64,
+    pub deadline: Timestamp,
+    pub renewed_at_index: u64,
+}
+
+impl Lease {
+    pub(super) fn terms(&self) -> LeaseTerms {
+        let &Lease { ttl_seconds, deadline, renewed_at_index, keys: _ } = self;
+        LeaseTerms { ttl_seconds, deadline, renewed_at_index }
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct LeaseTable {
+    /// The same leases, for readers that need all of them.
+    terms: Table<LeaseId, LeaseTerms>,
     leases: BTreeMap<LeaseId, Lease>,
     by_deadline: BTreeSet<(Timestamp, LeaseId)>,
 }
@@ -65,6 +84,20 @@ impl LeaseTable {
         self.by_deadline.iter().map(|(_, id)| *id)
     }
 
+    /// [`LeaseTable::ids_by_deadline`] as of now. The work is done when the result is called, on any thread.
+    pub(crate) fn list_later(&self) -> impl FnOnce() -> Vec<LeaseId> + Send + use<> {
+        let terms = self.terms.clone();
+        move || {
+            let mut leases = terms.sorted();
+            leases.sort_by_key(|(_, terms)| terms.deadline);
+            leases.into_iter().map(|(id, _)| *id).collect()
+        }
+    }
+
+    pub(super) fn terms(&self) -> &Table<LeaseId, LeaseTerms> {
+        &self.terms
+    }
+
     /// The keys attached to `id`, in key order; none if the lease does not exist.
     pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.leases.get(&id).into_iter().flat_map(|lease| &lease.keys)
@@ -82,6 +115,7 @@ impl LeaseTable {
     /// Adds a lease. Its id must be unused: check [`LeaseTable::contains`] first.
     pub(super) fn insert(&mut self, id: LeaseId, lease: Lease) {
         self.by_deadline.insert((lease.deadline, id));
+        self.terms.insert(id, lease.terms());
         let earlier = self.leases.insert(id, lease);
         assert!(earlier.is_none(), "lease {id} is granted twice");
     }
@@ -93,6 +127,7 @@ impl LeaseTable {
         lease.deadline = deadline(now, lease.ttl_seconds);
         lease.renewed_at_index = index;
         self.by_deadline.insert((lease.deadline, id));
+        self.terms.insert(id, lease.terms());
         Some(lease)
     }
 
@@ -100,6 +135,7 @@ impl LeaseTable {
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
         let lease = self.leases.remove(&id)?;
         self.by_deadline.remove(&(lease.deadline, id));
+        self.terms.remove(&id);
         Some(lease)
     }
 
@@ -141,6 +177,7 @@ mod tests {
     }
 
     fn order(table: &LeaseTable) -> Vec<i64> {
+        assert!(table.ids_by_deadline().eq(table.list_later()()));
         table.iter_by_deadline().map(|(id, _)| id.0).collect()
     }
 

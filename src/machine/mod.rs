@@ -15,8 +15,8 @@
 //! | --- | --- |
 //! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
 //! | [`state`], [`apply`], [`txn`] | the machine, and the rules of each command |
-//! | [`mvcc`], [`record`], [`lease`], [`locks`], [`auth`], [`alarm`] | the parts of the state |
-//! | [`codec`], [`schema`], [`state_part`], [`snapshot`] | how they are stored and copied |
+//! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`table`] | the parts of the state |
+//! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
 //! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
 
 mod command;
@@ -33,12 +33,15 @@ mod digest;
 mod group;
 mod incarnation;
 mod lease;
+mod lease_keys;
 mod locks;
 mod mvcc;
 pub mod schema;
 mod snapshot;
 mod state;
 mod state_part;
+mod table;
+mod tables;
 mod txn;
 mod version;
 
@@ -56,12 +59,14 @@ pub use command::*;
 pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;
 pub use lease::{Lease, LeaseTable};
+pub(crate) use lease_keys::LeaseKeys;
+pub(crate) use locks::PlaceRow;
 pub use locks::{
     Candidacy, Claim, End, Enter, ForcedRelease, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
-    PastPlace, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold,
-    ReleaseRequest, Releaser, RequestStanding, RequestState, SESSIONS_SINCE, Session,
-    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, names_lease,
-    names_request, queue_key, queue_name, queue_range,
+    MAX_SESSION_PLACES, PastPlace, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax,
+    ReleaseHold, ReleaseRequest, Releaser, RequestStanding, RequestState, RequestSummary,
+    SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,
+    names_lease, names_request, queue_key, queue_name, queue_range,
 };
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
@@ -73,6 +78,7 @@ pub use record::{Record, RecordParts};
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};
+pub(crate) use table::Table;
 pub use version::ClusterVersion;
 
 #[doc(hidden)]

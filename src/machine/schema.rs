@@ -3,7 +3,7 @@
 //! ```text
 //! 'a' ...               the raft layer's: applied log id and membership. The machine never uses it
 //! 'c' member (8) kind   an alarm
-//! 'e' number (8)        a place that has left its queue
+//! 'e' number (8)        a chunk of the places that have left their queues
 //! 'f' number (8)        a lock that was released by a client other than its holder
 //! 'g'                   whether authentication is on, and its revision
 //! 'h' key               the client and times of a place in a queue

@@ -2,16 +2,19 @@
 //! the first state of a restored cluster.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::mvcc::{History, HistoryPin};
 use super::schema::Subject;
 use super::state::Meta;
+use super::tables::Tables;
 use super::{Fault, PlaceInfo, Record, codec, incarnation, schema};
 use crate::types::Revision;
 
 /// The size of keys and values in a chunk, unless a single pair is larger.
 const CHUNK_BYTES: usize = 256 * 1024;
+/// Encoding this many rows of the tables takes a few milliseconds.
+const MAX_SMALL_ROWS: usize = 10_000;
 /// The size of a record without its key and value.
 const RECORD_HEADER_BYTES: usize = 32;
 
@@ -21,13 +24,14 @@ pub type Pair = (Vec<u8>, Vec<u8>);
 /// Yields the state in chunks of pairs. Written to an empty engine, they are a state that
 /// [`super::Machine::load`] accepts and that has the same [`super::Machine::hash`].
 ///
-/// The image is consistent while further entries are applied: the small tables are copied when it is
-/// created, and the records up to its revision never change. Records are encoded chunk by chunk. A clone
-/// continues from the current position of the original.
+/// The image is consistent while further entries are applied: it has copies of the tables, and the records up to its
+/// revision never change. The tables are encoded at their first use, which may take seconds, and the records chunk by
+/// chunk. A clone continues from the current position of the original.
 #[derive(Clone)]
 pub struct Image {
     history: Arc<History>,
-    tables: Arc<[Pair]>,
+    tables: LazyPairs,
+    has_large_tables: bool,
     /// How many pairs of `tables` were yielded.
     tables_done: usize,
     next: Option<Revision>,
@@ -36,12 +40,18 @@ pub struct Image {
     _pin: HistoryPin,
 }
 
+type LazyPairs = Arc<LazyLock<Vec<Pair>, Box<dyn FnOnce() -> Vec<Pair> + Send>>>;
+
+fn lazily(pairs: impl FnOnce() -> Vec<Pair> + Send + 'static) -> LazyPairs {
+    Arc::new(LazyLock::new(Box::new(pairs)))
+}
+
 impl Image {
-    /// `tables`: all pairs except the records.
-    pub(super) fn new(history: &Arc<History>, tables: Vec<Pair>) -> Image {
+    pub(super) fn new(history: &Arc<History>, tables: Tables) -> Image {
         Image {
             _pin: history.pin(),
-            tables: tables.into(),
+            has_large_tables: tables.rows() > MAX_SMALL_ROWS,
+            tables: lazily(move || tables.into_pairs()),
             tables_done: 0,
             next: Some(Revision::default()),
             last: Revision::last_of(history.published()),
@@ -81,13 +91,18 @@ impl Image {
         if !newer.is_empty() {
             newer.push(first.clone());
         }
-        self.tables = tables.into();
+        self.tables = lazily(move || tables);
         Ok((self, newer))
     }
 
     /// The revision of the state.
     pub fn revision(&self) -> i64 {
         self.last.main
+    }
+
+    /// Whether the first use of the tables takes too long for the runtime.
+    pub(crate) fn has_large_tables(&self) -> bool {
+        self.has_large_tables
     }
 
     /// All pairs except the records.

@@ -8,11 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::alarm::Alarms;
 use super::auth;
-use super::locks::{Places, Queues, Sessions};
+use super::locks::{LockHistory, Places, Queues, Sessions};
 use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space};
 use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
-use crate::mutant;
 use crate::storage::{Batch, Engine};
 #[cfg(test)]
 use crate::types::Revision;
@@ -111,7 +110,7 @@ impl Machine {
         })?;
         scan(engine, schema::PLACE_PREFIX, |key, value| {
             let info = codec::decode_place(value)?;
-            machine.places.by_key.insert(Bytes::copy_from_slice(&key[1..]), info);
+            machine.places.load(Bytes::copy_from_slice(&key[1..]), info);
             Ok(())
         })?;
         scan(engine, schema::SESSION_PREFIX, |key, value| {
@@ -133,7 +132,12 @@ impl Machine {
             machine.places.forced.push_back((number, codec::decode_forced(value)?));
             Ok(())
         })?;
-        scan(engine, schema::PAST_PREFIX, |key, value| machine.places.history.load(key, value))?;
+        let mut past = Vec::new();
+        scan(engine, schema::PAST_PREFIX, |key, value| {
+            past.push((key.to_vec(), value.to_vec()));
+            Ok(())
+        })?;
+        machine.places.history = LockHistory::load(&past)?;
         scan(engine, schema::ALARM_PREFIX, |key, value| {
             let alarm = schema::alarm(key).ok_or_else(|| codec::bad_key("alarm", key))?;
             machine.alarms.load(alarm, value);
@@ -205,16 +209,20 @@ impl Machine {
     fn derive_tables(&mut self, pairs: &[Record]) -> Result<(), Fault> {
         for record in pairs {
             let (key, lease) = (record.key(), record.lease());
-            if !lease.is_none() && !self.leases.attach(lease, Bytes::copy_from_slice(key)) {
+            if !lease.is_none() && !self.leases.attach(lease, self.places.shared_key(key)) {
                 let what = format!("key {}", key.escape_ascii());
                 return Err(codec::corrupt(what, format!("its lease {lease} is missing")));
             }
         }
         self.derive_queues(pairs);
         self.history.publish_keys(self.history.published(), self.keys.counted().clone());
-        let exists = |key: &Bytes| self.keys.get(key).is_some();
-        let places = self.places.by_key.keys().chain(self.places.claims.keys());
-        match places.into_iter().find(|key| !exists(key)) {
+        // Counting is faster than sorting the places.
+        let has_info = |record: &&Record| self.places.by_key.get(record.key()).is_some();
+        let all_exist = pairs.iter().filter(has_info).count() == self.places.by_key.len();
+        let places = if all_exist { Vec::new() } else { self.places.by_key.sorted() };
+        let claimed = self.places.claims.sorted().into_iter().map(|(key, _)| key);
+        let mut keys = places.into_iter().map(|(key, _)| key).chain(claimed);
+        match keys.find(|key| self.keys.get(key).is_none()) {
             Some(key) => {
                 let what = format!("place {}", key.escape_ascii());
                 Err(codec::corrupt(what, "the key is missing"))
@@ -292,7 +300,7 @@ impl Machine {
                 batch.remove(schema::member_key(id));
             }
         }
-        self.store_meta(batch);
+        self.finish_batch(batch);
     }
 
     /// The whole state as pairs for another engine. While the image exists, no records are removed
@@ -348,15 +356,15 @@ impl Machine {
         for id in &self.retired {
             hasher.number(id.0);
         }
-        for (key, info) in &self.places.by_key {
+        for (key, place) in self.places.by_key.sorted() {
             hasher.bytes(key);
-            hasher.bytes(&codec::encode_place(info));
+            hasher.bytes(&codec::encode_place(&place.info()));
         }
-        for (lease, session) in &self.sessions.by_lease {
+        for (lease, session) in self.sessions.by_lease.sorted() {
             hasher.number(lease.0 as u64);
             hasher.bytes(&codec::encode_session(session));
         }
-        for (key, claims) in &self.places.claims {
+        for (key, claims) in self.places.claims.sorted() {
             hasher.bytes(key);
             hasher.bytes(&codec::encode_claims(claims));
         }
@@ -364,9 +372,9 @@ impl Machine {
             hasher.number(*number);
             hasher.bytes(&codec::encode_forced(forced));
         }
-        for (key, row) in self.places.history.pairs() {
+        for (key, rows) in self.places.history.pairs() {
             hasher.bytes(&key);
-            hasher.bytes(row);
+            hasher.bytes(&rows);
         }
         for alarm in &self.alarms.raised {
             hasher.bytes(&[&schema::alarm_key(*alarm), self.alarms.value(*alarm)].concat());
@@ -407,57 +415,14 @@ impl Machine {
         }
     }
 
-    /// Adds the meta record to `batch` unless the engine has it already.
-    pub(super) fn store_meta(&mut self, batch: &mut Batch) {
+    /// Adds to `batch` what [`Machine::apply_unfinished`] has left out, unless the engine has it already.
+    pub(crate) fn finish_batch(&mut self, batch: &mut Batch) {
+        self.places.history.store(batch);
         let meta = self.meta();
         if self.stored_meta != Some(meta) {
             batch.put(schema::META_KEY, codec::encode_meta(&meta));
             self.stored_meta = Some(meta);
         }
-    }
-
-    /// Everything except the history, as pairs for an engine.
-    fn tables(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let meta = (schema::META_KEY.into(), codec::encode_meta(&self.meta()));
-        let leases = self
-            .leases
-            .iter()
-            .filter(|_| !mutant::is("snapshot-without-leases"))
-            .map(|(id, lease)| (schema::lease_key(id).into(), codec::encode_lease(lease)));
-        let members = self.members.iter();
-        let members = members
-            .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));
-        let place_infos = self.places.by_key.iter();
-        let place_infos = place_infos.filter(|_| !mutant::is("snapshot-without-labels"));
-        let place_infos =
-            place_infos.map(|(key, info)| (schema::place_key(key), codec::encode_place(info)));
-        let claims = self.places.claims.iter();
-        let claims =
-            claims.map(|(key, claims)| (schema::claims_key(key), codec::encode_claims(claims)));
-        let forced = self.places.forced.iter().map(|(number, forced)| {
-            (schema::forced_key(*number).into(), codec::encode_forced(forced))
-        });
-        let past = self.places.history.pairs().map(|(key, row)| (key.into(), row.to_vec()));
-        let retired = self.retired.iter().map(|id| (schema::retired_key(*id).into(), vec![1]));
-        let alarms = self.alarms.raised.iter();
-        let alarms = alarms.filter(|_| !mutant::is("snapshot-without-alarms"));
-        let alarms = alarms
-            .map(|alarm| (schema::alarm_key(*alarm).into(), self.alarms.value(*alarm).into()));
-        let auth = self.auth.pairs().into_iter();
-        let auth = auth.filter(|_| !mutant::is("snapshot-without-auth"));
-        let sessions = self.sessions.by_lease.iter().map(|(lease, session)| {
-            (schema::session_key(*lease).into(), codec::encode_session(session))
-        });
-        let tables =
-            std::iter::once(meta).chain(leases).chain(sessions).chain(members).chain(retired);
-        tables
-            .chain(alarms)
-            .chain(place_infos)
-            .chain(claims)
-            .chain(forced)
-            .chain(past)
-            .chain(auth)
-            .collect()
     }
 }
 

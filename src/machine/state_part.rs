@@ -109,7 +109,7 @@ impl StatePart {
             StatePart::Lease { id, ttl_seconds, deadline } => {
                 let keys = BTreeSet::new();
                 let lease = Lease { ttl_seconds, deadline, renewed_at_index: 0, keys };
-                (schema::lease_key(id).into(), codec::encode_lease(&lease))
+                (schema::lease_key(id).into(), codec::encode_lease(&lease.terms()))
             }
             StatePart::AuthMeta { enabled, revision } => {
                 (schema::AUTH_KEY.into(), codec::encode(&StoredAuth { enabled, revision }, 10))

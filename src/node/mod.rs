@@ -70,6 +70,7 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
+pub(crate) use proposals::propose::OpenCall;
 pub use reads::lock_list::LockQuery;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
@@ -208,6 +209,7 @@ pub(crate) struct Shared {
     pub waiters: Waiters,
     sessions: session_changes::SessionChanges,
     lock_lister: reads::lock_list::LockLister,
+    pace: Mutex<reads::pace::Pace>,
     pub meters: Arc<Meters>,
     /// As of the newest change applied here.
     pub membership: watch::Sender<Membership>,
@@ -249,6 +251,7 @@ impl Shared {
             waiters: Waiters::default(),
             sessions: Default::default(),
             lock_lister: Default::default(),
+            pace: Default::default(),
             meters,
             membership: watch::Sender::new(state.membership.clone()),
             learner: watch::Sender::new(is_learner(&state.membership, me.0)),

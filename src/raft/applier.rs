@@ -184,7 +184,7 @@ impl Applier {
         let started_at = self.timing.clock.monotonic();
         let succeeded = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-            let outcome = machine.apply(position, entry, batch)?;
+            let outcome = machine.apply_unfinished(position, entry, batch)?;
             let succeeded = outcome.reply.is_ok();
             (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
             succeeded
@@ -204,6 +204,7 @@ impl Applier {
     /// Sends the changes to the state writer in one batch with the applied index.
     async fn persist(&self, mut batch: Batch) -> io::Result<()> {
         let Some(applied) = self.state.applied else { return Ok(()) };
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner).finish_batch(&mut batch);
         if mutant::is("applied-index-apart") {
             self.writer.send(applied.index, std::mem::take(&mut batch)).await?;
         }

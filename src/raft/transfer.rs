@@ -209,6 +209,10 @@ impl SnapshotSender {
     /// Encodes the next chunk. Then pauses for as long as that took, because client requests need the same
     /// processors.
     async fn encode_next(&mut self) -> Result<Option<Frame>, Status> {
+        if self.encoded == 0 && self.rest.has_large_tables() {
+            let image = self.rest.clone();
+            blocking(false, move || Ok(image.tables().len())).await?;
+        }
         let started_at = Instant::now();
         let Some(chunk) = self.rest.next() else { return Ok(None) };
         let pairs = chunk.into_iter().map(|(k, v)| (ByteBuf::from(k), ByteBuf::from(v))).collect();

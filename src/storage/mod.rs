@@ -39,6 +39,9 @@ pub struct Batch {
     /// one by one in this order and not atomically, so a crash may leave any tail of them behind. The order
     /// matters: a key's tombstone comes after the records that it hides.
     pub garbage: Vec<Vec<u8>>,
+    /// The positions in `changes` of puts whose keys did not exist. If such a key is removed again, an engine
+    /// need not store anything.
+    pub created: Vec<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +60,19 @@ impl Change {
 impl Batch {
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.changes.push(Change::Put { key: key.into(), value: value.into() });
+    }
+
+    /// As [`Batch::put`], for a key that does not exist.
+    pub(crate) fn create(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+        self.created.push(self.changes.len());
+        self.put(key, value);
+    }
+
+    /// Adds the changes of `later`. This batch must have no garbage.
+    fn append(&mut self, mut later: Batch) {
+        self.created.extend(later.created.iter().map(|at| self.changes.len() + at));
+        self.changes.append(&mut later.changes);
+        self.garbage = later.garbage;
     }
 
     pub fn remove(&mut self, key: impl Into<Vec<u8>>) {

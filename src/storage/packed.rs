@@ -15,8 +15,10 @@
 //! ```
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
+
+use foldhash::quality::RandomState;
 
 use super::blocks::{
     self, BLOCK_PREFIX, Block, REMOVED_PREFIX, block_key, decode_removed, encode_removed,
@@ -233,17 +235,23 @@ impl Engine for Packed {
         let mut blocks = Batch::default();
         let mut removed = Vec::new();
         let mut appended = false;
-        for change in batch.changes.drain(..) {
+        let mut created = batch.created.drain(..).peekable();
+        let mut is_created = Vec::new();
+        for (at, change) in batch.changes.drain(..).enumerate() {
+            let creates = created.next_if_eq(&at).is_some();
             match (classify_key(change.key())?, change) {
                 (KeyKind::Record(revision), Change::Put { value, .. }) => {
                     directory.append(revision, &value, &mut blocks)?;
                     appended = true;
                 }
                 (KeyKind::Record(revision), Change::Remove { .. }) => removed.push(revision),
-                (KeyKind::Other, change) => inner_batch.changes.push(change),
+                (KeyKind::Other, change) => {
+                    inner_batch.changes.push(change);
+                    is_created.push(creates);
+                }
             }
         }
-        keep_latest(&mut inner_batch.changes);
+        keep_latest(&mut inner_batch.changes, &is_created);
         inner_batch.changes.append(&mut blocks.changes);
         for key in batch.garbage.drain(..) {
             match classify_key(&key)? {
@@ -307,13 +315,17 @@ impl Engine for Packed {
     }
 }
 
-/// Keeps only the last change of each key. A batch of the state writer holds hundreds of entries, and each
-/// entry writes the log position and possibly new deadlines of the same thousand leases.
-fn keep_latest(changes: &mut Vec<Change>) {
-    let mut seen = HashSet::new();
-    let latest: Vec<bool> = changes.iter().rev().map(|change| seen.insert(change.key())).collect();
-    let mut latest = latest.into_iter().rev();
-    changes.retain(|_| latest.next() == Some(true));
+/// Keeps only the last change of each key, and none of a key that is created and removed again. A batch of the state
+/// writer holds hundreds of entries: new deadlines of the same thousand leases, and locks that are held briefly.
+fn keep_latest(changes: &mut Vec<Change>, is_created: &[bool]) {
+    let mut latest = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
+    let mut is_kept = vec![false; changes.len()];
+    for (at, change) in changes.iter().enumerate().rev() {
+        let last = *latest.entry(change.key()).or_insert(at);
+        is_kept[last] = !is_created[at] || matches!(changes[last], Change::Put { .. });
+    }
+    let mut is_kept = is_kept.into_iter();
+    changes.retain(|_| is_kept.next() == Some(true));
 }
 
 enum KeyKind {

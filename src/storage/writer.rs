@@ -165,6 +165,11 @@ impl StateWriter {
         handle(Execution::Inline(Mutex::new(worker)))
     }
 
+    /// Whether it has no thread, as in a simulation.
+    pub(crate) fn is_inline(&self) -> bool {
+        matches!(self.execution, Execution::Inline(_))
+    }
+
     /// Queues the changes of entry `index`, after waiting for capacity. Returns before they are written.
     ///
     /// A single task must call this, in the order of the log. Several batches may have the same index. The
@@ -459,13 +464,13 @@ impl Worker {
     fn start_merge(
         &mut self,
         index: u64,
-        mut batch: Batch,
+        batch: Batch,
         permit: OwnedSemaphorePermit,
     ) -> MergedBatch {
         let weight = weight(&batch);
         let mut merge_buffer = mem::take(&mut self.merge_buffer);
-        merge_buffer.changes.append(&mut batch.changes);
-        merge_buffer.garbage = batch.garbage;
+        merge_buffer.created.clear();
+        merge_buffer.append(batch);
         MergedBatch { first_index: index, index, batch: merge_buffer, weight, permit }
     }
 
@@ -577,8 +582,7 @@ impl MergedBatch {
                 Ok(Message::Batch { index, batch, permit }) => {
                     self.weight += weight(&batch);
                     self.index = index;
-                    self.batch.changes.extend(batch.changes);
-                    self.batch.garbage = batch.garbage;
+                    self.batch.append(batch);
                     self.permit.merge(permit);
                 }
                 Ok(message) => return Some(message),

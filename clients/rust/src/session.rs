@@ -26,6 +26,9 @@ const MAX_SLEEP: Duration = Duration::from_millis(250);
 /// A request keeps this many unread requests to leave. Further ones replace the oldest.
 const MAX_ASKED: usize = 16;
 
+/// The trailer by which a member asks for the next Attach on the same connection.
+const ATTACH_HERE: &str = "holdfast-attach-here";
+
 pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// The checked settings.
@@ -59,6 +62,8 @@ struct Core {
     outgoing: Option<mpsc::UnboundedSender<SessionRequest>>,
     /// What the task must do with its stream.
     change: Option<Change>,
+    /// The connection of the last stream with its endpoint, after [`Event::Moved`].
+    kept: Option<(usize, Link)>,
     /// When the task wakes by itself.
     wake_at: Duration,
 }
@@ -91,6 +96,7 @@ impl Session {
             requests: BTreeMap::new(),
             outgoing: None,
             change: None,
+            kept: None,
             wake_at: Duration::ZERO,
         };
         Arc::new(Session {
@@ -218,10 +224,16 @@ impl Session {
         requests: mpsc::UnboundedReceiver<SessionRequest>,
     ) {
         let Setup { urls, connector, login, .. } = &self.setup;
+        let mut link =
+            self.core().kept.take().filter(|(at, _)| *at == endpoint).map(|(_, link)| link);
         let ended = async {
-            let link =
-                Link::connect(urls[endpoint].clone(), connector.clone(), login.clone()).await?;
-            let mut responses = self.fallback.open(&link, requests).await?;
+            let link = match &mut link {
+                Some(kept) => kept,
+                none => none.insert(
+                    Link::connect(urls[endpoint].clone(), connector.clone(), login.clone()).await?,
+                ),
+            };
+            let mut responses = self.fallback.open(link, requests).await?;
             while let Some(message) = responses.next().await {
                 // A message of a later release is empty here.
                 let Some(response) = message?.response else { continue };
@@ -232,13 +244,20 @@ impl Session {
                     self.link.send_replace(Some(link.clone()));
                 }
             }
-            Ok(())
+            Ok::<(), tonic::Status>(())
         };
-        let error = match ended.await {
-            Ok(()) => Error::Unavailable("the member has ended the stream".to_owned()),
-            Err(status) => Error::from_status(&status),
+        let event = match ended.await {
+            Err(status) if status.metadata().contains_key(ATTACH_HERE) => {
+                self.core().kept = link.map(|link| (endpoint, link));
+                Event::Moved(attempt, Error::from_status(&status))
+            }
+            Err(status) => Event::Failed(attempt, Error::from_status(&status)),
+            Ok(()) => {
+                let error = Error::Unavailable("the member has ended the stream".to_owned());
+                Event::Failed(attempt, error)
+            }
         };
-        self.handle(Event::Failed(attempt, error));
+        self.handle(event);
     }
 }
 

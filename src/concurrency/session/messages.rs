@@ -9,8 +9,16 @@ use crate::types::LeaseId;
 /// The first message of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Begin {
-    Open { owner: String, ttl_seconds: i64 },
-    Attach { lease: LeaseId, epoch: u64 },
+    Open {
+        owner: String,
+        ttl_seconds: i64,
+    },
+    /// `granted`: the requests whose grants the client has, in ascending order.
+    Attach {
+        lease: LeaseId,
+        epoch: u64,
+        granted: Vec<u64>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +82,7 @@ impl Order {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToClient {
-    Attached { lease: LeaseId, epoch: u64, ttl_seconds: i64 },
+    Attached { lease: LeaseId, epoch: u64, ttl_seconds: i64, granted: Vec<u64> },
     Renewed { ping: u64 },
     Queued { id: u64, token: i64 },
     Granted { id: u64, token: i64, revision: i64, places: Vec<HeldPlace> },

@@ -7,10 +7,12 @@
 //!
 //! - [`messages`]: what is sent and received;
 //! - [`orders`]: when a command may be proposed;
+//! - [`proposed`]: the commands in the log;
 //! - [`reports`]: which message follows from the state of a request.
 
 pub mod messages;
 mod orders;
+mod proposed;
 mod reports;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -23,10 +25,11 @@ use tokio::sync::mpsc;
 
 use self::messages::{Begin, FromClient, Order, ToClient};
 use self::orders::Orders;
+use self::proposed::Proposed;
 use self::reports::Reports;
 use super::locks::NotGranted;
 use crate::machine::{
-    AuthRejection, Command, Enter, Rejection, Reply, SessionAction, SessionCommand,
+    AuthRejection, Command, Enter, Rejection, Reply, RequestSummary, SessionAction, SessionCommand,
     SessionRejection,
 };
 use crate::mutant;
@@ -104,6 +107,8 @@ struct SessionStream<'a> {
     changes: ChangedRequests<'a>,
     orders: Orders,
     reports: Reports,
+    proposed: Proposed<'a>,
+    /// Everything else that the stream waits for.
     in_flight: FuturesUnordered<BoxFuture<'a, Done>>,
     /// Requests whose state is to be read.
     changed: BTreeSet<u64>,
@@ -123,6 +128,7 @@ impl<'a> SessionStream<'a> {
     ) -> Result<SessionStream<'a>, Failure> {
         let term = node.role().term;
         let address = client.address.to_owned();
+        let mut known = Vec::new();
         let (lease, epoch, action) = match begin {
             Begin::Open { owner, ttl_seconds } => {
                 let ttl_seconds = ttl_seconds.max(node.limits().min_lease_ttl_seconds);
@@ -132,7 +138,8 @@ impl<'a> SessionStream<'a> {
                     SessionAction::Open { ttl_seconds, owner, client: address },
                 )
             }
-            Begin::Attach { lease, epoch } => {
+            Begin::Attach { lease, epoch, granted } => {
+                known = granted;
                 (lease, epoch, SessionAction::Attach { client: address })
             }
         };
@@ -145,10 +152,12 @@ impl<'a> SessionStream<'a> {
             other => unreachable!("a session began with {other:?}"),
         };
         let ttl_seconds = if mutant::is("ttl-overstated") { 2 * ttl_seconds } else { ttl_seconds };
-        let mut reports = Reports::default();
-        let requests = node.request_tokens(lease);
-        requests.iter().for_each(|(id, token)| reports.add(*id, *token));
-        let ids: BTreeSet<u64> = requests.into_iter().map(|(id, _)| id).collect();
+        let requests = node.requests(lease);
+        let is_granted = |it: &RequestSummary| it.only_holds && known.binary_search(&it.id).is_ok();
+        let reports = Reports::resume(&requests, is_granted);
+        let granted = requests.iter().filter(|it| is_granted(it)).map(|it| it.id).collect();
+        let ids: BTreeSet<u64> =
+            requests.iter().filter(|it| !is_granted(it)).map(|it| it.id).collect();
         Ok(SessionStream {
             node,
             client,
@@ -158,10 +167,11 @@ impl<'a> SessionStream<'a> {
             changes,
             orders: Orders::default(),
             reports,
+            proposed: Proposed::default(),
             in_flight: FuturesUnordered::new(),
             // Read again after Attached, for the requests to release.
             changed: ids.clone(),
-            confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds }, ids)),
+            confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds, granted }, ids)),
             is_renewing: false,
             ping: None,
             unsent: VecDeque::new(),
@@ -178,7 +188,6 @@ impl<'a> SessionStream<'a> {
         while end.is_none() || !self.orders.is_empty() {
             self.start_orders()?;
             self.report()?;
-            let reads = end.is_none() && !self.orders.is_full() && self.unsent.len() < MAX_UNSENT;
             tokio::select! {
                 biased;
                 () = self.changes.session_changed() => self.check_session()?,
@@ -187,21 +196,31 @@ impl<'a> SessionStream<'a> {
                     if let (Some(message), Ok(room)) = (self.unsent.pop_front(), room) {
                         room.send(message);
                     }
+                    while !self.unsent.is_empty() && let Ok(room) = to_client.try_reserve() {
+                        room.send(self.unsent.pop_front().expect("it is not empty"));
+                    }
+                }
+                Some(answer) = self.proposed.next() => {
+                    let mut next = Some(answer);
+                    while let Some((order, applied)) = next {
+                        self.on_proposed(order, applied)?;
+                        next = self.proposed.next_ready();
+                    }
                 }
                 Some(done) = self.in_flight.next() => self.on_done(done)?,
                 () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
                     self.changed.extend(self.changes.take());
                 }
-                message = from_client.next(), if reads => match message {
-                    Some(FromClient::Ping(ping)) => self.ping = Some(ping),
-                    Some(FromClient::Order(order)) => self.orders.push(order),
-                    Some(FromClient::Invalid { id, kind, text }) => {
-                        self.unsent.push_back(ToClient::Invalid { id, kind, text });
+                message = from_client.next(), if end.is_none() && self.has_room() => {
+                    // What has arrived together is proposed together.
+                    let mut next = Some(message);
+                    while let Some(message) = next {
+                        let Some(message) = message else { return Ok(End::Interrupted) };
+                        end = self.receive(message);
+                        let reads = end.is_none() && self.has_room();
+                        next = reads.then(|| from_client.next().now_or_never()).flatten();
                     }
-                    Some(FromClient::Close) => end = Some(End::Closed),
-                    Some(FromClient::Gone) => end = Some(End::ClientGone),
-                    None => return Ok(End::Interrupted),
-                },
+                }
             }
         }
         self.report()?;
@@ -220,6 +239,31 @@ impl<'a> SessionStream<'a> {
         // A client that reads nothing misses only answers.
         let _ = tokio::time::timeout(self.node.limits().call_timeout, flush).await;
         Ok(end.unwrap_or(End::Interrupted))
+    }
+
+    fn has_room(&self) -> bool {
+        !self.orders.is_full() && self.unsent.len() < MAX_UNSENT
+    }
+
+    fn receive(&mut self, message: FromClient) -> Option<End> {
+        match message {
+            FromClient::Ping(ping) => self.ping = Some(ping),
+            FromClient::Order(order) => self.orders.push(order),
+            FromClient::Invalid { id, kind, text } => {
+                self.unsent.push_back(ToClient::Invalid { id, kind, text });
+            }
+            FromClient::Close => return Some(End::Closed),
+            FromClient::Gone => return Some(End::ClientGone),
+        }
+        None
+    }
+
+    fn command_for(&self, order: &Order) -> Command {
+        self.command(match order.clone() {
+            Order::Enter(enter) => SessionAction::Enter(enter),
+            Order::Leave { id } => SessionAction::Leave { id },
+            Order::Relax(relax) => SessionAction::Relax(relax),
+        })
     }
 
     fn command(&self, action: SessionAction) -> Command {
@@ -253,21 +297,40 @@ impl<'a> SessionStream<'a> {
         while let Some(order) =
             self.orders.start(|id, want| node.request_has_name(lease, id, &want.name))
         {
-            let command = self.command(match order.clone() {
-                Order::Enter(enter) => SessionAction::Enter(enter),
-                Order::Leave { id } => SessionAction::Leave { id },
-                Order::Relax(relax) => SessionAction::Relax(relax),
-            });
-            let caller = self.caller()?;
-            self.in_flight.push(Box::pin(async move {
-                let applied = match order {
-                    Order::Leave { .. } => propose_leave(node, caller, command).await,
-                    _ => node.propose_for(caller, command).await,
-                };
-                Done::Order(order, applied)
-            }));
+            let principal = self.caller()?.principal().cloned();
+            match node.propose_at_once(principal, self.command_for(&order)) {
+                Some(call) => self.proposed.push(order, call),
+                None => self.propose_patiently(order)?,
+            }
         }
         Ok(())
+    }
+
+    /// Proposes an order that may have to wait or be repeated.
+    fn propose_patiently(&mut self, order: Order) -> Result<(), Failure> {
+        let (node, caller, command) = (self.node, self.caller()?, self.command_for(&order));
+        self.in_flight.push(Box::pin(async move {
+            let applied = match order {
+                Order::Leave { .. } => propose_leave(node, caller, command).await,
+                _ => node.propose_for(caller, command).await,
+            };
+            Done::Order(order, applied)
+        }));
+        Ok(())
+    }
+
+    fn on_proposed(
+        &mut self,
+        order: Order,
+        applied: Result<Applied, Failure>,
+    ) -> Result<(), Failure> {
+        match applied {
+            // Rights or alarms have changed since it was proposed.
+            Err(Failure::Rejected(
+                Rejection::Auth(AuthRejection::OldRevision) | Rejection::Corrupt,
+            )) => self.propose_patiently(order),
+            applied => self.on_done(Done::Order(order, applied)),
+        }
     }
 
     fn on_done(&mut self, done: Done) -> Result<(), Failure> {
@@ -355,7 +418,7 @@ impl<'a> SessionStream<'a> {
                 },
             };
             // Its places are deleted before the Leave is answered, which is no loss.
-            if self.orders.is_leaving(id) {
+            if !self.reports.contains(id) || self.orders.is_leaving(id) {
                 continue;
             }
             let state = self.node.request_state(self.lease, id);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::messages::ToClient;
 use crate::concurrency::hold::{Cause, loss_from_release};
-use crate::machine::{Command, RequestStanding, RequestState};
+use crate::machine::{Command, RequestStanding, RequestState, RequestSummary};
 use crate::node::Node;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,10 +35,25 @@ struct Request {
 }
 
 /// The requests that have places, as far as the stream has reported them.
-#[derive(Default)]
 pub(super) struct Reports(BTreeMap<u64, Request>);
 
 impl Reports {
+    /// Begins to report on the requests of a session. `is_granted`: whether the client has that report already.
+    pub fn resume(
+        requests: &[RequestSummary],
+        is_granted: impl Fn(&RequestSummary) -> bool,
+    ) -> Self {
+        let report = |request: &RequestSummary| {
+            let sent = if is_granted(request) { Sent::Granted } else { Sent::Nothing };
+            (request.id, Request { token: request.token, sent, asked: Asked::Never })
+        };
+        Reports(requests.iter().map(report).collect())
+    }
+
+    pub fn contains(&self, id: u64) -> bool {
+        self.0.contains_key(&id)
+    }
+
     /// Begins to report on a request.
     pub fn add(&mut self, id: u64, token: i64) {
         self.0.insert(id, Request { token, sent: Sent::Nothing, asked: Asked::Never });

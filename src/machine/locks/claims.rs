@@ -138,7 +138,7 @@ impl Edit<'_> {
         let JoinWithClaim { claim, join } = claimed;
         let Enqueue { name, lease, .. } = claimed.enqueue();
         if !claim.hold.is_empty()
-            && let Some(claims) = self.places.claims.get(&queue_key(name, *lease))
+            && let Some(claims) = self.places.claims.get(&queue_key(name, *lease)[..])
         {
             let holds: BTreeSet<&str> = claims.iter().map(|claim| &claim.hold[..]).collect();
             if holds.len() >= MAX_CLAIMS && !holds.contains(&claim.hold[..]) {

@@ -167,7 +167,7 @@ impl Edit<'_> {
     pub fn release_from(&mut self, from: &ReleaseFrom) -> Reply {
         let ReleaseFrom { release, lease, client } = from;
         let place = self.queues.at(&release.name, release.token);
-        let info = place.and_then(|(_, key)| self.places.by_key.get(key));
+        let info = place.and_then(|(_, key)| self.places.info(key));
         let is_own = info.is_none_or(|info| info.belongs_to(*lease, client, self.user));
         if release.forced.is_none() && (is_own || mutant::is("release-unrecorded")) {
             return self.release(release);
@@ -199,8 +199,8 @@ impl Edit<'_> {
             let forced = ForcedRelease {
                 name: name.clone(),
                 token: *token,
-                owner: info.map(|info| info.owner.clone()).unwrap_or_default(),
-                client: info.map(|info| info.client.clone()).unwrap_or_default(),
+                owner: info.map(|info| info.names.owner.clone()).unwrap_or_default(),
+                client: info.map(|info| info.names.client.clone()).unwrap_or_default(),
                 by: force.by.clone(),
                 reason: force.reason.clone(),
                 at: self.now,

@@ -8,15 +8,22 @@
 //! - beyond the limits for all locks together, the oldest row goes.
 //!
 //! A row has a hash of its lock's name in place of the name, which can be as long as a request.
+//!
+//! Rows are stored in chunks, because the engine's cost is in the number of pairs. A chunk keeps its removed rows until
+//! they are three quarters of it. Loading removes them again: by the first rule, and by the number of the oldest row,
+//! which the newest chunk states. A new chunk takes the key of a deleted one, because the engine keeps emptied pages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use serde_bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::{PlaceInfo, ReleaseRequest, queue_name};
 use crate::machine::apply::Edit;
-use crate::machine::{Command, CommandEntry, Fault, Machine, Principal, Record, codec, schema};
+use crate::machine::{
+    Command, CommandEntry, Fault, Machine, Pair, Principal, Record, codec, schema,
+};
 use crate::storage::Batch;
 use crate::types::Timestamp;
 
@@ -29,6 +36,10 @@ const MAX_WAITERS: usize = 50;
 /// The limits of all locks together. The size is that of the encoded rows.
 const MAX_ROWS: usize = 20_000;
 const MAX_BYTES: usize = 4 << 20;
+/// How many consecutive numbers a chunk covers.
+const CHUNK_ROWS: u64 = 32;
+/// Far above the chunks that the rows and one entry can fill. This bounds the work of loading a damaged key.
+const MAX_KEY: u64 = 1 << 24;
 
 /// A place that has left its queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +99,24 @@ pub struct LockHistory {
     /// The numbers of the rows, ascending. Never empty.
     groups: BTreeMap<Group, VecDeque<u64>>,
     size_bytes: usize,
+    /// By the number of the row divided by [`CHUNK_ROWS`].
+    chunks: BTreeMap<u64, Chunk>,
+    /// The chunks to store or to delete.
+    changed: BTreeSet<u64>,
+    /// The numbers in the keys of deleted chunks. Together with those in use, they have no gap.
+    free_keys: BTreeSet<u64>,
 }
+
+#[derive(Debug)]
+struct Chunk {
+    /// The number in its key, which differs between members.
+    key: u64,
+    rows: u8,
+    stored_rows: u8,
+}
+
+/// The number of the chunk, that of the oldest row of the whole history, and the rows with their positions.
+type StoredChunk<'a> = (u64, u64, Vec<(u8, &'a Bytes)>);
 
 impl End {
     /// How `entry` ends places, unless a place has a cause of its own.
@@ -116,45 +144,101 @@ impl PastPlace {
 }
 
 impl LockHistory {
-    /// Adds a stored row. Rows must be loaded in the order of their keys.
-    pub(in crate::machine) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let number = schema::past_number(key).ok_or_else(|| codec::bad_key("past place", key))?;
-        let place: PastPlace = codec::decode(value)
-            .map_err(|reason| codec::corrupt(format!("past place {number}"), reason))?;
-        self.insert(number, place.group(), value);
-        Ok(())
+    /// Loads the stored pairs.
+    pub(in crate::machine) fn load(pairs: &[Pair]) -> Result<LockHistory, Fault> {
+        let corrupt = |reason: String| codec::corrupt("the history of locks".to_owned(), reason);
+        let mut chunks = BTreeMap::new();
+        for (key, value) in pairs {
+            let key = schema::past_number(key).ok_or_else(|| codec::bad_key("past places", key))?;
+            let (number, oldest, rows): StoredChunk<'_> =
+                codec::decode_borrowed(value).map_err(corrupt)?;
+            let is_in_order = rows.is_sorted_by(|one, next| one.0 < next.0)
+                && rows.last().is_some_and(|(last, _)| u64::from(*last) < CHUNK_ROWS)
+                && number < u64::MAX / 2 / CHUNK_ROWS
+                && key <= MAX_KEY;
+            if !is_in_order || chunks.insert(number, (key, oldest, rows)).is_some() {
+                return Err(corrupt(format!("the numbers in chunk {key} are wrong")));
+            }
+        }
+        let used: BTreeSet<u64> = chunks.values().map(|(key, ..)| *key).collect();
+        let free_keys = (0..used.last().copied().unwrap_or(0)).filter(|it| !used.contains(it));
+        let mut history = LockHistory { free_keys: free_keys.collect(), ..LockHistory::default() };
+        for (number, (key, oldest, rows)) in chunks {
+            history.chunks.insert(number, Chunk { key, rows: 0, stored_rows: rows.len() as u8 });
+            for (position, row) in rows {
+                let place: PastPlace = codec::decode(row).map_err(corrupt)?;
+                let number = number * CHUNK_ROWS + u64::from(position);
+                history.insert(number, place.group(), row[..].into());
+            }
+            while let Some((&first, &(group, _))) = history.rows.first_key_value()
+                && first < oldest
+            {
+                history.remove_oldest(group);
+            }
+        }
+        Ok(history)
     }
 
-    /// The stored pairs, in order.
-    pub(in crate::machine) fn pairs(&self) -> impl Iterator<Item = ([u8; 9], &[u8])> {
-        self.rows.iter().map(|(number, (_, row))| (schema::past_key(*number), &row[..]))
+    /// The chunks without removed rows, under keys that are the same on all members.
+    pub(in crate::machine) fn pairs(&self) -> impl Iterator<Item = Pair> {
+        let numbers = self.chunks.iter().filter(|(_, it)| it.rows > 0).map(|(number, _)| *number);
+        (0..).zip(numbers).map(|(key, number)| (schema::past_key(key).into(), self.encode(number)))
     }
 
-    fn add(&mut self, place: &PastPlace, batch: &mut Batch) {
+    /// Adds the chunks that have changed to `batch`.
+    pub(in crate::machine) fn store(&mut self, batch: &mut Batch) {
+        while let Some(number) = self.changed.pop_first() {
+            let chunk = self.chunks.get_mut(&number).expect("a chunk is forgotten only here");
+            let key = schema::past_key(chunk.key);
+            chunk.stored_rows = chunk.rows;
+            if chunk.rows > 0 {
+                batch.put(key, self.encode(number));
+            } else {
+                self.free_keys.insert(chunk.key);
+                self.chunks.remove(&number);
+                batch.remove(key);
+            }
+        }
+    }
+
+    fn encode(&self, chunk: u64) -> Vec<u8> {
+        let rows = self.rows.range(chunk * CHUNK_ROWS..(chunk + 1) * CHUNK_ROWS);
+        let rows = rows.map(|(number, (_, row))| ((number % CHUNK_ROWS) as u8, Bytes::new(row)));
+        let oldest = self.rows.first_key_value().map_or(0, |(number, _)| *number);
+        let stored: StoredChunk<'_> = (chunk, oldest, rows.collect());
+        codec::encode(&stored, 20 + stored.2.iter().map(|(_, row)| 4 + row.len()).sum::<usize>())
+    }
+
+    fn add(&mut self, place: &PastPlace) {
         // The newest row is never removed, so no number is used twice.
         let number = self.rows.last_key_value().map_or(0, |(last, _)| last + 1);
-        let (group, row) = (place.group(), codec::encode(place, 128));
-        let in_group = self.insert(number, group, &row);
-        batch.put(schema::past_key(number), row);
-        if in_group > if place.granted_at.is_some() { MAX_HOLDERS } else { MAX_WAITERS } {
-            self.remove_oldest(group, batch);
-        }
+        self.insert(number, place.group(), codec::encode(place, 128).into());
+        self.changed.insert(number / CHUNK_ROWS);
         while self.rows.len() > MAX_ROWS || self.size_bytes > MAX_BYTES && self.rows.len() > 1 {
             let (_, (oldest, _)) = self.rows.first_key_value().expect("there are rows");
-            self.remove_oldest(*oldest, batch);
+            self.remove_oldest(*oldest);
         }
     }
 
-    /// Returns the number of rows in `group`.
-    fn insert(&mut self, number: u64, group: Group, row: &[u8]) -> usize {
+    /// Adds the newest row, within the limit of its group.
+    fn insert(&mut self, number: u64, group @ (_, was_granted): Group, row: Box<[u8]>) {
         self.size_bytes += row.len();
-        self.rows.insert(number, (group, row.into()));
+        self.rows.insert(number, (group, row));
+        let next_key = self.chunks.len() as u64;
+        let chunk = self.chunks.entry(number / CHUNK_ROWS).or_insert_with(|| Chunk {
+            key: self.free_keys.pop_first().unwrap_or(next_key),
+            rows: 0,
+            stored_rows: 0,
+        });
+        chunk.rows += 1;
         let numbers = self.groups.entry(group).or_default();
         numbers.push_back(number);
-        numbers.len()
+        if numbers.len() > if was_granted { MAX_HOLDERS } else { MAX_WAITERS } {
+            self.remove_oldest(group);
+        }
     }
 
-    fn remove_oldest(&mut self, group: Group, batch: &mut Batch) {
+    fn remove_oldest(&mut self, group: Group) {
         let numbers = self.groups.get_mut(&group).expect("the group has a row");
         let number = numbers.pop_front().expect("no group is empty");
         if numbers.is_empty() {
@@ -162,7 +246,11 @@ impl LockHistory {
         }
         let (_, row) = self.rows.remove(&number).expect("a number has its row");
         self.size_bytes -= row.len();
-        batch.remove(schema::past_key(number));
+        let chunk = self.chunks.get_mut(&(number / CHUNK_ROWS)).expect("a row has its chunk");
+        chunk.rows -= 1;
+        if chunk.rows * 4 <= chunk.stored_rows {
+            self.changed.insert(number / CHUNK_ROWS);
+        }
     }
 }
 
@@ -211,7 +299,7 @@ impl Edit<'_> {
             taker,
             release_request: info.release_request,
         };
-        self.places.history.add(&place, self.writer.batch());
+        self.places.history.add(&place);
     }
 }
 

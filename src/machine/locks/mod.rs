@@ -8,7 +8,7 @@
 //! - [`registration`]: which keys are places in a queue, and when they leave it;
 //! - [`queue`]: the order of the places;
 //! - [`holders`]: which of them hold the lock;
-//! - [`places`]: what is stored about a place besides its key;
+//! - [`places`], [`packed_place`]: what is stored about a place besides its key;
 //! - [`history`]: the places that have left their queues;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
@@ -20,6 +20,7 @@ mod commands;
 mod history;
 mod holders;
 mod key;
+mod packed_place;
 mod places;
 mod queries;
 mod queue;
@@ -34,12 +35,16 @@ pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use places::{ForcedRelease, PlaceInfo, ReleaseRequest, Releaser};
 pub use queries::{PlaceRole, QueueKey, QueueSize};
 pub use registration::Registration;
-pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState};
+pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState, RequestSummary};
 pub use sessions::{
-    Enter, Relax, SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Want,
+    Enter, MAX_SESSION_PLACES, Relax, SESSIONS_SINCE, Session, SessionAction, SessionCommand,
+    SessionRejection, Want,
 };
 pub use shares::Share;
 
+pub(super) use history::LockHistory;
+pub(super) use packed_place::PackedPlace;
+pub(crate) use packed_place::PlaceRow;
 pub(super) use places::Places;
 pub(super) use queue::{Place, Queues};
 pub(super) use registration::JoiningClient;

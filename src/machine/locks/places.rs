@@ -1,14 +1,15 @@
 //! Metadata for each holder or waiter (a *place*) in a queue.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::history::LockHistory;
+use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
 use super::{Claim, DetachedKeys, Registration, Share};
-use crate::machine::{codec, schema};
+use crate::machine::{Table, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Timestamp};
 
@@ -80,19 +81,35 @@ pub struct Places {
     /// If true, the queued keys are exactly those with a [`PlaceInfo`]. True from cluster version 1 on.
     pub has_registrations: bool,
     pub detached: DetachedKeys,
-    pub by_key: BTreeMap<Bytes, PlaceInfo>,
+    pub by_key: Table<Bytes, PackedPlace>,
+    names: NamePool,
     pub shares: Shares,
     /// The calls that refer to each key. A key has no entry if only its creator refers to it.
-    pub claims: BTreeMap<Bytes, BTreeSet<Claim>>,
+    pub claims: Table<Bytes, BTreeSet<Claim>>,
     /// Forced releases with their sequence numbers, oldest first.
     pub forced: VecDeque<(u64, ForcedRelease)>,
     pub history: LockHistory,
 }
 
 impl Places {
+    /// Adds the [`PlaceInfo`] of a key that has none.
     pub fn insert(&mut self, key: Bytes, info: PlaceInfo, batch: &mut Batch) {
-        batch.put(schema::place_key(&key), codec::encode_place(&info));
-        self.by_key.insert(key, info);
+        batch.create(schema::place_key(&key), codec::encode_place(&info));
+        self.load(key, info);
+    }
+
+    /// As [`Places::insert`], for one that is stored already.
+    pub fn load(&mut self, key: Bytes, info: PlaceInfo) {
+        self.by_key.insert(key, self.names.pack(info));
+    }
+
+    pub fn info(&self, key: &[u8]) -> Option<PlaceInfo> {
+        self.by_key.get(key).map(PackedPlace::info)
+    }
+
+    /// `key`, in the memory of its place if it has one.
+    pub fn shared_key(&self, key: &[u8]) -> Bytes {
+        self.by_key.row(key).map_or_else(|| Bytes::copy_from_slice(key), |row| row.0.clone())
     }
 
     /// Updates the [`PlaceInfo`] of `key`. Returns false if it has none.
@@ -102,21 +119,23 @@ impl Places {
         batch: &mut Batch,
         change: impl FnOnce(&mut PlaceInfo),
     ) -> bool {
-        let Some(info) = self.by_key.get_mut(key) else { return false };
-        change(info);
-        batch.put(schema::place_key(key), codec::encode_place(info));
+        let Some(row) = self.by_key.row(key) else { return false };
+        let (key, mut info) = (row.0.clone(), self.names.release(&row.1));
+        change(&mut info);
+        batch.put(schema::place_key(&key), codec::encode_place(&info));
+        self.load(key, info);
         true
     }
 
-    /// Removes everything that is stored about `key`. Returns its [`PlaceInfo`].
-    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<PlaceInfo> {
-        let info = self.by_key.remove(key);
-        if let Some(info) = &info {
-            batch.remove(schema::place_key(key));
-            if let Some(registration) = &info.registration {
-                self.remove_detached(registration.lease, key);
+    /// Removes everything that is stored about `key`. Returns the key and the [`PlaceInfo`] of its place.
+    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(Bytes, PlaceInfo)> {
+        let info = self.by_key.remove(key).map(|(key, place)| {
+            batch.remove(schema::place_key(&key));
+            if let Some(lease) = place.lease {
+                self.remove_detached(lease, &key);
             }
-        }
+            (key, self.names.release(&place))
+        });
         if self.claims.remove(key).is_some() {
             batch.remove(schema::claims_key(key));
         }

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{ForcedRelease, PlaceInfo, Share};
+use super::{ForcedRelease, PlaceInfo, PlaceRow, Share};
 use crate::machine::{Machine, Record};
 use crate::types::Timestamp;
 
@@ -68,7 +68,7 @@ impl Machine {
     /// The role and the create revision of `key`. `None` if it is no place, or not attached to its lease.
     pub fn place_role(&self, key: &[u8]) -> Option<(PlaceRole, i64)> {
         let record = self.keys.get(key).filter(|record| self.places.is_attached(record))?;
-        let holds = self.holders_beside(key)?.holds(&record);
+        let holds = self.places.has_slot(key) || self.holders_beside(key)?.has_turn(key);
         let role = if holds { PlaceRole::Holds } else { PlaceRole::Waits };
         Some((role, record.create_revision()))
     }
@@ -91,7 +91,7 @@ impl Machine {
             attached: self.places.is_attached(&record),
             holds: self.holders(name).holds(&record),
             lease: lease.map(|lease| (lease.ttl_seconds, lease.deadline)),
-            info: self.places.by_key.get(key).cloned(),
+            info: self.places.info(key),
             record,
         }
     }
@@ -111,8 +111,13 @@ impl Machine {
     }
 
     /// The data of the place `key`.
-    pub fn place_info(&self, key: &[u8]) -> Option<&PlaceInfo> {
-        self.places.by_key.get(key)
+    pub fn place_info(&self, key: &[u8]) -> Option<PlaceInfo> {
+        self.places.info(key)
+    }
+
+    /// As [`Machine::place_info`], without a copy.
+    pub(crate) fn place_row(&self, key: &[u8]) -> Option<&PlaceRow> {
+        self.places.by_key.row(key)
     }
 
     /// Names of locks that begin with `prefix` and come after `after`, in order, at most `limit`. Checks

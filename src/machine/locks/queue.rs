@@ -5,6 +5,7 @@
 //! plain transactions and are in the same queue. [`super::registration`] decides which keys are places in a
 //! queue.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
@@ -28,7 +29,7 @@ impl Queues {
         if mutant::is("queue-by-lease") {
             return queue.iter().min_by_key(|(_, key)| key);
         }
-        queue.first()
+        queue.nth(0)
     }
 
     /// All places of the queue, in order.
@@ -48,14 +49,13 @@ impl Queues {
     /// The place with this create revision; the first one if a transaction created several.
     pub fn at(&self, name: &[u8], create_revision: i64) -> Option<&Place> {
         let queue = self.by_name.get(name)?;
-        let place = queue.get(queue.find(&(create_revision, Bytes::new())))?;
+        let place = queue.nth(queue.rank(&(create_revision, Bytes::new())))?;
         (place.0 == create_revision).then_some(place)
     }
 
     /// The number of places with a lower create revision.
     pub fn ahead(&self, name: &[u8], create_revision: i64) -> usize {
-        let before = |queue: &Queue| queue.rank(queue.find(&(create_revision, Bytes::new())));
-        self.by_name.get(name).map_or(0, before)
+        self.by_name.get(name).map_or(0, |queue| queue.rank(&(create_revision, Bytes::new())))
     }
 
     /// The names of all queues from `start` on, in order.
@@ -72,7 +72,7 @@ impl Queues {
     }
 
     pub fn contains(&self, name: &[u8], place: &Place) -> bool {
-        self.by_name.get(name).is_some_and(|queue| queue.contains(place))
+        self.by_name.get(name).is_some_and(|queue| queue.nth(queue.rank(place)) == Some(place))
     }
 
     /// All places with the names of their queues, in order.
@@ -80,47 +80,91 @@ impl Queues {
         self.by_name.iter().flat_map(|(name, queue)| queue.iter().map(move |place| (name, place)))
     }
 
-    /// Adds a new place to the queue that its key names.
-    pub fn add(&mut self, key: &[u8], create_revision: i64) {
-        let Some(name) = queue_name(key) else { return };
-        let key = Bytes::copy_from_slice(key);
-        let name_bytes = name.len();
+    /// Adds a new place to the queue that its key names. Returns whether that was empty.
+    pub fn add(&mut self, key: &Bytes, create_revision: i64) -> bool {
+        let Some(name) = queue_name(key) else { return false };
         let place = (create_revision, key.clone());
-        match self.by_name.get_mut(name) {
-            Some(queue) => queue.insert(place),
-            None => {
-                let mut queue = Queue::default();
-                queue.insert(place);
-                self.by_name.insert(key.slice(..name_bytes), queue);
+        let queue = match self.by_name.entry(key.slice(..name.len())) {
+            Entry::Occupied(queue) => queue.into_mut(),
+            Entry::Vacant(none) => {
+                none.insert(Queue::One(place));
+                return true;
             }
+        };
+        match queue {
+            Queue::Many(blocks) => blocks.insert(place),
+            Queue::One(only) => {
+                let mut blocks = Blocks::default();
+                [only.clone(), place].into_iter().for_each(|place| blocks.insert(place));
+                *queue = Queue::Many(blocks);
+            }
+        }
+        false
+    }
+
+    /// Removes a place from its queue. Returns the name of the queue and the place that was first before;
+    /// `None` if it was in no queue.
+    pub fn remove(&mut self, place: &Place) -> Option<(Bytes, Place)> {
+        let name = place.1.slice(..queue_name(&place.1)?.len());
+        let Entry::Occupied(mut queue) = self.by_name.entry(name.clone()) else { return None };
+        let first = queue.get().nth(0)?.clone();
+        let (was_queued, is_empty) = match queue.get_mut() {
+            Queue::One(only) => (only == place, only == place),
+            Queue::Many(blocks) => (blocks.remove(place), blocks.len() == 0),
+        };
+        if is_empty {
+            queue.remove();
+        }
+        was_queued.then_some((name, first))
+    }
+}
+
+/// The places of one queue, in order. Never empty. Most locks have no waiter, and need no allocation.
+#[derive(Debug)]
+pub(super) enum Queue {
+    One(Place),
+    Many(Blocks),
+}
+
+impl Queue {
+    fn iter(&self) -> impl Iterator<Item = &Place> {
+        let (one, many) = match self {
+            Queue::One(only) => (Some(only), None),
+            Queue::Many(blocks) => (None, Some(blocks.iter())),
+        };
+        one.into_iter().chain(many.into_iter().flatten())
+    }
+
+    pub fn nth(&self, ahead: usize) -> Option<&Place> {
+        match self {
+            Queue::One(only) => (ahead == 0).then_some(only),
+            Queue::Many(blocks) => blocks.nth(ahead),
         }
     }
 
-    /// Removes a key from its queue. Returns the name of the queue and the place that was first before;
-    /// `None` if the key was in no queue.
-    pub fn remove(&mut self, key: &[u8], create_revision: i64) -> Option<(Bytes, Place)> {
-        let name = queue_name(key)?;
-        let queue = self.by_name.get_mut(name)?;
-        let first = queue.first()?.clone();
-        if !queue.remove(&(create_revision, Bytes::copy_from_slice(key))) {
-            return None;
+    pub fn len(&self) -> usize {
+        match self {
+            Queue::One(_) => 1,
+            Queue::Many(blocks) => blocks.len(),
         }
-        if queue.is_empty() {
-            self.by_name.remove(name);
+    }
+
+    /// The number of places before `place`, which need not be in the queue.
+    fn rank(&self, place: &Place) -> usize {
+        match self {
+            Queue::One(only) => usize::from(only < place),
+            Queue::Many(blocks) => blocks.rank(blocks.find(place)),
         }
-        Some((Bytes::copy_from_slice(name), first))
     }
 }
 
 /// A block with more places than this is split.
 const MAX_BLOCK_PLACES: usize = 512;
 
-/// The places of one queue, in order.
-///
-/// They are stored in blocks, each with the number of places before it. This makes a waiter's position cheap
+/// Places in order, in blocks, each with the number of places before it. This makes a waiter's position cheap
 /// to look up, while adding or removing a place updates only one counter per block.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct Blocks {
     /// Never contains an empty block.
     blocks: Vec<Block>,
 }
@@ -140,26 +184,18 @@ impl Block {
 /// The index of a block, and of a place in it.
 type BlockPosition = (usize, usize);
 
-impl Queue {
-    fn first(&self) -> Option<&Place> {
-        self.blocks.first()?.places.front()
-    }
-
+impl Blocks {
     fn iter(&self) -> impl Iterator<Item = &Place> {
         self.blocks.iter().flat_map(|block| &block.places)
     }
 
-    pub fn nth(&self, ahead: usize) -> Option<&Place> {
+    fn nth(&self, ahead: usize) -> Option<&Place> {
         let block = self.blocks.get(self.blocks.partition_point(|block| block.end() <= ahead))?;
         block.places.get(ahead - block.before)
     }
 
-    pub fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.blocks.last().map_or(0, Block::end)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
     }
 
     /// The position of `place`, or where it would be inserted.
@@ -176,10 +212,6 @@ impl Queue {
 
     fn rank(&self, (at, offset): BlockPosition) -> usize {
         self.blocks.get(at).map_or(self.len(), |block| block.before + offset)
-    }
-
-    fn contains(&self, place: &Place) -> bool {
-        self.get(self.find(place)) == Some(place)
     }
 
     /// Adds a new place.
@@ -249,7 +281,7 @@ mod tests {
     #[test]
     fn a_long_queue_has_the_position_of_each_place() {
         let mut random = Random::new(5);
-        let (mut queue, mut model) = (Queue::default(), BTreeSet::new());
+        let (mut queue, mut model) = (Blocks::default(), BTreeSet::new());
         let place = |revision: u64, random: &mut Random| {
             (revision as i64, key(random.pick(&["n/1", "n/2", "n/3"])))
         };
@@ -275,11 +307,11 @@ mod tests {
                         assert!(queue.remove(&leaves) && model.remove(&leaves));
                     }
                 }
-                assert_eq!((queue.first(), queue.len()), (model.first(), model.len()));
+                assert_eq!((queue.nth(0), queue.len()), (model.first(), model.len()));
                 if round % 250 == 0 {
                     assert!(queue.iter().eq(&model));
                     assert!(model.iter().enumerate().all(|(rank, place)| {
-                        queue.contains(place) && queue.rank(queue.find(place)) == rank
+                        queue.nth(rank) == Some(place) && queue.rank(queue.find(place)) == rank
                     }));
                     let sizes: Vec<usize> =
                         queue.blocks.iter().map(|block| block.places.len()).collect();
@@ -302,11 +334,11 @@ mod tests {
         assert_eq!(queues.first(b"n"), Some(&(4, key("n/9"))));
         assert_eq!(queues.first(b"n/x"), Some(&(1, key("n/x/1"))));
 
-        assert_eq!(queues.remove(&key("n/1"), 6), Some((key("n"), (4, key("n/9")))));
-        assert_eq!(queues.remove(&key("n/1"), 6), None);
-        assert_eq!(queues.remove(&key("n/9"), 4), Some((key("n"), (4, key("n/9")))));
+        assert_eq!(queues.remove(&(6, key("n/1"))), Some((key("n"), (4, key("n/9")))));
+        assert_eq!(queues.remove(&(6, key("n/1"))), None);
+        assert_eq!(queues.remove(&(4, key("n/9"))), Some((key("n"), (4, key("n/9")))));
         assert_eq!(queues.first(b"n"), Some(&(5, key("n/2"))));
-        queues.remove(&key("n/2"), 5).unwrap();
+        queues.remove(&(5, key("n/2"))).unwrap();
         assert_eq!(queues.first(b"n"), None);
     }
 }

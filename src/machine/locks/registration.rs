@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_name};
 use super::shares::Shares;
-use super::{Place, PlaceInfo, Places};
+use super::{PackedPlace, Place, PlaceInfo, Places};
 use crate::machine::apply::Edit;
 use crate::machine::{ClusterVersion, Effect, Machine, Record};
 use crate::mutant;
@@ -67,13 +67,13 @@ impl Places {
     /// Whether a key is a place. In cluster version 0 the key need not exist, and only an import from etcd stores a
     /// [`PlaceInfo`] for a key of another form.
     pub fn is_place(&self, key: &[u8]) -> bool {
-        !self.has_registrations && parse_v0(key).is_some() || self.by_key.contains_key(key)
+        !self.has_registrations && parse_v0(key).is_some() || self.by_key.get(key).is_some()
     }
 
     /// Whether the pair is attached to the lease of its place, and so ends with it.
     pub fn is_attached(&self, record: &Record) -> bool {
         match self.has_registrations {
-            true => self.registration(record.key()).is_some_and(|it| it.lease == record.lease()),
+            true => self.named_lease(record.key()) == Some(record.lease()),
             false => is_attached_v0(record),
         }
     }
@@ -85,17 +85,17 @@ impl Places {
     }
 
     pub fn shares_token(&self, key: &[u8]) -> bool {
-        let shares = self.registration(key).is_some_and(|it| it.shares_token);
+        let shares = self.by_key.get(key).is_some_and(|it| it.shares_token);
         shares && !mutant::is("token-of-two-places")
     }
 
-    fn registration(&self, key: &[u8]) -> Option<&Registration> {
-        self.by_key.get(key)?.registration.as_ref()
+    fn named_lease(&self, key: &[u8]) -> Option<LeaseId> {
+        self.by_key.get(key)?.lease
     }
 
     /// Records that the key of a place is now attached to lease `to`.
     pub fn lease_changed(&mut self, key: &[u8], to: LeaseId) {
-        let Some(named_lease) = self.registration(key).map(|it| it.lease) else { return };
+        let Some(named_lease) = self.named_lease(key) else { return };
         if named_lease == to {
             self.remove_detached(named_lease, key);
         } else {
@@ -114,21 +114,21 @@ impl Places {
 }
 
 impl Edit<'_> {
-    /// Adds a key that was just created to its queue, if it is a place.
-    pub fn join_queue(&mut self, record: &Record) {
+    /// Adds a key that was just created to its queue, if it is a place. `shared_key` is set if it has a lease.
+    pub fn join_queue(&mut self, record: &Record, shared_key: Option<Bytes>) {
         let (key, create_revision) = (record.key(), record.create_revision());
         if !self.places.has_registrations {
             if parse_v0(key).is_some() {
-                self.queues.add(key, create_revision);
+                self.queues.add(&Bytes::copy_from_slice(key), create_revision);
             }
             return;
         }
-        if !names_lease(key, record.lease()) {
+        let Some(shared_key) = shared_key.filter(|_| names_lease(key, record.lease())) else {
             return;
-        }
+        };
         let Some(name) = queue_name(key) else { return };
         let other = self.queues.at(name, create_revision).map(|(_, other)| other.clone());
-        self.queues.add(key, create_revision);
+        let is_alone = self.queues.add(&shared_key, create_revision);
         let shares_token = other.as_ref().is_some_and(|other| other < key);
         if let Some(later) = other.filter(|_| !shares_token) {
             self.places.update(&later, self.writer.batch(), |info| {
@@ -148,12 +148,12 @@ impl Edit<'_> {
             client,
             session,
             joined_at: self.now,
-            granted_at: self.holders(name).has_turn(key).then_some(self.now),
+            granted_at: (is_alone || self.holders(name).has_turn(key)).then_some(self.now),
             release_request: None,
             registration: Some(registration),
             share: None,
         };
-        self.places.insert(Bytes::copy_from_slice(key), info, self.writer.batch());
+        self.places.insert(shared_key, info, self.writer.batch());
     }
 
     /// Removes a key from its queue, if it is in one: because it is deleted or is no longer a place.
@@ -163,7 +163,7 @@ impl Edit<'_> {
             return;
         }
         // Most keys are in no queue and return early here.
-        let info = self.places.remove(key, self.writer.batch());
+        let (shared_key, info) = self.places.remove(key, self.writer.batch()).unzip();
         if self.places.has_registrations && info.is_none() {
             return;
         }
@@ -175,8 +175,9 @@ impl Edit<'_> {
         if let Some(info) = info {
             self.record_end(record, info);
         }
-        if let Some((name, first)) = self.queues.remove(key, create_revision) {
-            self.removed_places.push((create_revision, Bytes::copy_from_slice(key)));
+        let place = (create_revision, shared_key.unwrap_or_else(|| Bytes::copy_from_slice(key)));
+        if let Some((name, first)) = self.queues.remove(&place) {
+            self.removed_places.push(place);
             self.previous_heads.entry(name).or_insert(first);
         }
     }
@@ -196,7 +197,7 @@ impl Edit<'_> {
     /// distinguish it from other deletes of the key. No other client waits for this.
     pub fn report_release(&mut self, record: &Record) {
         let info = self.places.by_key.get(record.key());
-        let has_stream = |info: &PlaceInfo| info.session || !info.owner.is_empty();
+        let has_stream = |place: &PackedPlace| place.session || !place.names.owner.is_empty();
         if self.places.has_registrations && info.is_some_and(has_stream) {
             let key = Bytes::copy_from_slice(record.key());
             let create_revision = record.create_revision();
@@ -243,7 +244,7 @@ impl Edit<'_> {
                     true => record.lease(),
                     false => parse_v0(&key).map_or(LeaseId::NONE, |(_, lease)| lease),
                 };
-            let existing = self.places.by_key.get(&key).cloned();
+            let existing = self.places.info(&key);
             let registration = Registration {
                 lease,
                 user: String::new(),
@@ -261,7 +262,9 @@ impl Edit<'_> {
                 share: None,
             });
             let info = PlaceInfo { registration: Some(registration), ..info };
-            self.places.insert(key.clone(), info, self.writer.batch());
+            if !self.places.update(&key, self.writer.batch(), |stored| *stored = info.clone()) {
+                self.places.insert(key.clone(), info, self.writer.batch());
+            }
             self.places.lease_changed(&key, record.lease());
         }
     }
@@ -270,13 +273,16 @@ impl Edit<'_> {
 impl Machine {
     /// Builds the queues from the places among `pairs`, after a start.
     pub(in crate::machine) fn derive_queues(&mut self, pairs: &[Record]) {
-        for record in pairs.iter().filter(|record| self.places.is_place(record.key())) {
-            self.queues.add(record.key(), record.create_revision());
-        }
         self.places.shares = Shares::after(self.history.published());
-        for (key, info) in &self.places.by_key {
-            if let Some((lease, share)) = info.session_share() {
-                self.places.shares.add(lease, key, &share);
+        for record in pairs {
+            if !self.places.is_place(record.key()) {
+                continue;
+            }
+            let key = self.places.shared_key(record.key());
+            self.queues.add(&key, record.create_revision());
+            let share = self.places.by_key.get(&key).and_then(PackedPlace::session_share);
+            if let Some((lease, share)) = share {
+                self.places.shares.add(lease, &key, record.create_revision(), &share);
             }
         }
         if self.places.has_registrations {

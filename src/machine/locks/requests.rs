@@ -2,11 +2,19 @@
 
 use bytes::Bytes;
 
-use super::shares::Ended;
-use super::{ReleaseRequest, Session, Want, names_lease, names_request, queue_name};
+use super::shares::{Ended, Request};
+use super::{ReleaseRequest, Session, Share, Want, names_lease, names_request, queue_name};
 use crate::machine::{Machine, Record};
 use crate::mutant;
 use crate::types::LeaseId;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestSummary {
+    pub id: u64,
+    pub token: i64,
+    /// If set, it is granted and was never asked to release. If not, that may also be so.
+    pub only_holds: bool,
+}
 
 /// A request that has places.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,10 +66,20 @@ impl Machine {
         self.sessions.by_lease.get(&lease)
     }
 
-    /// The id and the token of each request on `lease` that has places.
-    pub fn request_tokens(&self, lease: LeaseId) -> impl Iterator<Item = (u64, i64)> {
-        let token = |key: &Bytes| self.keys.get(key).expect("a place has a key").create_revision();
-        self.places.shares.requests(lease).map(move |(id, keys)| (id, token(&keys[0])))
+    /// The requests on `lease` that have places, by id. This is several times as fast as [`Machine::request`] for each.
+    pub fn requests(&self, lease: LeaseId) -> impl Iterator<Item = RequestSummary> {
+        let has_detached_keys = self.places.detached.contains_key(&lease);
+        self.places.shares.requests(lease).map(move |(id, Request { token, keys })| {
+            let is_undisturbed = |key: &Bytes| {
+                self.places.by_key.get(key).is_some_and(|place| {
+                    let holds =
+                        |it: Share| it.slot.is_some() && usize::from(it.places) == keys.len();
+                    place.release_request.is_none() && place.share.is_some_and(holds)
+                })
+            };
+            let only_holds = !has_detached_keys && keys.iter().all(is_undisturbed);
+            RequestSummary { id, token: *token, only_holds }
+        })
     }
 
     pub fn request_has_name(&self, lease: LeaseId, id: u64, name: &[u8]) -> bool {
@@ -70,8 +88,7 @@ impl Machine {
 
     /// `None` if the request has no place.
     pub fn request(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
-        let keys = self.places.shares.keys(lease, id);
-        let token = self.keys.get(keys.first()?)?.create_revision();
+        let &Request { token, ref keys } = self.places.shares.request(lease, id)?;
         let (mut places, mut asked) = (Vec::new(), None::<(&Bytes, &ReleaseRequest)>);
         let (mut is_detached, mut is_complete) = (false, true);
         for key in keys {
@@ -79,13 +96,14 @@ impl Machine {
             let share = info.share?;
             is_complete &= usize::from(share.places) == keys.len();
             is_detached |= self.keys.get(key)?.lease() != lease;
-            let requests = asked.into_iter().chain(info.release_request.iter().map(|it| (key, it)));
+            let requests =
+                asked.into_iter().chain(info.release_request.iter().map(|it| (key, &**it)));
             asked = requests.max_by_key(|(_, it)| (!it.delivered, it.at));
             let borrows_turn = mutant::is("granted-by-one-name")
                 && keys.iter().any(|key| self.places.has_slot(key));
             if let Some(slot) = share.slot.or(borrows_turn.then_some(0)) {
-                let floor = self.holders_beside(key)?.floor()?;
-                let floor = if mutant::is("floor-is-token") { token } else { floor };
+                let is_first = share.is_exclusive() || mutant::is("floor-is-token");
+                let floor = if is_first { token } else { self.holders_beside(key)?.floor()? };
                 let (key, weight, limit) = (key.clone(), share.weight, share.limit);
                 places.push(HeldPlace { key, weight, limit, slot, floor });
             }

@@ -6,15 +6,15 @@
 //! Each command carries the *epoch* of its stream, and has no effect unless that is the stored one. So once a client
 //! has attached with a higher epoch, nothing that it sent earlier can still be applied.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::key::{queue_key, queue_name, request_key};
 use super::{PlaceInfo, Registration, Share, names_lease};
 use crate::machine::apply::Edit;
-use crate::machine::{AuthRejection, CommandEntry, Effect, Rejection, Reply, Right, codec, schema};
+use crate::machine::{
+    AuthRejection, CommandEntry, Effect, Rejection, Reply, Right, Table, codec, schema,
+};
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -132,7 +132,7 @@ pub struct Session {
 
 #[derive(Debug, Default)]
 pub struct Sessions {
-    pub by_lease: BTreeMap<LeaseId, Session>,
+    pub by_lease: Table<LeaseId, Session>,
 }
 
 impl Sessions {
@@ -252,24 +252,34 @@ impl Edit<'_> {
         let &Want { ref name, weight, limit, ref value } = want;
         let create_revision = self.writer.put(&key, value, lease, None).create_revision();
         self.leases.attach(lease, key.clone());
-        self.queues.add(&key, create_revision);
+        // A place in an empty queue has its turn at once. That saves storing it again.
+        let is_alone = self.queues.add(&key, create_revision);
         let (id, places) = (enter.id, enter.wants.len() as u8);
         let shared_since = (limit > 1).then_some(create_revision);
-        let share = Share { id, places, weight, limit, slot: None, shared_since };
-        self.places.shares.add(lease, &key, &share);
-        let (session, user) = (&self.sessions.by_lease[&lease], self.user.to_owned());
+        let share = Share { id, places, weight, limit, slot: is_alone.then_some(0), shared_since };
+        self.places.shares.add(lease, &key, create_revision, &share);
+        let session = self.sessions.by_lease.get(&lease).expect("the command has a session");
+        let user = self.user.to_owned();
         let registration = Registration { lease, user, is_retroactive: false, shares_token: false };
         let info = PlaceInfo {
             owner: session.owner.clone(),
             client: session.client.clone(),
             session: false,
             joined_at: self.now,
-            granted_at: None,
+            granted_at: is_alone.then_some(self.now),
             release_request: None,
             registration: Some(registration),
             share: Some(share),
         };
         self.places.insert(key.clone(), info, self.writer.batch());
+        if is_alone {
+            self.effects.push(Effect::RequestChanged { lease, id });
+            return self.effects.push(Effect::QueueHead {
+                key,
+                create_revision,
+                lease_alive: true,
+            });
+        }
         self.note_changed_queue(name);
         let prefix = self.places.shares.prefix(name);
         if mutant::is("session-overtakes")

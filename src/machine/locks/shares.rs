@@ -2,6 +2,7 @@
 //!
 //! Only [`Share`] is stored, as a part of its place. [`Shares`] is derived from that.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -105,11 +106,19 @@ pub(super) enum Ended {
     Forgotten,
 }
 
+/// The places that a request still has.
+#[derive(Debug)]
+pub(super) struct Request {
+    /// The create revision of its keys.
+    pub token: i64,
+    /// In the order of their names. Not empty.
+    pub keys: Box<[Bytes]>,
+}
+
 /// The places of sessions, by request and by queue.
 #[derive(Debug, Default)]
 pub struct Shares {
-    /// The keys of each request, in the order of their names.
-    requests: BTreeMap<(LeaseId, u64), Vec<Bytes>>,
+    requests: BTreeMap<(LeaseId, u64), Request>,
     /// Never contains an empty prefix.
     prefixes: BTreeMap<Bytes, Prefix>,
     /// [`Share::shared_since`] of the newest ended places, by create revision and checksum of the key. Observers of
@@ -133,29 +142,40 @@ impl Shares {
         self.prefixes.get(name).unwrap_or(&EMPTY)
     }
 
+    pub(super) fn request(&self, lease: LeaseId, id: u64) -> Option<&Request> {
+        self.requests.get(&(lease, id))
+    }
+
     /// The keys of the places that a request still has.
     pub(super) fn keys(&self, lease: LeaseId, id: u64) -> &[Bytes] {
-        self.requests.get(&(lease, id)).map_or(&[], Vec::as_slice)
+        self.request(lease, id).map_or(&[], |request| &request.keys)
     }
 
-    /// The requests of a session that have places, with their keys.
-    pub(super) fn requests(&self, lease: LeaseId) -> impl Iterator<Item = (u64, &[Bytes])> {
-        self.requests.range((lease, 0)..=(lease, u64::MAX)).map(|((_, id), keys)| (*id, &keys[..]))
+    /// The requests of a session that have places, with their ids.
+    pub(super) fn requests(&self, lease: LeaseId) -> impl Iterator<Item = (u64, &Request)> {
+        self.requests.range((lease, 0)..=(lease, u64::MAX)).map(|((_, id), it)| (*id, it))
     }
 
-    pub(super) fn add(&mut self, lease: LeaseId, key: &Bytes, share: &Share) {
-        let keys = self.requests.entry((lease, share.id)).or_default();
-        keys.reserve_exact(1);
-        keys.insert(keys.partition_point(|it| queue_name(it) < queue_name(key)), key.clone());
+    pub(super) fn add(&mut self, lease: LeaseId, key: &Bytes, token: i64, share: &Share) {
+        match self.requests.entry((lease, share.id)) {
+            Entry::Vacant(none) => _ = none.insert(Request { token, keys: [key.clone()].into() }),
+            Entry::Occupied(request) => {
+                let keys = &mut request.into_mut().keys;
+                let (before, after) =
+                    keys.split_at(keys.partition_point(|it| queue_name(it) < queue_name(key)));
+                *keys = [before, std::slice::from_ref(key), after].concat().into();
+            }
+        }
         self.count(key, share);
     }
 
     pub(super) fn remove(&mut self, lease: LeaseId, key: &[u8], share: &Share) {
         self.discount(key, share);
-        if let Some(keys) = self.requests.get_mut(&(lease, share.id)) {
-            keys.retain(|it| it != key);
+        if let Entry::Occupied(mut request) = self.requests.entry((lease, share.id)) {
+            let keys = &mut request.get_mut().keys;
+            *keys = keys.iter().filter(|it| *it != key).cloned().collect();
             if keys.is_empty() {
-                self.requests.remove(&(lease, share.id));
+                request.remove();
             }
         }
     }

@@ -17,10 +17,11 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
+use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 use triomphe::ThinArc;
 
@@ -96,6 +97,7 @@ impl Drop for Node {
 }
 
 impl Chain {
+    #[cfg(test)]
     pub fn new(key: &[u8]) -> Chain {
         Chain(ThinArc::from_header_and_slice(Head::default(), key))
     }
@@ -108,6 +110,11 @@ impl Chain {
 
     pub fn key(&self) -> &[u8] {
         &self.0.slice
+    }
+
+    /// Whether `other` is a clone of this chain, not just one with the same key.
+    pub fn is(&self, other: &Chain) -> bool {
+        self.0.ptr() == other.0.ptr()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -276,7 +283,7 @@ const TABLE_COUNT: usize = 256;
 impl Default for ChainTable {
     fn default() -> ChainTable {
         let tables = std::iter::repeat_with(HashTable::new).take(TABLE_COUNT).collect();
-        ChainTable { tables, len: 0, hash_builder: RandomState::new() }
+        ChainTable { tables, len: 0, hash_builder: RandomState::default() }
     }
 }
 

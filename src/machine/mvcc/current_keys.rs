@@ -13,12 +13,14 @@ pub struct CurrentKeys {
     histories: ChainTable,
     /// The same keys, in order.
     counted: CountedKeys,
+    /// The records that were written since readers got `counted`.
+    pub(super) unpublished_records: usize,
 }
 
 impl CurrentKeys {
     /// `histories` are those of the keys in `counted`.
     pub fn new(histories: ChainTable, counted: CountedKeys) -> CurrentKeys {
-        CurrentKeys { histories, counted }
+        CurrentKeys { histories, counted, unpublished_records: 0 }
     }
 
     /// The current pair of `key`.

@@ -30,17 +30,20 @@ impl Index {
     /// Adds the newest record of its key. `chain` is the history of that key, if the caller has it. Returns
     /// the history with the record in it.
     pub fn insert(&self, record: Record, chain: Option<&Chain>) -> Chain {
-        let chain = chain.cloned().unwrap_or_else(|| {
-            let known = self.keys.get(record.key());
-            known.map_or_else(|| Chain::new(record.key()), |entry| entry.value().clone())
-        });
-        let new = chain.is_empty();
-        chain.push(record);
-        if new {
-            // Inserted after its first record: to readers, an empty chain is a removed key.
-            self.keys.insert(chain.clone());
-        }
-        chain
+        let known = match chain {
+            Some(chain) => chain.clone(),
+            None => {
+                // Inserted with its first record: to readers, an empty chain is a removed key.
+                let new = Chain::with_first(&record);
+                let found = self.keys.get_or_insert(new.clone());
+                if found.value().is(&new) {
+                    return new;
+                }
+                found.value().clone()
+            }
+        };
+        known.push(record);
+        known
     }
 
     /// Adds a key with its whole history.

@@ -5,10 +5,9 @@
 //! immutable.
 //!
 //! The number of keys in a range is computed without a scan: the writer also publishes a [`CountedKeys`]
-//! with the existing keys, each time a key is created or deleted, *before* it publishes the revision of
-//! that change. So a reader at a published revision finds the counted keys of that revision or of a later
-//! one, and corrects the count by the later records in the journal, which are inserted before either is
-//! published.
+//! with the existing keys, which makes its next change copy a path of that tree. So it does that for the first change
+//! after [`RECORDS_PER_PUBLISHED_KEYS`] records, *before* it publishes the revision. A reader corrects the count by the
+//! records between its revision and that of the counted keys, which are in the journal before either is published.
 //!
 //! Compaction has two halves. The logical half raises `compacted` and takes effect at once. The physical
 //! half ([`Scrubber`]) removes records that no reader at or above `compacted` can see. A reader below
@@ -31,7 +30,7 @@ mod view;
 mod writer;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering, fence};
 
 use arc_swap::ArcSwap;
 
@@ -67,18 +66,22 @@ pub const NEVER_COMPACTED: i64 = -1;
 const KEYS_PER_CORRECTION: usize = 16;
 const MIN_CORRECTIONS: usize = 64;
 
+/// The counted keys that readers have lack the changes of fewer records than this.
+const RECORDS_PER_PUBLISHED_KEYS: usize = 64;
+
 pub(super) struct History {
     index: Index,
     journal: Journal,
-    /// The existing keys as of the newest revision that created or deleted one.
     published_keys: ArcSwap<PublishedKeys>,
+    /// The newest revision that created or deleted a key.
+    keys_changed_at: AtomicI64,
     published: AtomicI64,
     compacted: AtomicI64,
     /// How many [`HistoryPin`]s exist.
     pins: AtomicUsize,
 }
 
-/// The keys at revision `since` and at all later ones, until the next set is published.
+/// The keys at revision `since`.
 struct PublishedKeys {
     since: i64,
     keys: CountedKeys,
@@ -94,6 +97,7 @@ impl History {
                 since: revision,
                 keys: CountedKeys::default(),
             }),
+            keys_changed_at: AtomicI64::new(revision),
             published: AtomicI64::new(revision),
             compacted: AtomicI64::new(compacted),
             pins: AtomicUsize::new(0),
@@ -113,15 +117,15 @@ impl History {
         self.published.load(Ordering::SeqCst)
     }
 
-    /// Lets readers read at `revision`. `keys`: the existing keys, if any was created or deleted.
-    fn publish(&self, revision: i64, keys: Option<CountedKeys>) {
-        if let Some(keys) = keys {
-            self.publish_keys(revision, keys);
+    /// Lets readers read at `revision`.
+    fn publish(&self, revision: i64, keys_changed: bool) {
+        if keys_changed {
+            self.keys_changed_at.store(revision, Ordering::SeqCst);
         }
         self.published.store(revision, Ordering::SeqCst);
     }
 
-    /// Lets readers count with `keys`, the existing keys from revision `since` on.
+    /// Lets readers count with `keys`, the existing keys at revision `since`.
     pub fn publish_keys(&self, since: i64, keys: CountedKeys) {
         self.published_keys.store(Arc::new(PublishedKeys { since, keys }));
     }
@@ -134,11 +138,22 @@ impl History {
         revision: i64,
         steps: Option<&StepBudget<'_>>,
     ) -> Option<i64> {
+        // Read first, so that it belongs to these counted keys or to earlier ones.
+        let changed_at = self.keys_changed_at.load(Ordering::SeqCst).min(revision);
         let newest = self.published_keys.load();
         let now = newest.keys.count(range);
         let mut count = now as i64;
         if newest.since <= revision {
-            return Some(count);
+            if changed_at <= newest.since {
+                return Some(count);
+            }
+            let (from, to) = (Revision::first_of(newest.since + 1), Revision::last_of(changed_at));
+            for record in self.journal.records(from, to).filter(|it| range.contains(it.key())) {
+                count += i64::from(record.version() == 1) - i64::from(record.is_tombstone());
+            }
+            // A compaction may have removed some of those records. The fence is that of `View::read`.
+            fence(Ordering::Acquire);
+            return (self.compacted() <= newest.since).then_some(count);
         }
         let mut corrections = now / KEYS_PER_CORRECTION + MIN_CORRECTIONS;
         let (from, to) = (Revision::first_of(revision + 1), Revision::last_of(newest.since));
@@ -170,7 +185,7 @@ impl History {
         })
     }
 
-    /// Runs `read` on the newest counted keys, which may be newer than the revision of any reader.
+    /// Runs `read` on the newest counted keys, which may be newer or a little older than the reader.
     fn with_newest_keys<T>(&self, read: impl FnOnce(&CountedKeys) -> T) -> T {
         read(&self.published_keys.load().keys)
     }
@@ -234,6 +249,12 @@ impl History {
 
 /// While a pin exists, no record is removed physically.
 pub(super) struct HistoryPin(Arc<History>);
+
+impl HistoryPin {
+    pub fn is_of(&self, history: &Arc<History>) -> bool {
+        Arc::ptr_eq(&self.0, history)
+    }
+}
 
 impl Clone for HistoryPin {
     fn clone(&self) -> HistoryPin {

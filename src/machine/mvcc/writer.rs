@@ -1,6 +1,6 @@
 //! The changes of one entry to the key history.
 
-use super::{CurrentKeys, History, Snapshot, Space};
+use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, Snapshot, Space};
 use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Revision};
@@ -62,7 +62,14 @@ impl<'a> Writer<'a> {
     ///
     /// As [`History::compact`].
     pub fn compact(&mut self, revision: i64) -> Result<(), Rejection> {
+        // Readers could not correct older counted keys by records that are removed.
+        self.publish_keys(self.base_revision);
         self.history.compact_counted(revision, self.space)
+    }
+
+    fn publish_keys(&mut self, revision: i64) {
+        self.history.publish_keys(revision, self.keys.counted().clone());
+        self.keys.unpublished_records = 0;
     }
 
     /// Advances the store to `revision` and compacts there. Does nothing if the store has already reached it,
@@ -73,7 +80,7 @@ impl<'a> Writer<'a> {
         if revision <= self.base_revision || self.history.compacted() != self.base_revision {
             return;
         }
-        self.history.publish(revision, None);
+        self.history.publish(revision, false);
         self.base_revision = revision;
         self.compact(revision).expect("the newest revision can be compacted");
     }
@@ -109,11 +116,14 @@ impl<'a> Writer<'a> {
     }
 
     /// Makes the changes visible to readers, all at once. Returns the store's revision.
-    pub fn publish(self) -> (i64, Vec<Event>) {
+    pub fn publish(mut self) -> (i64, Vec<Event>) {
         let revision = self.revision();
         if revision != self.base_revision {
-            let counted = self.keys_changed.then(|| self.keys.counted().clone());
-            self.history.publish(revision, counted);
+            self.keys.unpublished_records += self.events.len();
+            if self.keys_changed && self.keys.unpublished_records >= RECORDS_PER_PUBLISHED_KEYS {
+                self.publish_keys(revision);
+            }
+            self.history.publish(revision, self.keys_changed);
         }
         (revision, self.events)
     }

@@ -131,15 +131,38 @@ fn beyond_the_limits_of_all_locks_the_oldest_rows_go() {
             }
         }
         member.ok(Command::LeaseRevoke { id: LeaseId(1) });
-        let (mut rows, mut bytes) = (0, 0);
-        let mut count = |_: &[u8], row: &[u8]| {
-            (rows, bytes) = (rows + 1, bytes + row.len());
-            true
-        };
-        member.engine.scan(&[schema::PAST_PREFIX], &mut count).unwrap();
+        member.restart();
+        let rows: usize = (0..locks).map(|number| past(&member, &number.to_string()).len()).sum();
         assert_eq!(rows, if owner.is_empty() { 20_000 } else { 63 });
-        assert!(bytes <= 4 << 20 && past(&member, "oldest").is_empty());
+        assert!(past(&member, "oldest").is_empty());
     }
+}
+
+#[test]
+fn removed_rows_leave_the_engine_and_a_restart_brings_none_back() {
+    let (mut random, mut member) = (Random::new(1), current());
+    for round in 0..6_000 {
+        // Rare names keep one row in most chunks, and a few large rows exceed the size of the whole history.
+        let name =
+            if random.one_in(20) { format!("rare{round}") } else { random.below(3).to_string() };
+        let owner_bytes = if (3_000..3_090).contains(&round) { 64 << 10 } else { 200 };
+        cycle(&mut member, &name, &"x".repeat(owner_bytes));
+        if round % 257 == 0 {
+            let before = member.machine.hash();
+            member.restart();
+            assert_eq!(member.machine.hash(), before, "round {round}");
+        }
+    }
+    let is_past = |(key, _): &Pair| key[0] == schema::PAST_PREFIX;
+    let kept = member.machine.image().flatten().filter(is_past).map(|(_, rows)| rows.len());
+    let mut stored_bytes = 0;
+    let mut count = |_: &[u8], rows: &[u8]| {
+        stored_bytes += rows.len();
+        true
+    };
+    member.engine.scan(&[schema::PAST_PREFIX], &mut count).unwrap();
+    // Four times the rows, of which up to 31 are large.
+    assert!(stored_bytes <= 4 * kept.sum::<usize>() + 31 * (65 << 10), "{stored_bytes}");
 }
 
 #[test]

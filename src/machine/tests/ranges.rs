@@ -314,14 +314,15 @@ fn the_corrections_of_a_count_take_steps() {
     let mut member = Member::new();
     let puts = (0..400).map(|number| TxnOp::Put(put(&format!("{number:03}"), "x")));
     member.ok(Command::Txn(txn(vec![], puts.collect(), vec![])));
-    for number in 0..50 {
+    // Readers get the counted keys of the 64th, and correct the newest count by the rest without steps.
+    for number in 0..70 {
         member.ok(Command::Put(put(&format!("later/{number}"), "x")));
     }
     let view = member.view();
     let count = |revision| Range { revision, count_only: true, ..Range::all(everything()) };
-    assert_eq!(view.range_within(1, &count(0)).unwrap().unwrap().count, 450);
-    assert_eq!(view.range_within(51, &count(2)).unwrap().unwrap().count, 400);
-    assert_eq!(view.range_within(50, &count(2)), None);
+    assert_eq!(view.range_within(1, &count(0)).unwrap().unwrap().count, 470);
+    assert_eq!(view.range_within(65, &count(2)).unwrap().unwrap().count, 400);
+    assert_eq!(view.range_within(64, &count(2)), None);
 }
 
 #[test]

@@ -98,8 +98,7 @@ fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Command {
     let terms = |random: &mut Random| {
         random.pick(&[WRITE, READ, READ, (1, 2), (1, 3), (1, 3), (2, 3), (2, 5)])
     };
-    let ids: Vec<u64> =
-        machine.request_tokens(LeaseId(lease)).map(|(id, _)| id).chain([id]).collect();
+    let ids: Vec<u64> = machine.requests(LeaseId(lease)).map(|it| it.id).chain([id]).collect();
     let places: Vec<Bytes> = machine.place_keys().cloned().chain([key("a/none")]).collect();
     let place = random.pick(&places).escape_ascii().to_string();
     let action = match random.below(40) {

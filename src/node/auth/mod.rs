@@ -232,7 +232,7 @@ enum Proof {
 }
 
 impl Caller {
-    fn principal(&self) -> Option<&Principal> {
+    pub(crate) fn principal(&self) -> Option<&Principal> {
         self.session.as_ref().map(|session| &session.principal)
     }
 

@@ -7,15 +7,15 @@
 //! All members have the same holders and waiters. An event is counted and logged only by the process that proposed
 //! its entry: once in the cluster, and not again when a start replays the log.
 
-use std::collections::{BTreeMap, HashMap, btree_map};
+use std::collections::{BTreeMap, btree_map};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::machine::{
-    Command, CommandEntry, Effect, Machine, Origin, Outcome, PlaceRole, Rejection, Release,
-    ReleaseFrom, Reply, names_lease, names_request, queue_name,
+    Command, CommandEntry, Effect, Machine, Origin, Outcome, PlaceRole, PlaceRow, Rejection,
+    Release, ReleaseFrom, Reply, Table, names_lease, names_request, queue_name,
 };
 use crate::metrics::{Counter, Histogram, LOCK_BOUNDS_US};
 use crate::node::{Node, locked};
@@ -80,12 +80,13 @@ pub(in crate::node) struct LockLedger {
 }
 
 struct Places {
-    by_key: HashMap<Bytes, Place>,
+    by_key: Table<Bytes, Place>,
     /// For each of the ledger's prefixes.
     ages: Vec<Ages>,
 }
 
 /// A key that holds or waits.
+#[derive(Clone)]
 struct Place {
     role: PlaceRole,
     /// When it got that role.
@@ -94,9 +95,7 @@ struct Place {
     group: usize,
     fence: i64,
     /// Only for holders.
-    owner: String,
-    client: String,
-    uses_own_api: bool,
+    row: Option<PlaceRow>,
 }
 
 #[derive(Clone, Default)]
@@ -147,7 +146,7 @@ impl Places {
     }
 
     fn remove(&mut self, key: &[u8]) -> Option<Place> {
-        let place = self.by_key.remove(key)?;
+        let (_, place) = self.by_key.remove(key)?;
         self.times(&place).remove(place.since);
         Some(place)
     }
@@ -165,7 +164,7 @@ impl LockLedger {
             holds: Histogram::new(LOCK_BOUNDS_US),
             losses: Default::default(),
         });
-        let places = Mutex::new(Places { by_key: HashMap::new(), ages: Vec::new() });
+        let places = Mutex::new(Places { by_key: Table::default(), ages: Vec::new() });
         let refused_fences = Counter::default();
         let ledger = LockLedger { first_call, meters: meters.collect(), refused_fences, places };
         ledger.rebuild(machine);
@@ -175,7 +174,7 @@ impl LockLedger {
     /// Reads all holders and waiters from `machine`.
     pub fn rebuild(&self, machine: &Machine) {
         let ages = vec![Ages::default(); self.meters.len()];
-        let mut places = Places { by_key: HashMap::new(), ages };
+        let mut places = Places { by_key: Table::default(), ages };
         for key in machine.place_keys() {
             if let Some(place) = self.read(machine, key) {
                 places.insert(key.clone(), place);
@@ -209,15 +208,19 @@ impl LockLedger {
             | Effect::Released { .. }
             | Effect::RequestChanged { .. } => None,
         });
-        let mut losses = 0;
+        let (mut losses, mut previous) = (0, None);
         for key in changed.chain(joined.map(|record| record.key())) {
+            // Most locks are granted by the entry that joins their queue.
+            if previous.replace(key) == Some(key) {
+                continue;
+            }
             let Some(holder) = self.update(machine, key, is_own).filter(|_| is_own) else {
                 continue;
             };
             let meters = &self.meters[holder.group];
             meters.holds.observe(machine.now().since(holder.since));
             let name = queue_name(key).unwrap_or_default();
-            let is_queued = machine.queue_ahead(name, holder.fence).is_some();
+            let is_queued = || machine.queue_ahead(name, holder.fence).is_some();
             let Some(loss) = loss(entry, outcome, &holder, is_queued) else { continue };
             meters.losses[loss as usize].increment();
             // The call that releases another client's lock logs that itself, with its caller.
@@ -250,7 +253,8 @@ impl LockLedger {
             }
             _ => {}
         }
-        places.insert(Bytes::copy_from_slice(key), place);
+        let shared_key = machine.place_row(key).map(|row| row.0.clone());
+        places.insert(shared_key.unwrap_or_else(|| Bytes::copy_from_slice(key)), place);
         None
     }
 
@@ -259,22 +263,13 @@ impl LockLedger {
         let name = queue_name(key)?;
         let group = self.meters.iter().position(|it| name.starts_with(it.prefix.as_bytes()))?;
         // In cluster version 0, nothing is stored about the keys of recipes.
-        let info = machine.place_info(key);
-        let since = info.and_then(|info| match role {
-            PlaceRole::Holds => info.granted_at,
-            PlaceRole::Waits => Some(info.joined_at),
+        let row = machine.place_row(key);
+        let since = row.and_then(|row| match role {
+            PlaceRole::Holds => row.1.granted_at,
+            PlaceRole::Waits => Some(row.1.joined_at),
         });
-        let holder = info.filter(|_| role == PlaceRole::Holds);
-        Some(Place {
-            role,
-            since: since.unwrap_or(machine.now()),
-            group,
-            fence,
-            owner: holder.map(|info| info.owner.clone()).unwrap_or_default(),
-            client: holder.map(|info| info.client.clone()).unwrap_or_default(),
-            uses_own_api: holder
-                .is_some_and(|info| info.session || info.share.is_some() || !info.owner.is_empty()),
-        })
+        let row = row.filter(|_| role == PlaceRole::Holds).cloned();
+        Some(Place { role, since: since.unwrap_or(machine.now()), group, fence, row })
     }
 
     /// The counts for each prefix, in the order of `meters`.
@@ -290,7 +285,12 @@ impl LockLedger {
 }
 
 /// Why `entry` has taken the lock from `holder`. `None` if that was a release.
-fn loss(entry: &CommandEntry, outcome: &Outcome, holder: &Place, is_queued: bool) -> Option<Loss> {
+fn loss(
+    entry: &CommandEntry,
+    outcome: &Outcome,
+    holder: &Place,
+    is_queued: impl Fn() -> bool,
+) -> Option<Loss> {
     match &entry.command {
         Command::LeaseExpire { .. } => Some(Loss::Expired),
         Command::Release(Release { forced: Some(_), .. })
@@ -303,9 +303,9 @@ fn loss(entry: &CommandEntry, outcome: &Outcome, holder: &Place, is_queued: bool
         | Command::Txn(_)
         | Command::Fenced(_)
         | Command::FencedShared { .. }
-        | Command::WriteFrom(_) => match is_queued {
+        | Command::WriteFrom(_) => match is_queued() {
             true => Some(Loss::Detached),
-            false => holder.uses_own_api.then_some(Loss::Deleted),
+            false => holder.row.as_ref().filter(|row| row.1.uses_own_api()).map(|_| Loss::Deleted),
         },
         _ => None,
     }
@@ -313,11 +313,12 @@ fn loss(entry: &CommandEntry, outcome: &Outcome, holder: &Place, is_queued: bool
 
 fn log_loss(machine: &Machine, name: &[u8], holder: &Place, loss: Loss) {
     let (_, length) = machine.queue(name, 0);
+    let names = holder.row.as_ref().map(|row| row.1.names.clone()).unwrap_or_default();
     tracing::warn!(
         lock = escaped(name),
         cause = LOSS_NAMES[loss as usize],
-        owner = escaped(holder.owner.as_bytes()),
-        client = holder.client,
+        owner = escaped(names.owner.as_bytes()),
+        client = names.client,
         // The log hides fields that are called tokens.
         fence = holder.fence,
         held_ms = machine.now().since(holder.since).as_millis() as u64,

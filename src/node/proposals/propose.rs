@@ -19,18 +19,24 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(20);
 const RESEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A call that waits for its outcome. Dropping it closes the call, but its command may still be applied.
-pub(in crate::node) struct OpenCall<'a> {
+pub(crate) struct OpenCall<'a> {
     node: &'a Node,
-    pub id: u64,
+    pub(in crate::node) id: u64,
     receiver: AnswerReceiver,
 }
 
 impl OpenCall<'_> {
-    pub async fn answer(&mut self) -> Result<Answer, Failure> {
+    pub(in crate::node) async fn answer(&mut self) -> Result<Answer, Failure> {
         match (&mut self.receiver).await {
             Ok(result) => result,
             Err(_) => Err(Failure::Stopping),
         }
+    }
+
+    /// The result of [`Node::propose_untimed`].
+    pub async fn applied(&mut self) -> Result<Applied, Failure> {
+        let answer = self.answer().await?;
+        Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 }
 
@@ -73,6 +79,23 @@ impl Node {
         self.check_disk_space(&command)?;
         let answer = self.call(principal, command).await?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
+    }
+
+    /// Appends `command` if this member leads and nothing would make it wait or refuse it. `None` if it has not:
+    /// [`Node::propose`] then handles the reason.
+    pub(crate) fn propose_at_once(
+        &self,
+        principal: Option<Principal>,
+        command: Command,
+    ) -> Option<OpenCall<'_>> {
+        let role = self.shared.role.get();
+        let leading =
+            role.leading.filter(|_| !*self.stopping.borrow() && self.has_space(&command))?;
+        self.check_disk_space(&command).and(self.check_version(&command)).ok()?;
+        let permit = self.admit_at_once(&command)?;
+        let (at, sent) = (leading.now(self.clock.as_ref()), Sent { term: role.term, stream: 0 });
+        let (call, payload) = self.open(principal, command, at, Some(sent), permit).ok()?;
+        self.append(call.id, role.term, payload).ok().map(|()| call)
     }
 
     fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {

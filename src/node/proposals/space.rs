@@ -71,14 +71,18 @@ enum Obstacle {
 }
 
 impl Node {
+    /// Whether [`Node::check_space`] accepts `command` at once.
+    pub(super) fn has_space(&self, command: &Command) -> bool {
+        self.shared.space.obstacle(command, self.store_limit_bytes()).is_none()
+    }
+
     /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
     /// and no compaction makes room. The latter raises alarm NOSPACE.
     pub(super) async fn check_space(&self, command: &Command) -> Result<(), Failure> {
-        let space = &self.shared.space;
-        let limit_bytes = self.store_limit_bytes();
-        if space.obstacle(command, limit_bytes).is_none() {
+        if self.has_space(command) {
             return Ok(());
         }
+        let (space, limit_bytes) = (&self.shared.space, self.store_limit_bytes());
         // The local state may be stale: the client may already have cleared the alarm or compacted through
         // another member. Catch up before refusing it.
         self.read_barrier().await?;

@@ -144,12 +144,22 @@ impl Node {
         Ok(Some(Permit { _units: units, _bytes: share }))
     }
 
+    /// The result of [`Node::admit`], unless `command` would have to wait.
+    pub(super) fn admit_at_once(&self, command: &Command) -> Option<Option<Permit>> {
+        let (bytes, capacity) = (command.growth_bytes(), &self.proposals.write_limit.capacity);
+        let units = capacity.clone().try_acquire_many_owned(units_of(bytes)).ok();
+        match units.and_then(|units| Some((units, self.proposals.window.try_enter(bytes)?))) {
+            Some((units, share)) => Some(Some(Permit { _units: units, _bytes: Some(share) })),
+            None => (!must_wait(command, || self.view())).then_some(None),
+        }
+    }
+
     async fn take_units(
         &self,
         command: &Command,
         bytes: u64,
     ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-        let units = u32::try_from(1 + bytes / BYTES_PER_UNIT).unwrap_or(CAPACITY).min(CAPACITY);
+        let units = units_of(bytes);
         let limit = &self.proposals.write_limit;
         if let Ok(permit) = limit.capacity.clone().try_acquire_many_owned(units) {
             return Ok(Some(permit));
@@ -204,6 +214,10 @@ impl Node {
     pub(in crate::node) fn writes_waiting(&self) -> usize {
         locked(&self.proposals.write_limit.queue).calls
     }
+}
+
+fn units_of(bytes: u64) -> u32 {
+    u32::try_from(1 + bytes / BYTES_PER_UNIT).unwrap_or(CAPACITY).min(CAPACITY)
 }
 
 /// Whether `command` must queue when the limit is reached. Renewals and releases bypass the queue, because

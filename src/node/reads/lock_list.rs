@@ -83,8 +83,10 @@ impl Node {
         let lister = &self.shared.lock_lister;
         let _turn = lister.turn.lock().await;
         let _guard = ScanGuard(lister);
+        let mut began = self.clock.monotonic();
         loop {
-            tokio::task::yield_now().await;
+            self.give_way(began).await;
+            began = self.clock.monotonic();
             let machine = self.machine();
             let mut scan = locked(&lister.scan);
             let scan = scan.get_or_insert_with(|| Scan::new(query.clone()));

@@ -7,7 +7,7 @@
 use crate::blocking::blocking;
 use crate::machine::{
     Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastPlace, QueueKey, Record, ReleaseRequest,
-    RequestState, View, Want,
+    RequestState, RequestSummary, View, Want,
 };
 use crate::node::{Failure, Node};
 use crate::types::{LeaseId, Timestamp};
@@ -137,9 +137,8 @@ impl Node {
         self.machine().session(lease).map(|session| session.epoch)
     }
 
-    /// The id and the token of each request of a session.
-    pub(crate) fn request_tokens(&self, lease: LeaseId) -> Vec<(u64, i64)> {
-        self.machine().request_tokens(lease).collect()
+    pub(crate) fn requests(&self, lease: LeaseId) -> Vec<RequestSummary> {
+        self.machine().requests(lease).collect()
     }
 
     pub(crate) fn request_state(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
@@ -161,7 +160,7 @@ impl Node {
 
     /// The request to release the lock that `key` holds.
     pub fn release_request(&self, key: &[u8]) -> Option<ReleaseRequest> {
-        self.machine().place_info(key)?.release_request.clone()
+        self.machine().place_info(key)?.release_request
     }
 
     /// The places that have left the queue `name`, newest first.

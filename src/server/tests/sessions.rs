@@ -11,7 +11,8 @@ use crate::api::grpc::status::reason_of;
 use crate::machine::{Alarm, AlarmAction, AlarmKind, Command};
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::{LeaseRevokeRequest, PutRequest};
+use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::pb::etcdserverpb::{LeaseRevokeRequest, MoveLeaderRequest, PutRequest};
 use crate::pb::holdfastpb::check_response::Standing;
 use crate::pb::holdfastpb::elections_client::ElectionsClient;
 use crate::pb::holdfastpb::hold_response::lost::Cause;
@@ -74,8 +75,13 @@ impl Stream {
         lease: i64,
         epoch: u64,
     ) -> Result<(Stream, Vec<Response>), Status> {
-        let mut stream =
-            Stream::begin(member, token, Request::Attach(Attach { lease, epoch }), lease).await?;
+        let mut stream = Stream::begin(
+            member,
+            token,
+            Request::Attach(Attach { lease, epoch, granted: Vec::new() }),
+            lease,
+        )
+        .await?;
         let mut states = Vec::new();
         loop {
             match within("a message", stream.responses.message()).await?.unwrap().response.unwrap()
@@ -243,6 +249,28 @@ async fn a_session_continues_on_another_member_after_the_leader_dies() {
 }
 
 #[tokio::test]
+async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
+    let mut members = three().await;
+    let is_invited = async |stream: &mut Stream| {
+        let status = within("the end", stream.responses.message()).await.unwrap_err();
+        assert_eq!(status.code(), Code::Unavailable);
+        status.metadata().contains_key("holdfast-attach-here")
+    };
+    let mut on_leader = Stream::open(&members[0]).await;
+    let target_id = members[1].node().identity().member_id.0;
+    let mut leader = MaintenanceClient::new(members[0].connect().await);
+    leader.move_leader(MoveLeaderRequest { target_id }).await.unwrap();
+    assert!(is_invited(&mut on_leader).await);
+
+    let leader = leader_of(&members).await;
+    members.swap(0, leader);
+    let mut on_follower = Stream::open(&members[2]).await;
+    members.remove(1).kill().await;
+    members.remove(0).kill().await;
+    assert!(!is_invited(&mut on_follower).await);
+}
+
+#[tokio::test]
 async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
     let members = three().await;
     let mut holder = Stream::open(&members[0]).await;
@@ -282,6 +310,55 @@ async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
     for id in 1..=100 {
         assert!(matches!(bystander.ask(Request::Ping(Ping { id })).await, Response::Renewed(_)));
     }
+}
+
+#[tokio::test]
+async fn attached_confirms_only_the_listed_grants_that_nothing_has_disturbed() {
+    let members = cluster(1, &[]).await;
+    let mut stream = Stream::open(&members[0]).await;
+    let mut grants = Vec::new();
+    for (id, name) in (1..).zip(["kept", "asked", "forced", "unlisted"]) {
+        grants.push(stream.take(id, &[(name, WRITE)]).await);
+    }
+    let halved = stream.take(5, &[("half", WRITE), ("other half", READ)]).await.token;
+    stream.queue(6, &[("kept", WRITE)]).await;
+    let mut locks = LocksClient::new(members[0].connect().await);
+    let force = async |locks: &mut LocksClient<_>, name: &'static str, token| {
+        let (by, reason) = ("ops".into(), "stuck".into());
+        locks
+            .force_release(ForceReleaseRequest { name: name.into(), token, by, reason })
+            .await
+            .unwrap();
+    };
+    force(&mut locks, "forced", grants[2].token).await;
+    force(&mut locks, "half", halved).await;
+    let ask =
+        RequestReleaseRequest { name: "asked".into(), by: "ops".into(), ..Default::default() };
+    locks.request_release(ask).await.unwrap();
+    // Returns the ids of the reports before Attached, and those in it.
+    let attach = async |epoch| {
+        let attach = Attach { lease: stream.lease, epoch, granted: vec![7, 6, 5, 3, 2, 1] };
+        let mut stream = Stream::begin(&members[0], "", Request::Attach(attach), 0).await.unwrap();
+        let mut reports = Vec::new();
+        loop {
+            match stream.next().await {
+                Response::Attached(attached) => return (reports, attached.granted, stream),
+                Response::Granted(it) => reports.push(("granted", it.id)),
+                Response::Queued(it) => reports.push(("queued", it.id)),
+                Response::Lost(it) => reports.push(("lost", it.id)),
+                other => panic!("{other:?}"),
+            }
+        }
+    };
+    let (reports, confirmed, mut second) = attach(2).await;
+    assert_eq!(reports, [("granted", 2), ("granted", 4), ("lost", 5), ("queued", 6)]);
+    assert_eq!(confirmed, [1]);
+    assert!(matches!(second.next().await, Response::Asked(it) if it.id == 2));
+    let detach = PutRequest { key: grants[0].places[0].key.clone(), ..PutRequest::default() };
+    KvClient::new(members[0].connect().await).put(detach).await.unwrap();
+    assert!(matches!(second.next().await, Response::Lost(it) if it.id == 1));
+    let (reports, confirmed, _) = attach(3).await;
+    assert_eq!((reports[0], confirmed), (("lost", 1), Vec::new()));
 }
 
 #[tokio::test]

@@ -211,3 +211,19 @@ fn out_of_order_records_and_reserved_keys_are_refused() {
     }
     put(key(6)).unwrap();
 }
+
+#[test]
+fn only_a_key_that_did_not_exist_before_its_batch_needs_no_removal() {
+    let mut batch = Batch::default();
+    batch.remove("old");
+    for key in ["old", "brief", "kept"] {
+        batch.create(key, "1");
+        batch.put(key, "2");
+    }
+    batch.remove("old");
+    batch.remove("brief");
+    let is_created = Vec::from_iter((0..batch.changes.len()).map(|it| batch.created.contains(&it)));
+    keep_latest(&mut batch.changes, &is_created);
+    let kept = Change::Put { key: "kept".into(), value: "2".into() };
+    assert_eq!(batch.changes, [kept, Change::Remove { key: "old".into() }]);
+}

@@ -37,7 +37,7 @@ fn session_requests() -> Lines {
     };
     [
         ("open", Open(request::Open { owner: "zoë".into(), ttl_seconds: 10 })),
-        ("attach", Attach(request::Attach { lease: LEASE, epoch: 2 })),
+        ("attach", Attach(request::Attach { lease: LEASE, epoch: 2, granted: Vec::new() })),
         ("ping", Ping(request::Ping { id: 7 })),
         ("enter", Enter(enter(false))),
         ("enter_try", Enter(enter(true))),
@@ -91,7 +91,15 @@ fn session_responses() -> Lines {
         user: "root".into(),
     };
     [
-        ("attached", Attached(response::Attached { lease: LEASE, epoch: 2, ttl_seconds: 10 })),
+        (
+            "attached",
+            Attached(response::Attached {
+                lease: LEASE,
+                epoch: 2,
+                ttl_seconds: 10,
+                granted: Vec::new(),
+            }),
+        ),
         ("renewed", Renewed(response::Renewed { ping_id: 7 })),
         ("queued", Queued(response::Queued { id: ID, token: TOKEN })),
         (

@@ -60,7 +60,12 @@ impl Player {
     pub fn play(mut self, requests: Requests) -> Responses {
         let Played { lease, ttl_seconds, ref entries, .. } = *self.session;
         let mut first: Vec<Response> = entries.values().map(|entry| entry.state.clone()).collect();
-        first.push(Response::Attached(Attached { lease, epoch: 1, ttl_seconds }));
+        first.push(Response::Attached(Attached {
+            lease,
+            epoch: 1,
+            ttl_seconds,
+            granted: Vec::new(),
+        }));
         for id in entries.keys().copied().collect::<Vec<_>>() {
             self.follow(id);
         }

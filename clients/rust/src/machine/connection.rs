@@ -115,7 +115,11 @@ impl Machine {
         self.status.refusal = None;
         self.actions.push(Action::Connect { attempt, endpoint });
         self.send(match self.status.lease {
-            Some(lease) => Request::Attach(Attach { lease: lease.id, epoch }),
+            Some(lease) => Request::Attach(Attach {
+                lease: lease.id,
+                epoch,
+                granted: self.requests.settled_grants(),
+            }),
             None => Request::Open(Open {
                 owner: self.settings.owner.clone(),
                 ttl_seconds: self.settings.ttl.as_secs_f64().ceil() as i64,
@@ -135,7 +139,8 @@ impl Machine {
 
     fn attached(&mut self, attached: &Attached) {
         let Phase::Attaching { since, reported } = &mut self.connection.phase else { return };
-        let (sent_at, reported) = (*since, std::mem::take(reported));
+        let (sent_at, mut reported) = (*since, std::mem::take(reported));
+        reported.extend(&attached.granted);
         let ttl = Duration::from_secs(attached.ttl_seconds.clamp(1, u32::MAX.into()) as u64);
         if self.status.lease.is_none() {
             self.connection.epoch = attached.epoch;
@@ -165,6 +170,12 @@ impl Machine {
         if self.now - sent_at < self.first_answer_timeout() {
             self.connection.timeouts = 0;
         }
+    }
+
+    pub(super) fn fail_and_stay(&mut self, error: Error) {
+        let endpoint = self.connection.endpoint;
+        self.fail(error);
+        self.connection.endpoint = endpoint;
     }
 
     /// Drops the stream, and decides whether and when to attach again.

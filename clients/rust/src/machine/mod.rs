@@ -91,12 +91,14 @@ pub enum Event {
     Received(u64, session_response::Response),
     /// The stream of this attempt has ended, or could not be opened.
     Failed(u64, Error),
+    /// As Failed, but the member follows a new leader. So the next attempt is at the same endpoint.
+    Moved(u64, Error),
 }
 
 /// An output of the machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Open a stream on a new connection. Messages to send follow.
+    /// Open a stream, on a new connection except after [`Event::Moved`]. Messages to send follow.
     Connect {
         /// Marks the events of this stream.
         attempt: u64,
@@ -245,7 +247,8 @@ impl Machine {
                 self.receive(response);
             }
             Event::Failed(attempt, error) if self.is_current(attempt) => self.fail(error),
-            Event::Received(..) | Event::Failed(..) => {}
+            Event::Moved(attempt, error) if self.is_current(attempt) => self.fail_and_stay(error),
+            Event::Received(..) | Event::Failed(..) | Event::Moved(..) => {}
         }
         self.advance_connection();
         self.advance_requests();

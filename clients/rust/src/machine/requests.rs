@@ -86,6 +86,13 @@ impl Requests {
         self.entries.len() > self.holding.len() + self.stopping
     }
 
+    /// The ids of the requests whose grants are complete: no Relax is open.
+    pub(super) fn settled_grants(&self) -> Vec<u64> {
+        let is_settled =
+            |it: &&Entry| it.grant.is_some() && it.loss.is_none() && it.relaxes.is_empty();
+        self.entries.values().filter(is_settled).filter_map(|entry| entry.id).collect()
+    }
+
     fn entry(&mut self, ticket: Ticket) -> &mut Entry {
         self.entries.get_mut(&ticket).expect("the sets name only requests that exist")
     }

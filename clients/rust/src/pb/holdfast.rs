@@ -173,6 +173,8 @@ pub mod session_request {
         pub lease: i64,
         #[prost(uint64, tag = "2")]
         pub epoch: u64,
+        #[prost(uint64, repeated, tag = "3")]
+        pub granted: Vec<u64>,
     }
 
     #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -268,6 +270,8 @@ pub mod session_response {
         pub epoch: u64,
         #[prost(int64, tag = "3")]
         pub ttl_seconds: i64,
+        #[prost(uint64, repeated, tag = "4")]
+        pub granted: Vec<u64>,
     }
 
     #[derive(Clone, PartialEq, Eq, prost::Message)]

@@ -8,7 +8,7 @@ use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::holdfast::convert::{ResponseBuilder, count, wire_cause};
 use crate::api::holdfast::locks::{check_size, checked_name, checked_text, checked_ttl};
 use crate::concurrency::session::messages::{Begin, FromClient, Order, OrderKind, ToClient};
-use crate::machine::{Enter, HeldPlace, Relax, Want};
+use crate::machine::{Enter, HeldPlace, MAX_SESSION_PLACES, Relax, Want};
 use crate::node::Node;
 use crate::pb::holdfastpb as pb;
 use crate::pb::holdfastpb::session_request::{self, Request};
@@ -29,8 +29,11 @@ pub(super) fn begin(first: Option<pb::SessionRequest>) -> Result<Begin, Status> 
                 ttl_seconds
             })?,
         }),
-        Some(Request::Attach(session_request::Attach { lease, epoch })) => {
-            Ok(Begin::Attach { lease: LeaseId(lease), epoch })
+        Some(Request::Attach(session_request::Attach { lease, epoch, mut granted })) => {
+            // The others are reported one by one.
+            granted.truncate(MAX_SESSION_PLACES);
+            granted.sort_unstable();
+            Ok(Begin::Attach { lease: LeaseId(lease), epoch, granted })
         }
         _ => Err(LockRefusal::Session("the first message must be open or attach").into()),
     }
@@ -104,8 +107,8 @@ fn relax(
 
 pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
     let response = match message {
-        ToClient::Attached { lease, epoch, ttl_seconds } => {
-            Response::Attached(wire::Attached { lease: lease.0, epoch, ttl_seconds })
+        ToClient::Attached { lease, epoch, ttl_seconds, granted } => {
+            Response::Attached(wire::Attached { lease: lease.0, epoch, ttl_seconds, granted })
         }
         ToClient::Renewed { ping } => Response::Renewed(wire::Renewed { ping_id: ping }),
         ToClient::Queued { id, token } => Response::Queued(wire::Queued { id, token }),

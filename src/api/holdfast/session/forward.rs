@@ -42,7 +42,7 @@ pub(super) fn to_leader(
         // Fails if the client no longer reads.
         let _ = ended.send(result);
     });
-    with_end(ReceiverStream::new(messages), end)
+    with_end(ReceiverStream::new(messages).map(|message| *message), end)
 }
 
 /// Continues after the client is gone until the leader ends the stream, so that the leader receives everything.
@@ -51,7 +51,8 @@ async fn relay(
     role: Role,
     client: SessionClient,
     mut incoming: BoxStream<'static, Incoming>,
-    to_client: mpsc::Sender<pb::SessionResponse>,
+    // Boxed, because even an idle channel has room for 64 messages.
+    to_client: mpsc::Sender<Box<pb::SessionResponse>>,
 ) -> Result<(), Status> {
     let leader =
         role.leader.and_then(|leader| node.links_to(leader)).ok_or(LockRefusal::NoLeader)?;

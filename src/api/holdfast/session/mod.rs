@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
 pub(crate) use forward::ForwardedSessions;
@@ -31,6 +32,10 @@ use crate::pb::holdfastpb as pb;
 
 /// How long a new stream may take to send its first message.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the end of a stream waits for the next leader. A failover takes a tenth of it, unless members are overloaded.
+const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+/// The trailer that [`invite_back`] sets.
+const ATTACH_HERE: &str = "holdfast-attach-here";
 /// How many messages wait between the task of a stream and its connection.
 const MAX_QUEUED_MESSAGES: usize = 32;
 
@@ -76,11 +81,28 @@ pub(super) async fn start(
         () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
     };
     let responses = match role.leader == Some(node.identity().member_id) {
-        true => serve(node, client, incoming, Some(permit)),
-        false => forward::to_leader(node, role, client, incoming, permit),
+        true => serve(node.clone(), client, incoming, Some(permit)),
+        false => forward::to_leader(node.clone(), role, client, incoming, permit),
     };
+    let responses = responses
+        .or_else(move |status| invite_back(node.clone(), role.term, status).map(Err).boxed());
     // If a message could not be read, the task has taken that for the client's end.
     Ok(responses.chain(ReceiverStream::new(failure).take(1).map(Err)).boxed())
+}
+
+/// Marks the end of a stream that has lost the leader of `term`, if this member follows the next one in time. The
+/// client can then attach over the same connection, which saves both sides most of the work of a failover.
+async fn invite_back(node: Arc<Node>, term: u64, mut status: Status) -> Status {
+    if matches!(status::reason_of(&status), Some(pb::Reason::NoLeader | pb::Reason::OutcomeUnknown))
+    {
+        let mut roles = node.watch_role();
+        let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
+        let has_next = matches!(tokio::time::timeout(NEXT_LEADER_TIMEOUT, next).await, Ok(Ok(_)));
+        if has_next && !*node.stopping().borrow() {
+            status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
+        }
+    }
+    status
 }
 
 /// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`.

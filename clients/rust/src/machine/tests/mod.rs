@@ -32,7 +32,12 @@ fn lock(name: &'static str) -> Wish {
 }
 
 fn attached(lease: i64, epoch: u64) -> Response {
-    Response::Attached(Attached { lease, epoch, ttl_seconds: TTL.as_secs() as i64 })
+    Response::Attached(Attached {
+        lease,
+        epoch,
+        ttl_seconds: TTL.as_secs() as i64,
+        granted: Vec::new(),
+    })
 }
 
 fn granted(id: u64, token: i64) -> Response {

@@ -438,3 +438,22 @@ fn an_overloaded_cluster_is_asked_again() {
     assert_eq!(scene.refuse(1, Command::Enter, Reason::TooManyRequests), "");
     assert_eq!(scene.at(1.0).tick(), "enter 2");
 }
+
+#[test]
+fn a_member_that_follows_a_new_leader_gets_the_next_attach_with_the_settled_grants() {
+    let mut scene = Scene::holding(settings());
+    for (id, name) in [(2, "relaxing"), (3, "waiting")] {
+        scene.step(Event::Enter(id, lock(name)));
+    }
+    scene.receive(granted(2, 6));
+    let relax = Relax { id: 0, name: "x".into(), weight: 1, limit: 2 };
+    assert_eq!(scene.step(Event::Relax(2, relax)), "relax 2");
+    let moved = Event::Moved(scene.attempt, Error::refusal(Reason::NoLeader, "failed"));
+    let actions = scene.machine.handle(scene.now, moved);
+    let [_, Action::Connect { endpoint: 0, .. }, Action::Send(Request::Attach(attach))] =
+        &actions[..]
+    else {
+        panic!("{actions:?}")
+    };
+    assert_eq!(attach.granted, [1]);
+}

@@ -95,9 +95,16 @@ impl Cluster {
         match request {
             Request::Open(_) | Request::Attach(_) => {
                 (*session, stream.session) = ((epoch, now + TTL), Some((lease, epoch)));
+                let known = if let Request::Attach(it) = &request { &it.granted[..] } else { &[] };
                 let own = self.places.iter().filter(|place| place.lease == lease);
-                stream.responses.extend(own.map(Place::report).map(Ok));
-                stream.responses.push_back(Ok(attached(lease, epoch)));
+                let (same, news): (Vec<_>, _) =
+                    own.partition(|it| it.holds && known.contains(&it.id));
+                stream.responses.extend(news.into_iter().map(Place::report).map(Ok));
+                let mut answer = attached(lease, epoch);
+                if let Response::Attached(answer) = &mut answer {
+                    answer.granted = same.iter().map(|place| place.id).collect();
+                }
+                stream.responses.push_back(Ok(answer));
             }
             Request::Ping(ping) => {
                 session.1 = now + TTL;

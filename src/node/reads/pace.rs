@@ -1,0 +1,77 @@
+//! Lets long reads give way to writes.
+//!
+//! Even on another thread, a read that runs without a pause takes a processor from the log and the runtime. So while
+//! entries are applied, it pauses after each step. An idle member reads at full speed.
+
+use std::time::Duration;
+
+use crate::blocking::blocking;
+use crate::node::{Failure, Node, locked};
+
+/// The pause after a step, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 2;
+const MAX_PAUSE: Duration = Duration::from_millis(20);
+/// A member is busy for this long after a read has noticed a write.
+const BUSY_FOR: Duration = Duration::from_millis(10);
+
+/// The runtime's timers last at least this long, so shorter pauses are added up.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+
+/// Shared by all long reads of a member.
+#[derive(Default)]
+pub(in crate::node) struct Pace {
+    revision: i64,
+    /// When a read noticed that revision.
+    noticed_at: Duration,
+    owed: Duration,
+}
+
+impl Pace {
+    /// The pause after a step that `took` this long, and ended `now` at `revision`.
+    fn after(&mut self, took: Duration, now: Duration, revision: i64) -> Option<Duration> {
+        if self.revision != revision {
+            (self.revision, self.noticed_at) = (revision, now);
+        }
+        if now.saturating_sub(self.noticed_at) < BUSY_FOR {
+            self.owed += took * PAUSE_FACTOR;
+        }
+        (self.owed >= MIN_PAUSE).then(|| std::mem::take(&mut self.owed).min(MAX_PAUSE))
+    }
+}
+
+impl Node {
+    /// Ends a step that began at `began`, on the monotonic clock.
+    pub(crate) async fn give_way(&self, began: Duration) {
+        let (now, revision) = (self.clock.monotonic(), self.view().revision());
+        let pause = locked(&self.shared.pace).after(now.saturating_sub(began), now, revision);
+        match pause {
+            Some(pause) => tokio::time::sleep(pause).await,
+            None => tokio::task::yield_now().await,
+        }
+    }
+
+    /// Runs a step outside the runtime, and gives way.
+    pub(crate) async fn in_background<T: Send + 'static>(
+        &self,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let began = self.clock.monotonic();
+        let done = blocking(self.writer.is_inline(), move || Ok(step())).await;
+        self.give_way(began).await;
+        done.map_err(|_| Failure::Stopping)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_pauses_in_proportion_and_only_beside_writes() {
+        let (mut pace, us) = (Pace::default(), Duration::from_micros);
+        assert_eq!(pace.after(us(300), us(300), 1), None);
+        assert_eq!(pace.after(us(300), us(600), 2), Some(us(1_200)));
+        assert_eq!(pace.after(us(900_000), us(900_600), 2), None);
+        assert_eq!(pace.after(us(900_000), us(2_000_000), 3), Some(MAX_PAUSE));
+    }
+}
