@@ -52,7 +52,7 @@ row() {
     local title=$1 case=$2 count=$3 theirs=() ours=()
     shift 3
     for _ in 1 2 3; do
-        theirs+=("$("$generator" "$case" "$count" "$duration" "${servers[@]}")")
+        theirs+=("$("$generator" "${case#session-}" "$count" "$duration" "${servers[@]}")")
         ours+=("$("$holdfast_bin" bench "$case" --clients "$count" --connections "$count" "$@" --json \
             --endpoints "$endpoints" --duration "$duration" | sed 's/.*"ops_per_second":\([0-9]*\).*/\1/')")
     done
@@ -61,8 +61,8 @@ row() {
 }
 median() { printf '%s\n' "$@" | sort -n | sed -n 2p; }
 
-echo "| case | op/s ZooKeeper | Holdfast | |"
+echo "| case | op/s ZooKeeper | Holdfast | ratio |"
 echo "| --- | --: | --: | --: |"
 row "put, 1 client" put 1 --leader
 row "put, 64 clients" put 64
-row "lock, one name, 10 clients" lock 10 --names 1
+row "one lock, 10 waiters, a session each" session-lock 10 --names 1

@@ -12,8 +12,8 @@ use super::cpu::CpuMeter;
 use super::keys::{KeySpace, seeded_rng, value};
 use super::load::{Client, Measurement, closed_loop};
 use super::{
-    BenchError, Case, Options, catch_up, elections, keep_alive, lease_calls, lease_end, queues,
-    reads, txns, watch, watch_prefix,
+    BenchError, Case, Options, catch_up, elections, hold, keep_alive, lease_calls, lease_end,
+    queues, reads, sessions, txns, watch, watch_prefix,
 };
 use crate::pb::etcdserverpb::PutRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -48,6 +48,8 @@ pub async fn run(
         Case::LeaseGrant => lease_calls::grant_only(options, channels, meter).await,
         Case::LeaseCycle => lease_calls::cycle(options, channels, meter).await,
         Case::LeaseEnd => lease_end::run(options, channels, meter).await,
+        Case::SessionLock => sessions::lock(options, channels, meter).await,
+        Case::Hold => hold::run(options, channels, meter).await,
     }
 }
 

@@ -3,7 +3,7 @@
 use http::HeaderValue;
 
 use super::connection::Connection;
-use super::{BenchError, Options};
+use super::{BenchError, Case, Options};
 use crate::client::endpoints::CALL_TIMEOUT;
 use crate::client::tls::TlsOptions;
 use crate::pb::etcdserverpb::StatusRequest;
@@ -12,6 +12,10 @@ use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 /// Open connections, distributed evenly over the endpoints.
 pub struct Channels {
     channels: Vec<Connection>,
+    /// The endpoints that the options select.
+    pub endpoints: Vec<String>,
+    /// How many connections the options request. Sessions open their own, and then there is only one here.
+    pub wanted: usize,
 }
 
 impl Channels {
@@ -28,8 +32,10 @@ impl Channels {
             true => with_role(options.leader, &endpoints, tls, token.clone()).await?,
             false => endpoints,
         };
-        let connections = options.connections(endpoints.len());
-        Channels::connect(&endpoints, tls, connections, token).await
+        let wanted = options.connections(endpoints.len());
+        let has_sessions = matches!(options.case, Case::SessionLock | Case::Hold);
+        let connections = if has_sessions { 1 } else { wanted };
+        Ok(Channels { wanted, ..Channels::connect(&endpoints, tls, connections, token).await? })
     }
 
     async fn connect(
@@ -44,7 +50,7 @@ impl Channels {
             let failed = |source| BenchError::Connect { url: url.clone(), source };
             channels.push(Connection::open(url, &dialer, token.clone()).await.map_err(failed)?);
         }
-        Ok(Channels { channels })
+        Ok(Channels { channels, endpoints: endpoints.to_vec(), wanted: connections })
     }
 
     /// The connection of client number `client`.

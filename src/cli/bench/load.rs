@@ -1,4 +1,5 @@
-//! The closed loop: each client starts its next operation after the answer to the previous one.
+//! The loop of the clients: each starts its next operation after the answer to the previous one, and at a fixed rate
+//! only when one is due.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -11,6 +12,7 @@ use tonic::Status;
 
 use super::BenchError;
 use super::cpu::{CpuMeter, CpuTime};
+use super::schedule::Schedule;
 use super::tally::{Tally, Window};
 
 /// The pause of a client after an error, so that a server that rejects at once is not flooded.
@@ -23,6 +25,8 @@ pub struct Plan {
     /// How long to measure, if `total` is not set.
     pub duration: Duration,
     pub total: Option<u64>,
+    /// Operations a second. `None`: as many as possible.
+    pub rate: Option<u32>,
     /// An operation that takes longer counts as an error.
     pub timeout: Duration,
     /// The number of separate tallies. Several tallies avoid contention between threads.
@@ -39,6 +43,11 @@ impl Plan {
 pub trait Client: Send + 'static {
     /// Runs one operation, from the first request to the last answer. It is never repeated.
     fn run_operation(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
+
+    /// When the last operation had its grant, if it went on to release a lock. At a fixed rate its latency ends there.
+    fn granted_at(&self) -> Option<Instant> {
+        None
+    }
 }
 
 /// The result of a run.
@@ -65,17 +74,21 @@ pub async fn closed_loop<C: Client>(
     meter: &CpuMeter,
 ) -> Result<Measurement, BenchError> {
     let tallies: Vec<_> = (0..plan.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
+    let schedule = plan.rate.map(Schedule::start).transpose().map_err(BenchError::Runtime)?;
     let mut running = JoinSet::new();
     for (number, client) in clients.into_iter().enumerate() {
         let tally = Arc::clone(&tallies[number % tallies.len()]);
-        running.spawn(drive(client, plan.timeout, Arc::clone(&window), tally).boxed());
+        running.spawn(drive(client, plan.timeout, window.clone(), schedule.clone(), tally).boxed());
     }
 
     tokio::time::sleep_until(window.opens_at.into()).await;
     let before = meter.read()?;
     let after = match window.closes_at() {
         Some(closes_at) => {
-            tokio::time::sleep_until(closes_at.into()).await;
+            tokio::select! {
+                () = tokio::time::sleep_until(closes_at.into()) => {}
+                Ok(()) = tokio::signal::ctrl_c(), if plan.rate.is_some() => window.close_now(),
+            }
             let after = meter.read()?;
             join(&mut running).await;
             after
@@ -105,14 +118,23 @@ async fn drive<C: Client>(
     mut client: C,
     timeout: Duration,
     window: Arc<Window>,
+    schedule: Option<Arc<Schedule>>,
     tally: Arc<Mutex<Tally>>,
 ) {
     let mut started_at = Instant::now();
-    while window.admits(started_at) {
-        let result = tokio::time::timeout(timeout, client.run_operation())
+    loop {
+        if let Some(schedule) = &schedule {
+            let Some(due_at) = schedule.next().await else { return };
+            started_at = due_at;
+        }
+        if !window.admits(started_at) {
+            return schedule.iter().for_each(|schedule| schedule.end());
+        }
+        let result = tokio::time::timeout_at((started_at + timeout).into(), client.run_operation())
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("given up by the generator")));
-        let ended = Instant::now();
+        let granted_at = client.granted_at().filter(|_| schedule.is_some() && result.is_ok());
+        let ended = granted_at.unwrap_or_else(Instant::now);
         tally.lock().unwrap_or_else(PoisonError::into_inner).record(
             &window,
             started_at,
@@ -161,6 +183,7 @@ mod tests {
             warmup: Duration::ZERO,
             duration: Duration::ZERO,
             total: Some(total),
+            rate: None,
             timeout: Duration::from_millis(20),
             shards: 1,
         }
@@ -180,6 +203,29 @@ mod tests {
         assert_eq!(calls.load(Ordering::Relaxed), 30);
         assert_eq!(measurement.tally.operations, 20);
         assert_eq!(measurement.tally.errors.kinds["Unavailable: no leader"], 10);
+    }
+
+    /// Stalls once.
+    struct Stalling(Option<Duration>);
+
+    impl Client for Stalling {
+        async fn run_operation(&mut self) -> Result<(), Status> {
+            if let Some(stall) = self.0.take() {
+                tokio::time::sleep(stall).await;
+            }
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn at_a_fixed_rate_a_stall_delays_all_operations_that_became_due_meanwhile() {
+        let plan = Plan { rate: Some(1_000), timeout: Duration::from_secs(60), ..plan(100) };
+        let (clients, meter) =
+            (vec![Stalling(Some(Duration::from_millis(200)))], CpuMeter::new(&[]));
+        let measurement = closed_loop(clients, &plan, plan.window().into(), &meter.unwrap()).await;
+        let latencies = measurement.unwrap().tally.latencies;
+        assert_eq!(latencies.len(), 100);
+        assert!(latencies.min() >= 100_000, "{} µs", latencies.min());
     }
 
     #[tokio::test]

@@ -1,11 +1,10 @@
-//! `bench`: a closed-loop load generator for any etcd v3 endpoints.
+//! `bench`: a load generator for any etcd v3 endpoints.
 //!
-//! Each client runs one operation at a time and starts the next one when it has the answer. So the result is
-//! the maximum throughput for this number of clients, not a requested rate. The latency at a fixed rate may be
-//! worse.
+//! Each client runs one operation at a time. It starts the next one when it has the answer, so the result is the
+//! maximum throughput for this number of clients; or, with `--rate`, when the next one is due.
 //!
-//! Only the generated API clients are used, so the same generator can measure a real etcd. A run leaves its
-//! keys behind, below `--prefix`.
+//! Except for sessions, only the generated API clients are used, so the same generator can measure a real etcd. A run
+//! leaves its keys behind, below `--prefix`.
 
 // A benchmark measures real time and never runs in a simulation.
 #![allow(clippy::disallowed_methods)]
@@ -16,6 +15,7 @@ mod channels;
 mod connection;
 mod cpu;
 mod elections;
+mod hold;
 mod keep_alive;
 mod keys;
 mod lease_calls;
@@ -25,6 +25,8 @@ mod load;
 mod queues;
 mod reads;
 mod report;
+mod schedule;
+mod sessions;
 mod tally;
 mod txns;
 mod watch;
@@ -34,6 +36,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::ClusterOptions;
@@ -97,6 +100,21 @@ pub enum Case {
     /// Every client lets a lease with one key expire, all at the same time, once. An operation is one delete
     /// event; its latency counts from the end of the lease's TTL
     LeaseEnd,
+    /// As lock, with Holdfast's own client and a session for each connection. A client asks again without waiting
+    /// for its release
+    SessionLock,
+    /// Every client is a session that holds its share of as many locks as the key space has keys, until the duration
+    /// ends or SIGINT. Then --others of them expire together, and --names of their locks [default: one each] have
+    /// a waiter, whose latency counts from the end of the TTL
+    Hold,
+}
+
+impl Case {
+    /// Whether the measured operations are the calls of the clients, not events that follow from other calls.
+    fn is_a_loop(self) -> bool {
+        use Case::{CatchUp, Hold, LeaseEnd, Observe, Watch, WatchPrefix};
+        !matches!(self, Observe | Watch | WatchPrefix | CatchUp | LeaseEnd | Hold)
+    }
 }
 
 /// The command line of `bench`.
@@ -125,6 +143,12 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     total: Option<u64>,
 
+    /// Start this many operations a second in all, and count the latency of each from when it was due, for a lock
+    /// until its grant. Needs enough
+    /// clients for those that are under way. SIGINT ends the run early [default: as many as possible]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+
     /// Seconds under load before the measurement starts
     #[arg(long, default_value = "1", value_parser = seconds)]
     warmup: Duration,
@@ -145,9 +169,13 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     names: Option<u32>,
 
-    /// Number of other leases that stay alive, for lease-end
+    /// Number of other leases that stay alive, for lease-end; of sessions that expire, for hold
     #[arg(long, default_value_t = 0)]
     others: u32,
+
+    /// Time to live of sessions, as in 30s
+    #[arg(long, default_value = "10s", value_parser = duration::parse)]
+    ttl: Duration,
 
     /// Only use endpoints whose member is not the leader at the start
     #[arg(long)]
@@ -177,7 +205,8 @@ impl Options {
     /// The number of connections for this many endpoints.
     fn connections(&self, endpoints: usize) -> usize {
         let default = self.clients.min(u32::try_from(endpoints).unwrap_or(u32::MAX));
-        self.connections.unwrap_or(default) as usize
+        let sessions = (self.case == Case::Hold).then_some(self.clients);
+        sessions.or(self.connections).unwrap_or(default) as usize
     }
 
     fn plan(&self) -> Plan {
@@ -185,6 +214,7 @@ impl Options {
             warmup: self.warmup,
             duration: self.duration,
             total: self.total,
+            rate: self.rate,
             timeout: self.timeout.or(self.cluster.command_timeout).unwrap_or(TIMEOUT),
             shards: self.threads as usize,
         }
@@ -200,6 +230,10 @@ enum BenchError {
     Connect { url: String, source: std::io::Error },
     #[error("{what}: {}", reason(source))]
     Prepare { what: &'static str, source: tonic::Status },
+    #[error(transparent)]
+    Locks(#[from] holdfast_client::Error),
+    #[error("this benchmark has no rate that could be fixed: leave out --rate")]
+    NoRate,
     #[error("no member is a follower")]
     NoFollower,
     #[error("none of the endpoints is the leader")]
@@ -244,11 +278,17 @@ fn runtime(options: &Options) -> Result<Runtime, BenchError> {
 }
 
 async fn measure(options: &Options) -> Result<Report, BenchError> {
+    if options.rate.is_some() && !options.case.is_a_loop() {
+        return Err(BenchError::NoRate);
+    }
+    // Each connection takes a file. If this fails, so does the connection that needs it.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let meter = CpuMeter::new(&options.pids)?;
     let measurement = async {
         let channels = Channels::open(options).await?;
         let measurement = cases::run(options, &channels, &meter).await?;
-        Ok(Report::new(options, channels.len(), measurement))
+        Ok(Report::new(options, channels.wanted, measurement))
     };
     match measurement.await {
         Err(error @ (BenchError::Connect { .. } | BenchError::Prepare { .. })) => {

@@ -34,7 +34,7 @@ fn names(options: &Options) -> usize {
 }
 
 /// When each lock or election was last released, and the durations of all hand-overs.
-struct HandOvers {
+pub struct HandOvers {
     opens_at: Instant,
     released_at: Vec<Mutex<Option<Instant>>>,
     took: Mutex<Histogram<u64>>,
@@ -42,7 +42,7 @@ struct HandOvers {
 
 impl HandOvers {
     /// Returns `None` if no client waits for another.
-    fn new(options: &Options) -> Option<Arc<HandOvers>> {
+    pub fn new(options: &Options) -> Option<Arc<HandOvers>> {
         let names = names(options);
         (names < options.clients as usize).then(|| {
             Arc::new(HandOvers {
@@ -54,12 +54,12 @@ impl HandOvers {
     }
 
     /// Records that client `number` is about to send Unlock or Resign.
-    fn record_release(&self, number: usize) {
+    pub fn record_release(&self, number: usize) {
         *locked(&self.released_at[number % self.released_at.len()]) = Some(Instant::now());
     }
 
     /// Records that client `number` has become the holder, which completes a hand-over.
-    fn record_acquire(&self, number: usize) {
+    pub fn record_acquire(&self, number: usize) {
         let released_at = locked(&self.released_at[number % self.released_at.len()]).take();
         if let Some(released_at) = released_at.filter(|released_at| *released_at >= self.opens_at) {
             let took = u64::try_from(released_at.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -67,7 +67,7 @@ impl HandOvers {
         }
     }
 
-    fn add_metrics(&self, measurement: &mut Measurement) {
+    pub fn add_metrics(&self, measurement: &mut Measurement) {
         let took = locked(&self.took);
         let ms = |quantile| took.value_at_quantile(quantile) as f64 / 1_000.0;
         measurement.extra_metrics.insert("hand_over_p50_ms", ms(0.5));
@@ -75,7 +75,7 @@ impl HandOvers {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -83,18 +83,24 @@ struct Lock {
     number: usize,
     locks: LockClient<Connection>,
     request: LockRequest,
+    granted_at: Option<Instant>,
     hand_overs: Option<Arc<HandOvers>>,
 }
 
 impl Client for Lock {
     async fn run_operation(&mut self) -> Result<(), Status> {
         let key = self.locks.lock(self.request.clone()).await?.into_inner().key;
+        self.granted_at = Some(Instant::now());
         if let Some(hand_overs) = &self.hand_overs {
             hand_overs.record_acquire(self.number);
             hand_overs.record_release(self.number);
         }
         self.locks.unlock(UnlockRequest { key }).await?;
         Ok(())
+    }
+
+    fn granted_at(&self) -> Option<Instant> {
+        self.granted_at
     }
 }
 
@@ -108,6 +114,7 @@ pub async fn lock(
     let mut measurement = drive(options, meter, |number| Lock {
         number,
         locks: LockClient::new(channels.for_client(number)),
+        granted_at: None,
         request: LockRequest {
             name: name(options, "lock", number),
             lease: leases.for_client(number),

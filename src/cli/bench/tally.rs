@@ -6,6 +6,7 @@
 //! number, exactly the operations that started after the warm-up count.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,8 @@ pub struct Window {
 }
 
 enum End {
-    At(Instant),
+    /// The planned time, and an earlier one.
+    At(Instant, OnceLock<Instant>),
     /// The number of operations that may still start.
     After(AtomicU64),
 }
@@ -33,23 +35,30 @@ impl Window {
         let opens_at = Instant::now() + warmup;
         let end = match total {
             Some(total) => End::After(AtomicU64::new(total)),
-            None => End::At(opens_at + duration),
+            None => End::At(opens_at + duration, OnceLock::new()),
         };
         Window { opens_at, end }
     }
 
     /// When the window closes, if this is known in advance.
     pub fn closes_at(&self) -> Option<Instant> {
-        match self.end {
-            End::At(closes_at) => Some(closes_at),
+        match &self.end {
+            End::At(planned, earlier) => Some(*earlier.get().unwrap_or(planned)),
             End::After(_) => None,
+        }
+    }
+
+    /// Closes a window that has a duration.
+    pub fn close_now(&self) {
+        if let End::At(_, earlier) = &self.end {
+            earlier.get_or_init(Instant::now);
         }
     }
 
     /// Whether an operation may start at `now`. Counts it if the number of operations is limited.
     pub fn admits(&self, now: Instant) -> bool {
         match &self.end {
-            End::At(closes_at) => now < *closes_at,
+            End::At(..) => Some(now) < self.closes_at(),
             End::After(_) if now < self.opens_at => true,
             End::After(left) => left
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
@@ -85,9 +94,9 @@ impl Tally {
         ended: Instant,
         result: Result<(), &Status>,
     ) {
-        let (is_measured, counts_for_throughput) = match window.end {
-            End::At(closes_at) => (ended >= window.opens_at, ended <= closes_at),
-            End::After(_) => (started_at >= window.opens_at, true),
+        let (is_measured, counts_for_throughput) = match window.closes_at() {
+            Some(closes_at) => (ended >= window.opens_at, ended <= closes_at),
+            None => (started_at >= window.opens_at, true),
         };
         if !is_measured {
             return;

@@ -1,0 +1,79 @@
+"""Locks between distant members, against the time that no protocol can avoid."""
+
+import os
+import socket
+import statistics
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from members import Cluster, free_ports, running
+from rates import Setup, in_turn, median
+
+SAMPLES = 100
+
+
+def median_ms(step: Callable[[], object]) -> float:
+    times = []
+    for _ in range(SAMPLES):
+        began = time.perf_counter()
+        step()
+        times.append(time.perf_counter() - began)
+    return statistics.median(times) * 1000
+
+
+def round_trip_ms(listener: socket.socket, port: int, work: Callable[[], object]) -> float:
+    """From sending a byte to `port`, which leads to `listener`, until it returns after `work`."""
+
+    def echo() -> None:
+        with listener.accept()[0] as far:
+            while byte := far.recv(1):
+                work()
+                far.send(byte)
+
+    threading.Thread(target=echo, daemon=True).start()
+    with socket.create_connection(("127.0.0.1", port)) as near:
+        return median_ms(lambda: (near.send(b"."), near.recv(1)))
+
+
+def floor_ms(listener: socket.socket, delayed_port: int, folder: Path) -> float:
+    """A round trip to the leader, and one to a follower that overwrites and syncs a block."""
+    with (folder / "synced").open("wb", buffering=0) as file:
+
+        def sync() -> None:
+            os.pwrite(file.fileno(), bytes(128), 0)
+            os.fdatasync(file.fileno())
+
+        to_leader = round_trip_ms(listener, listener.getsockname()[1], lambda: None)
+        return to_leader + round_trip_ms(listener, delayed_port, sync)
+
+
+def distances(setup: Setup) -> Iterator[str]:
+    yield "| round trip | floor ms | lock | ratio | hand-over | ratio |"
+    yield "| --- | --: | --: | --: | --: | --: |"
+    for ms in (2, 30):
+        with Cluster(setup.holdfast, setup.generator) as cluster:
+            proxy = cluster.folder / "delay"
+            source = Path(__file__).parent / "delay.rs"
+            subprocess.run(["rustc", "--edition=2024", "-O", "-o", proxy, source], check=True)
+            listener = cluster.enter_context(socket.create_server(("127.0.0.1", 0)))
+            targets = [*cluster.peer_ports[:3], listener.getsockname()[1]]
+            ports = free_ports(4)
+            pairs = [f"{port}:{target}" for port, target in zip(ports, targets, strict=True)]
+            delay = cluster.enter_context(running([proxy, ms * 500, *pairs]))
+            assert delay.stdout and delay.stdout.readline()
+            cluster.advertised_ports = ports
+            cluster.start()
+            cluster.wait_for_sessions()
+            floor = floor_ms(listener, ports[3], cluster.folder)
+            cases = ["--clients 1", "--clients 10 --connections 10 --names 1"]
+            alone, queued = in_turn(
+                setup, [(cluster, f"session-lock --leader {it}") for it in cases]
+            )
+        lock, hand_over = median(alone, "p50_ms"), median(queued, "hand_over_p50_ms")
+        yield (
+            f"| {ms} ms | {floor:.1f} | {lock:.1f} | {lock / floor:.2f} x "
+            f"| {hand_over:.1f} | {hand_over / floor:.2f} x |"
+        )

@@ -1,0 +1,87 @@
+//! The benchmark `session-lock`: the locks of `lock`, taken with Holdfast's own client.
+//!
+//! A task asks again without waiting for its release. Its next grant shows that the release was committed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use holdfast_client::Client as Session;
+use tokio::runtime::Handle;
+use tonic::Status;
+
+use super::cases::drive;
+use super::channels::Channels;
+use super::cpu::CpuMeter;
+use super::load::{Client, Measurement};
+use super::queues::{HandOvers, name};
+use super::{BenchError, Options};
+
+/// How many sessions are opened or closed at a time.
+const CALLS_IN_FLIGHT: usize = 64;
+
+/// Opens `count` sessions that begin at the endpoints in turn. Without a `runtime`, each has its own thread.
+pub async fn open(
+    options: &Options,
+    channels: &Channels,
+    count: usize,
+    runtime: Option<&Handle>,
+) -> Result<Vec<Session>, BenchError> {
+    let mut urls = channels.endpoints.clone();
+    let mut configs = Vec::new();
+    for _ in 0..urls.len() {
+        let config =
+            options.cluster.open_only(&urls)?.session_config().owner("bench").ttl(options.ttl);
+        configs.push(runtime.into_iter().fold(config, |config, it| config.runtime(it.clone())));
+        urls.rotate_left(1);
+    }
+    let opened = stream::iter(configs.into_iter().cycle().take(count)).map(|it| it.connect());
+    Ok(opened.buffered(CALLS_IN_FLIGHT).try_collect().await?)
+}
+
+struct Lock {
+    number: usize,
+    session: Session,
+    name: Bytes,
+    hand_overs: Option<Arc<HandOvers>>,
+}
+
+impl Client for Lock {
+    async fn run_operation(&mut self) -> Result<(), Status> {
+        let held = self.session.lock(&self.name).acquire().await;
+        let _held = held.map_err(|error| Status::unavailable(error.to_string()))?;
+        if let Some(hand_overs) = &self.hand_overs {
+            hand_overs.record_acquire(self.number);
+            hand_overs.record_release(self.number);
+        }
+        Ok(())
+    }
+}
+
+pub async fn lock(
+    options: &Options,
+    channels: &Channels,
+    meter: &CpuMeter,
+) -> Result<Measurement, BenchError> {
+    // One session is set up as in an application. More share the generator's threads.
+    let runtime = (channels.wanted > 1).then(Handle::current);
+    let sessions = open(options, channels, channels.wanted, runtime.as_ref()).await?;
+    let hand_overs = HandOvers::new(options);
+    let mut measurement = drive(options, meter, |number| Lock {
+        number,
+        session: sessions[number % sessions.len()].clone(),
+        name: name(options, "lock", number),
+        hand_overs: hand_overs.clone(),
+    })
+    .await?;
+    if let Some(hand_overs) = hand_overs {
+        hand_overs.add_metrics(&mut measurement);
+    }
+    let mut closed = stream::iter(&sessions).map(Session::close).buffer_unordered(CALLS_IN_FLIGHT);
+    while let Some(result) = closed.next().await {
+        if let Err(error) = result {
+            measurement.tally.errors.add_kind(format!("closing a session: {error}"), 1);
+        }
+    }
+    Ok(measurement)
+}
