@@ -107,7 +107,15 @@ pub mod concurrency {
                         }
                     }
                 };
-                request::Request { caller, name, lease, client, until, kind }
+                request::Request {
+                    caller,
+                    name,
+                    lease,
+                    client,
+                    until,
+                    kind,
+                    memory: Default::default(),
+                }
             }
         }
     }

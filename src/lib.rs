@@ -6,6 +6,7 @@
 pub mod api;
 pub mod backup;
 mod blocking;
+mod budget;
 pub mod cli;
 mod client;
 pub mod clock;

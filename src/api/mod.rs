@@ -55,6 +55,7 @@ use self::grpc::callers;
 use self::grpc::dispatch::{Dispatch, GatedCall, Services};
 use self::grpc::gate::{Gate, GateState};
 use self::grpc::reflection::Reflection;
+use self::grpc::request_memory::RequestLimits;
 use self::http::cors::Origins;
 use self::http::gateway::Gateway;
 use self::http::{hosts, origin, routes, ui, unread_body};
@@ -168,6 +169,10 @@ impl Api {
             learner: self.node.learner(),
             calls: self.calls.clone(),
             turns: CallTurns::default(),
+            limits: RequestLimits {
+                max_message_bytes: self.receive_bytes(),
+                max_txn_ops: self.node.limits().max_txn_ops,
+            },
         }
     }
 

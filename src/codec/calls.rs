@@ -8,7 +8,8 @@
 //! frames -> tonic -> Bytes -> request -> service -> response -> Box<dyn AnyMessage> -> tonic -> frames
 //! ```
 //!
-//! The server answers the most common form of a call without tonic ([`unary`]). Streams use tonic's generic code.
+//! The server answers the most common form of a call without tonic ([`unary`]). Streams are decoded by tonic's generic
+//! code, and encoded by [`stream`].
 
 use std::marker::PhantomData;
 
@@ -28,6 +29,7 @@ use tonic::codegen::{EnabledCompressionEncodings, StdError};
 use tonic::server::{ServerStreamingService, StreamingService, UnaryService};
 use tonic::{Request, Response, Status};
 
+use super::stream::{self, Detached};
 use super::unary::{self, UnaryBody};
 use super::{AnyMessage, LeanCodec, buffers};
 
@@ -97,6 +99,10 @@ struct Limits {
 }
 
 impl Limits {
+    fn max_encoded_bytes(self) -> usize {
+        self.encoded_bytes.unwrap_or(u32::MAX as usize)
+    }
+
     fn apply<C: Codec>(self, codec: C) -> tonic::server::Grpc<C> {
         tonic::server::Grpc::new(codec)
             .apply_compression_config(self.accepted, self.sent)
@@ -175,7 +181,9 @@ where
         B: HttpBody + Send + 'static,
         B::Error: Into<StdError> + Send,
     {
-        self.limits.apply(LeanCodec::default()).server_streaming(service, request).await
+        let mut grpc = self.limits.apply(LeanCodec::default());
+        let response = grpc.server_streaming(Detached(service), request).await;
+        stream::attach::<T>(response, self.limits.max_encoded_bytes())
     }
 
     pub async fn streaming<S, B>(
@@ -189,7 +197,9 @@ where
         B: HttpBody + Send + 'static,
         B::Error: Into<StdError> + Send,
     {
-        self.limits.apply(LeanCodec::default()).streaming(service, request).await
+        let mut grpc = self.limits.apply(LeanCodec::default());
+        let response = grpc.streaming(Detached(service), request).await;
+        stream::attach::<T>(response, self.limits.max_encoded_bytes())
     }
 }
 
@@ -220,10 +230,9 @@ fn encode(
     limits: Limits,
 ) -> Result<http::Response<Body>, Status> {
     let (metadata, message, extensions) = response.into_parts();
-    let max_bytes = limits.encoded_bytes.unwrap_or(u32::MAX as usize);
-    let body = UnaryBody::encode(&*message, max_bytes).map_err(|bytes| {
-        Status::out_of_range(format!("the response has {bytes} bytes, the limit is {max_bytes}"))
-    })?;
+    let max_bytes = limits.max_encoded_bytes();
+    let body = UnaryBody::encode(&*message, max_bytes)
+        .map_err(|bytes| super::too_large(bytes, max_bytes))?;
     let mut response = http::Response::new(Body::new(body));
     *response.extensions_mut() = extensions;
     *response.headers_mut() = metadata.into_headers();

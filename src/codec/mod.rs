@@ -5,6 +5,7 @@
 //! the generated code.
 
 pub mod calls;
+mod stream;
 pub mod unary;
 
 use std::marker::PhantomData;
@@ -22,6 +23,10 @@ const YIELD_BYTES: usize = 32 * 1024;
 
 pub fn buffers() -> BufferSettings {
     BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES)
+}
+
+fn too_large(bytes: usize, max_bytes: usize) -> Status {
+    Status::out_of_range(format!("the response has {bytes} bytes, the limit is {max_bytes}"))
 }
 
 /// A message whose type is erased.

@@ -19,6 +19,9 @@ use super::AnyMessage;
 /// The size of a message's prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
+/// The largest frame that a server accepts.
+const MAX_FRAME_BYTES: usize = 16 << 10;
+
 type NextFrame = Option<Result<Frame<Bytes>, Status>>;
 
 /// Reads the only message of `body`, of `max_bytes` at most.
@@ -33,6 +36,11 @@ pub async fn read_message(mut body: Body, max_bytes: usize) -> Result<Bytes, Bod
         return Err(Body::new(ReplayBody { frames: [first].into(), rest: body }));
     };
     match next_frame(&mut body).await {
+        // A message that took several frames was assembled in a buffer of its own.
+        None if message.len() > MAX_FRAME_BYTES => {
+            let frame = first.and_then(|frame| frame.ok()?.into_data().ok());
+            Ok(frame.expect("it has the message").slice(PREFIX_BYTES..))
+        }
         // Copied, because a call that waits must not keep the connection's buffer.
         None => Ok(Bytes::copy_from_slice(message)),
         second => Err(Body::new(ReplayBody { frames: [first, second].into(), rest: body })),
@@ -76,6 +84,21 @@ impl http_body::Body for ReplayBody {
     }
 }
 
+/// Appends `message` with its prefix to `frame`. Fails like [`UnaryBody::encode`].
+pub(super) fn append_message(
+    message: &(impl AnyMessage + ?Sized),
+    max_bytes: usize,
+    frame: &mut Vec<u8>,
+) -> Result<(), usize> {
+    let length = message.encoded_bytes();
+    let prefix = u32::try_from(length).ok().filter(|_| length <= max_bytes).ok_or(length)?;
+    frame.reserve(PREFIX_BYTES + length);
+    frame.put_u8(0);
+    frame.put_u32(prefix);
+    message.append_to(frame);
+    Ok(())
+}
+
 /// The body of a successful call: one message, then the status OK.
 #[derive(Clone)]
 pub struct UnaryBody {
@@ -90,12 +113,8 @@ impl UnaryBody {
     ///
     /// Returns the encoded length if it exceeds `max_bytes` or gRPC's limit.
     pub fn encode(message: &dyn AnyMessage, max_bytes: usize) -> Result<UnaryBody, usize> {
-        let length = message.encoded_bytes();
-        let prefix = u32::try_from(length).ok().filter(|_| length <= max_bytes).ok_or(length)?;
-        let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
-        encoded.put_u8(0);
-        encoded.put_u32(prefix);
-        message.append_to(&mut encoded);
+        let mut encoded = Vec::new();
+        append_message(message, max_bytes, &mut encoded)?;
         Ok(UnaryBody { message: Some(encoded.into()), has_ended: false })
     }
 }

@@ -174,7 +174,7 @@ struct Task {
 
 impl Task {
     async fn run(mut self, request: Request, mut response: ResponseSender) {
-        let renew_while = request.kind.renew_while();
+        let (renew_while, _memory) = (request.kind.renew_while(), request.memory.clone());
         let entered = self.enter(request, &mut response).await;
         let deferred_response = match entered {
             Some(Ok(granted)) => {

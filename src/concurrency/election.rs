@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 
+use crate::budget::Charge;
 use crate::machine::{
     Candidacy, Range, RangeReply, Record, names_lease, names_request, queue_name, queue_range,
 };
@@ -22,6 +23,9 @@ pub async fn leader(node: &Node, name: &[u8]) -> Result<(Option<Record>, i64), F
         queue.view.revision(),
     ))
 }
+
+/// A candidate in both maps, apart from the name in its key.
+const CANDIDATE_BYTES: usize = 224;
 
 /// The candidates of one election, ordered by age.
 struct Candidates {
@@ -57,6 +61,10 @@ impl Candidates {
         let mut candidates = Candidates { name, by_create_revision, create_revisions };
         reply.records.iter().try_for_each(|record| candidates.apply(node, record))?;
         Some(candidates)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.create_revisions.len() * (CANDIDATE_BYTES + self.name.len())
     }
 
     fn first(&self) -> Option<&(Record, Candidacy)> {
@@ -114,6 +122,8 @@ pub struct Observer {
     watch: WatchStream,
     /// States that have not been returned yet.
     pending: VecDeque<ElectionState>,
+    /// For the candidates.
+    charge: Charge,
 }
 
 /// The state of an election at a revision.
@@ -153,7 +163,16 @@ impl Observer {
         let mut watch = node.hub().stream(Duration::from_secs(600));
         let spec = WatchSpec::new(queue_range(&name), revision + 1);
         watch.create(spec).map_err(|_| Failure::TooManyRequests)?;
-        Ok(Observer { candidates, watch, pending })
+        Ok(Observer { candidates, watch, pending, charge: Charge::default() })
+    }
+
+    /// Charges the observer's memory to the account of `charge`, unless that may have no more.
+    pub(crate) fn within(mut self, mut charge: Charge) -> Result<Observer, Failure> {
+        if !charge.grow_lasting(self.candidates.memory_bytes()) {
+            return Err(Failure::TooManyRequests);
+        }
+        self.watch.charge_to(charge.sibling());
+        Ok(Observer { charge, ..self })
     }
 
     /// All states from now on. The stream ends after a failure.
@@ -182,7 +201,11 @@ impl Observer {
             match self.next(node).await {
                 Some(election) => return Ok(election),
                 // The history that it needed is compacted. Continue with the current state.
-                None => *self = Observer::begin(node, self.candidates.name.clone()).await?,
+                None => {
+                    let restarted = Observer::begin(node, self.candidates.name.clone()).await?;
+                    self.charge.resize(0);
+                    *self = restarted.within(self.charge.sibling())?;
+                }
             }
         }
     }
@@ -230,6 +253,7 @@ impl Observer {
                             revision: main(&events[0]),
                         });
                     }
+                    self.charge.resize(self.candidates.memory_bytes());
                 }
                 Delivery::Compacted { .. } => return None,
                 Delivery::Progress { .. } => {}

@@ -25,6 +25,7 @@ use super::QueueServices;
 use super::call::{self, EnterFailure, Granted, wait_for_deadline};
 use super::locks::{self, NotGranted, Wait};
 use super::request::{JoinInfo, Kind, Request, Terms};
+use crate::budget::CallMemory;
 use crate::machine::{Command, ForcedRelease, Principal, Release, ReleaseRequest, Reply};
 use crate::mutant;
 use crate::node::{Caller, Failure, Node, Waiter, until_true};
@@ -50,6 +51,8 @@ pub struct Open {
     pub wait: Wait,
     /// See [`Kind`]. The client then renews its lease while it waits.
     pub keep_place: bool,
+    /// See [`Request::memory`].
+    pub memory: CallMemory,
 }
 
 /// A message from the client.
@@ -418,12 +421,12 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
 
 /// The call that acquires the lock for a stream.
 fn request(open: Open, joined: oneshot::Sender<JoinInfo>) -> Request {
-    let Open { caller, name, lease, ttl_seconds, owner, client, wait, keep_place } = open;
+    let Open { caller, name, lease, ttl_seconds, owner, client, wait, keep_place, memory } = open;
     let kind = Kind::Hold {
         terms: Terms { owner, ttl_seconds, if_taken: wait.if_taken(joined) },
         keep_place,
     };
-    Request { caller, name, lease, client, until: None, kind }
+    Request { caller, name, lease, client, until: None, kind, memory }
 }
 
 fn seconds(seconds: i64) -> Duration {

@@ -11,6 +11,7 @@ use super::QueueServices;
 use super::call::{self, EnterFailure, GrantUndo, Granted};
 use super::election::is_attached;
 use super::request::{IfTaken, JoinInfo, Request};
+use crate::budget::Charge;
 use crate::machine::{
     Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     queue_key, queue_name, queue_range,
@@ -29,6 +30,8 @@ const MAX_FORCED_SHOWN: usize = 16;
 const MAX_QUEUES_SCANNED: usize = 10_000;
 /// The maximum number of locks at the start of a watch.
 const MAX_WATCHED_LOCKS: usize = 1_000;
+/// What a watch needs for a name in one of its collections, apart from its bytes.
+const WATCHED_NAME_BYTES: usize = 64;
 /// How long to wait until the holder has received a release request.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -377,6 +380,8 @@ pub struct LockWatch {
     pending: VecDeque<Bytes>,
     /// Locks to report even if they are free: the initial set, and those last reported as held.
     reported: BTreeSet<Bytes>,
+    /// For these names.
+    charge: Charge,
 }
 
 /// Why a watch cannot start.
@@ -409,7 +414,29 @@ impl LockWatch {
         let spec = WatchSpec::new(scope.range(), revision + 1);
         watch.create(spec).map_err(|_| failed(Failure::TooManyRequests))?;
         let reported = names.iter().cloned().collect();
-        Ok(LockWatch { scope, watch, started_at, pending: names.into(), reported })
+        Ok(LockWatch {
+            scope,
+            watch,
+            started_at,
+            pending: names.into(),
+            reported,
+            charge: Charge::default(),
+        })
+    }
+
+    /// Charges the watch's memory to the account of `charge`, unless that may have no more.
+    pub(crate) fn within(mut self, mut charge: Charge) -> Result<LockWatch, WatchFailure> {
+        if !charge.grow_lasting(self.memory_bytes()) {
+            return Err(WatchFailure::Failed(Failure::TooManyRequests));
+        }
+        self.watch.charge_to(charge.sibling());
+        Ok(LockWatch { charge, ..self })
+    }
+
+    /// An estimate, which takes the newest name for typical.
+    fn memory_bytes(&self) -> usize {
+        let name_bytes = self.pending.back().or(self.reported.last()).map_or(0, Bytes::len);
+        (self.pending.len() + self.reported.len()) * (WATCHED_NAME_BYTES + name_bytes)
     }
 
     /// Whether all locks that existed at the start were returned.
@@ -438,6 +465,7 @@ impl LockWatch {
                         .map(Bytes::copy_from_slice)
                         .collect();
                     self.pending.extend(names);
+                    self.charge.resize(self.memory_bytes());
                 }
                 // The watch fell behind a compaction. Restart from the current state, and also report locks that
                 // have disappeared since.
@@ -447,7 +475,8 @@ impl LockWatch {
                         .pending
                         .extend(self.reported.difference(&restarted.reported).cloned());
                     restarted.reported.append(&mut self.reported);
-                    *self = restarted;
+                    self.charge.resize(0);
+                    *self = restarted.within(self.charge.sibling())?;
                 }
                 Delivery::Progress { .. } => {}
             }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::budget::CallMemory;
 use crate::machine::{Enqueue, Join, JoinKind};
 use crate::node::Caller;
 use crate::types::LeaseId;
@@ -27,6 +28,8 @@ pub struct Request {
     /// When the call must give up, so that the caller receives the response in time.
     pub until: Option<Instant>,
     pub kind: Kind,
+    /// Kept until the call is undone, so that cancelled calls count against the client budget, too.
+    pub memory: CallMemory,
 }
 
 /// The RPC that the client has called.

@@ -10,8 +10,8 @@ use super::process::word_after;
 const GROUPS: [(&str, &str); 2] =
     [("/sys/fs/cgroup", "memory.max"), ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")];
 
-/// The smallest of the machine's memory and the limits of this process's control groups, such as those of a
-/// container. `None` if the system reports none of them.
+/// The smallest of the machine's memory, the limits of this process's control groups, such as those of a
+/// container, and its `ulimit -d`. `None` if the system reports none of them.
 pub fn memory_limit_bytes() -> Option<u64> {
     limit(|path| fs::read_to_string(path).ok())
 }
@@ -79,7 +79,11 @@ fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
         // The content is not a number if the group has no limit.
         limits.filter_map(|text| text.trim().parse().ok()).collect::<Vec<u64>>()
     });
-    cgroup_limits.chain(machine).min()
+    let data = read("/proc/self/limits").and_then(|text| {
+        let limits = text.lines().find_map(|line| line.strip_prefix("Max data size"))?;
+        limits.split_whitespace().next()?.parse().ok()
+    });
+    cgroup_limits.chain(machine).chain(data).min()
 }
 
 #[cfg(test)]
@@ -96,6 +100,9 @@ mod tests {
         let machine = ("/proc/meminfo", "MemTotal:        2048 kB\nMemFree: 1 kB\n");
         assert_eq!(files(&[]), None);
         assert_eq!(files(&[machine]), Some(2 << 20));
+        let data = |line| files(&[machine, ("/proc/self/limits", line)]);
+        assert_eq!(data("Max data size   unlimited   unlimited   bytes\n"), Some(2 << 20));
+        assert_eq!(data("Max data size   4096   unlimited   bytes\n"), Some(4096));
         let own = ("/proc/self/cgroup", "0::/kubepods/pod7\n");
         let pod = ("/sys/fs/cgroup/kubepods/pod7/memory.max", "max\n");
         let pods = ("/sys/fs/cgroup/kubepods/memory.max", "1048576\n");

@@ -166,6 +166,8 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// The maximum memory usage of this member's process.
     pub process_bytes: Option<u64>,
+    /// The memory of its machine or container.
+    pub total_bytes: Option<u64>,
 }
 
 /// A member of the cluster, as returned by `MemberList`.
@@ -315,6 +317,7 @@ pub struct Node {
     membership: membership::MembershipState,
     leadership: leadership::LeadershipState,
     health: health::HealthState,
+    client_budget: Arc<crate::budget::Budget>,
     /// Whether the cluster version must not rise.
     holds_version: bool,
     /// Whether to compact before history fills the store. `None`: as the cluster does by default.

@@ -184,7 +184,10 @@ async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Res
 fn tracked(wire: PlainOrTls, peer: Option<SocketAddr>) -> Connection {
     let stream = FrameFilter::new(wire);
     let (round_trip, grant_tracker) = (stream.round_trip(), stream.grant_tracker());
-    Tracked::from_peer(stream, peer).with_filter_state(round_trip, grant_tracker)
+    let backlog = stream.backlog();
+    Tracked::from_peer(stream, peer)
+        .with_filter_state(round_trip, grant_tracker)
+        .with_backlog(backlog)
 }
 
 /// Waits for the first byte and leaves it in the socket.

@@ -10,8 +10,12 @@ use tower::ServiceExt as _;
 
 use super::transport::{Incoming, Transport};
 use crate::api::{self, Api};
+use crate::budget::Budget;
 use crate::config::Config;
 use crate::dial::Stream;
+
+/// These ports have a budget of their own, so that probes are answered whatever clients do.
+const BUDGET_BYTES: usize = 16 << 20;
 
 pub struct MetricsPorts {
     transport: Transport,
@@ -30,7 +34,7 @@ impl MetricsPorts {
         let current = Router::new().fallback(move |request: Request| {
             member.get().unwrap_or(&starting).clone().oneshot(request)
         });
-        let mut transport = Transport::for_clients(config);
+        let mut transport = Transport::for_clients(config, Budget::fixed(BUDGET_BYTES));
         transport.serve(listeners, &Routes::from(current));
         MetricsPorts { transport, routes }
     }

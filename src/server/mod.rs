@@ -5,6 +5,7 @@
 //! | [`lifecycle`] | the order of start, serving and shutdown |
 //! | [`prepare`], [`discovery`], [`srv`], [`wal_dir`] | what some flags require before the start |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
+//! | [`metered`] | what connections occupy of the client budget |
 //! | [`certificates`] | when the certificates in use expire |
 //! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
@@ -15,6 +16,7 @@ mod error;
 mod incoming;
 mod lifecycle;
 mod listeners;
+mod metered;
 mod metrics_ports;
 mod peer_routes;
 mod prepare;
@@ -109,6 +111,7 @@ async fn start(
     let mut settings = settings(config);
     settings.auth.jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
     let limit_bytes = memory_limit_bytes();
+    settings.limits.total_bytes = limit_bytes;
     settings.limits.memory_bytes = limit_bytes.map(data_memory_limit);
     settings.limits.process_bytes = limit_bytes.map(process_memory_limit);
     warn_of_quota(&settings.limits);

@@ -47,6 +47,7 @@ pub fn settings(config: &Config) -> Settings {
             quota_bytes: config.quota_bytes,
             memory_bytes: None,
             process_bytes: None,
+            total_bytes: None,
         },
         auth: config.auth.clone(),
         sizes: Sizes::default(),

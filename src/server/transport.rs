@@ -5,7 +5,8 @@
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::task::Poll;
+use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,12 +23,14 @@ use tonic::body::Body;
 use tonic::codegen::StdError;
 use tower::Service;
 
-use crate::api::grpc::connection::Tracked;
+use crate::api::grpc::connection::{Connection, Tracked};
 use crate::api::grpc::request_head;
 use crate::api::grpc_timeout;
+use crate::budget::{Account, Budget, CallMemory};
 use crate::config::Config;
 use crate::dial::Stream;
 use crate::server::coalesce::CoalescedWrites;
+use crate::server::metered::{ConnectionMeter, MeteredRequest, MeteredResponse, head_bytes};
 
 /// Concurrent calls from one member to another.
 const PEER_STREAMS: u32 = 100_000;
@@ -64,11 +67,15 @@ pub struct Transport {
     builder: Builder<TokioExecutor>,
     listeners: JoinSet<()>,
     closing: CancellationToken,
+    /// `None` for other members, whose messages have their own limits.
+    budget: Option<Arc<Budget>>,
 }
 
 impl Transport {
-    pub fn for_clients(config: &Config) -> Transport {
-        let mut transport = Transport::new();
+    pub fn for_clients(config: &Config, budget: Arc<Budget>) -> Transport {
+        let mut transport = Transport { budget: Some(budget), ..Transport::new() };
+        // The library would otherwise copy responses into a buffer that the budget does not see.
+        transport.builder.http1().writev(true);
         transport
             .builder
             .http2()
@@ -104,7 +111,12 @@ impl Transport {
             // Disabled: the count never resets, so it would eventually close a long-lived connection with its
             // watches and locks.
             .max_local_error_reset_streams(None);
-        Transport { builder, listeners: JoinSet::new(), closing: CancellationToken::new() }
+        Transport {
+            builder,
+            listeners: JoinSet::new(),
+            closing: CancellationToken::new(),
+            budget: None,
+        }
     }
 
     /// Serves `services` on each of the `listeners`, in the background. `poll_ready` is never called, so the
@@ -117,11 +129,11 @@ impl Transport {
             + Send
             + 'static,
         T::Future: Send + Unpin,
-        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + Unpin + 'static,
     {
         for mut incoming in listeners {
             let (builder, services) = (self.builder.clone(), services.clone());
-            let closing = self.closing.child_token();
+            let (closing, budget) = (self.closing.child_token(), self.budget.clone());
             self.listeners.spawn(async move {
                 // The guard closes the connections even if this task is aborted.
                 let close_connections = closing.clone().drop_guard();
@@ -133,7 +145,11 @@ impl Transport {
                             let (builder, services) = (builder.clone(), services.clone());
                             let closing = closing.child_token();
                             let eviction = stream.eviction();
-                            let serving = serve_connection(builder, stream, services, closing);
+                            let peer = stream.connection().peer;
+                            let account =
+                                budget.as_ref().map(|it| Account::open(it, peer, stream.backlog()));
+                            let serving =
+                                serve_connection(builder, stream, services, closing, account);
                             match eviction {
                                 Some(it) => {
                                     _ = connections.spawn(it.run_until_cancelled_owned(serving))
@@ -168,48 +184,70 @@ impl Transport {
     }
 }
 
-/// Serves one connection until it ends. After `closing` it accepts no more calls.
+/// Serves one connection until it ends. After `closing` it accepts no more calls. Drops it if the
+/// budget closes its `account`.
 async fn serve_connection<S, T, B>(
     builder: Builder<TokioExecutor>,
     stream: Tracked<S>,
     services: T,
     closing: CancellationToken,
+    account: Option<Arc<Account>>,
 ) where
     S: Stream + 'static,
     T: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone,
     T::Future: Send + Unpin + 'static,
-    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + Unpin + 'static,
 {
     let connection = stream.connection();
+    let backlog = account.is_some().then(|| stream.backlog());
+    let mut meter =
+        account.as_ref().map(|it| ConnectionMeter::new(it, stream.backlog(), connection.is_secure));
     let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        let begin = |account| CallMemory::begin(account, head_bytes(&request));
+        let mut memory = account.as_ref().map(begin).unwrap_or_default();
+        let is_grpc = request_head::is_grpc(request.headers());
         if let Some(refusal) = request_head::refusal(&request) {
-            return future::ok(refusal).left_future();
+            let refusal = refusal.map(|body| MeteredResponse::new(body, memory, is_grpc));
+            return future::ok::<_, Infallible>(refusal).left_future();
         }
-        request.extensions_mut().insert(connection.clone());
+        request
+            .extensions_mut()
+            .insert(Connection { memory: memory.clone(), ..connection.clone() });
         let timeout = grpc_timeout(request.headers());
-        let mut response = services.clone().call(request.map(Body::new));
+        let mut response = services
+            .clone()
+            .call(request.map(|body| Body::new(MeteredRequest::new(body, backlog.clone()))));
         // Set after the call has begun, so that it does not expire before the service's own deadline.
         let mut deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         std::future::poll_fn(move |context| {
             // Poll the service first, so that its own deadline error takes precedence.
-            match (response.poll_unpin(context), &mut deadline) {
+            let Ok(response) = ready!(match (response.poll_unpin(context), &mut deadline) {
                 (Poll::Pending, Some(deadline)) => deadline
                     .poll_unpin(context)
                     .map(|()| Ok(Status::cancelled("Timeout expired").into_http())),
                 (polled, _) => polled,
-            }
+            });
+            let memory = std::mem::take(&mut memory);
+            Poll::Ready(Ok(response.map(|body| MeteredResponse::new(body, memory, is_grpc))))
         })
         .right_future()
     });
     let stream = TokioIo::new(CoalescedWrites::new(stream));
     let mut serving = pin!(builder.serve_connection(stream, service));
-    let served = match closing.run_until_cancelled(&mut serving).await {
-        Some(served) => served,
-        None => {
-            serving.as_mut().graceful_shutdown();
-            serving.await
+    let mut closing = pin!(closing.cancelled().fuse());
+    let served = std::future::poll_fn(|context| {
+        if meter.as_ref().is_some_and(|meter| meter.poll_closed(context).is_ready()) {
+            return Poll::Ready(Ok(()));
         }
-    };
+        if closing.as_mut().poll(context).is_ready() {
+            serving.as_mut().graceful_shutdown();
+        }
+        match &mut meter {
+            Some(meter) => meter.around(|| serving.as_mut().poll(context)),
+            None => serving.as_mut().poll(context),
+        }
+    });
+    let served = served.await;
     if let Err(error) = served {
         tracing::debug!(%error, "a connection has failed");
     }

@@ -48,6 +48,11 @@ pub struct PartialRevision {
 }
 
 impl PartialRevision {
+    /// The memory of its list of events. The records belong to the store.
+    pub fn list_bytes(&self) -> usize {
+        self.events.capacity() * size_of::<Event>()
+    }
+
     pub fn is_for(&self, watcher: &Watcher) -> bool {
         self.watcher == watcher.serial()
     }
@@ -86,17 +91,27 @@ pub fn read_chunk(
     let (filter, previous_len) = (watcher.filter(), events.len());
     events.extend(changes.events.iter().filter_map(|event| filter.apply(event)));
     size.adapt(events[previous_len..].iter().map(event_bytes).sum());
-    if changes.next.sub > 0 {
-        return Ok(Chunk::Partial(PartialRevision {
-            watcher: watcher.serial(),
-            next: changes.next,
-            events,
-        }));
+    let next = cut(&mut events, previous_len).unwrap_or(changes.next);
+    if next.sub > 0 {
+        return Ok(Chunk::Partial(PartialRevision { watcher: watcher.serial(), next, events }));
     }
     let mut state = watcher.state();
-    state.next = changes.next.main + i64::from(mutant::is("watch-joins-late"));
+    state.next = next.main + i64::from(mutant::is("watch-joins-late"));
     if !events.is_empty() {
         state.quiet = false;
     }
     Ok(Chunk::Complete(events))
+}
+
+/// Removes the revisions that begin after [`CHUNK_BYTES`] of `events[from..]`. Returns the first of them.
+fn cut(events: &mut Vec<Event>, from: usize) -> Option<Revision> {
+    let main = |event: &Event| event.record.mod_revision().main;
+    let mut bytes = 0;
+    let last = events[from..].windows(2).position(|pair| {
+        bytes += event_bytes(&pair[0]);
+        bytes > CHUNK_BYTES && main(&pair[0]) != main(&pair[1])
+    })?;
+    let next = Revision::first_of(main(&events[from + last + 1]));
+    events.truncate(from + last + 1);
+    Some(next)
 }

@@ -9,8 +9,8 @@
 //! A watcher is *live* or *behind*. A live watcher is in the hub's index and receives each event when it is
 //! published. A watcher that is behind reads the history from views. When it has read everything up to the
 //! last published revision, it becomes live under the hub's lock, so it misses nothing. When the queue of its
-//! stream is full, it falls behind again. So a slow client uses bounded memory, loses no events, and never
-//! delays the applier.
+//! stream is full, or the client budget has no room for it, it falls behind again. So a slow client uses
+//! bounded memory, loses no events, and never delays the applier.
 //!
 //! For each watch, a [`WatchStream`] delivers complete revisions, in order and once each.
 
@@ -32,6 +32,7 @@ mod tests;
 pub use hub::Hub;
 pub use stats::WatchStats;
 pub use stream::{CreateError, Created, Delivery, WatchSpec, WatchStream};
+pub(crate) use watcher::event_bytes;
 
 /// The limit for events that one stream holds and its client has not received yet: keys, values and
 /// [`EVENT_OVERHEAD_BYTES`] per event. If an event exceeds it, the event's watch falls behind, drops its queued events,

@@ -13,8 +13,12 @@ use super::hub::Hub;
 use super::stats;
 use super::watcher::{EventFilter, Mailbox, Mode, Watcher};
 use super::{MAX_PROGRESS_REQUESTS, MAX_WATCHES_PER_STREAM};
+use crate::budget::Charge;
 use crate::machine::Event;
 use crate::types::KeyRange;
+
+/// A watch in its stream and in the hub's index, apart from its keys.
+const WATCH_BYTES: usize = 768;
 
 /// The parameters of a new watch.
 #[derive(Debug, Clone)]
@@ -65,7 +69,7 @@ pub enum CreateError {
     EmptyRange,
     #[error("the watch id is in use on the stream")]
     DuplicateId,
-    #[error("the stream has {MAX_WATCHES_PER_STREAM} watches")]
+    #[error("the stream has {MAX_WATCHES_PER_STREAM} watches, or the client budget is used up")]
     TooMany,
 }
 
@@ -88,7 +92,9 @@ pub struct WatchStream {
     next_id: i64,
     chunk_size: ChunkSize,
     /// The partial revision of the watcher at the front of the mailbox's ready list.
-    partial: Option<PartialRevision>,
+    partial: Option<(PartialRevision, Charge)>,
+    /// For the watches.
+    charge: Charge,
     /// Whether to let other tasks run first. Set after reading from the history.
     should_yield: bool,
     /// The pending progress requests, each with the store's revision at the time of the request.
@@ -109,12 +115,18 @@ struct Watch {
     progress_notify: bool,
 }
 
+fn watch_bytes(range: &KeyRange) -> usize {
+    let end_bytes = if let KeyRange::Span { end, .. } = range { end.len() } else { 0 };
+    WATCH_BYTES + range.start().len() + end_bytes
+}
+
 impl WatchStream {
     pub(super) fn new(hub: Hub, progress_interval: Duration) -> WatchStream {
         stats::add(&hub.counters().streams, 1);
         WatchStream {
             hub,
             mailbox: Arc::default(),
+            charge: Charge::default(),
             watches: BTreeMap::new(),
             next_id: 0,
             chunk_size: ChunkSize::default(),
@@ -126,6 +138,15 @@ impl WatchStream {
             progress_timer: None,
             progress_due: VecDeque::new(),
         }
+    }
+
+    /// Charges the memory of the stream to the account of `charge` from now on.
+    pub(crate) fn charge_to(&mut self, mut charge: Charge) {
+        for watch in self.watches.values() {
+            watch.watcher.state().charge = charge.sibling();
+        }
+        charge.resize(self.charge.bytes());
+        self.charge = charge;
     }
 
     /// Creates a watch. If it starts in the past, [`WatchStream::next`] reads the history, and also reports if
@@ -144,7 +165,9 @@ impl WatchStream {
         if spec.id.is_some_and(|id| self.watches.contains_key(&id)) {
             return Err(CreateError::DuplicateId);
         }
-        if self.watches.len() >= MAX_WATCHES_PER_STREAM {
+        if self.watches.len() >= MAX_WATCHES_PER_STREAM
+            || !self.charge.grow_lasting(watch_bytes(&spec.range))
+        {
             return Err(CreateError::TooMany);
         }
         let id = spec.id.unwrap_or_else(|| self.pick_id());
@@ -157,6 +180,7 @@ impl WatchStream {
             prev_kv: spec.prev_kv,
         };
         let watcher = self.hub.create(id, filter, next, &self.mailbox);
+        watcher.state().charge = self.charge.sibling();
         let (start_revision, progress_notify) = (spec.start_revision, spec.progress_notify);
         self.watches.insert(id, Watch { watcher, start_revision, progress_notify });
         if spec.progress_notify && self.progress_timer.is_none() {
@@ -179,7 +203,8 @@ impl WatchStream {
         match self.watches.remove(&id) {
             Some(watch) => {
                 self.hub.unregister(&watch.watcher);
-                self.partial.take_if(|partial| partial.is_for(&watch.watcher));
+                self.charge.resize(self.charge.bytes() - watch_bytes(watch.watcher.range()));
+                self.partial.take_if(|(partial, _)| partial.is_for(&watch.watcher));
                 true
             }
             None => false,
@@ -248,7 +273,11 @@ impl WatchStream {
             }
             Mode::Behind => {
                 self.should_yield = true;
-                let partial = self.partial.take().filter(|partial| partial.is_for(watcher));
+                let partial = self
+                    .partial
+                    .take()
+                    .map(|(partial, _)| partial)
+                    .filter(|partial| partial.is_for(watcher));
                 match read_chunk(self.hub.store(), watcher, partial, &mut self.chunk_size) {
                     Ok(Chunk::Complete(read)) => {
                         self.hub.try_make_live(watcher);
@@ -256,7 +285,9 @@ impl WatchStream {
                     }
                     Ok(Chunk::Partial(partial)) => {
                         // The watcher stays first, because the stream stores only one partial revision.
-                        self.partial = Some(partial);
+                        let mut charge = self.charge.sibling();
+                        charge.resize(partial.list_bytes());
+                        self.partial = Some((partial, charge));
                         watcher.return_to_front();
                         None
                     }

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 
 use super::stats::{self, Counters};
 use super::{EVENT_OVERHEAD_BYTES, QUEUE_BYTES};
+use crate::budget::{Charge, Level, SMALL_BYTES};
 use crate::machine::Event;
 use crate::mutant;
 use crate::types::KeyRange;
@@ -69,6 +70,8 @@ pub struct State {
     /// Events of complete revisions, in order.
     queue: Vec<Event>,
     queue_bytes: usize,
+    /// For the part of the queue that found a backlog in the stream. It may keep compacted records in memory.
+    pub charge: Charge,
     /// Whether the watcher is in its mailbox's ready list, or about to be added.
     in_ready_list: bool,
     /// Whether no event was delivered since the last progress interval.
@@ -107,6 +110,7 @@ impl Watcher {
             next,
             queue: Vec::new(),
             queue_bytes: 0,
+            charge: Charge::default(),
             in_ready_list: false,
             quiet: true,
         };
@@ -173,7 +177,9 @@ impl Watcher {
         stats::add(&self.counters.pending_events, count);
         state.queue_bytes += bytes;
         let queued_bytes = self.mailbox.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if queued_bytes > QUEUE_BYTES {
+        if queued_bytes > QUEUE_BYTES
+            || queued_bytes > SMALL_BYTES && !state.charge.grow_within(Level::Half, bytes)
+        {
             // Everything before the queued events was delivered.
             state.next = state.queue[0].record.mod_revision().main;
             if mutant::is("watch-forgets-its-queue") {
@@ -246,6 +252,7 @@ impl Watcher {
     fn clear(&self, state: &mut State) {
         let events = std::mem::take(&mut state.queue);
         stats::subtract(&self.counters.pending_events, events.len());
+        state.charge.resize(0);
         let bytes = std::mem::take(&mut state.queue_bytes);
         self.mailbox.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: [&[&str]; 12] = [
     &["mutant", "types"],
     &["blocking", "clock", "codec", "dial", "metrics", "pb", "vfs"],
-    &["fuzz", "storage"],
+    &["budget", "fuzz", "storage"],
     &["machine"],
     &["raft", "watch"],
     &["node"],

@@ -21,7 +21,7 @@ use crate::pb::v3electionpb::{
 use crate::types::LeaseId;
 
 use super::{convert, header, lock};
-use crate::api::grpc::connection::Connection;
+use crate::api::grpc::connection::{Connection, call_memory};
 use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::status::{Refusal, as_unknown};
 use crate::api::grpc::{callers, deadline};
@@ -74,7 +74,8 @@ impl Election for ElectionService {
         let request = request.into_inner();
         let (name, lease) = (request.name.clone(), LeaseId(request.lease));
         let kind = Kind::EtcdCampaign { value: request.value, renew_while };
-        let enter = request::Request { caller, name, lease, client, until, kind };
+        let memory = connection.memory.clone();
+        let enter = request::Request { caller, name, lease, client, until, kind, memory };
         let (granted, undo) =
             call::enter(&self.queues, enter).await.map_err(|failure| match failure {
                 EnterFailure::Expired => Refusal::NotElected.into(),
@@ -140,8 +141,9 @@ impl Election for ElectionService {
         else {
             return Ok(Response::new(futures::stream::empty().boxed()));
         };
-        let name = request.into_inner().name;
-        let observer = Observer::begin(&self.node, name).await.map_err(as_unknown)?;
+        let charge = call_memory(request.extensions()).charge();
+        let observer = Observer::begin(&self.node, request.into_inner().name).await;
+        let observer = observer.and_then(|it| it.within(charge)).map_err(as_unknown)?;
         self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let node = self.node.clone();
         let responses = observer.follow(node.clone()).filter_map(move |state| {

@@ -101,7 +101,7 @@ fn renew(node: &Node, id: LeaseId) -> PendingRenewal {
 ///
 /// # Errors
 ///
-/// [`Failure::TimedOut`] if the lease has ended already, or its renewal takes the whole TTL.
+/// [`Failure::TimedOut`] if the lease has ended already, or its renewal fails or takes the whole TTL.
 pub(super) async fn ttl_after_grant(
     node: &Node,
     id: LeaseId,
@@ -112,7 +112,8 @@ pub(super) async fn ttl_after_grant(
         return Ok(ttl_seconds);
     }
     let mut pending = renew(node, id);
-    let renewed = (&mut pending.renewal).await?;
+    // Other failures would say that the grant was not applied.
+    let renewed = (&mut pending.renewal).await.map_err(|_| Failure::TimedOut)?;
     let left = renewed.map(|ttl_seconds| ttl_seconds - pending.lost_seconds());
     left.filter(|left| *left > 0).ok_or(Failure::TimedOut)
 }

@@ -11,6 +11,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use crate::budget::CallMemory;
 use crate::machine::{Command, KvWrite, Reply, Right, SortTarget, Txn, TxnOp, TxnReply, View};
 use crate::node::{Applied, Caller, Failure, Node};
 use crate::pb::etcdserverpb::kv_server::Kv;
@@ -22,8 +23,8 @@ use crate::types::KeyRange;
 
 use super::contention::Contention;
 use super::{convert, fence, header, range_stream, writes};
-use crate::api::grpc::connection::Connection;
-use crate::api::grpc::large::{self, BlockingPool};
+use crate::api::grpc::connection::{Connection, call_memory};
+use crate::api::grpc::large::{self, AnswerSize, BlockingPool};
 use crate::api::grpc::{callers, status};
 use crate::api::metrics::timings::Timings;
 
@@ -75,8 +76,9 @@ impl Kv for KvService {
         let (reply, revision) = read?;
         self.node.check_auth_unchanged(&caller)?;
         let header = header::at(&self.node, revision);
-        let small = large::is_small(&reply.records);
-        self.pool.respond(small, move || convert::range_response(&reply, header)).await
+        let size = AnswerSize::of(&reply.records, reply.keys_only);
+        size.reserve(&call_memory(&extensions)).await?;
+        self.pool.respond(size.is_small(), move || convert::range_response(&reply, header)).await
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -85,7 +87,8 @@ impl Kv for KvService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
+        let memory = call_memory(&extensions);
         let serializable = request.serializable;
         let range = convert::range_stream(request)?;
         self.wait_for_revision(range.revision, serializable).await?;
@@ -99,10 +102,13 @@ impl Kv for KvService {
             let read = self.pool.read(view, usize::MAX, range, View::range_within);
             let (reply, revision) = read.await?;
             self.node.check_auth_unchanged(&caller)?;
-            return Ok(Response::new(range_stream::sorted(reply, revision, header).boxed()));
+            return Ok(Response::new(
+                range_stream::sorted_within(memory, reply, revision, header).boxed(),
+            ));
         }
         self.node.check_auth_unchanged(&caller)?;
-        let responses = range_stream::responses(view, range, self.pool.clone(), header);
+        let responses =
+            range_stream::responses_within(memory, view, range, self.pool.clone(), header);
         Ok(Response::new(responses.boxed()))
     }
 
@@ -118,6 +124,8 @@ impl Kv for KvService {
         else {
             return Err(status::mismatched_reply());
         };
+        let size = AnswerSize::of(reply.prev.as_slice(), false);
+        size.reserve_after_write(&call_memory(&extensions)).await?;
         let response = convert::put_response(&reply, header::at(&self.node, revision));
         Ok(fence::confirm(fence_count, Response::new(response)))
     }
@@ -139,9 +147,11 @@ impl Kv for KvService {
             return Err(status::mismatched_reply());
         };
         let header = header::at(&self.node, revision);
-        let small = large::is_small(&reply.prev);
-        let response =
-            self.pool.respond(small, move || convert::delete_range_response(&reply, header));
+        let size = AnswerSize::of(&reply.prev, false);
+        size.reserve_after_write(&call_memory(&extensions)).await?;
+        let response = self
+            .pool
+            .respond(size.is_small(), move || convert::delete_range_response(&reply, header));
         Ok(fence::confirm(fence_count, response.await?))
     }
 
@@ -150,6 +160,7 @@ impl Kv for KvService {
         let fences = fence::Fences::from_metadata(&metadata)?;
         let fence_count = fences.count();
         let request_bytes = request.encoded_len();
+        let memory = call_memory(&extensions);
         let serializable = convert::is_serializable(&request);
         let txn = convert::txn(request, self.node.limits().max_txn_ops)?;
         // With a fence even a read needs a log entry, because only the log determines who holds the lock at the
@@ -163,11 +174,13 @@ impl Kv for KvService {
             let read = self.pool.read(view, max, txn, View::read_txn_within);
             let (reply, revision) = read.await?;
             self.node.check_auth_unchanged(&caller)?;
-            return self.txn_response(reply, revision).await;
+            let size = AnswerSize::of_txn(&reply);
+            size.reserve(&memory).await?;
+            return self.txn_response(reply, size, revision).await;
         }
         let caller = callers::caller(&self.node, &metadata).await?;
         let guarded = self.contention.begin(&txn, client(&extensions));
-        let txn = self.check_txn_cost(txn).await?;
+        let txn = self.check_txn_cost(txn, &memory).await?;
         let Applied { revision, reply: Reply::Txn(reply) } =
             self.write(caller, &extensions, fences, KvWrite::Txn(txn), request_bytes).await?
         else {
@@ -176,7 +189,9 @@ impl Kv for KvService {
         if let Some(guarded) = guarded {
             guarded.end(!reply.succeeded);
         }
-        Ok(fence::confirm(fence_count, self.txn_response(reply, revision).await?))
+        let size = AnswerSize::of_txn(&reply);
+        size.reserve_after_write(&memory).await?;
+        Ok(fence::confirm(fence_count, self.txn_response(reply, size, revision).await?))
     }
 
     /// `physical` asks to wait until the disk space is free. This only waits for the compaction itself, after
@@ -243,22 +258,32 @@ impl KvService {
     }
 
     /// Rejects `txn` if it would scan too many keys. Once it is in the log, every member has to execute it, and
-    /// keep all results of its ranges, now and at each restart before the next snapshot.
-    async fn check_txn_cost(&self, txn: Txn) -> Result<Txn, Status> {
+    /// keep all results of its ranges, now and at each restart before the next snapshot. So one that
+    /// scans many keys also waits for the memory of these results.
+    async fn check_txn_cost(&self, txn: Txn, memory: &CallMemory) -> Result<Txn, Status> {
         let view = self.node.view();
         let (max, txn) = (view.max_txn_steps(), Arc::new(txn));
-        let estimate_cost = |view: &View, steps, txn: &Arc<Txn>| view.check_txn_cost(steps, txn);
-        self.pool.read(view, max, txn.clone(), estimate_cost).await?;
+        // Returns a number of steps that suffices, and is at most four times as high as necessary.
+        let estimate_cost = |view: &View, max: usize, txn: &Arc<Txn>| {
+            let more = |steps: &usize| (*steps < max).then(|| steps.saturating_mul(4).min(max));
+            std::iter::successors(Some(large::MAX_INLINE_STEPS.min(max)), more)
+                .find_map(|steps| Some(view.check_txn_cost(steps, txn)?.map(|()| steps)))
+        };
+        let (steps, _) = self.pool.read(view, max, txn.clone(), estimate_cost).await?;
+        if steps > large::MAX_INLINE_STEPS {
+            // Boxed to keep the futures of other transactions small.
+            Box::pin(memory.reserve_work(steps * large::KEPT_PAIR_BYTES)).await?;
+        }
         Ok(Arc::unwrap_or_clone(txn))
     }
 
     async fn txn_response(
         &self,
         reply: TxnReply,
+        size: AnswerSize,
         revision: i64,
     ) -> Result<Response<TxnResponse>, Status> {
         let header = header::at(&self.node, revision);
-        let small = large::is_small_txn(&reply);
-        self.pool.respond(small, move || convert::txn_response(&reply, header)).await
+        self.pool.respond(size.is_small(), move || convert::txn_response(&reply, header)).await
     }
 }

@@ -17,7 +17,8 @@ use crate::types::{KeyRange, LeaseId};
 
 use super::keep_alive::{self, KeepAlives};
 use super::{convert, header};
-use crate::api::grpc::large::BlockingPool;
+use crate::api::grpc::connection::call_memory;
+use crate::api::grpc::large::{AnswerSize, BlockingPool};
 use crate::api::grpc::{callers, status};
 
 /// How many random ids are tried before a grant fails. A second attempt is hardly ever necessary.
@@ -88,12 +89,14 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let caller = callers::up_to_date(&self.node, &metadata).await?;
         caller.check_user()?;
         let info = self.node.lease_info(LeaseId(request.id), request.keys).await?;
         let access = caller.access()?;
         let keys = info.as_ref().map_or(&[][..], |info| &info.keys);
+        let size = AnswerSize::of_items(keys.len(), keys.iter().map(|key| 2 * key.len()).sum());
+        size.reserve(&call_memory(&extensions)).await?;
         check_in_steps(keys, |key| Ok(access.range(Right::Read, &KeyRange::One(key.clone()))?))
             .await?;
         self.node.check_auth_unchanged(&caller)?;
@@ -110,6 +113,7 @@ impl Lease for LeaseService {
         let caller = callers::up_to_date(&self.node, request.metadata()).await?;
         caller.check_user()?;
         let leases = self.node.lease_list().await?;
+        AnswerSize::of_items(leases.len(), 0).reserve(&call_memory(request.extensions())).await?;
         check_in_steps(&leases, |lease| self.node.check_lease(&caller, Right::Read, *lease))
             .await?;
         self.node.check_auth_unchanged(&caller)?;

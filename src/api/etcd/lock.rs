@@ -48,7 +48,8 @@ impl Lock for LockService {
         let request = request.into_inner();
         let (name, lease, kind) =
             (request.name, LeaseId(request.lease), Kind::EtcdLock { renew_while });
-        let enter = request::Request { caller, name, lease, client, until, kind };
+        let memory = connection.memory.clone();
+        let enter = request::Request { caller, name, lease, client, until, kind, memory };
         let (granted, undo) =
             call::enter(&self.queues, enter).await.map_err(|failure| match failure {
                 EnterFailure::Expired => Refusal::SessionExpired.into(),

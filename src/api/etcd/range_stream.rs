@@ -7,14 +7,15 @@
 //! A page is read when HTTP/2 requests it, which depends on the client's flow-control window. So a slow client
 //! occupies one page and the buffers of its connection, and a closed connection ends the stream.
 
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, stream};
 use tonic::Status;
 
 use crate::machine::{PAGE_BYTES, Page, Pages, PagesEnd, Range, RangeReply, View};
 use crate::pb::etcdserverpb::{RangeStreamResponse, ResponseHeader};
 
 use super::convert;
-use crate::api::grpc::large::BlockingPool;
+use crate::api::grpc::large::{AnswerSize, BlockingPool, KEPT_PAIR_BYTES};
+use crate::budget::CallMemory;
 
 /// Streams the result of `query` from `view`. [`convert::range_stream`] must have checked the query. Expensive
 /// pages are read in `pool`. `header` must show the revision of the view.
@@ -24,17 +25,31 @@ pub fn responses(
     pool: BlockingPool,
     header: impl Fn(i64) -> ResponseHeader + Send + 'static,
 ) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
+    responses_within(CallMemory::default(), view, query, pool, header)
+}
+
+/// As [`responses`]. Each page waits for `memory` before it is converted.
+pub(crate) fn responses_within(
+    memory: CallMemory,
+    view: View,
+    query: Range,
+    pool: BlockingPool,
+    header: impl Fn(i64) -> ResponseHeader + Send + 'static,
+) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
     let keys_only = query.keys_only;
     let pages = Pages::new(view, query);
-    stream::try_unfold((pages, pool, header), move |(pages, pool, header)| async move {
-        // Let other calls on the same thread run between two pages, however fast the client reads.
-        tokio::task::yield_now().await;
-        let (page, pages) = pool.next_page(pages).await?;
-        Ok(page.map(|page| {
+    stream::try_unfold(
+        (pages, pool, memory, header),
+        move |(pages, pool, memory, header)| async move {
+            // Let other calls on the same thread run between two pages, however fast the client reads.
+            tokio::task::yield_now().await;
+            let (page, pages) = pool.next_page(pages).await?;
+            let Some(page) = page else { return Ok(None) };
+            AnswerSize::of(&page.records, keys_only).reserve_in_stream(&memory).await?;
             let response = convert::range_stream_response(&page, keys_only, &header);
-            (response, (pages, pool, header))
-        }))
-    })
+            Ok(Some((response, (pages, pool, memory, header))))
+        },
+    )
 }
 
 /// Streams an already computed `reply` in pages of [`PAGE_BYTES`]. For results that are not sorted by key.
@@ -43,10 +58,23 @@ pub fn sorted(
     revision: i64,
     header: impl Fn(i64) -> ResponseHeader + Send + 'static,
 ) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
+    sorted_within(CallMemory::default(), reply, revision, header)
+}
+
+/// As [`sorted`]. The reply is charged to `memory`, and each page waits for it.
+pub(crate) fn sorted_within(
+    memory: CallMemory,
+    reply: RangeReply,
+    revision: i64,
+    header: impl Fn(i64) -> ResponseHeader + Send + 'static,
+) -> impl Stream<Item = Result<RangeStreamResponse, Status>> + Send + 'static {
     let RangeReply { records, more, count, keys_only } = reply;
+    let mut kept = memory.charge();
+    kept.resize(records.len() * KEPT_PAIR_BYTES / 2);
     let mut records = records.into_iter().peekable();
     let mut end = Some(PagesEnd { revision, more, count });
     let pages = std::iter::from_fn(move || {
+        let _kept = &kept;
         end?;
         let mut page = Page { records: records.next().into_iter().collect(), end: None };
         let mut budget = PAGE_BYTES;
@@ -62,12 +90,12 @@ pub fn sorted(
         }
         Some(page)
     });
-    stream::iter(pages).then(move |page| {
+    stream::try_unfold((pages, memory, header), move |(mut pages, memory, header)| async move {
+        tokio::task::yield_now().await;
+        let Some(page) = pages.next() else { return Ok(None) };
+        AnswerSize::of(&page.records, keys_only).reserve_in_stream(&memory).await?;
         let response = convert::range_stream_response(&page, keys_only, &header);
-        async move {
-            tokio::task::yield_now().await;
-            Ok(response)
-        }
+        Ok(Some((response, (pages, memory, header))))
     })
 }
 
@@ -77,6 +105,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use bytes::Bytes;
+    use futures::StreamExt;
     use futures::stream::BoxStream;
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;

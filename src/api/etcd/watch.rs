@@ -18,10 +18,12 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::etcd::packed_events::PackedEvents;
+use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::status;
 use crate::api::grpc::stopping::Stopping;
 use crate::api::metrics::send_times::{ResponseKind, SendTimes};
+use crate::budget::{CallMemory, Charge, SMALL_BYTES};
 use crate::machine::{Event, Store};
 use crate::node::Failure;
 use crate::pb::etcdserverpb::watch_create_request::FilterType;
@@ -29,11 +31,14 @@ use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::watch_server::Watch;
 use crate::pb::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::types::KeyRange;
-use crate::watch::{CreateError, Delivery, Hub, WatchSpec, WatchStream};
+use crate::watch::{CreateError, Delivery, Hub, WatchSpec, WatchStream, event_bytes};
 
 /// Pending events are split into responses of this size, because several gRPC libraries reject messages above 4 MiB
 /// by default. A single revision may exceed it.
 const RESPONSE_BYTES: usize = 1 << 20;
+
+/// The events of a response exist one by one, and in its frame.
+const COPIES: usize = 2;
 
 /// How many events are encoded without yielding to other tasks. Only large revisions contain more.
 const EVENTS_PER_YIELD: usize = 4_096;
@@ -81,9 +86,9 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Responses>, Status> {
-        let (metadata, _, requests) = request.into_parts();
+        let (metadata, extensions, requests) = request.into_parts();
         (self.wait_for_token)(&metadata).await;
-        Ok(Response::new(self.serve_packed(metadata, requests)))
+        Ok(Response::new(self.serve_packed(metadata, requests, call_memory(&extensions))))
     }
 }
 
@@ -94,19 +99,26 @@ impl WatchService {
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
-        Box::pin(self.serve_packed(metadata, requests).map_ok(WatchResponse::unpacked))
+        Box::pin(
+            self.serve_packed(metadata, requests, CallMemory::default())
+                .map_ok(WatchResponse::unpacked),
+        )
     }
 
     /// As [`WatchService::serve`], but with encoded events in the responses, for protobuf.
-    fn serve_packed<S>(&self, metadata: MetadataMap, requests: S) -> Responses
+    fn serve_packed<S>(&self, metadata: MetadataMap, requests: S, memory: CallMemory) -> Responses
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
+        let mut watches = self.hub.stream(self.progress_interval);
+        watches.charge_to(memory.charge());
         // Boxed, because it is moved with every response.
         let session = Box::new(Session {
             metadata,
             requests: Some(PollOnWake::new(requests)),
-            watches: self.hub.stream(self.progress_interval),
+            watches,
+            memory,
+            unsent: None,
             stopping: Stopping::new(self.stopping.clone()),
             service: self.clone(),
             fragmented: BTreeSet::new(),
@@ -135,6 +147,8 @@ struct Session<S> {
     fragmented: BTreeSet<i64>,
     /// Unsent responses to the current request or delivery.
     responses: VecDeque<WatchResponse>,
+    unsent: Option<UnsentEvents>,
+    memory: CallMemory,
     /// The response that the connection is sending, and since when.
     sending: Option<(ResponseKind, Instant)>,
 }
@@ -148,6 +162,9 @@ where
         loop {
             if let Some(response) = self.responses.pop_front() {
                 return Ok(response);
+            }
+            if let Some(unsent) = self.unsent.take() {
+                return self.pack_next(unsent).await;
             }
             // The connection requests the next response after it has sent the previous one.
             if let Some((kind, started_at)) = self.sending.take() {
@@ -165,7 +182,7 @@ where
                     None => self.requests = None,
                 },
                 () = &mut self.stopping => return Err(Failure::Stopping.into()),
-                delivery = self.watches.next() => self.handle_delivery(delivery).await,
+                delivery = self.watches.next() => self.handle_delivery(delivery),
             }
         }
     }
@@ -210,14 +227,16 @@ where
     /// As in etcd, an unknown id gets no response.
     fn cancel(&mut self, id: i64) {
         if self.watches.cancel(id) {
-            self.fragmented.remove(&id);
-            self.responses.push_back(WatchResponse {
-                header: self.header(self.service.store.revision()),
-                watch_id: id,
-                canceled: true,
-                ..WatchResponse::default()
-            });
+            let response = self.cancelled(id);
+            self.responses.push_back(response);
         }
+    }
+
+    /// Forgets a watch that has ended. Returns the response that reports it.
+    fn cancelled(&mut self, id: i64) -> WatchResponse {
+        self.fragmented.remove(&id);
+        let header = self.header(self.service.store.revision());
+        WatchResponse { header, watch_id: id, canceled: true, ..WatchResponse::default() }
     }
 
     fn refusal(&self, cancel_reason: String) -> WatchResponse {
@@ -231,7 +250,7 @@ where
         }
     }
 
-    async fn handle_delivery(&mut self, delivery: Delivery) {
+    fn handle_delivery(&mut self, delivery: Delivery) {
         let kind = match &delivery {
             Delivery::Events { events, .. } => ResponseKind::Events(events.len()),
             Delivery::Compacted { .. } => ResponseKind::Control,
@@ -239,7 +258,10 @@ where
         };
         self.sending = Some((kind, Instant::now()));
         match delivery {
-            Delivery::Events { id, events } => self.queue_events(id, &events).await,
+            Delivery::Events { id, events } => {
+                self.unsent =
+                    Some(UnsentEvents { id, events, sent: 0, _charge: Charge::default() });
+            }
             Delivery::Compacted { id, compacted } => {
                 self.fragmented.remove(&id);
                 self.responses.push_back(WatchResponse {
@@ -258,58 +280,47 @@ where
         }
     }
 
-    /// Distributes events over responses. Each contains complete revisions, unless the watch accepts fragments.
-    /// The header of a response shows the revision of its last event.
-    async fn queue_events(&mut self, id: i64, events: &[Event]) {
-        let fragment_bytes = self
-            .fragmented
-            .contains(&id)
-            .then(|| self.service.max_request_bytes + FRAGMENT_EXTRA_BYTES);
-        let mut packed = Vec::with_capacity(events.len());
-        for chunk in events.chunks(EVENTS_PER_YIELD) {
-            if !packed.is_empty() {
-                // Lets other tasks run.
-                tokio::task::yield_now().await;
+    /// Makes the next response of `unsent`, once there is memory for it. Its header shows the revision of its last
+    /// event. If the member can never send it, the watch is cancelled.
+    async fn pack_next(&mut self, mut unsent: UnsentEvents) -> Result<WatchResponse, Status> {
+        let id = unsent.id;
+        let fragment_bytes = match self.fragmented.contains(&id) {
+            true => self.service.max_request_bytes + FRAGMENT_EXTRA_BYTES,
+            false => usize::MAX,
+        };
+        let rest = &unsent.events[unsent.sent..];
+        let (count, bytes) = next_response(rest, fragment_bytes);
+        if COPIES * bytes > SMALL_BYTES {
+            let kept_bytes = unsent.events.capacity() * size_of::<Event>();
+            let reserved = tokio::select! {
+                biased;
+                // Boxed, because most responses are small.
+                reserved = Box::pin(self.memory.wait_for_answer(COPIES * bytes, kept_bytes)) => reserved,
+                () = &mut self.stopping => return Err(Failure::Stopping.into()),
+            };
+            if let Err(exhausted) = reserved {
+                self.watches.cancel(id);
+                let cancel_reason = Status::from(exhausted).message().to_owned();
+                return Ok(WatchResponse { cancel_reason, ..self.cancelled(id) });
             }
+        }
+        let mut chunks = rest[..count].chunks(EVENTS_PER_YIELD);
+        let mut packed = self.service.packed_events.pack(chunks.next().unwrap_or_default());
+        for chunk in chunks {
+            // Lets other tasks run.
+            tokio::task::yield_now().await;
             packed.extend(self.service.packed_events.pack(chunk));
         }
-        let mut packed = packed.into_iter();
-        let mut response = EventBatch::default();
-        let mut last_revision = 0;
-        for revision in events.chunk_by(|a, b| main_revision(a) == main_revision(b)) {
-            let addition: EventBatch = packed.by_ref().take(revision.len()).collect();
-            if response.bytes > 0 && response.bytes + addition.bytes > RESPONSE_BYTES {
-                let response = std::mem::take(&mut response);
-                self.queue_packed(id, last_revision, response, fragment_bytes);
-            }
-            response.append(addition);
-            last_revision = main_revision(&revision[0]);
+        let revision = main_revision(&rest[count - 1]);
+        let fragment = rest.get(count).is_some_and(|next| main_revision(next) == revision);
+        if count < rest.len() {
+            unsent.sent += count;
+            let mut charge = self.memory.charge();
+            charge.resize(unsent.events.capacity() * size_of::<Event>());
+            self.unsent = Some(UnsentEvents { _charge: charge, ..unsent });
         }
-        self.queue_packed(id, last_revision, response, fragment_bytes);
-    }
-
-    fn queue_packed(
-        &mut self,
-        id: i64,
-        revision: i64,
-        packed: EventBatch,
-        fragment_bytes: Option<usize>,
-    ) {
         let header = self.header(revision);
-        let mut pieces = match fragment_bytes {
-            Some(limit) if packed.bytes > limit => packed.split(limit),
-            _ => vec![packed.events],
-        };
-        let last = pieces.pop();
-        let response = |packed, fragment| WatchResponse {
-            header,
-            watch_id: id,
-            fragment,
-            packed,
-            ..WatchResponse::default()
-        };
-        self.responses.extend(pieces.into_iter().map(|events| response(events, true)));
-        self.responses.extend(last.map(|events| response(events, false)));
+        Ok(WatchResponse { header, watch_id: id, fragment, packed, ..WatchResponse::default() })
     }
 
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
@@ -328,45 +339,31 @@ where
     }
 }
 
-/// Encoded events and their total size.
-#[derive(Default)]
-struct EventBatch {
-    events: Vec<Bytes>,
-    bytes: usize,
+/// A delivery of events that is being sent.
+struct UnsentEvents {
+    id: i64,
+    events: Vec<Event>,
+    /// How many are in responses already. Fewer than all.
+    sent: usize,
+    _charge: Charge,
 }
 
-impl FromIterator<Bytes> for EventBatch {
-    fn from_iter<I: IntoIterator<Item = Bytes>>(events: I) -> EventBatch {
-        let events: Vec<Bytes> = events.into_iter().collect();
-        let bytes = events.iter().map(Bytes::len).sum();
-        EventBatch { events, bytes }
-    }
-}
-
-impl EventBatch {
-    fn append(&mut self, mut other: EventBatch) {
-        if self.events.is_empty() {
-            *self = other;
-        } else {
-            self.bytes += other.bytes;
-            self.events.append(&mut other.events);
+/// How many of `events` the next response has, and an upper bound of its size. It has complete revisions, unless
+/// the first one exceeds `fragment_bytes`.
+fn next_response(events: &[Event], fragment_bytes: usize) -> (usize, usize) {
+    let (mut bytes, mut complete) = (0, None);
+    for (count, event) in events.iter().enumerate() {
+        if count > 0 && main_revision(event) != main_revision(&events[count - 1]) {
+            complete = Some((count, bytes));
+        }
+        let with_event = bytes + event_bytes(event);
+        match complete {
+            Some(complete) if with_event > RESPONSE_BYTES.min(fragment_bytes) => return complete,
+            None if count > 0 && with_event > fragment_bytes => return (count, bytes),
+            _ => bytes = with_event,
         }
     }
-
-    /// Splits the events into pieces of at most `limit` bytes. A larger event gets its own piece.
-    fn split(self, limit: usize) -> Vec<Vec<Bytes>> {
-        let mut pieces = vec![Vec::new()];
-        let mut bytes = 0;
-        for event in self.events {
-            if bytes > 0 && bytes + event.len() > limit {
-                pieces.push(Vec::new());
-                bytes = 0;
-            }
-            bytes += event.len();
-            pieces.last_mut().expect("the list starts with one piece").push(event);
-        }
-        pieces
-    }
+    (events.len(), bytes)
 }
 
 fn spec(request: WatchCreateRequest) -> WatchSpec {

@@ -72,7 +72,7 @@ pub fn caller_now(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure
 pub async fn wait_for_token(node: &Node, metadata: &MetadataMap) {
     if node.auth_enabled() {
         // If this member cannot catch up, the lookup of the token fails.
-        _ = node.await_token(token(metadata)).await;
+        node.await_token(token(metadata)).await;
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::grant_tracker::GrantTracker;
+use crate::budget::{Backlog, CallMemory};
 
 /// The connection of a call. Empty for streams that are not wrapped in [`Tracked`].
 #[derive(Debug, Clone, Default)]
@@ -32,6 +33,13 @@ pub struct Connection {
     pub is_secure: bool,
     /// The user in the client's certificate. Empty if the certificate names none.
     pub user: Option<Arc<str>>,
+    /// What this call occupies of the client budget.
+    pub(crate) memory: CallMemory,
+}
+
+/// What the call with these `extensions` occupies of the client budget.
+pub(crate) fn call_memory(extensions: &http::Extensions) -> CallMemory {
+    extensions.get::<Connection>().map(|it| it.memory.clone()).unwrap_or_default()
 }
 
 impl Connection {
@@ -68,6 +76,7 @@ pub struct Tracked<S = TcpStream> {
     _alive: watch::Sender<()>,
     _permit: Option<OwnedSemaphorePermit>,
     eviction: Option<Arc<CancellationToken>>,
+    backlog: Arc<Backlog>,
 }
 
 impl Tracked {
@@ -82,7 +91,8 @@ impl<S> Tracked<S> {
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
         let (alive, lifetime) = watch::channel(());
         let connection = Connection { peer, lifetime: Some(lifetime), ..Connection::default() };
-        Tracked { stream, connection, _alive: alive, _permit: None, eviction: None }
+        let backlog = Arc::default();
+        Tracked { stream, connection, _alive: alive, _permit: None, eviction: None, backlog }
     }
 
     /// Marks the connection as encrypted, with the user in the client's certificate.
@@ -111,6 +121,15 @@ impl<S> Tracked<S> {
     /// Attaches a token that is cancelled when the connection must make room for another.
     pub(crate) fn with_eviction(self, eviction: Option<Arc<CancellationToken>>) -> Tracked<S> {
         Tracked { eviction, ..self }
+    }
+
+    /// Attaches the estimate to which the stream's frame filter reports.
+    pub(crate) fn with_backlog(self, backlog: Arc<Backlog>) -> Tracked<S> {
+        Tracked { backlog, ..self }
+    }
+
+    pub(crate) fn backlog(&self) -> Arc<Backlog> {
+        self.backlog.clone()
     }
 
     pub(crate) fn eviction(&self) -> Option<CancellationToken> {

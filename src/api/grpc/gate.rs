@@ -1,6 +1,7 @@
 //! The common layer around all generated gRPC servers.
 //!
-//! For requests, the gate rejects everything that is not gRPC, and most calls on a learner. For responses, it
+//! For requests, the gate rejects everything that is not gRPC, most calls on a learner, and those for which
+//! the client budget has no room. For responses, it
 //! replaces tonic's own errors by those that etcd's clients know. It also counts calls and messages.
 //!
 //! A client may require a leader with metadata. If such a call arrives during an election, it waits for the new
@@ -30,10 +31,13 @@ use tower::Service;
 
 use super::call_turns::CallTurns;
 use super::callers;
+use super::connection::call_memory;
 use super::large;
 use super::request_head::is_grpc;
+use super::request_memory::{RequestLimits, ReservedRequest, call_kind};
 use super::status::{self, Refusal};
 use crate::api::metrics::calls::{Call, CallMetrics, MessageScanner, ReceiveCounter, grpc_code};
+use crate::budget::CallMemory;
 use crate::node::Failure;
 
 /// The metadata key with which a client requires a leader.
@@ -67,6 +71,7 @@ pub struct GateState {
     pub learner: watch::Receiver<bool>,
     pub calls: Arc<CallMetrics>,
     pub turns: CallTurns,
+    pub limits: RequestLimits,
 }
 
 impl<S: NamedService> Gate<S> {
@@ -107,14 +112,19 @@ where
         if *self.state.learner.borrow() && !OPEN_TO_LEARNERS.contains(&path) {
             return refused(call, Refusal::on_learner(S::NAME));
         }
+        let is_stream = call.as_ref().is_some_and(|call| call.rpc_kind().is_stream());
+        let memory = call_memory(request.extensions());
+        if let Err(exhausted) = memory.admit(call_kind(path, is_stream)) {
+            return refused(call, exhausted);
+        }
         let turn = if is_throttled(path) { self.state.turns.next() } else { Ok(()) };
+        let request = self.wrap_body(request, call.as_ref(), memory);
         if !requires_leader(request.headers()) {
             return match turn {
                 Ok(()) => self.forward(request, call, None),
                 Err(turn) => self.forward_after(turn.map(|()| true).boxed(), request, call, None),
             };
         }
-        let is_stream = call.as_ref().is_some_and(|call| call.rpc_kind().is_stream());
         let leader_loss = is_stream.then(|| leader_lost(self.state.leaderless.clone()));
         let elected = (!*self.state.has_leader.borrow()).then(|| elected(&self.state));
         let ready = match (turn, elected) {
@@ -142,6 +152,24 @@ where
         + 'static,
     S::Future: Unpin,
 {
+    /// Makes the messages of `request` count in the metrics and in the client budget.
+    fn wrap_body(
+        &self,
+        request: Request<Body>,
+        call: Option<&Call>,
+        memory: CallMemory,
+    ) -> Request<Body> {
+        let (path, limits) = (request.uri().path_and_query().cloned(), self.state.limits);
+        request.map(|body| match call {
+            Some(call) => {
+                let body = CountedRequest { body, receive_counter: call.receive_counter() };
+                let is_stream = call.rpc_kind().is_stream();
+                Body::new(ReservedRequest::new(body, memory, path, limits, is_stream))
+            }
+            None => Body::new(ReservedRequest::new(body, memory, path, limits, true)),
+        })
+    }
+
     /// Passes `request` to the service when `ready` returns true, and rejects it for lack of a leader otherwise.
     fn forward_after(
         &self,
@@ -163,13 +191,6 @@ where
         leader_loss: Option<LeaderLoss>,
     ) -> GateFuture<S::Future> {
         let path = request.uri().path_and_query().cloned();
-        let request = match &call {
-            Some(call) => {
-                let receive_counter = call.receive_counter();
-                request.map(|body| Body::new(CountedRequest { body, receive_counter }))
-            }
-            None => request,
-        };
         GateFuture::Running {
             future: self.service.call(request),
             service: S::NAME,
@@ -501,6 +522,7 @@ mod tests {
                 learner: watch::channel(false).1,
                 calls: self.calls.clone(),
                 turns: CallTurns::default(),
+                limits: RequestLimits { max_message_bytes: 100, max_txn_ops: 1 },
             };
             let server = HealthServer::new(HealthService).max_decoding_message_size(100);
             let request = request.method("POST").body(Body::new(body.to_owned())).unwrap();

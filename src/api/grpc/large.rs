@@ -19,18 +19,26 @@ use tonic::{Response, Status};
 
 use super::status::{self, Refusal};
 use crate::blocking::blocking;
+use crate::budget::CallMemory;
 use crate::codec::unary::UnaryBody;
 use crate::machine::{Page, Pages, Record, Rejection, TxnOpReply, TxnReply, View};
 use crate::node::Failure;
 
 /// How many keys a read may scan on the runtime. After that it starts again on another thread.
-const MAX_INLINE_STEPS: usize = 2_000;
+pub const MAX_INLINE_STEPS: usize = 2_000;
 /// The same limit for one page of a range stream. It exceeds the 5,500 pairs that a page can hold.
 const MAX_INLINE_PAGE_STEPS: usize = 6_000;
 
 /// The largest response that is encoded on the runtime. Each pair counts as its size plus [`PAIR_OVERHEAD_BYTES`].
 const MAX_INLINE_BYTES: usize = 1 << 20;
 const PAIR_OVERHEAD_BYTES: usize = 512;
+
+/// The memory for a pair in a response and for its encoded numbers, apart from key and value.
+const PAIR_MEMORY_BYTES: usize = 176;
+/// How many keys or ids in a list take as much.
+const ITEMS_PER_PAIR: usize = 4;
+/// The memory for a pair in a reply, whose list may have twice the necessary capacity.
+pub const KEPT_PAIR_BYTES: usize = 2 * size_of::<Record>();
 
 /// A bounded set of threads for expensive work. Excess work waits until a thread is free or its caller is
 /// cancelled.
@@ -137,29 +145,67 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Whether a response with these pairs is small enough to be encoded on the runtime.
-pub fn is_small(records: &[Record]) -> bool {
-    remaining_budget(MAX_INLINE_BYTES, records).is_some()
+/// The size of the pairs in a response.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AnswerSize {
+    pairs: usize,
+    /// Their keys, and their values if these are sent.
+    payload_bytes: usize,
 }
 
-/// As [`is_small`].
-pub fn is_small_txn(reply: &TxnReply) -> bool {
-    remaining_budget_after_txn(MAX_INLINE_BYTES, reply).is_some()
-}
+impl AnswerSize {
+    pub fn of(records: &[Record], keys_only: bool) -> AnswerSize {
+        let bytes = |it: &Record| it.key().len() + if keys_only { 0 } else { it.value().len() };
+        AnswerSize { pairs: records.len(), payload_bytes: records.iter().map(bytes).sum() }
+    }
 
-fn remaining_budget(budget: usize, records: &[Record]) -> Option<usize> {
-    records.iter().try_fold(budget, |budget, record| {
-        budget.checked_sub(PAIR_OVERHEAD_BYTES + record.key().len() + record.value().len())
-    })
-}
+    pub fn of_txn(reply: &TxnReply) -> AnswerSize {
+        let sizes = reply.responses.iter().map(|reply| match reply {
+            TxnOpReply::Range { reply, .. } => AnswerSize::of(&reply.records, reply.keys_only),
+            TxnOpReply::Put { reply, .. } => AnswerSize::of(reply.prev.as_slice(), false),
+            TxnOpReply::DeleteRange { reply, .. } => AnswerSize::of(&reply.prev, false),
+            TxnOpReply::Txn(reply) => AnswerSize::of_txn(reply),
+        });
+        sizes.fold(AnswerSize::default(), |sum, size| AnswerSize {
+            pairs: sum.pairs + size.pairs,
+            payload_bytes: sum.payload_bytes + size.payload_bytes,
+        })
+    }
 
-fn remaining_budget_after_txn(budget: usize, reply: &TxnReply) -> Option<usize> {
-    reply.responses.iter().try_fold(budget, |budget, reply| match reply {
-        TxnOpReply::Range { reply, .. } => remaining_budget(budget, &reply.records),
-        TxnOpReply::Put { reply, .. } => remaining_budget(budget, reply.prev.as_slice()),
-        TxnOpReply::DeleteRange { reply, .. } => remaining_budget(budget, &reply.prev),
-        TxnOpReply::Txn(reply) => remaining_budget_after_txn(budget, reply),
-    })
+    /// The size of a list of keys or ids.
+    pub fn of_items(count: usize, payload_bytes: usize) -> AnswerSize {
+        AnswerSize { pairs: count.div_ceil(ITEMS_PER_PAIR), payload_bytes }
+    }
+
+    /// Whether the response is small enough to be encoded on the runtime.
+    pub fn is_small(self) -> bool {
+        self.payload_bytes + self.pairs * PAIR_OVERHEAD_BYTES <= MAX_INLINE_BYTES
+    }
+
+    /// Waits for the memory to build and encode the response of a read.
+    pub async fn reserve(self, memory: &CallMemory) -> Result<(), Status> {
+        Ok(memory.reserve_answer(self.memory_bytes(), self.kept_bytes()).await?)
+    }
+
+    /// The same for a write that was applied.
+    pub async fn reserve_after_write(self, memory: &CallMemory) -> Result<(), Status> {
+        let reserved = memory.wait_for_answer(self.memory_bytes(), self.kept_bytes()).await;
+        reserved.map_err(status::applied_without_response)
+    }
+
+    /// The same for the next response of a stream, which a refusal would end.
+    pub async fn reserve_in_stream(self, memory: &CallMemory) -> Result<(), Status> {
+        Ok(memory.wait_for_answer(self.memory_bytes(), self.kept_bytes()).await?)
+    }
+
+    fn memory_bytes(self) -> usize {
+        self.payload_bytes + self.pairs * PAIR_MEMORY_BYTES
+    }
+
+    /// The reply refers to the records of the store, and copies nothing.
+    fn kept_bytes(self) -> usize {
+        self.pairs * KEPT_PAIR_BYTES
+    }
 }
 
 /// Inserts the message that [`BlockingPool::respond`] has encoded into `response`, if there is one.

@@ -3,6 +3,7 @@
 //! | module | |
 //! | --- | --- |
 //! | [`request_head`], [`dispatch`], [`gate`], [`call_turns`] | from a request to its service |
+//! | [`request_memory`] | memory for a request, before it is decoded |
 //! | [`connection`], [`callers`] | where a call comes from, and its user |
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
@@ -21,5 +22,6 @@ pub(crate) mod large;
 pub(crate) mod poll_on_wake;
 pub(crate) mod reflection;
 pub(crate) mod request_head;
+pub(crate) mod request_memory;
 pub mod status;
 pub(crate) mod stopping;

@@ -8,6 +8,7 @@ mod own;
 use http::HeaderValue;
 use tonic::{Code, Status};
 
+use crate::budget::Exhausted;
 use crate::machine::{Alarm, AuthRejection, Rejection};
 use crate::node::{
     ChangeFailure, ChangeRefusal, DiskSpace, DiskState, Failure, LoginFailure, MoveFailure,
@@ -394,6 +395,30 @@ pub fn too_large_to_send(bytes: usize) -> Status {
     Status::resource_exhausted(format!(
         "holdfast: the response has {bytes} bytes; the limit is {max}"
     ))
+}
+
+impl From<Exhausted> for Status {
+    fn from(exhausted: Exhausted) -> Status {
+        let text = match exhausted {
+            Exhausted::Busy => {
+                "holdfast: too many requests: this member's memory for clients is used up; \
+                 try again, have fewer calls and watches open, or give the member more memory"
+                    .to_owned()
+            }
+            Exhausted::TooLarge { bytes } => format!(
+                "holdfast: the message needs {bytes} bytes of memory, more than this member has free; \
+                 ask for less at a time, or give the member more memory"
+            ),
+        };
+        with_reason(Status::resource_exhausted(text), Reason::TooManyRequests)
+    }
+}
+
+/// A write whose response found no memory. Not RESOURCE_EXHAUSTED, which clients take for a write without effect.
+pub(crate) fn applied_without_response(exhausted: Exhausted) -> Status {
+    let cause = Status::from(exhausted);
+    let cause = cause.message().trim_start_matches("holdfast: ");
+    Status::unknown(format!("holdfast: the write was applied, but its response is lost: {cause}"))
 }
 
 /// A health check for an unknown service.

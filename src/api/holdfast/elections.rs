@@ -23,6 +23,7 @@ use super::locks::{
     checked_terms, checked_token, release_and_log,
 };
 use crate::api::grpc::connection::Connection;
+use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
@@ -135,12 +136,14 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
+        let charge = call_memory(request.extensions()).charge();
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let name = checked_name(request.name)?;
         let node = self.queues.node.clone();
         let caller = authorize_read(&node, &metadata, &name).await?;
         let observer = Observer::begin_after(&node, name.clone(), request.after_revision).await;
-        let observer = observer.map_err(status::holdfast_status)?;
+        let observer =
+            observer.and_then(|it| it.within(charge)).map_err(status::holdfast_status)?;
         check_auth_unchanged(&node, &caller)?;
         let stream = observer.follow(node.clone()).map(move |state| match state {
             Ok(state) => Ok(response(&node, &name, state)),

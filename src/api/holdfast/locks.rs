@@ -32,8 +32,9 @@ use crate::types::{KeyRange, LeaseId};
 
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
+use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::deadline;
-use crate::api::grpc::large::BlockingPool;
+use crate::api::grpc::large::{AnswerSize, BlockingPool};
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
 
@@ -48,6 +49,8 @@ const LIST_DEFAULT: usize = 100;
 const LIST_MAX: usize = 1_000;
 /// A list with more than this many holders and waiters is encoded on the blocking pool.
 const MAX_INLINE_PLACES: usize = 256;
+/// A place in a list takes about as much memory as this many ids.
+const ITEMS_PER_PLACE: usize = 16;
 /// The maximum number of concurrent Session, Hold and Watch streams on one member.
 const MAX_STREAMS: usize = 100_000;
 /// How long a new Hold stream may take to send its first message.
@@ -189,7 +192,9 @@ pub(super) async fn acquire<T: Message>(
     let name = checked_name(name)?;
     // A call that does not wait may be answered without a proposal, so the permission is checked here.
     let caller = authorize_read(node, &metadata, &name).await?;
-    let enter = request::Request { caller, name, lease: LeaseId(lease), client, until, kind };
+    let memory = connection.memory.clone();
+    let enter =
+        request::Request { caller, name, lease: LeaseId(lease), client, until, kind, memory };
     let acquired = locks::acquire(queues, enter, parse_wait(wait_ms)).await;
     let responses = ResponseBuilder { node };
     match acquired.map_err(status::from_enter_failure)? {
@@ -281,14 +286,14 @@ impl Locks for LocksService {
         request: Request<Streaming<pb::HoldRequest>>,
     ) -> Result<Response<Self::HoldStream>, Status> {
         let permit = self.stream()?;
-        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let connection = Connection::from_extensions(request.extensions());
         let (metadata, _, mut requests) = request.into_parts();
         let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let (failed, failure) = tokio::sync::oneshot::channel();
         let queues = self.queues.clone();
         self.queues.node.background().spawn(async move {
             let _permit = permit;
-            let read_open = read_open(&queues.node, &metadata, &mut requests, client);
+            let read_open = read_open(&queues.node, &metadata, &mut requests, connection);
             let open = tokio::select! {
                 open = tokio::time::timeout(OPEN_TIMEOUT, read_open) => {
                     open.unwrap_or_else(|_| Err(LockRefusal::NotOpened.into()))
@@ -339,6 +344,7 @@ impl Locks for LocksService {
         mut request: Request<pb::ListRequest>,
     ) -> Result<Response<pb::ListResponse>, Status> {
         // A name can take nearly all of a request's size, so it does not count beside the prefix.
+        let memory = call_memory(request.extensions());
         let after = Some(std::mem::take(&mut request.get_mut().after)).filter(|it| !it.is_empty());
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let range = KeyRange::prefix(&request.prefix);
@@ -352,6 +358,7 @@ impl Locks for LocksService {
         let list = list.map_err(status::holdfast_status)?;
         check_auth_unchanged(&node, &caller)?;
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
+        AnswerSize::of_items(places * ITEMS_PER_PLACE, 0).reserve(&memory).await?;
         let response = move || ResponseBuilder { node: &node }.list(list);
         self.pool.respond(places <= MAX_INLINE_PLACES, response).await
     }
@@ -377,6 +384,7 @@ impl Locks for LocksService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let permit = self.stream()?;
+        let charge = call_memory(request.extensions()).charge();
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let scope = match request.prefix {
             true => Scope::Prefix(request.name),
@@ -384,7 +392,8 @@ impl Locks for LocksService {
         };
         let node = self.queues.node.clone();
         let caller = authorize_range_read(&node, &metadata, &scope.range()).await?;
-        let watch = LockWatch::begin(&node, scope).await.map_err(status::from_watch_failure)?;
+        let watch = LockWatch::begin(&node, scope).await.and_then(|it| it.within(charge));
+        let watch = watch.map_err(status::from_watch_failure)?;
         check_auth_unchanged(&node, &caller)?;
         let watch_state = WatchState { watch, sent_synced: false, failed: false, _permit: permit };
         let outgoing = futures::stream::unfold(watch_state, move |mut watch_state| {
@@ -538,7 +547,7 @@ async fn read_open(
     node: &Node,
     metadata: &MetadataMap,
     requests: &mut Streaming<pb::HoldRequest>,
-    client: String,
+    connection: Connection,
 ) -> Result<hold::Open, Status> {
     let first = requests.message().await.map_err(status::from_stream_error)?;
     let Some(HoldMessage::Open(open)) = first.and_then(|first| first.request) else {
@@ -552,7 +561,8 @@ async fn read_open(
         lease: LeaseId(open.lease),
         ttl_seconds: checked_ttl(open.ttl_seconds)?,
         owner: checked_text("owner", open.owner)?,
-        client,
+        client: connection.peer_address(),
+        memory: connection.memory,
         wait: parse_wait(open.wait_ms),
         keep_place: open.keep_place && open.lease != 0,
     })

@@ -7,6 +7,7 @@ use std::fmt::Display;
 
 use tonic::Status;
 
+use crate::budget::Budget;
 use crate::concurrency::QueueServices;
 use crate::metrics::{Counter, Kind, Page, Process};
 use crate::node::{CertificateExpiry, ChangeFailure, DiskSpace, Node, NodeStats};
@@ -38,6 +39,7 @@ pub fn page(
     certificates(&mut page, node);
     backups(&mut page, node);
     disk(&mut page, node);
+    client_budget(&mut page, node.client_budget());
     peers(&mut page, node, &stats);
     calls.write(&mut page);
     calls.write_requests(&mut page);
@@ -53,6 +55,20 @@ pub(crate) fn starting_page() -> String {
     has_leader(&mut page, false);
     process(&mut page, &Process::read());
     page.into_text()
+}
+
+fn client_budget(page: &mut Page, budget: &Budget) {
+    let help = "Memory that connections, calls, watches, requests and unread answers may take.";
+    page.gauge("holdfast_client_memory_limit_bytes", help, budget.limit_bytes());
+    let help = "Memory that counts against that limit.";
+    page.gauge("holdfast_client_memory_used_bytes", help, budget.used_bytes());
+    let help = "Calls that wait for memory for a large message.";
+    page.gauge("holdfast_client_memory_waiting_calls", help, budget.waiting_calls());
+    let help = "Calls and watches that were refused for lack of memory.";
+    page.counter("holdfast_client_memory_refusals_total", help, budget.refused_calls.get());
+    let help = "Connections that were closed to free memory.";
+    let closed = budget.closed_connections.get();
+    page.counter("holdfast_client_memory_closed_connections_total", help, closed);
 }
 
 fn has_leader(page: &mut Page, has_leader: bool) {

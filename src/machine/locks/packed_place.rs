@@ -1,10 +1,11 @@
 //! A [`PlaceInfo`] as it is kept in memory: in half the space, because the places of one client share its texts.
 
-use std::collections::HashMap;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::quality::RandomState;
+use hashbrown::HashTable;
 
 use super::{PlaceInfo, Registration, ReleaseRequest, Share};
 use crate::machine::table::Row;
@@ -35,9 +36,13 @@ pub struct ClientNames {
     pub user: String,
 }
 
-/// The names that places have, with the number of those places.
+/// The names that places have, with the number of those places. It has no iterator, because the order would differ
+/// between members.
 #[derive(Debug, Default)]
-pub(super) struct NamePool(HashMap<Arc<ClientNames>, (Arc<ClientNames>, usize), RandomState>);
+pub(super) struct NamePool {
+    names: HashTable<(Arc<ClientNames>, usize)>,
+    hasher: RandomState,
+}
 
 impl NamePool {
     pub fn pack(&mut self, info: PlaceInfo) -> PackedPlace {
@@ -60,21 +65,21 @@ impl NamePool {
     }
 
     fn add(&mut self, names: ClientNames) -> Arc<ClientNames> {
-        if let Some((shared, places)) = self.0.get_mut(&names) {
-            *places += 1;
-            return shared.clone();
-        }
-        let shared = Arc::new(names);
-        self.0.insert(shared.clone(), (shared.clone(), 1));
-        shared
+        let hash = |names: &ClientNames| self.hasher.hash_one(names);
+        let entry = self.names.entry(hash(&names), |it| *it.0 == names, |it| hash(&it.0));
+        let (shared, places) = entry.or_insert_with(|| (Arc::new(names), 0)).into_mut();
+        *places += 1;
+        shared.clone()
     }
 
     /// The inverse of [`NamePool::pack`].
     pub fn release(&mut self, place: &PackedPlace) -> PlaceInfo {
-        let (_, places) = self.0.get_mut(&place.names).expect("the place was packed here");
-        *places -= 1;
-        if *places == 0 {
-            self.0.remove(&place.names);
+        let hash = self.hasher.hash_one(&*place.names);
+        let entry = self.names.find_entry(hash, |it| Arc::ptr_eq(&it.0, &place.names));
+        let mut entry = entry.expect("the place was packed here");
+        entry.get_mut().1 -= 1;
+        if entry.get().1 == 0 {
+            entry.remove();
         }
         place.info()
     }

@@ -293,16 +293,18 @@ impl Node {
         if !self.auth_enabled() {
             return Ok(Caller::default());
         }
-        self.await_token(credentials.token).await?;
+        self.catch_up_with_token(credentials.token).await?;
         self.caller_now(credentials)
     }
 
-    /// Waits until this member has applied the entry that `token` refers to, or has found that there is no such entry.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Node::read_barrier`]. The token may be valid, and another member may accept it.
-    pub async fn await_token(&self, token: Option<&str>) -> Result<(), Failure> {
+    /// Waits until this member has applied the entry that `token` refers to, or has found that there is no such entry, or
+    /// cannot find out.
+    pub async fn await_token(&self, token: Option<&str>) {
+        _ = self.catch_up_with_token(token).await;
+    }
+
+    /// After an error of [`Node::read_barrier`] the token may be valid, and another member may accept it.
+    async fn catch_up_with_token(&self, token: Option<&str>) -> Result<(), Failure> {
         let index = token.and_then(|token| token.rsplit_once('.')?.1.parse().ok());
         if let Some(index) = index
             && self.auth_enabled()

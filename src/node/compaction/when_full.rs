@@ -17,7 +17,6 @@
 use std::time::Duration;
 
 use crate::machine::{Command, DROP_TOMBSTONES_SINCE, Principal, Rejection, Reply};
-use crate::metrics::anonymous_memory_bytes;
 use crate::node::health::disk_space::COMPACT_BELOW_BYTES;
 use crate::node::{Failure, Node};
 
@@ -143,7 +142,7 @@ impl Node {
             return Ok(());
         }
         let (size, free_disk_bytes) = (self.store_size(), self.disk().free_bytes);
-        let memory = self.limits.process_bytes.and_then(|it| Some((anonymous_memory_bytes()?, it)));
+        let memory = self.limits.process_bytes.and_then(|it| Some((self.own_memory_bytes()?, it)));
         let above = |share| {
             let (taken_bytes, limit_bytes) = memory?;
             Some((taken_bytes.checked_sub(percent(limit_bytes, share))?, taken_bytes))

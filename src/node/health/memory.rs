@@ -5,17 +5,27 @@
 //!
 //! The size of keys, history and leases is tracked exactly, and used to admit or reject local writes
 //! (`proposals/space.rs`). But depending on the sizes of the values, data takes up to twice as much memory.
-//! So the real memory usage of the process is monitored as well.
+//! So the real memory usage of the process is monitored as well. What clients occupy does not count for the alarm.
+//!
+//! Clients have a budget of their own (`budget/`). It always has most of the memory that the data may not use, and
+//! more while the store is small:
+//!
+//! ```text
+//! |-- base --|-- twice the data --|------ unused: a third is for clients ------|-- spare --|
+//!                                                               process limit -^  two thirds are for clients
+//! ```
 //!
 //! Huge pages are enabled only while the member is busy and uses more than [`HUGE_PAGES_MIN_BYTES`]. In a small
 //! or idle member, their overhead would dominate memory usage.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::budget::Budget;
 use crate::clock::time_to_aligned_tick;
 use crate::metrics::{anonymous_memory_bytes, return_unused_memory, use_huge_pages};
-use crate::node::Node;
+use crate::node::{Limits, Node};
 
 /// Memory reserved for everything except keys, history and leases: a tenth of the limit, but at least this,
 /// and at most half of the limit.
@@ -24,6 +34,21 @@ const MIN_RESERVE_BYTES: u64 = 128 << 20;
 /// Memory that the process should not use: a tenth of the limit, but at least this, and at most half of the
 /// limit. It is for data that arrives before writes are refused.
 const MIN_SPARE_BYTES: u64 = 96 << 20;
+
+/// What a member needs without data and clients.
+const BASE_BYTES: u64 = 64 << 20;
+/// The client budget if the memory of the machine is unknown: more than any machine has.
+const UNLIMITED_BYTES: usize = usize::MAX / 4;
+/// For this many checks, memory that clients have freed may still be resident.
+const PEAK_CHECKS: usize = 15;
+
+/// A full process gives up this fraction of its limit in history at a time, beyond the growth of the store. The steps
+/// are small, because the engine loads the pages from which it removes records.
+const HISTORY_STEP_DIVISOR: u64 = 32;
+
+/// While the engine writes a page, it has up to three copies of its 32 values. For large values that exceeds the
+/// spare memory, so writes must stop earlier.
+const ENGINE_VALUES: u64 = 96;
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -49,6 +74,35 @@ pub fn data_memory_limit(limit_bytes: u64) -> u64 {
 /// `limit_bytes`.
 pub fn process_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
+}
+
+/// The client budget of a process with `limit_bytes` of memory and a store of `store_bytes`. Only a third of the
+/// unused memory is added, because the allocator needs more than it hands out, and the store may grow.
+fn client_budget_bytes(limit_bytes: u64, store_bytes: u64) -> usize {
+    let process_bytes = process_memory_limit(limit_bytes);
+    let unused_bytes = process_bytes.saturating_sub(BASE_BYTES + 2 * store_bytes);
+    let bytes = (limit_bytes - process_bytes) / 3 * 2 + unused_bytes / 3;
+    usize::try_from(bytes).unwrap_or(UNLIMITED_BYTES)
+}
+
+/// Whether the process can allocate `bytes` and still keep a third of its spare memory.
+fn has_room(bytes: u64, limit_bytes: u64) -> bool {
+    let process_bytes = process_memory_limit(limit_bytes);
+    let fits = |max: u64| anonymous_memory_bytes().is_none_or(|it| it.saturating_add(bytes) <= max);
+    // Unused memory is returned early, because a burst of large writes needs a quarter of the limit at once.
+    let has_memory = fits(process_bytes / 4 * 3) || {
+        return_unused_memory();
+        fits(limit_bytes - (limit_bytes - process_bytes) / 3)
+    };
+    // `ulimit -d` also counts the address space that the allocator does not use. This touches no page.
+    let mut probe = Vec::<u8>::new();
+    has_memory && std::hint::black_box(&mut probe).try_reserve_exact(bytes as usize).is_ok()
+}
+
+pub(in crate::node) fn new_client_budget(limits: &Limits, store_bytes: u64) -> Arc<Budget> {
+    let Some(limit_bytes) = limits.total_bytes else { return Budget::fixed(UNLIMITED_BYTES) };
+    let has_room = move |bytes| has_room(bytes as u64, limit_bytes);
+    Budget::new(client_budget_bytes(limit_bytes, store_bytes), Box::new(has_room))
 }
 
 /// Whether a snapshot of `data_bytes` fits in memory alongside the current state. Always true without a limit.
@@ -78,12 +132,38 @@ pub(super) fn is_full(used_bytes: Option<u64>, max_process_bytes: u64) -> bool {
 }
 
 impl Node {
+    /// The bound on the memory that clients occupy.
+    pub(crate) fn client_budget(&self) -> &Arc<Budget> {
+        &self.client_budget
+    }
+
+    /// The memory usage of the process without what clients occupy.
+    pub(in crate::node) fn own_memory_bytes(&self) -> Option<u64> {
+        Some(anonymous_memory_bytes()?.saturating_sub(self.client_budget.used_bytes() as u64))
+    }
+
+    /// Adapts the client budget to the store, and to the `used_bytes` of the process. Returns how much of these
+    /// may be due to clients. `peaks` is kept between calls.
+    fn adapt_client_budget(&self, used_bytes: Option<u64>, peaks: &mut VecDeque<usize>) -> u64 {
+        let budget = &self.client_budget;
+        let Some(limit_bytes) = self.limits.total_bytes else { return 0 };
+        budget.set_limit_bytes(client_budget_bytes(limit_bytes, self.used_bytes()));
+        if used_bytes > Some(process_memory_limit(limit_bytes)) && !has_room(0, limit_bytes) {
+            budget.shed();
+        }
+        peaks.truncate(PEAK_CHECKS - 1);
+        peaks.push_front(budget.take_peak_bytes());
+        let recent_bytes = peaks.iter().max().map_or(0, |peak| budget.limit_bytes().min(*peak));
+        recent_bytes.max(peaks[0]) as u64
+    }
+
     /// Raises NOSPACE when writes proposed by other members fill this member's memory. Local writes are checked
     /// before they are proposed (`proposals/space.rs`).
     pub(in crate::node) async fn run_memory_check(self: Arc<Self>) {
         let Some(memory_bytes) = self.limits.memory_bytes else { return };
         let process_bytes = self.limits.process_bytes.unwrap_or(u64::MAX);
         let (mut checked_index, mut stable_checks, mut has_huge_pages) = (0, 0, None);
+        let (mut peaks, mut checked_store_bytes) = (VecDeque::new(), self.used_bytes());
         let mut checked_revision = 0;
         loop {
             let index = self.next_applied(checked_index).await;
@@ -98,9 +178,22 @@ impl Node {
             if has_huge_pages.replace(wanted) != Some(wanted) {
                 use_huge_pages(wanted);
             }
+            let client_bytes = self.adapt_client_budget(used_bytes, &mut peaks);
             if self.leader().is_some() && !self.shared.space.is_alarmed() {
-                if is_full(used_bytes, process_bytes) {
-                    self.on_memory_full(process_bytes).await;
+                // The alarm only stops growth, so without growth it would be no cure.
+                let store_bytes = self.used_bytes();
+                let checked_bytes = std::mem::replace(&mut checked_store_bytes, store_bytes);
+                let growth_bytes = store_bytes.saturating_sub(checked_bytes);
+                let engine_bytes = growth_bytes / entries.max(1) * ENGINE_VALUES;
+                let early_bytes = process_bytes - engine_bytes.min(process_bytes / 4);
+                if growth_bytes > 0 && is_full(used_bytes, early_bytes) {
+                    // The usage may include the engine's copies already, so the store must confirm the danger.
+                    let peak_bytes = BASE_BYTES + store_bytes + 2 * engine_bytes;
+                    let safe_bytes =
+                        process_bytes.midpoint(self.limits.total_bytes.unwrap_or(u64::MAX));
+                    let limit_bytes =
+                        if peak_bytes > safe_bytes { early_bytes } else { process_bytes };
+                    self.relieve_memory(limit_bytes, growth_bytes, client_bytes).await;
                 } else if self.used_bytes() > memory_bytes {
                     // Fails if it has raised the alarm. After other failures, the next check repeats it.
                     _ = self.with_timeout(self.make_room(0, memory_bytes)).await;
@@ -109,6 +202,23 @@ impl Node {
             if entries > 0 {
                 tokio::time::sleep(INTERVAL).await;
             }
+        }
+    }
+
+    /// Acts on a process that is nearly full, and whose store has grown by `growth_bytes`. Gives up some history if
+    /// that is worth it. Raises the alarm above `limit_bytes`, unless history and `client_bytes` explain the excess.
+    async fn relieve_memory(&self, limit_bytes: u64, growth_bytes: u64, client_bytes: u64) {
+        let size = self.store_size();
+        let history_bytes = size.used_bytes - size.needed_bytes();
+        let step_bytes = limit_bytes / HISTORY_STEP_DIVISOR;
+        if history_bytes > step_bytes {
+            let removed_bytes = history_bytes.min(growth_bytes + step_bytes);
+            let compacted = self.compact_to(size.used_bytes - removed_bytes, "memory");
+            // After a failure, the next check repeats it.
+            _ = self.with_timeout(compacted).await;
+        }
+        if is_full(anonymous_memory_bytes(), limit_bytes + client_bytes + history_bytes) {
+            self.on_memory_full(limit_bytes).await;
         }
     }
 
@@ -134,6 +244,23 @@ mod tests {
         {
             assert_eq!(data_memory_limit(mib(limit)), mib(data), "{limit} MiB");
             assert_eq!(process_memory_limit(mib(limit)), mib(process), "{limit} MiB");
+        }
+    }
+
+    #[test]
+    fn clients_have_most_of_the_spare_memory_and_more_while_the_store_is_small() {
+        for (limit, store, budget) in [
+            (512, 0, 181),
+            (512, 100, 114),
+            (512, 384, 64),
+            (8_192, 0, 2_982),
+            (8_192, 2_048, 1_617),
+        ] {
+            assert_eq!(
+                client_budget_bytes(limit << 20, store << 20) >> 20,
+                budget,
+                "{limit}, {store}"
+            );
         }
     }
 

@@ -232,7 +232,11 @@ impl Node {
             }
         }
         let is_process_full = |limit_bytes| {
-            is_full(anonymous_memory_bytes(), percent(limit_bytes, PROCESS_FULL_PERCENT))
+            let client_bytes = self.client_budget.used_bytes() as u64;
+            is_full(
+                anonymous_memory_bytes(),
+                percent(limit_bytes, PROCESS_FULL_PERCENT) + client_bytes,
+            )
         };
         Ok(!self.limits.process_bytes.is_some_and(is_process_full))
     }

@@ -20,7 +20,7 @@ use crate::node::health::disk_space::{DiskMonitor, DiskSpace};
 use crate::node::health::disk_stall::StallMonitor;
 use crate::node::health::last_backup::LastBackup;
 use crate::node::health::locks::LockLedger;
-use crate::node::health::memory::second_state_fits;
+use crate::node::health::memory::{new_client_budget, second_state_fits};
 use crate::node::leadership::LeadershipState;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
@@ -240,6 +240,7 @@ async fn assemble(
     let disk_state = disk.subscribe();
     let node = Arc::new(Node {
         limits: settings.limits.clone(),
+        client_budget: new_client_budget(&settings.limits, shared.space.used_bytes()),
         proposals: ProposalState::new(first_call.call, on_refused),
         identity,
         clock: platform.clock,

@@ -22,6 +22,9 @@ use crate::storage::{StateDir, StateWriter, WriterOptions};
 /// The longest disk operation of the log, as a fraction of the election timeout.
 const BATCHES_PER_ELECTION_TIMEOUT: u32 = 5;
 
+/// The queue of the state writer takes at most this fraction of the member's memory.
+const WRITER_MEMORY_DIVISOR: u64 = 32;
+
 /// The member's data on disk, opened and loaded.
 pub(super) struct Stores {
     pub home: Arc<StateDir>,
@@ -87,9 +90,13 @@ impl Stores {
         log.reconcile(state.applied).await.map_err(StartError::Log)?;
         let applied_index = state.applied.map_or(0, |applied| applied.index);
         let flushes = meters.state_flush.clone();
+        let defaults = WriterOptions::default();
+        let share_bytes = settings.limits.total_bytes.map(|bytes| bytes / WRITER_MEMORY_DIVISOR);
+        let share_bytes = share_bytes.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
         let options = WriterOptions {
             flush_observer: Some(Arc::new(move |took| flushes.observe(took))),
-            ..WriterOptions::default()
+            queue_bytes: defaults.queue_bytes.min(share_bytes),
+            ..defaults
         };
         let writer = if simulated {
             let flush_bytes = settings.sizes.simulated_flush_bytes;

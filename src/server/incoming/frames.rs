@@ -11,6 +11,8 @@
 //!   first frame that the library sends.
 //! - It reports which calls the client cancels and which responses were sent, so that a grant can be undone if its
 //!   client did not wait for it ([`GrantTracker`]).
+//! - It reports what the library buffers ([`Backlog`]). The library reads as long as it can before it starts any call,
+//!   so the filter interrupts it after [`HEADER_BYTES_PER_TURN`], and the client budget can count those calls.
 //!
 //! A connection that does not even show its protocol ends with an error.
 
@@ -19,6 +21,7 @@ mod held;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -31,6 +34,7 @@ use super::authority::Table;
 use super::written::OutboundParser;
 use crate::api::grpc::connection::RoundTrip;
 use crate::api::grpc::grant_tracker::GrantTracker;
+use crate::budget::Backlog;
 
 /// How long a new connection may take to send the preface, or the first bytes of HTTP/1. The HTTP library would
 /// wait for ever, and silent connections would use up the limit of connections.
@@ -40,6 +44,7 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(super) const HEAD_BYTES: usize = 9;
+const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 pub(super) const SETTINGS: u8 = 4;
@@ -53,6 +58,16 @@ const CANCEL: u32 = 8;
 /// The largest payload that is buffered: HTTP/2's default maximum frame size, which the server does not raise. The
 /// library closes a connection that sends a larger frame.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
+
+/// How many bytes of header frames are read at a time. A header of one byte can take [`HEADER_EXPANSION`] bytes.
+const HEADER_BYTES_PER_TURN: usize = 16 << 10;
+const HEADER_EXPANSION: usize = 128;
+/// How many bytes of any kind are read at a time while the client budget is nearly used up.
+const THROTTLED_BYTES: usize = 1 << 10;
+/// The most that the library's read buffer for HTTP/1 takes. It grows with the requests and does not shrink.
+const MAX_HTTP1_BUFFER_BYTES: usize = 512 << 10;
+/// A read of HTTP/1 has at most this size, so that only a long head makes that buffer large.
+const MAX_HTTP1_READ_BYTES: usize = 32 << 10;
 
 /// Wraps a stream so that every HTTP/2 request read from it has a valid `:authority` or none. Writes pass
 /// unchanged.
@@ -69,6 +84,10 @@ pub struct FrameFilter<S> {
     /// The time of the first read.
     first_read_at: Option<Instant>,
     round_trip: RoundTrip,
+    backlog: Arc<Backlog>,
+    /// For HTTP/1: what was read since the last write, and the maximum of that.
+    request_bytes: usize,
+    max_request_bytes: usize,
 }
 
 impl<S> FrameFilter<S> {
@@ -83,6 +102,9 @@ impl<S> FrameFilter<S> {
             preface_deadline: None,
             first_read_at: None,
             round_trip: RoundTrip::default(),
+            backlog: Arc::default(),
+            request_bytes: 0,
+            max_request_bytes: 0,
         }
     }
 
@@ -92,6 +114,41 @@ impl<S> FrameFilter<S> {
 
     pub fn round_trip(&self) -> RoundTrip {
         self.round_trip.clone()
+    }
+
+    pub fn backlog(&self) -> Arc<Backlog> {
+        self.backlog.clone()
+    }
+
+    /// Reports a read of `bytes`, after they were filtered.
+    fn report_read(&mut self, bytes: usize) {
+        if let ParseState::Passthrough = self.frames.next {
+            self.request_bytes += bytes;
+            self.max_request_bytes = self.max_request_bytes.max(self.request_bytes);
+            return self.backlog.set_head_bytes(self.max_request_bytes.min(MAX_HTTP1_BUFFER_BYTES));
+        }
+        let held_bytes = self.held.as_ref().map_or(0, HeldBlock::bytes);
+        self.backlog.set_head_bytes(held_bytes + self.output.len());
+        let mut frames = std::mem::take(&mut self.frames.data_frames);
+        let mut bytes = bytes;
+        let counts_all = self.held.is_some() || self.backlog.is_throttled();
+        self.frames.header_bytes += self.output.len() + if counts_all { bytes } else { 0 };
+        if self.frames.is_in_trailers {
+            // They wait in the library like unread data.
+            let expanded_bytes = (bytes + self.output.len()) * HEADER_EXPANSION;
+            (bytes, frames) = (expanded_bytes, frames + expanded_bytes.div_ceil(MAX_PAYLOAD_BYTES));
+            self.frames.is_in_trailers = self.held.is_some();
+        }
+        self.backlog.on_read(bytes, frames);
+    }
+
+    /// Records whether a write has found the socket full.
+    fn report_write<T>(&mut self, written: Poll<T>) -> Poll<T> {
+        self.request_bytes = 0;
+        if written.is_pending() {
+            self.backlog.set_blocked(true);
+        }
+        written
     }
 
     /// Returns how many of the bytes that have `arrived` can be delivered in place. The others are held, or wait in
@@ -154,13 +211,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameFilter<S> {
         let this = self.get_mut();
         this.first_read_at.get_or_insert_with(Instant::now);
         while this.output.is_empty() {
+            let is_throttled = this.backlog.is_throttled();
+            if this.frames.header_bytes > if is_throttled { 0 } else { HEADER_BYTES_PER_TURN } {
+                this.frames.header_bytes = 0;
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             let before = buffer.filled().len();
-            if Pin::new(&mut this.stream).poll_read(context, buffer)?.is_pending() {
+            let max_bytes = match this.frames.next {
+                _ if is_throttled => THROTTLED_BYTES,
+                ParseState::Passthrough => MAX_HTTP1_READ_BYTES,
+                _ => usize::MAX,
+            };
+            if read_at_most(&mut this.stream, context, buffer, max_bytes)?.is_pending() {
+                this.frames.header_bytes = 0;
                 return this.poll_preface_deadline(context);
             }
             let arrived = &mut buffer.filled_mut()[before..];
-            let is_end = arrived.is_empty();
+            let (arrived_bytes, is_end) = (arrived.len(), arrived.is_empty());
             let passed = this.filter(arrived);
+            this.report_read(arrived_bytes);
             buffer.set_filled(before + passed);
             this.measure();
             for stream in this.frames.cancelled.drain(..) {
@@ -176,9 +246,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameFilter<S> {
         if this.output.is_empty() {
             // Frees the buffer.
             this.output = Bytes::new();
+            this.backlog.set_head_bytes(this.held.as_ref().map_or(0, HeldBlock::bytes));
         }
         Poll::Ready(Ok(()))
     }
+}
+
+fn read_at_most(
+    stream: &mut (impl AsyncRead + Unpin),
+    context: &mut Context<'_>,
+    buffer: &mut ReadBuf<'_>,
+    max_bytes: usize,
+) -> Poll<io::Result<()>> {
+    if buffer.remaining() <= max_bytes {
+        return Pin::new(stream).poll_read(context, buffer);
+    }
+    let mut part = ReadBuf::new(buffer.initialize_unfilled_to(max_bytes));
+    ready!(Pin::new(stream).poll_read(context, &mut part))?;
+    let bytes = part.filled().len();
+    buffer.advance(bytes);
+    Poll::Ready(Ok(()))
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
@@ -188,7 +275,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let count = ready!(Pin::new(&mut this.stream).poll_write(context, bytes))?;
+        let written = Pin::new(&mut this.stream).poll_write(context, bytes);
+        let count = ready!(this.report_write(written))?;
         this.outbound.process(&bytes[..count], &this.grant_tracker);
         Poll::Ready(Ok(count))
     }
@@ -199,7 +287,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let count = ready!(Pin::new(&mut this.stream).poll_write_vectored(context, buffers))?;
+        let written = Pin::new(&mut this.stream).poll_write_vectored(context, buffers);
+        let count = ready!(this.report_write(written))?;
         let mut left = count;
         for buffer in buffers {
             let part = left.min(buffer.len());
@@ -216,7 +305,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
     /// The library flushes only when it has written all of its buffer.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(Pin::new(&mut this.stream).poll_flush(context))?;
+        let flushed = Pin::new(&mut this.stream).poll_flush(context);
+        ready!(this.report_write(flushed))?;
+        this.backlog.set_blocked(false);
         if this.grant_tracker.has_queued_marks() {
             this.grant_tracker.on_flush();
         }
@@ -255,12 +346,28 @@ struct InboundParser {
     is_acknowledged: bool,
     /// Streams of calls that the client has cancelled since this was last emptied.
     cancelled: Vec<u32>,
+    /// The DATA frames with a payload, and the size of the header frames, since these were last reset.
+    data_frames: usize,
+    header_bytes: usize,
+    last_stream: u32,
+    /// Whether a HEADERS frame that began no call has arrived since this was last reset.
+    is_in_trailers: bool,
 }
 
 impl Default for InboundParser {
     fn default() -> InboundParser {
         let (table, is_acknowledged, cancelled) = Default::default();
-        InboundParser { next: ParseState::Preface(0), table, is_acknowledged, cancelled }
+        let (data_frames, header_bytes, last_stream, is_in_trailers) = Default::default();
+        InboundParser {
+            next: ParseState::Preface(0),
+            table,
+            is_acknowledged,
+            cancelled,
+            data_frames,
+            header_bytes,
+            last_stream,
+            is_in_trailers,
+        }
     }
 }
 
@@ -294,6 +401,7 @@ impl InboundParser {
                     at += part;
                     if *arrived == HEAD_BYTES {
                         self.is_acknowledged |= head[3] == SETTINGS && head[4] & ACK != 0;
+                        self.data_frames += usize::from(head[3] == DATA && head[..3] != [0; 3]);
                         self.next = ParseState::payload_of(head);
                     }
                 }
@@ -319,6 +427,9 @@ impl InboundParser {
                 }
                 &mut ParseState::Fields(stream, length, flags) => {
                     self.next = NEXT_HEAD;
+                    self.header_bytes += HEAD_BYTES + length;
+                    self.is_in_trailers |= stream <= self.last_stream;
+                    self.last_stream = self.last_stream.max(stream);
                     let block = rest.get(..length).and_then(|payload| fields(payload, flags));
                     let Some(block) = block.filter(|_| flags & END_HEADERS != 0) else {
                         return Some((at, HeldBlock::new(stream, length, flags)));

@@ -196,6 +196,7 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
         client: String::new(),
         until: None,
         kind: Kind::EtcdLock { renew_while: None },
+        memory: Default::default(),
     };
     let mut entering = Box::pin(call::enter(&queues, request));
     let woken = Woken::on(node);

@@ -1,11 +1,17 @@
 //! Splits the body of a request into its JSON objects while it arrives.
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
 use tonic::Status;
 
 use crate::api::grpc::status;
+use crate::budget::{CallMemory, SMALL_BYTES};
+
+/// An object exists as JSON and as protobuf.
+const COPIES: usize = 2;
+/// Without a known length, memory is reserved for an object of this size first, and then for the largest.
+const USUAL_BYTES: usize = 64 << 10;
 
 pub struct Documents {
     /// `None` after the end of the body.
@@ -17,6 +23,11 @@ pub struct Documents {
     depth: usize,
     text: StringState,
     max_bytes: usize,
+    /// The length of the body, if the client has stated it.
+    body_bytes: Option<usize>,
+    memory: CallMemory,
+    /// The size of the current object for which there is memory.
+    reserved_bytes: usize,
 }
 
 /// Whether the scanner is inside a JSON string, where brackets do not count.
@@ -30,7 +41,11 @@ enum StringState {
 impl Documents {
     /// `max_bytes` is the size limit of an object.
     pub fn new(body: Body, max_bytes: usize) -> Documents {
+        let body_bytes = body.size_hint().exact().and_then(|bytes| bytes.try_into().ok());
         Documents {
+            body_bytes,
+            memory: CallMemory::default(),
+            reserved_bytes: 0,
             body: Some(body.into_data_stream()),
             received: BytesMut::new(),
             scanned: 0,
@@ -40,12 +55,17 @@ impl Documents {
         }
     }
 
+    /// Makes each object wait for `memory` while it arrives.
+    pub fn within(self, memory: CallMemory) -> Documents {
+        Documents { memory, ..self }
+    }
+
     /// Returns the next object, or `None` at the end. A truncated object, or text that is not an object, is
     /// returned unchanged.
     ///
     /// # Errors
     ///
-    /// If the object is too large or the client disconnects.
+    /// If the object is too large, finds no memory, or the client disconnects.
     pub async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             let end = self.end();
@@ -55,17 +75,38 @@ impl Documents {
             }
             if let Some(end) = end {
                 (self.scanned, self.depth, self.text) = (0, 0, StringState::Outside);
-                return Some(Ok(self.received.split_to(end).freeze()));
+                let object = self.received.split_to(end).freeze();
+                if std::mem::take(&mut self.reserved_bytes) > 0 && self.received.len() < end {
+                    // The rest must not keep the buffer of a large object.
+                    self.received = BytesMut::from(&self.received[..]);
+                }
+                return Some(Ok(object));
             }
             if self.body.is_none() {
                 let rest = self.received.split().freeze();
                 return (!rest.is_empty()).then_some(Ok(rest));
             }
-            match self.receive().await {
-                Ok(data) => self.received.extend_from_slice(&data),
-                Err(error) => return Some(Err(error)),
+            if let Err(error) = self.receive_more().await {
+                (self.body, self.received) = (None, BytesMut::new());
+                return Some(Err(error));
             }
         }
+    }
+
+    /// Appends the next chunk of the body to `received`, once there is memory for it.
+    async fn receive_more(&mut self) -> Result<(), Status> {
+        let data = self.receive().await?;
+        let bytes = self.received.len() + data.len();
+        if bytes > self.reserved_bytes.max(SMALL_BYTES / COPIES) {
+            let guess = if bytes <= USUAL_BYTES { USUAL_BYTES } else { self.max_bytes };
+            let total_bytes = self.body_bytes.unwrap_or(guess).min(self.max_bytes).max(bytes);
+            self.memory.reserve_request(COPIES * total_bytes, total_bytes).await?;
+            self.received.reserve(total_bytes - self.received.len());
+            self.reserved_bytes = total_bytes;
+        }
+        self.memory.on_received(data.len());
+        self.received.extend_from_slice(&data);
+        Ok(())
     }
 
     /// Reads and discards the rest of the body. Without this, the server would not notice that the client

@@ -20,7 +20,7 @@ mod paths;
 mod read;
 mod request;
 mod response;
-mod schema;
+pub(crate) mod schema;
 mod write;
 
 use std::collections::BTreeSet;
@@ -156,6 +156,7 @@ impl Gateway {
         // Grants cannot be tracked here: the JSON response lacks the mark header that the frame filter looks for.
         if let Some(connection) = request.extensions_mut().get_mut::<Connection>() {
             connection.grant_tracker = GrantTracker::default();
+            connection.memory.expect_json();
         }
         let (max_bytes, pool) = (self.max_json_bytes, self.pool.clone());
         let call = request::read_call(method, request, max_bytes, pool).await?;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::etcd::fence::{FENCE, FENCE_BINARY, SHARED_FENCE, SHARED_FENCE_BINARY};
+use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::status;
 use crate::api::metrics::calls::timeout;
@@ -56,7 +57,7 @@ pub async fn read_call(
     pool: BlockingPool,
 ) -> Result<Request<tonic::body::Body>, Status> {
     let (mut head, body) = request.into_parts();
-    let mut documents = Documents::new(body, max_json_bytes);
+    let mut documents = Documents::new(body, max_json_bytes).within(call_memory(&head.extensions));
     let first = match documents.next().await {
         Some(document) => Some(frame(method, document?, &pool).await?),
         // An empty body means an empty message, or a stream without messages.

@@ -46,7 +46,11 @@ impl Writer {
             Err(status) => Err(status),
         };
         match written {
-            Ok(json) => format!("{{\"result\":{json}}}\n"),
+            Ok(mut json) => {
+                // In place, because the message may be large.
+                json.insert_str(0, "{\"result\":");
+                json + "}\n"
+            }
             Err(status) => format!("{{\"error\":{}}}\n", error(&status)),
         }
     }

@@ -114,6 +114,11 @@ impl HeldBlock {
         }
     }
 
+    /// The memory that it takes.
+    pub fn bytes(&self) -> usize {
+        self.first.capacity() + self.block.capacity()
+    }
+
     fn first_fields(&self) -> Option<Range<usize>> {
         fields(&self.first, self.first_flags)
     }

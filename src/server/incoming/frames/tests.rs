@@ -313,17 +313,16 @@ async fn the_calls_behind_a_huge_block_are_served_with_the_clients_table() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_block_that_is_interrupted_or_has_no_end_closes_the_connection() {
     let endless = frame(CONTINUATION, 0, 1, &[INDEXED | FROM; MAX_PAYLOAD_BYTES]).repeat(257);
     for rest in [frame(CONTINUATION, END_HEADERS, 3, &[]), frame(SETTINGS, 0, 0, &[]), endless] {
         let pieces =
             Pieces::new(&[connection(&[(0, CALL.to_vec())]), rest].concat(), 10_007, false);
         let mut connection = h2::server::handshake(FrameFilter::new(pieces)).await.unwrap();
-        let Poll::Ready(Some(Err(error))) = futures::poll!(std::pin::pin!(connection.accept()))
-        else {
-            panic!("the connection continues")
-        };
+        // The filter yields while it reads a long block.
+        let accepted = tokio::time::timeout(Duration::from_secs(60), connection.accept()).await;
+        let Ok(Some(Err(error))) = accepted else { panic!("the connection continues") };
         assert_eq!(error.reason(), Some(h2::Reason::PROTOCOL_ERROR));
     }
 }
