@@ -43,7 +43,7 @@ const CONTRADICTION: &str = "the leader's log contradicts entries that this memb
 /// ABORTED. The leader then starts another stream, from its present state.
 pub(super) fn check_request(request: &AppendEntriesRequest<Raft>) -> Result<(), Status> {
     // openraft checks that this member leads before it reads the commit index (openraft issue 2245). With the index
-    // of a later term, the peer could apply entries of this term that were overwritten since.
+    // of a later term, the follower could apply entries of this term that a later leader has replaced.
     if request.leader_commit.is_some_and(|it| it.leader_id.term > request.vote.leader_id.term) {
         return Err(Status::aborted("the term of this stream has ended"));
     }
