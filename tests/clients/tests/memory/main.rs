@@ -188,7 +188,8 @@ async fn clients_that_read_are_all_served_although_they_exceed_the_budget() {
 async fn a_lone_answer_may_exceed_the_budget_but_not_the_memory() {
     let mut member = member!(100);
     let wire = member.wire.clone();
-    assert!(member.metric("limit_bytes").await < 120 * MIB);
+    let is_small = || async { (member.metric("limit_bytes").await < 120 * MIB).then_some(()) };
+    eventually(LONG_TIMEOUT, "the budget follows the size of the store", is_small).await;
     let clients = async {
         assert_eq!(wire.range(values(0)).await.expect("it is served").kvs.len(), 100);
         let mut operations = vec![Op::RequestRange(values(0)); 10];
