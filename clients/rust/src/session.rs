@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, pending};
-use futures::{FutureExt, StreamExt};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use http::Uri;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -187,7 +187,8 @@ impl Session {
 
     /// The session's task. It ends when the client is closed.
     pub async fn run(self: Arc<Self>) {
-        let mut stream: BoxFuture<'_, ()> = pending().boxed();
+        // At most one. This polls it only when it was woken, and not for every look at the clock.
+        let mut stream = FuturesUnordered::new();
         loop {
             let (change, sleep) = {
                 let mut core = self.core();
@@ -202,16 +203,17 @@ impl Session {
             };
             match change {
                 Some(Change::Connect { attempt, endpoint, requests }) => {
-                    stream = self.stream(attempt, endpoint, requests).boxed();
+                    stream.clear();
+                    stream.push(self.stream(attempt, endpoint, requests));
                 }
-                Some(Change::Disconnect) => stream = pending().boxed(),
+                Some(Change::Disconnect) => stream.clear(),
                 None => {}
             }
             tokio::select! {
                 biased;
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(sleep) => {}
-                () = &mut stream => stream = pending().boxed(),
+                Some(()) = stream.next() => {}
             }
         }
     }

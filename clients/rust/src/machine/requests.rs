@@ -34,6 +34,8 @@ pub(super) struct Requests {
     /// Granted, but the caller has not been notified.
     granted: BTreeSet<Ticket>,
     holding: BTreeSet<Ticket>,
+    /// The requests that have ever had a Relax.
+    relaxed: BTreeSet<Ticket>,
     /// How many holders are lost and have not left.
     stopping: usize,
     timers: BTreeSet<(Duration, Ticket)>,
@@ -73,9 +75,9 @@ impl Requests {
     /// Whether nothing of any request remains.
     #[cfg(test)]
     pub(super) fn is_cleared(&self) -> bool {
-        let sets = [&self.unsent, &self.granted, &self.holding].map(BTreeSet::len);
+        let sets = [&self.unsent, &self.granted, &self.holding, &self.relaxed].map(BTreeSet::len);
         let maps = [self.entries.len(), self.tickets.len(), self.timers.len(), self.leaving.len()];
-        sets == [0; 3] && maps == [0; 4] && self.stopping == 0
+        sets == [0; 4] && maps == [0; 4] && self.stopping == 0
     }
 
     pub(super) fn has_holders(&self) -> bool {
@@ -88,9 +90,11 @@ impl Requests {
 
     /// The ids of the requests whose grants are complete: no Relax is open.
     pub(super) fn settled_grants(&self) -> Vec<u64> {
-        let is_settled =
-            |it: &&Entry| it.grant.is_some() && it.loss.is_none() && it.relaxes.is_empty();
-        self.entries.values().filter(is_settled).filter_map(|entry| entry.id).collect()
+        let is_settled = |(_, ticket): &(&u64, &Ticket)| {
+            (self.holding.contains(ticket) || self.granted.contains(ticket))
+                && (!self.relaxed.contains(ticket) || self.entries[ticket].relaxes.is_empty())
+        };
+        self.tickets.iter().filter(is_settled).map(|(id, _)| *id).collect()
     }
 
     fn entry(&mut self, ticket: Ticket) -> &mut Entry {
@@ -126,7 +130,7 @@ impl Requests {
     fn remove(&mut self, ticket: Ticket) -> (Option<Leaving>, Option<Loss>) {
         self.set_timer(ticket, None);
         let places = self.take_id(ticket);
-        for set in [&mut self.unsent, &mut self.granted, &mut self.holding] {
+        for set in [&mut self.unsent, &mut self.granted, &mut self.holding, &mut self.relaxed] {
             set.remove(&ticket);
         }
         let loss = self.entries.remove(&ticket).and_then(|entry| entry.loss);
@@ -249,6 +253,7 @@ impl Machine {
 
     pub(super) fn relax(&mut self, ticket: Ticket, relax: Relax) {
         if self.requests.holding.contains(&ticket) {
+            self.requests.relaxed.insert(ticket);
             let relaxes = &mut self.requests.entry(ticket).relaxes;
             relaxes.push_back(relax);
             if relaxes.len() == 1 {
@@ -407,11 +412,11 @@ impl Machine {
             }
         }
         for (id, ticket) in self.requests.tickets.clone() {
-            if reported.contains(&id) {
-                self.send_relax(ticket);
-            } else {
+            if !reported.contains(&id) {
                 self.requests.take_id(ticket);
                 self.displace(ticket, Loss::new(Cause::Removed));
+            } else if self.requests.relaxed.contains(&ticket) {
+                self.send_relax(ticket);
             }
         }
     }
