@@ -14,8 +14,9 @@ use super::ServerError;
 use crate::config::{Address, Config, ListenUrl};
 use crate::tls::{Acceptor, SelfSigned, ServerTls, TlsError};
 
-/// Connections that the kernel queues until they are accepted.
-const BACKLOG: i32 = 1_024;
+/// Connections that the kernel queues until they are accepted. Each further client would try again a second later, which
+/// delays a failover. This is the default limit of Linux.
+const BACKLOG: i32 = 4_096;
 
 /// A socket, and the protocols that it accepts.
 pub struct Listener {

@@ -68,10 +68,11 @@ pub async fn serve(
         if !node.wait_until_leading(role.term).await {
             return Err(Failure::NoLeader);
         }
-        let mut stream = SessionStream::begin(node, client, begin).await?;
+        // The rare steps are boxed, so that an idle stream does not keep room for them.
+        let mut stream = Box::pin(SessionStream::begin(node, client, begin)).await?;
         let end = stream.run(from_client, to_client).await?;
         if end == End::ClientGone && stream.reports.has_waiter() {
-            stream.detach_later().await?;
+            Box::pin(stream.detach_later()).await?;
         }
         Ok(())
     };
@@ -227,7 +228,8 @@ impl<'a> SessionStream<'a> {
         // Acknowledgements that no longer matter must not hold up other writes.
         self.in_flight.clear();
         if end == Some(End::Closed) {
-            self.node.propose_for(self.caller()?, self.command(SessionAction::Close)).await?;
+            let close = self.command(SessionAction::Close);
+            Box::pin(self.node.propose_for(self.caller()?, close)).await?;
             self.unsent.push_back(ToClient::Closed);
         }
         let flush = async {

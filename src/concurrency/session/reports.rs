@@ -3,14 +3,16 @@
 //! Messages follow from the present state of a request, not from its changes. So a slow client receives only the
 //! latest state, and a new stream needs nothing from the old one.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use foldhash::HashMap;
 
 use super::messages::ToClient;
 use crate::concurrency::hold::{Cause, loss_from_release};
 use crate::machine::{Command, RequestStanding, RequestState, RequestSummary};
 use crate::node::Node;
+
+/// The table shrinks when it has room for this many times its requests, unless it is small.
+const SHRINK_FACTOR: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sent {
@@ -35,7 +37,7 @@ struct Request {
 }
 
 /// The requests that have places, as far as the stream has reported them.
-pub(super) struct Reports(BTreeMap<u64, Request>);
+pub(super) struct Reports(HashMap<u64, Request>);
 
 impl Reports {
     /// Begins to report on the requests of a session. `is_granted`: whether the client has that report already.
@@ -61,6 +63,9 @@ impl Reports {
 
     pub fn remove(&mut self, id: u64) {
         self.0.remove(&id);
+        if self.0.capacity() > SHRINK_FACTOR * self.0.len().max(SHRINK_FACTOR) {
+            self.0.shrink_to(2 * self.0.len());
+        }
     }
 
     /// Whether a request waits, or has not been read yet.
@@ -103,7 +108,7 @@ impl Reports {
         };
         request.sent = news.as_ref().map_or(sent, |(sent, _)| *sent);
         if state.is_none() {
-            self.0.remove(&id);
+            self.remove(id);
         }
         news.map(|(_, message)| message)
     }

@@ -8,10 +8,10 @@
 //! - openraft refused it, as it does while it is not sure of its leadership.
 //! - It was sent over a stream that broke, and the barrier of a later stream was applied ([`super::forward`]).
 
-use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use tokio::sync::oneshot;
 
 use super::write_limit::Permit;

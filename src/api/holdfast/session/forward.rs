@@ -58,7 +58,7 @@ async fn relay(
         role.leader.and_then(|leader| node.links_to(leader)).ok_or(LockRefusal::NoLeader)?;
     let (link, frames) = Link::new();
     let (inbox, mut from_leader) = mpsc::unbounded_channel();
-    link.send(&Forwarded::Client(client));
+    link.send(&Forwarded::Client(Box::new(client)));
     let send = async {
         while let Some(Incoming::Message(message)) = incoming.next().await {
             link.send_message(message).await;
@@ -67,7 +67,7 @@ async fn relay(
         std::future::pending().await
     };
     let receive = async {
-        let responses = leader.sessions().serve(frames).await?.into_inner();
+        let responses = Box::pin(leader.sessions().serve(frames)).await?.into_inner();
         link.receive(responses, inbox).await
     };
     let deliver = async {
@@ -129,7 +129,7 @@ impl sessions_server::Sessions for ForwardedSessions {
                     Forwarded::Client(_) | Forwarded::Room(_) => None,
                 })
             });
-        let mut responses = serve(self.node.clone(), client, incoming.boxed(), None);
+        let mut responses = serve(self.node.clone(), *client, incoming.boxed(), None);
         let (ended, end) = oneshot::channel();
         let mut stopping = self.node.stopping();
         self.node.background().spawn(async move {

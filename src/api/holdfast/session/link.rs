@@ -23,8 +23,8 @@ const MESSAGE_BYTES: usize = 512;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Forwarded {
-    /// The follower's first frame.
-    Client(SessionClient),
+    /// The follower's first frame. Boxed, because even an idle channel has room for 64 of these.
+    Client(Box<SessionClient>),
     /// A request or a response, as protobuf.
     Message(ByteBuf),
     /// The client has closed its side of the stream, or its connection.
@@ -104,7 +104,7 @@ mod tests {
     fn forwarded_sessions_are_the_golden_ones() {
         let (token, address) = (Some("t.1".to_owned()), "10.0.0.1:5".to_owned());
         let messages = [
-            Forwarded::Client(SessionClient { token, certified: None, address }),
+            Forwarded::Client(Box::new(SessionClient { token, certified: None, address })),
             Forwarded::Message(ByteBuf::from([0x3a, 0])),
             Forwarded::Gone,
             Forwarded::Room(70_000),
