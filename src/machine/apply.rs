@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::alarm::Alarms;
 use super::auth::Auth;
 use super::lease::{self, Lease};
-use super::locks::{End, JoiningClient, Place, Places, Queues, Sessions};
+use super::locks::{End, JoiningClient, Name, Place, Places, Queues, Sessions};
 use super::mvcc::Writer;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
@@ -21,6 +21,9 @@ use super::{
 use crate::mutant;
 use crate::storage::Batch;
 use crate::types::{LeaseId, MemberId, Timestamp};
+
+/// The keys of leases that end are prefetched in groups of this size.
+const PREFETCHED_KEYS: usize = 32;
 
 impl Machine {
     /// Applies the entry at `position`. Entries must be applied in the order of the log, each once. The
@@ -54,6 +57,7 @@ impl Machine {
             version.check()?;
         }
         self.now = self.now.max(entry.at);
+        self.places.begin_entry();
         let mut edit = Edit {
             writer: Writer::new(&self.history, &mut self.keys, &mut self.space, batch),
             leases: &mut self.leases,
@@ -127,10 +131,10 @@ pub(super) struct Edit<'m> {
     pub(super) now: Timestamp,
     index: u64,
     pub(super) effects: Vec<Effect>,
-    /// The places that the entry has removed from their queues.
-    pub(super) removed_places: Vec<Place>,
+    /// The places that the entry has removed from their queues: create revision and key.
+    pub(super) removed_places: Vec<(i64, Bytes)>,
     /// The previous head of each queue in which a waiter may get its turn.
-    pub(super) previous_heads: BTreeMap<Bytes, Place>,
+    pub(super) previous_heads: BTreeMap<Name, Place>,
 }
 
 impl<'m> Edit<'m> {
@@ -163,6 +167,7 @@ impl<'m> Edit<'m> {
             // The term needs no check: cluster time is replicated, so a deadline that has passed has passed
             // for every leader, and a renewal by another leader changes `renewed_at_index`.
             Command::LeaseExpire { term: _, leases } => Ok(self.expire(leases)),
+            Command::ExpireRequests(requests) => Ok(self.expire_requests(requests)),
             Command::Enqueue(enqueue) => self.enqueue(enqueue).map(Reply::Enqueued),
             Command::Leave { key, create_revision } => Ok(self.leave(key, *create_revision)),
             Command::Unlock { key } => Ok(self.unlock(key)),
@@ -339,9 +344,13 @@ impl<'m> Edit<'m> {
         }
         // A key has one lease, so there are no duplicates.
         keys.sort_unstable();
-        for key in keys {
-            let record = self.writer.get(&key).expect("an attached key exists");
-            self.delete(record);
+        for keys in keys.chunks(PREFETCHED_KEYS) {
+            self.writer.prefetch(keys.iter().map(|key| &key[..]));
+            self.places.by_key.prefetch(keys.iter());
+            for key in keys {
+                let record = self.writer.get(key).expect("an attached key exists");
+                self.delete(record);
+            }
         }
         ended
     }
@@ -357,14 +366,14 @@ impl<'m> Edit<'m> {
         let attached_to = prev.as_ref().map_or(LeaseId::NONE, |prev| prev.lease());
         let created = prev.is_none();
         let record = self.writer.put(key, value, lease, prev);
-        // The lease and the queue share this copy.
+        // The lease and the place share this.
         let mut shared_key = None;
         if attached_to != lease {
             if !mutant::is("lease-keeps-moved-key") {
                 self.leases.detach(attached_to, key);
             }
             if !lease.is_none() {
-                let key = shared_key.insert(Bytes::copy_from_slice(key));
+                let key = shared_key.insert(self.writer.shared(key).to_bytes());
                 let exists = self.leases.attach(lease, key.clone());
                 assert!(exists, "lease {lease} was checked before");
             }
@@ -395,7 +404,7 @@ impl<'m> Edit<'m> {
                 self.effects.push(Effect::QueueLeft { key, create_revision });
             }
             let Some((name, previous_head)) = self.previous_heads.pop_first() else { break };
-            self.extend_turns(&name, &previous_head);
+            self.extend_turns(name.as_bytes(), &previous_head);
         }
         let (revision, events) = self.writer.publish();
         (revision, events, self.effects)

@@ -252,6 +252,8 @@ pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
     decode(bytes).map_err(|reason| corrupt("published member".into(), reason))
 }
 
+type SessionPlace = (PlaceInfo, Registration, Share);
+
 pub(super) fn encode_place(info: &PlaceInfo) -> Vec<u8> {
     match (&info.registration, &info.share) {
         (Some(registration), Some(share)) => {
@@ -270,14 +272,29 @@ pub(super) fn decode_place(bytes: &[u8]) -> Result<PlaceInfo, Fault> {
     let decoded = match bytes.first() {
         Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
             .map(|(info, registration)| PlaceInfo { registration: Some(registration), ..info }),
-        Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(
-            |(info, registration, share): (PlaceInfo, Registration, Share)| match share.slot {
-                Some(MAX_HOLDERS..) => Err("its slot is too high".to_owned()),
-                _ => Ok(PlaceInfo { registration: Some(registration), share: Some(share), ..info }),
-            },
-        ),
+        Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(with_share),
         _ => decode(bytes),
     };
+    decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
+}
+
+fn with_share((info, registration, share): SessionPlace) -> Result<PlaceInfo, String> {
+    match share.slot {
+        Some(MAX_HOLDERS..) => Err("its slot is too high".to_owned()),
+        _ => Ok(PlaceInfo { registration: Some(registration), share: Some(share), ..info }),
+    }
+}
+
+/// The place of a session, with its key.
+pub(super) fn encode_cell(key: &[u8], info: &PlaceInfo) -> Vec<u8> {
+    let parts = info.registration.as_ref().zip(info.share);
+    let (registration, share) = parts.expect("only the places of sessions have cells");
+    encode(&(serde_bytes::Bytes::new(key), (info, registration, share)), key.len() + 96)
+}
+
+pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
+    let decoded = decode_borrowed::<(&serde_bytes::Bytes, SessionPlace)>(bytes);
+    let decoded = decoded.and_then(|(key, place)| Ok((&key[..], with_share(place)?)));
     decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
 }
 
@@ -398,6 +415,7 @@ mod tests {
             let _ = decode_meta(&bytes);
             let _ = decode_member(&bytes);
             let _ = decode_place(&bytes);
+            let _ = decode_cell(&bytes);
             let _ = decode_session(&bytes);
             let _ = decode_claims(&bytes);
             let _ = decode_forced(&bytes);

@@ -161,6 +161,8 @@ pub enum Command {
         shared: Vec<Fence>,
         write: WriteFrom,
     },
+    /// Deletes the places of these requests, if [`Command::LeaseExpire`] would end their sessions. The leases stay.
+    ExpireRequests(Vec<(ExpiredLease, u64)>),
 }
 
 /// The cluster version of [`Command::DropTombstones`].

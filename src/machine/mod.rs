@@ -60,7 +60,6 @@ pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;
 pub use lease::{Lease, LeaseTable};
 pub(crate) use lease_keys::LeaseKeys;
-pub(crate) use locks::PlaceRow;
 pub use locks::{
     Candidacy, Claim, End, Enter, ForcedRelease, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
     MAX_SESSION_PLACES, PastPlace, PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax,
@@ -68,6 +67,7 @@ pub use locks::{
     SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,
     names_lease, names_request, queue_key, queue_name, queue_range,
 };
+pub(crate) use locks::{PackedPlace, PlaceChange};
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
     Store, View,
@@ -78,8 +78,9 @@ pub use record::{Record, RecordParts};
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};
-pub(crate) use table::Table;
 pub use version::ClusterVersion;
+
+use table::Table;
 
 #[doc(hidden)]
 pub use crate::former_paths::machine::*;

@@ -96,6 +96,9 @@ impl Command {
                 };
                 Properties { since: SESSIONS_SINCE, ..properties }
             }
+            Command::ExpireRequests(_) => {
+                Properties { since: SESSIONS_SINCE, ..write(Operation::Txn, 0) }
+            }
             Command::Compact { .. } => write(Operation::Compaction, 0),
             Command::DropTombstones => {
                 Properties { since: super::DROP_TOMBSTONES_SINCE, changes_data: true, ..internal }

@@ -7,6 +7,7 @@
 //! 'f' number (8)        a lock that was released by a client other than its holder
 //! 'g'                   whether authentication is on, and its revision
 //! 'h' key               the client and times of a place in a queue
+//! 'i' cell (4)          the same with the key, for a place of a session that this member has applied
 //! 'l' lease id (8)      a lease, without its keys: those follow from the records
 //! 'm'                   revision, compacted revision, cluster time
 //! 'o' name              a role
@@ -21,6 +22,7 @@
 //! Numbers are big-endian, so that keys have the order of the numbers (lease ids count as unsigned). The codec defines the
 //! values.
 
+use super::locks::Cell;
 use super::{Alarm, AlarmKind};
 use crate::types::{LeaseId, MemberId, Revision};
 
@@ -31,6 +33,7 @@ pub const PAST_PREFIX: u8 = b'e';
 pub const FORCED_PREFIX: u8 = b'f';
 pub const AUTH_KEY: [u8; 1] = *b"g";
 pub const PLACE_PREFIX: u8 = b'h';
+pub(super) const CELL_PREFIX: u8 = b'i';
 pub const LEASE_PREFIX: u8 = b'l';
 pub const META_KEY: [u8; 1] = *b"m";
 pub const ROLE_PREFIX: u8 = b'o';
@@ -50,7 +53,7 @@ pub enum Subject {
     /// Members of this cluster, the sessions that they serve, and the history of its locks. A restore drops these pairs.
     Members,
     Leases,
-    /// A place in a queue. The pair's key is the prefix and the key of the place.
+    /// A place in a queue. In an image, the pair's key is the prefix and the key of the place.
     Place,
     /// Users, roles, and whether authentication is on.
     Auth,
@@ -68,7 +71,7 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
             Some(Subject::Members)
         }
         LEASE_PREFIX => Some(Subject::Leases),
-        CLAIMS_PREFIX | PLACE_PREFIX => Some(Subject::Place),
+        CLAIMS_PREFIX | PLACE_PREFIX | CELL_PREFIX => Some(Subject::Place),
         AUTH_PREFIX if key == AUTH_KEY => Some(Subject::Auth),
         ROLE_PREFIX | USER_PREFIX => Some(Subject::Auth),
         META_PREFIX if key == META_KEY => Some(Subject::History),
@@ -150,6 +153,18 @@ pub fn forced_number(key: &[u8]) -> Option<u64> {
 
 pub fn place_key(queue_key: &[u8]) -> Vec<u8> {
     [&[PLACE_PREFIX], queue_key].concat()
+}
+
+pub(super) fn cell_key(cell: Cell) -> [u8; 5] {
+    let mut key = [CELL_PREFIX; 5];
+    key[1..].copy_from_slice(&cell.get().to_be_bytes());
+    key
+}
+
+/// The inverse of [`cell_key`]. No member has the memory for 2^31 places.
+pub(super) fn cell(key: &[u8]) -> Option<Cell> {
+    let number = u32::from_be_bytes(key.strip_prefix(&[CELL_PREFIX])?.try_into().ok()?);
+    Cell::new(number).filter(|_| number < 1 << 31)
 }
 
 pub fn claims_key(queue_key: &[u8]) -> Vec<u8> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alarm::Alarms;
 use super::auth;
-use super::locks::{LockHistory, Places, Queues, Sessions};
+use super::locks::{Cell, LockHistory, PlaceInfo, Places, Queues, Sessions};
 use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space};
 use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
@@ -108,11 +108,6 @@ impl Machine {
             machine.retired.insert(id);
             Ok(())
         })?;
-        scan(engine, schema::PLACE_PREFIX, |key, value| {
-            let info = codec::decode_place(value)?;
-            machine.places.load(Bytes::copy_from_slice(&key[1..]), info);
-            Ok(())
-        })?;
         scan(engine, schema::SESSION_PREFIX, |key, value| {
             let lease = schema::session_lease(key).ok_or_else(|| codec::bad_key("session", key))?;
             if !machine.leases.contains(lease) {
@@ -161,10 +156,19 @@ impl Machine {
             loader.insert(codec::decode_record(revision, value)?);
             Ok(())
         })?;
+        // There are no registered places yet, so this finds those of cluster version 0.
         let places = &machine.places;
         let is_leased_or_queued = |it: &Record| !it.lease().is_none() || places.is_place(it.key());
-        let (keys, pairs) = loader.finish(is_leased_or_queued);
+        let (keys, mut pairs) = loader.finish(is_leased_or_queued);
         machine.keys = keys;
+        scan(engine, schema::PLACE_PREFIX, |key, value| {
+            machine.load_place(&key[1..], codec::decode_place(value)?, None, &mut pairs)
+        })?;
+        scan(engine, schema::CELL_PREFIX, |key, value| {
+            let cell = schema::cell(key).ok_or_else(|| codec::bad_key("cell", key))?;
+            let (key, info) = codec::decode_cell(value)?;
+            machine.load_place(key, info, Some(cell), &mut pairs)
+        })?;
         machine.derive_tables(&pairs)?;
         Ok(machine)
     }
@@ -204,31 +208,41 @@ impl Machine {
         }
     }
 
+    /// Loads a place after the keys. Adds its pair to `pairs`, unless that has a lease or was a place before.
+    fn load_place(
+        &mut self,
+        key: &[u8],
+        info: PlaceInfo,
+        cell: Option<Cell>,
+        pairs: &mut Vec<Record>,
+    ) -> Result<(), Fault> {
+        let shared = self.keys.shared(key).ok_or_else(|| missing_key(key))?;
+        let unleased = self.keys.get(key).filter(|record| record.lease().is_none());
+        pairs.extend(unleased.filter(|_| !self.places.is_place(key)));
+        let count = self.places.by_key.len();
+        self.places.load(shared.to_bytes(), info, cell);
+        if self.places.by_key.len() == count {
+            let what = format!("place {}", key.escape_ascii());
+            return Err(codec::corrupt(what, "it is stored twice"));
+        }
+        Ok(())
+    }
+
     /// Derives lease attachments and queues from `pairs`, which are all pairs with a lease or in a queue,
     /// and publishes the existing keys to readers.
     fn derive_tables(&mut self, pairs: &[Record]) -> Result<(), Fault> {
-        for record in pairs {
+        for record in pairs.iter().filter(|record| !record.lease().is_none()) {
             let (key, lease) = (record.key(), record.lease());
-            if !lease.is_none() && !self.leases.attach(lease, self.places.shared_key(key)) {
+            let shared = self.keys.shared(key).expect("the pair is current");
+            if !self.leases.attach(lease, self.places.key(&shared)) {
                 let what = format!("key {}", key.escape_ascii());
                 return Err(codec::corrupt(what, format!("its lease {lease} is missing")));
             }
         }
         self.derive_queues(pairs);
         self.history.publish_keys(self.history.published(), self.keys.counted().clone());
-        // Counting is faster than sorting the places.
-        let has_info = |record: &&Record| self.places.by_key.get(record.key()).is_some();
-        let all_exist = pairs.iter().filter(has_info).count() == self.places.by_key.len();
-        let places = if all_exist { Vec::new() } else { self.places.by_key.sorted() };
-        let claimed = self.places.claims.sorted().into_iter().map(|(key, _)| key);
-        let mut keys = places.into_iter().map(|(key, _)| key).chain(claimed);
-        match keys.find(|key| self.keys.get(key).is_none()) {
-            Some(key) => {
-                let what = format!("place {}", key.escape_ascii());
-                Err(codec::corrupt(what, "the key is missing"))
-            }
-            None => Ok(()),
-        }
+        let mut claimed = self.places.claims.sorted().into_iter().map(|(key, _)| key);
+        claimed.find(|key| self.keys.get(key).is_none()).map_or(Ok(()), |key| Err(missing_key(key)))
     }
 
     /// A handle for readers on other threads.
@@ -430,6 +444,10 @@ impl Default for Machine {
     fn default() -> Machine {
         Machine::new()
     }
+}
+
+fn missing_key(place: &[u8]) -> Fault {
+    codec::corrupt(format!("place {}", place.escape_ascii()), "the key is missing")
 }
 
 /// Refuses a state with pairs of unknown kinds. Ignoring them would silently drop part of the stored state.

@@ -1,9 +1,8 @@
 //! A hash table for millions of rows, in which no operation takes a time that grows with their number.
 //!
 //! It consists of small tables, so growing one rehashes few rows. They are split one at a time, in turn (linear
-//! hashing). A clone shares them and their rows until one of
-//! the two is changed, so another thread can read the clone while entries are applied. The order of hashes differs
-//! between members, so rows can only be listed in the order of their keys.
+//! hashing). A clone shares them and their rows until one of the two is changed, so another thread can read the clone
+//! while entries are applied. The order of hashes differs between members, so nothing may depend on it.
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash};
@@ -12,11 +11,13 @@ use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 use triomphe::Arc;
 
+use super::prefetch::prefetch;
+
 /// A shard is added for each this many rows. Fewer shards would be larger to copy, and more would crowd the CPU cache.
 const ROWS_PER_SHARD: usize = 256;
 const MAX_SHARDS: usize = 4_096;
 
-/// A key and its value. It does not change while it is shared: the table makes a copy.
+/// A key and its value. It never changes: the table replaces it.
 pub type Row<K, V> = Arc<(K, V)>;
 
 #[derive(Clone)]
@@ -39,7 +40,7 @@ impl<K, V> std::fmt::Debug for Table<K, V> {
     }
 }
 
-impl<K: Clone + Hash + Ord, V: Clone> Table<K, V> {
+impl<K: Hash + Ord, V> Table<K, V> {
     pub fn len(&self) -> usize {
         self.len
     }
@@ -82,14 +83,26 @@ impl<K: Clone + Hash + Ord, V: Clone> Table<K, V> {
         self.row(key).map(|row| &row.1)
     }
 
+    /// Prefetches the rows of `keys`, so that their cache misses overlap.
+    pub fn prefetch<'k, Q: Hash + ?Sized + 'k>(&self, keys: impl Iterator<Item = &'k Q>) {
+        let located: Vec<_> = keys.map(|key| self.locate(key)).collect();
+        for (hash, shard) in located {
+            self.shards[shard].iter_hash(hash).for_each(|row| prefetch(row.heap_ptr()));
+        }
+    }
+
     /// Adds or replaces the value of `key`.
     pub fn insert(&mut self, key: K, value: V) {
-        let (hash, shard) = self.locate(&key);
+        self.insert_row(Arc::new((key, value)));
+    }
+
+    pub fn insert_row(&mut self, new: Row<K, V>) {
+        let (hash, shard) = self.locate(&new.0);
         let shard = Arc::make_mut(&mut self.shards[shard]);
-        match shard.find_mut(hash, |row| row.0 == key) {
-            Some(row) => Arc::make_mut(row).1 = value,
+        match shard.find_mut(hash, |row| row.0 == new.0) {
+            Some(row) => *row = new,
             None => {
-                shard.insert_unique(hash, Arc::new((key, value)), |it| self.hasher.hash_one(&it.0));
+                shard.insert_unique(hash, new, |it| self.hasher.hash_one(&it.0));
                 self.len += 1;
             }
         }
@@ -98,7 +111,7 @@ impl<K: Clone + Hash + Ord, V: Clone> Table<K, V> {
         }
     }
 
-    pub fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
+    pub fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<Row<K, V>>
     where
         K: Borrow<Q>,
     {
@@ -109,13 +122,18 @@ impl<K: Clone + Hash + Ord, V: Clone> Table<K, V> {
         let shard = Arc::make_mut(&mut self.shards[shard]);
         let (row, _) = shard.find_entry(hash, |row| row.0.borrow() == key).ok()?.remove();
         self.len -= 1;
-        Some(Arc::unwrap_or_clone(row))
+        Some(row)
+    }
+
+    /// All rows, in an order that differs between members.
+    pub fn unordered(&self) -> impl Iterator<Item = &(K, V)> {
+        self.shards.iter().flat_map(|shard| shard.iter()).map(|row| &**row)
     }
 
     /// All rows, by key.
     pub fn sorted(&self) -> Vec<&(K, V)> {
         let mut rows = Vec::with_capacity(self.len);
-        rows.extend(self.shards.iter().flat_map(|shard| shard.iter()).map(|row| &**row));
+        rows.extend(self.unordered());
         rows.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         rows
     }
@@ -136,7 +154,7 @@ mod tests {
             let key = random.below(10_000);
             assert_eq!(table.get(&key), model.get(&key));
             if random.one_in(3) {
-                assert_eq!(table.remove(&key), model.remove_entry(&key));
+                assert_eq!(table.remove(&key).map(|row| *row), model.remove_entry(&key));
             } else {
                 table.insert(key, step);
                 model.insert(key, step);

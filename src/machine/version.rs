@@ -18,7 +18,7 @@
 //! | | | several commands in one entry of the log (`group.rs`) |
 //! | 2 | 0.3.0 | alarm NOSPACE does not refuse a lock call that only repeats an earlier one (`alarm.rs`) |
 //! | | | members clear the NOSPACE alarms that they raised; the command `DropTombstones` |
-//! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences |
+//! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences; the command `ExpireRequests` |
 //! | | | the history of locks (`locks/history.rs`) |
 //!
 //! Changes of the replicated core depend on the version:

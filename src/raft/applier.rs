@@ -29,8 +29,8 @@ use crate::types::MemberId;
 /// The engine key of [`RaftState`]. The machine uses other keys.
 pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
 
-/// The number of commands to apply before yielding to other tasks.
-const COMMANDS_PER_YIELD: usize = 256;
+/// The work after which the applier yields to other tasks. A command counts as its events, and at least as one.
+const WORK_PER_YIELD: usize = 256;
 
 /// Entries that are decoded together, so that the machine can prefetch memory for them.
 const PREFETCH_ENTRIES: usize = 8;
@@ -153,16 +153,16 @@ impl Applier {
         commands
     }
 
-    /// Applies one log entry, given its decoded `commands`, and adds the changes to `batch`.
+    /// Applies one log entry, given its decoded `commands`, and adds the changes to `batch`. Returns its work.
     fn apply_one(
         &mut self,
         entry: &LogEntry,
         commands: &[CommandEntry],
         batch: &mut Batch,
-    ) -> Result<(), Fault> {
-        let position = position(entry.log_id);
+    ) -> Result<usize, Fault> {
+        let (position, mut work) = (position(entry.log_id), 0);
         for (at, command) in commands.iter().enumerate() {
-            self.apply_timed(position, command, at + 1 == commands.len(), batch)?;
+            work += self.apply_timed(position, command, at + 1 == commands.len(), batch)?;
         }
         if commands.is_empty() {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
@@ -170,24 +170,24 @@ impl Applier {
             (self.observer)(&machine, Observed::Other { position, membership });
         }
         self.state.applied = Some(entry.log_id);
-        Ok(())
+        Ok(work.max(1))
     }
 
-    /// Applies one command, and logs a warning if it takes long.
+    /// Applies one command, and logs a warning if it takes long. Returns its work.
     fn apply_timed(
         &mut self,
         position: Position,
         entry: &CommandEntry,
         is_last: bool,
         batch: &mut Batch,
-    ) -> Result<(), Fault> {
+    ) -> Result<usize, Fault> {
         let started_at = self.timing.clock.monotonic();
-        let succeeded = {
+        let (succeeded, work) = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let outcome = machine.apply_unfinished(position, entry, batch)?;
-            let succeeded = outcome.reply.is_ok();
+            let done = (outcome.reply.is_ok(), outcome.events.len().max(1));
             (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
-            succeeded
+            done
         };
         let took = self.timing.clock.monotonic().saturating_sub(started_at);
         if let Some(operation) = entry.command.operation() {
@@ -198,7 +198,7 @@ impl Applier {
             let index = position.index;
             tracing::warn!(index, took_ms = took.as_millis() as u64, "apply took too long");
         }
-        Ok(())
+        Ok(work)
     }
 
     /// Sends the changes to the state writer in one batch with the applied index.
@@ -320,21 +320,18 @@ impl RaftStateMachine<Raft> for Applier {
         while let Some(next) = entries.next().await {
             let next = next.into_iter().collect::<Result<Vec<PendingEntry>, _>>()?;
             let commands = self.decode(&next);
-            // Count commands, not entries: an entry with n commands takes as long as n entries.
-            since_yield +=
-                commands.iter().flatten().map(|commands| commands.len().max(1)).sum::<usize>();
             for ((entry, responder), commands) in next.into_iter().zip(commands) {
                 let applied =
                     commands.and_then(|commands| self.apply_one(&entry, &commands, &mut batch));
-                applied.map_err(io::Error::other)?;
+                since_yield += applied.map_err(io::Error::other)?;
                 if let Some(responder) = responder {
                     responder.send(());
                 }
-            }
-            if since_yield >= COMMANDS_PER_YIELD {
-                since_yield = 0;
-                self.persist(std::mem::take(&mut batch)).await?;
-                tokio::task::yield_now().await;
+                if since_yield >= WORK_PER_YIELD {
+                    since_yield = 0;
+                    self.persist(std::mem::take(&mut batch)).await?;
+                    tokio::task::yield_now().await;
+                }
             }
         }
         if since_yield > 0 {

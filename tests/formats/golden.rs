@@ -258,6 +258,13 @@ fn session_commands() -> Vec<(&'static str, Command)> {
         ("28-session-leave", of(2, SessionAction::Leave { id: 5 })),
         ("28-session-close", of(2, SessionAction::Close)),
         ("29-fenced-shared", Command::FencedShared { shared, write }),
+        (
+            "30-expire-requests",
+            Command::ExpireRequests(vec![(
+                ExpiredLease { id: LeaseId(7), renewed_at_index: 300 },
+                5,
+            )]),
+        ),
     ]
 }
 
@@ -273,7 +280,10 @@ fn a_session_and_its_place() {
         engine.apply(batch).expect("stored");
     }
     let mut written = Lines::new();
-    for table in ["h", "s"] {
+    for (key, value) in machine.image().tables().iter().filter(|(key, _)| key[0] == b'h') {
+        written.extend([("h-key".to_owned(), key.clone()), ("h-value".to_owned(), value.clone())]);
+    }
+    for table in ["h", "s", "i"] {
         let mut collect = |key: &[u8], value: &[u8]| {
             written.push((format!("{table}-key"), key.to_vec()));
             written.push((format!("{table}-value"), value.to_vec()));

@@ -334,6 +334,7 @@ impl Auth {
             // Clients cannot send these commands: only members propose them.
             Command::LeaseRenew { .. }
             | Command::LeaseExpire { .. }
+            | Command::ExpireRequests(_)
             | Command::Tick
             | Command::DropTombstones
             | Command::PublishMember { .. }

@@ -6,7 +6,9 @@
 use bytes::Bytes;
 
 use super::key::{queue_key, queue_name};
-use super::{ForcedRelease, JoiningClient, Place, PlaceInfo, ReleaseRequest, Releaser};
+use super::{
+    ForcedRelease, JoiningClient, PackedPlace, Place, PlaceInfo, ReleaseRequest, Releaser,
+};
 use crate::machine::apply::Edit;
 use crate::machine::{
     Effect, Enqueue, Enqueued, Fence, Force, Join, Proclaim, Record, Rejection, Release,
@@ -218,7 +220,8 @@ impl Edit<'_> {
     /// caller may have no right to release that.
     pub fn delete_place(&mut self, record: Record) {
         let info = self.places.by_key.get(record.key());
-        let is_session = info.is_some_and(|info| info.session) && self.places.is_attached(&record);
+        let is_session =
+            info.is_some_and(PackedPlace::owns_lease) && self.places.is_attached(&record);
         let is_only_key = self.leases.keys(record.lease()).nth(1).is_none();
         if is_session && (is_only_key || mutant::is("release-ends-other-locks")) {
             self.end_leases([record.lease()]);
@@ -231,7 +234,7 @@ impl Edit<'_> {
     pub fn request_release(&mut self, request: &RequestRelease) -> Reply {
         let RequestRelease { name, token, by, reason } = request;
         let holders = self.holders(name);
-        let may_be_asked = |key| holders.has_turn(key) || self.places.share(key).is_some();
+        let may_be_asked = |key: &[u8]| holders.has_turn(key) || self.places.share(key).is_some();
         let asked: Vec<Place> = match token {
             0 => holders.turns().cloned().collect(),
             _ => {
@@ -245,11 +248,13 @@ impl Edit<'_> {
                 ReleaseRequest { by: by.clone(), reason: reason.clone(), at, delivered: false };
             let store = |info: &mut PlaceInfo| info.release_request = Some(request);
             if self.places.update(key, self.writer.batch(), store) {
-                self.effects.push(Effect::PlaceChanged { key: key.clone() });
+                self.effects.push(Effect::PlaceChanged { key: key.to_bytes() });
                 self.report_request(key);
             }
         }
-        Reply::ReleaseRequested(asked.into_iter().next().map(|(token, key)| (key, token)))
+        Reply::ReleaseRequested(
+            asked.into_iter().next().map(|(token, key)| (key.to_bytes(), token)),
+        )
     }
 
     pub fn ack_release_request(&mut self, key: &Bytes, create_revision: i64) -> Reply {

@@ -122,7 +122,7 @@ impl End {
     /// How `entry` ends places, unless a place has a cause of its own.
     pub(in crate::machine) fn of(entry: &CommandEntry) -> End {
         match entry.command {
-            Command::LeaseExpire { .. } => End::Expired,
+            Command::LeaseExpire { .. } | Command::ExpireRequests(_) => End::Expired,
             // A member revokes the lease that it has created for a call which has given up.
             Command::LeaseRevoke { .. } if entry.principal != Some(Principal::Server) => {
                 End::Revoked

@@ -7,9 +7,7 @@
 //! A place that has its turn *holds* the lock if its key is also attached to the lease that it names. Without that lease
 //! it holds nothing, but still blocks the queue, as it does for the lock recipes of etcd's clients.
 
-use bytes::Bytes;
-
-use super::{End, Place, Places, Queues, Share, queue_name};
+use super::{End, Place, PlaceInfo, Places, Queues, Standing, queue_name};
 use crate::machine::apply::Edit;
 use crate::machine::{Effect, Machine, Record};
 use crate::mutant;
@@ -37,12 +35,12 @@ impl<'a> Holders<'a> {
 
     /// The first place always fits. Any other has its turn once it has a slot.
     pub fn has_turn(&self, key: &[u8]) -> bool {
-        self.first.is_some_and(|(_, first)| first == key) || self.places.has_slot(key)
+        self.first.is_some_and(|(_, first)| **first == *key) || self.places.has_slot(key)
     }
 
     /// Whether the exclusive place `key` waits, or would have to if it joined the queue now.
     pub fn would_wait(&self, key: &[u8]) -> bool {
-        self.turns().any(|(_, turn)| turn != key)
+        self.turns().any(|(_, turn)| **turn != *key)
     }
 
     pub fn holds(&self, record: &Record) -> bool {
@@ -67,9 +65,9 @@ impl Edit<'_> {
     }
 
     /// Lets [`Edit::extend_turns`] look at the queue `name` when the entry ends.
-    pub(super) fn note_changed_queue(&mut self, name: &Bytes) {
-        if let Some(first) = self.queues.first(name) {
-            self.previous_heads.entry(name.clone()).or_insert_with(|| first.clone());
+    pub(super) fn note_changed_queue(&mut self, name: &[u8]) {
+        if let Some((name, first)) = self.queues.head(name) {
+            self.previous_heads.entry(name).or_insert(first);
         }
     }
 
@@ -87,7 +85,7 @@ impl Edit<'_> {
             let Some(place) = next.cloned() else { return };
             let Some((lease, share)) = self.places.share(&place.1) else {
                 if prefix.count == 0 && !self.queues.contains(name, previous_head) {
-                    self.report_turn(place);
+                    self.give_turn(place, None);
                 }
                 return;
             };
@@ -98,24 +96,27 @@ impl Edit<'_> {
                 self.delete_request(lease, share.id);
                 return;
             }
-            self.give_slot(place, slot);
+            self.give_turn(place, Some(slot));
             if mutant::is("one-successor-only") {
                 return;
             }
         }
     }
 
-    pub(super) fn give_slot(&mut self, place: Place, slot: u32) {
-        self.change_share(&place.1, |share| Share { slot: Some(slot), ..share });
-        self.report_turn(place);
-    }
-
-    fn report_turn(&mut self, (create_revision, key): Place) {
+    /// `slot` is set for the place of a session.
+    pub(super) fn give_turn(&mut self, (create_revision, key): Place, slot: Option<u32>) {
         let record = self.writer.get(&key).expect("a queued key exists");
         let lease_alive = self.places.is_attached(&record);
         let now = self.now;
-        self.places.update(&key, self.writer.batch(), |info| info.granted_at = Some(now));
+        let grant = |info: &mut PlaceInfo, standing: &mut Standing| {
+            (info.granted_at, standing.has_turn) = (Some(now), true);
+            if let Some(share) = &mut info.share {
+                share.slot = slot;
+            }
+        };
+        self.places.update_with_standing(&key, self.writer.batch(), grant);
         self.report_request(&key);
+        let key = self.places.key(&key);
         self.effects.push(Effect::QueueHead { key, create_revision, lease_alive });
     }
 }

@@ -9,12 +9,14 @@
 //! - [`queue`]: the order of the places;
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`], [`packed_place`]: what is stored about a place besides its key;
+//! - [`cells`]: where the places of sessions are stored;
 //! - [`history`]: the places that have left their queues;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
 //! - [`queries`], [`requests`]: read-only queries.
 
+mod cells;
 mod claims;
 mod commands;
 mod history;
@@ -32,8 +34,9 @@ mod shares;
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
 pub use history::{End, HISTORY_SINCE, PastPlace, Taker};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
+pub use packed_place::PlaceRole;
 pub use places::{ForcedRelease, PlaceInfo, ReleaseRequest, Releaser};
-pub use queries::{PlaceRole, QueueKey, QueueSize};
+pub use queries::{QueueKey, QueueSize};
 pub use registration::Registration;
 pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState, RequestSummary};
 pub use sessions::{
@@ -42,13 +45,15 @@ pub use sessions::{
 };
 pub use shares::Share;
 
+pub(super) use cells::Cell;
 pub(super) use history::LockHistory;
-pub(super) use packed_place::PackedPlace;
-pub(crate) use packed_place::PlaceRow;
+pub(crate) use packed_place::PackedPlace;
+pub(crate) use places::PlaceChange;
 pub(super) use places::Places;
-pub(super) use queue::{Place, Queues};
+pub(super) use queue::{Name, Place, Queues};
 pub(super) use registration::JoiningClient;
 pub(super) use sessions::Sessions;
 pub(super) use shares::MAX_HOLDERS;
 
+use packed_place::{PlaceRow, Standing};
 use registration::DetachedKeys;

@@ -5,10 +5,12 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::cells::{Cell, FreeCells};
 use super::history::LockHistory;
 use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
-use super::{Claim, DetachedKeys, Registration, Share};
+use super::{Claim, DetachedKeys, PlaceRow, Registration, Share, Standing};
+use crate::machine::mvcc::SharedKey;
 use crate::machine::{Table, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Timestamp};
@@ -76,6 +78,12 @@ pub struct Releaser {
     pub by_force: bool,
 }
 
+/// A place before and after a change. At least one of the two exists.
+pub(crate) type PlaceChange = (Option<PlaceRow>, Option<PlaceRow>);
+
+/// The list of changes keeps room for this many.
+const USUAL_CHANGES: usize = 64;
+
 #[derive(Debug, Default)]
 pub struct Places {
     /// If true, the queued keys are exactly those with a [`PlaceInfo`]. True from cluster version 1 on.
@@ -83,6 +91,9 @@ pub struct Places {
     pub detached: DetachedKeys,
     pub by_key: Table<Bytes, PackedPlace>,
     names: NamePool,
+    cells: FreeCells,
+    /// What the newest entry has done to `by_key`, in order.
+    pub(super) changes: Vec<PlaceChange>,
     pub shares: Shares,
     /// The calls that refer to each key. A key has no entry if only its creator refers to it.
     pub claims: Table<Bytes, BTreeSet<Claim>>,
@@ -92,24 +103,41 @@ pub struct Places {
 }
 
 impl Places {
-    /// Adds the [`PlaceInfo`] of a key that has none.
-    pub fn insert(&mut self, key: Bytes, info: PlaceInfo, batch: &mut Batch) {
-        batch.create(schema::place_key(&key), codec::encode_place(&info));
-        self.load(key, info);
+    /// Forgets the changes of the previous entry.
+    pub fn begin_entry(&mut self) {
+        self.changes.clear();
+        self.changes.shrink_to(USUAL_CHANGES);
     }
 
-    /// As [`Places::insert`], for one that is stored already.
-    pub fn load(&mut self, key: Bytes, info: PlaceInfo) {
-        self.by_key.insert(key, self.names.pack(info));
+    /// Adds the [`PlaceInfo`] of a key that has none.
+    pub(super) fn insert(&mut self, key: Bytes, info: PlaceInfo, batch: &mut Batch) -> PlaceRow {
+        let cell = info.share.map(|_| self.cells.take());
+        batch.create(stored_key(&key, cell), stored_value(&key, cell, &info));
+        let row = self.add_row(key, info, cell);
+        self.changes.push((None, Some(row.clone())));
+        row
+    }
+
+    /// As [`Places::insert`], for one that is stored already. Cells must come in ascending order.
+    pub fn load(&mut self, key: Bytes, info: PlaceInfo, cell: Option<Cell>) {
+        cell.inspect(|cell| self.cells.load(*cell));
+        self.add_row(key, info, cell);
+    }
+
+    fn add_row(&mut self, key: Bytes, info: PlaceInfo, cell: Option<Cell>) -> PlaceRow {
+        let standing = Standing { has_turn: info.granted_at.is_some(), is_detached: false };
+        let row = PlaceRow::new((key, self.names.pack(info, standing, cell)));
+        self.by_key.insert_row(row.clone());
+        row
     }
 
     pub fn info(&self, key: &[u8]) -> Option<PlaceInfo> {
         self.by_key.get(key).map(PackedPlace::info)
     }
 
-    /// `key`, in the memory of its place if it has one.
-    pub fn shared_key(&self, key: &[u8]) -> Bytes {
-        self.by_key.row(key).map_or_else(|| Bytes::copy_from_slice(key), |row| row.0.clone())
+    /// The key in the memory of its place, if it has one.
+    pub fn key(&self, key: &SharedKey) -> Bytes {
+        self.by_key.row(&key[..]).map_or_else(|| key.to_bytes(), |row| row.0.clone())
     }
 
     /// Updates the [`PlaceInfo`] of `key`. Returns false if it has none.
@@ -119,22 +147,53 @@ impl Places {
         batch: &mut Batch,
         change: impl FnOnce(&mut PlaceInfo),
     ) -> bool {
-        let Some(row) = self.by_key.row(key) else { return false };
-        let (key, mut info) = (row.0.clone(), self.names.release(&row.1));
-        change(&mut info);
-        batch.put(schema::place_key(&key), codec::encode_place(&info));
-        self.load(key, info);
+        self.update_with_standing(key, batch, |info, _| change(info))
+    }
+
+    pub(super) fn update_with_standing(
+        &mut self,
+        key: &[u8],
+        batch: &mut Batch,
+        change: impl FnOnce(&mut PlaceInfo, &mut Standing),
+    ) -> bool {
+        let Some(before) = self.by_key.row(key).cloned() else { return false };
+        let (mut info, mut standing) = (self.names.release(&before.1), before.1.standing());
+        change(&mut info, &mut standing);
+        batch.put(stored_key(key, before.1.cell), stored_value(key, before.1.cell, &info));
+        self.replace(before, info, standing);
         true
+    }
+
+    /// Changes only what is not stored. Does nothing if `key` has no [`PlaceInfo`].
+    pub(super) fn update_standing(&mut self, key: &[u8], change: impl FnOnce(&mut Standing)) {
+        let Some(before) = self.by_key.row(key) else { return };
+        let mut standing = before.1.standing();
+        change(&mut standing);
+        if standing != before.1.standing() {
+            let info = self.names.release(&before.1);
+            self.replace(before.clone(), info, standing);
+        }
+    }
+
+    fn replace(&mut self, before: PlaceRow, info: PlaceInfo, standing: Standing) {
+        let after = (before.0.clone(), self.names.pack(info, standing, before.1.cell));
+        let after = PlaceRow::new(after);
+        self.by_key.insert_row(after.clone());
+        self.shares.replace(&before, &after);
+        self.changes.push((Some(before), Some(after)));
     }
 
     /// Removes everything that is stored about `key`. Returns the key and the [`PlaceInfo`] of its place.
     pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(Bytes, PlaceInfo)> {
-        let info = self.by_key.remove(key).map(|(key, place)| {
-            batch.remove(schema::place_key(&key));
-            if let Some(lease) = place.lease {
-                self.remove_detached(lease, &key);
-            }
-            (key, self.names.release(&place))
+        let info = self.by_key.remove(key).map(|row| {
+            let (key, place) = &*row;
+            batch.remove(stored_key(key, place.cell));
+            place.cell.inspect(|cell| self.cells.free(*cell));
+            place.lease().inspect(|lease| self.remove_detached(*lease, key));
+            self.shares.remove(&row);
+            let removed = (key.clone(), self.names.release(place));
+            self.changes.push((Some(row), None));
+            removed
         });
         if self.claims.remove(key).is_some() {
             batch.remove(schema::claims_key(key));
@@ -149,6 +208,12 @@ impl Places {
             return None;
         }
         self.by_key.get(key)?.session_share()
+    }
+
+    /// Does nothing unless `key` is a place of a session.
+    pub(super) fn mark_contended(&mut self, key: &[u8]) {
+        let request = self.share(key).map(|(lease, share)| (lease, share.id));
+        self.shares.contended.extend(request);
     }
 
     pub(super) fn has_slot(&self, key: &[u8]) -> bool {
@@ -169,6 +234,14 @@ impl Places {
             batch.remove(schema::forced_key(oldest));
         }
     }
+}
+
+fn stored_key(key: &[u8], cell: Option<Cell>) -> Vec<u8> {
+    cell.map_or_else(|| schema::place_key(key), |cell| schema::cell_key(cell).into())
+}
+
+fn stored_value(key: &[u8], cell: Option<Cell>, info: &PlaceInfo) -> Vec<u8> {
+    if cell.is_some() { codec::encode_cell(key, info) } else { codec::encode_place(info) }
 }
 
 impl PlaceInfo {

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{ForcedRelease, PlaceInfo, PlaceRow, Share};
+use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, Share};
 use crate::machine::{Machine, Record};
 use crate::types::Timestamp;
 
@@ -42,13 +42,6 @@ impl QueueKey {
     }
 }
 
-/// What the client of a place does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PlaceRole {
-    Holds,
-    Waits,
-}
-
 /// How many places of a queue hold and wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueSize {
@@ -61,16 +54,19 @@ pub struct QueueSize {
 
 impl Machine {
     /// The keys of all places.
-    pub fn place_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.queues.all().map(|(_, (_, key))| key)
+    #[cfg(test)]
+    pub fn place_keys(&self) -> impl Iterator<Item = Bytes> {
+        self.queues.all().map(|(_, (_, key))| key.to_bytes())
     }
 
-    /// The role and the create revision of `key`. `None` if it is no place, or not attached to its lease.
-    pub fn place_role(&self, key: &[u8]) -> Option<(PlaceRole, i64)> {
-        let record = self.keys.get(key).filter(|record| self.places.is_attached(record))?;
-        let holds = self.places.has_slot(key) || self.holders_beside(key)?.has_turn(key);
-        let role = if holds { PlaceRole::Holds } else { PlaceRole::Waits };
-        Some((role, record.create_revision()))
+    /// The places with a [`PlaceInfo`], in any order.
+    pub(crate) fn packed_places(&self) -> impl Iterator<Item = &(Bytes, PackedPlace)> {
+        self.places.by_key.unordered()
+    }
+
+    /// What the newest entry has done to those places, in order.
+    pub(crate) fn place_changes(&self) -> &[PlaceChange] {
+        &self.places.changes
     }
 
     /// The first `limit` keys of the queue `name`, in order, and the length of the queue.
@@ -115,11 +111,6 @@ impl Machine {
         self.places.info(key)
     }
 
-    /// As [`Machine::place_info`], without a copy.
-    pub(crate) fn place_row(&self, key: &[u8]) -> Option<&PlaceRow> {
-        self.places.by_key.row(key)
-    }
-
     /// Names of locks that begin with `prefix` and come after `after`, in order, at most `limit`. Checks
     /// `max_checked` queues at most. If more queues may match, also returns the last name that was checked.
     pub fn queue_names(
@@ -138,12 +129,12 @@ impl Machine {
         let queues = self.queues.names_from(start).take_while(|name| name.starts_with(prefix));
         for (checked, name) in queues.enumerate() {
             if checked == max_checked || names.len() == limit {
-                return (names, last);
+                return (names, last.map(Bytes::copy_from_slice));
             }
             if self.is_lock(name) {
-                names.push(name.clone());
+                names.push(Bytes::copy_from_slice(name));
             }
-            last = Some(name.clone());
+            last = Some(name);
         }
         (names, None)
     }
@@ -153,7 +144,7 @@ impl Machine {
     pub fn queue_sizes<'m>(
         &'m self,
         start: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&'m Bytes, Option<QueueSize>)> + use<'m> {
+    ) -> impl Iterator<Item = (&'m [u8], Option<QueueSize>)> + use<'m> {
         self.queues.starting_at(start).map(|(name, queue)| {
             let length = queue.len();
             let shared = if length > 1 { self.places.shares.prefix(name).count } else { 0 };

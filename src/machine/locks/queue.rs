@@ -5,21 +5,72 @@
 //! plain transactions and are in the same queue. [`super::registration`] decides which keys are places in a
 //! queue.
 
+use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use bytes::Bytes;
-
 use super::queue_name;
+use crate::machine::mvcc::SharedKey;
 use crate::mutant;
 
 /// A place in a queue: the create revision of its key, and the key.
-pub type Place = (i64, Bytes);
+pub type Place = (i64, SharedKey);
 
 #[derive(Debug, Default)]
 pub struct Queues {
-    by_name: BTreeMap<Bytes, Queue>,
+    by_name: BTreeMap<Name, Queue>,
+}
+
+/// The name of a queue, as the beginning of one of its present or former keys.
+#[derive(Debug, Clone)]
+pub struct Name {
+    key: SharedKey,
+    bytes: usize,
+}
+
+impl Name {
+    fn of(key: &SharedKey) -> Option<Name> {
+        Some(Name { bytes: queue_name(key)?.len(), key: key.clone() })
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.key[..self.bytes]
+    }
+}
+
+impl Borrow<[u8]> for Name {
+    fn borrow(&self) -> &[u8] {
+        self.as_bytes()
+    }
+}
+
+impl Ord for Name {
+    fn cmp(&self, other: &Name) -> Ordering {
+        self.as_bytes().cmp(other.as_bytes())
+    }
+}
+
+impl PartialOrd for Name {
+    fn partial_cmp(&self, other: &Name) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Name {
+    fn eq(&self, other: &Name) -> bool {
+        self.as_bytes() == other.as_bytes()
+    }
+}
+
+impl Eq for Name {}
+
+/// A place to search for, which need not exist.
+type Sought<'a> = (i64, &'a [u8]);
+
+fn sought((create_revision, key): &Place) -> Sought<'_> {
+    (*create_revision, key)
 }
 
 impl Queues {
@@ -30,6 +81,12 @@ impl Queues {
             return queue.iter().min_by_key(|(_, key)| key);
         }
         queue.nth(0)
+    }
+
+    /// The name of the queue and its first place.
+    pub(super) fn head(&self, name: &[u8]) -> Option<(Name, Place)> {
+        let first = self.first(name)?;
+        Some((Name::of(&first.1)?, first.clone()))
     }
 
     /// All places of the queue, in order.
@@ -49,17 +106,17 @@ impl Queues {
     /// The place with this create revision; the first one if a transaction created several.
     pub fn at(&self, name: &[u8], create_revision: i64) -> Option<&Place> {
         let queue = self.by_name.get(name)?;
-        let place = queue.nth(queue.rank(&(create_revision, Bytes::new())))?;
+        let place = queue.nth(queue.rank((create_revision, &[])))?;
         (place.0 == create_revision).then_some(place)
     }
 
     /// The number of places with a lower create revision.
     pub fn ahead(&self, name: &[u8], create_revision: i64) -> usize {
-        self.by_name.get(name).map_or(0, |queue| queue.rank(&(create_revision, Bytes::new())))
+        self.by_name.get(name).map_or(0, |queue| queue.rank((create_revision, &[])))
     }
 
     /// The names of all queues from `start` on, in order.
-    pub fn names_from(&self, start: Bound<&[u8]>) -> impl Iterator<Item = &Bytes> {
+    pub fn names_from(&self, start: Bound<&[u8]>) -> impl Iterator<Item = &[u8]> {
         self.starting_at(start).map(|(name, _)| name)
     }
 
@@ -67,24 +124,28 @@ impl Queues {
     pub(super) fn starting_at<'q>(
         &'q self,
         start: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&'q Bytes, &'q Queue)> + use<'q> {
-        self.by_name.range::<[u8], _>((start, Bound::Unbounded))
+    ) -> impl Iterator<Item = (&'q [u8], &'q Queue)> + use<'q> {
+        let queues = self.by_name.range::<[u8], _>((start, Bound::Unbounded));
+        queues.map(|(name, queue)| (name.as_bytes(), queue))
     }
 
     pub fn contains(&self, name: &[u8], place: &Place) -> bool {
-        self.by_name.get(name).is_some_and(|queue| queue.nth(queue.rank(place)) == Some(place))
+        self.by_name
+            .get(name)
+            .is_some_and(|queue| queue.nth(queue.rank(sought(place))) == Some(place))
     }
 
     /// All places with the names of their queues, in order.
-    pub fn all(&self) -> impl Iterator<Item = (&Bytes, &Place)> {
-        self.by_name.iter().flat_map(|(name, queue)| queue.iter().map(move |place| (name, place)))
+    pub fn all(&self) -> impl Iterator<Item = (&[u8], &Place)> {
+        self.starting_at(Bound::Unbounded)
+            .flat_map(|(name, queue)| queue.iter().map(move |place| (name, place)))
     }
 
     /// Adds a new place to the queue that its key names. Returns whether that was empty.
-    pub fn add(&mut self, key: &Bytes, create_revision: i64) -> bool {
-        let Some(name) = queue_name(key) else { return false };
-        let place = (create_revision, key.clone());
-        let queue = match self.by_name.entry(key.slice(..name.len())) {
+    pub fn add(&mut self, key: SharedKey, create_revision: i64) -> bool {
+        let Some(name) = Name::of(&key) else { return false };
+        let place = (create_revision, key);
+        let queue = match self.by_name.entry(name) {
             Entry::Occupied(queue) => queue.into_mut(),
             Entry::Vacant(none) => {
                 none.insert(Queue::One(place));
@@ -94,7 +155,7 @@ impl Queues {
         match queue {
             Queue::Many(blocks) => blocks.insert(place),
             Queue::One(only) => {
-                let mut blocks = Blocks::default();
+                let mut blocks = Box::<Blocks>::default();
                 [only.clone(), place].into_iter().for_each(|place| blocks.insert(place));
                 *queue = Queue::Many(blocks);
             }
@@ -104,8 +165,8 @@ impl Queues {
 
     /// Removes a place from its queue. Returns the name of the queue and the place that was first before;
     /// `None` if it was in no queue.
-    pub fn remove(&mut self, place: &Place) -> Option<(Bytes, Place)> {
-        let name = place.1.slice(..queue_name(&place.1)?.len());
+    pub fn remove(&mut self, place: &Place) -> Option<(Name, Place)> {
+        let name = Name::of(&place.1)?;
         let Entry::Occupied(mut queue) = self.by_name.entry(name.clone()) else { return None };
         let first = queue.get().nth(0)?.clone();
         let (was_queued, is_empty) = match queue.get_mut() {
@@ -123,7 +184,7 @@ impl Queues {
 #[derive(Debug)]
 pub(super) enum Queue {
     One(Place),
-    Many(Blocks),
+    Many(Box<Blocks>),
 }
 
 impl Queue {
@@ -150,9 +211,9 @@ impl Queue {
     }
 
     /// The number of places before `place`, which need not be in the queue.
-    fn rank(&self, place: &Place) -> usize {
+    fn rank(&self, place: Sought<'_>) -> usize {
         match self {
-            Queue::One(only) => usize::from(only < place),
+            Queue::One(only) => usize::from(sought(only) < place),
             Queue::Many(blocks) => blocks.rank(blocks.find(place)),
         }
     }
@@ -199,10 +260,10 @@ impl Blocks {
     }
 
     /// The position of `place`, or where it would be inserted.
-    fn find(&self, place: &Place) -> BlockPosition {
-        let is_before = |block: &Block| block.places.back().is_some_and(|last| last < place);
-        let at = self.blocks.partition_point(is_before);
-        let offset = self.blocks.get(at).map_or(0, |it| it.places.partition_point(|it| it < place));
+    fn find(&self, place: Sought<'_>) -> BlockPosition {
+        let is_before = |other: &Place| sought(other) < place;
+        let at = self.blocks.partition_point(|block| block.places.back().is_some_and(is_before));
+        let offset = self.blocks.get(at).map_or(0, |it| it.places.partition_point(is_before));
         (at, offset)
     }
 
@@ -216,7 +277,7 @@ impl Blocks {
 
     /// Adds a new place.
     fn insert(&mut self, place: Place) {
-        let (mut at, mut offset) = self.find(&place);
+        let (mut at, mut offset) = self.find(sought(&place));
         if at == self.blocks.len() {
             // The common case: append at the end of the queue.
             match self.blocks.last() {
@@ -240,7 +301,7 @@ impl Blocks {
 
     /// Returns whether the place was in the queue.
     fn remove(&mut self, place: &Place) -> bool {
-        let (at, offset) = self.find(place);
+        let (at, offset) = self.find(sought(place));
         if self.get((at, offset)) != Some(place) {
             return false;
         }
@@ -274,8 +335,8 @@ mod tests {
     use super::*;
     use crate::machine::tests::Random;
 
-    fn key(text: &'static str) -> Bytes {
-        Bytes::from_static(text.as_bytes())
+    fn key(text: &'static str) -> SharedKey {
+        SharedKey::new(text.as_bytes())
     }
 
     #[test]
@@ -311,7 +372,8 @@ mod tests {
                 if round % 250 == 0 {
                     assert!(queue.iter().eq(&model));
                     assert!(model.iter().enumerate().all(|(rank, place)| {
-                        queue.nth(rank) == Some(place) && queue.rank(queue.find(place)) == rank
+                        queue.nth(rank) == Some(place)
+                            && queue.rank(queue.find(sought(place))) == rank
                     }));
                     let sizes: Vec<usize> =
                         queue.blocks.iter().map(|block| block.places.len()).collect();
@@ -326,17 +388,18 @@ mod tests {
     #[test]
     fn the_oldest_key_is_first() {
         let mut queues = Queues::default();
-        queues.add(&key("n/2"), 5);
-        queues.add(&key("n/1"), 6);
-        queues.add(&key("n/9"), 4);
-        queues.add(&key("n/x/1"), 1);
-        queues.add(&key("no"), 1);
+        queues.add(key("n/2"), 5);
+        queues.add(key("n/1"), 6);
+        queues.add(key("n/9"), 4);
+        queues.add(key("n/x/1"), 1);
+        queues.add(key("no"), 1);
         assert_eq!(queues.first(b"n"), Some(&(4, key("n/9"))));
         assert_eq!(queues.first(b"n/x"), Some(&(1, key("n/x/1"))));
 
-        assert_eq!(queues.remove(&(6, key("n/1"))), Some((key("n"), (4, key("n/9")))));
+        let name = Name::of(&key("n/")).unwrap();
+        assert_eq!(queues.remove(&(6, key("n/1"))), Some((name.clone(), (4, key("n/9")))));
         assert_eq!(queues.remove(&(6, key("n/1"))), None);
-        assert_eq!(queues.remove(&(4, key("n/9"))), Some((key("n"), (4, key("n/9")))));
+        assert_eq!(queues.remove(&(4, key("n/9"))), Some((name.clone(), (4, key("n/9")))));
         assert_eq!(queues.first(b"n"), Some(&(5, key("n/2"))));
         queues.remove(&(5, key("n/2"))).unwrap();
         assert_eq!(queues.first(b"n"), None);

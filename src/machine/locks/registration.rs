@@ -85,17 +85,20 @@ impl Places {
     }
 
     pub fn shares_token(&self, key: &[u8]) -> bool {
-        let shares = self.by_key.get(key).is_some_and(|it| it.shares_token);
+        let shares = self.by_key.get(key).is_some_and(PackedPlace::shares_token);
         shares && !mutant::is("token-of-two-places")
     }
 
     fn named_lease(&self, key: &[u8]) -> Option<LeaseId> {
-        self.by_key.get(key)?.lease
+        self.by_key.get(key)?.lease()
     }
 
     /// Records that the key of a place is now attached to lease `to`.
     pub fn lease_changed(&mut self, key: &[u8], to: LeaseId) {
-        let Some(named_lease) = self.named_lease(key) else { return };
+        let named_lease = self.named_lease(key);
+        let own_lease = named_lease.or_else(|| parse_v0(key).map(|(_, lease)| lease));
+        self.update_standing(key, |standing| standing.is_detached = own_lease != Some(to));
+        let Some(named_lease) = named_lease else { return };
         if named_lease == to {
             self.remove_detached(named_lease, key);
         } else {
@@ -119,7 +122,7 @@ impl Edit<'_> {
         let (key, create_revision) = (record.key(), record.create_revision());
         if !self.places.has_registrations {
             if parse_v0(key).is_some() {
-                self.queues.add(&Bytes::copy_from_slice(key), create_revision);
+                self.queues.add(self.writer.shared(key), create_revision);
             }
             return;
         }
@@ -128,10 +131,11 @@ impl Edit<'_> {
         };
         let Some(name) = queue_name(key) else { return };
         let other = self.queues.at(name, create_revision).map(|(_, other)| other.clone());
-        let is_alone = self.queues.add(&shared_key, create_revision);
-        let shares_token = other.as_ref().is_some_and(|other| other < key);
+        let is_alone = self.queues.add(self.writer.shared(key), create_revision);
+        let shares_token = other.as_ref().is_some_and(|other| **other < *key);
         if let Some(later) = other.filter(|_| !shares_token) {
-            self.places.update(&later, self.writer.batch(), |info| {
+            self.places.update_with_standing(&later, self.writer.batch(), |info, standing| {
+                standing.has_turn = false;
                 if let Some(registration) = &mut info.registration {
                     registration.shares_token = true;
                 }
@@ -154,6 +158,9 @@ impl Edit<'_> {
             share: None,
         };
         self.places.insert(shared_key, info, self.writer.batch());
+        if !is_alone {
+            self.note_contention(name);
+        }
     }
 
     /// Removes a key from its queue, if it is in one: because it is deleted or is no longer a place.
@@ -168,16 +175,16 @@ impl Edit<'_> {
             return;
         }
         if let Some((lease, share)) = info.as_ref().and_then(PlaceInfo::session_share) {
-            self.places.shares.remove(lease, key, &share);
             self.places.shares.remember_ended(key, create_revision, &share);
             self.effects.push(Effect::RequestChanged { lease, id: share.id });
         }
         if let Some(info) = info {
             self.record_end(record, info);
         }
-        let place = (create_revision, shared_key.unwrap_or_else(|| Bytes::copy_from_slice(key)));
+        let place = (create_revision, self.writer.shared(key));
         if let Some((name, first)) = self.queues.remove(&place) {
-            self.removed_places.push(place);
+            let key = shared_key.unwrap_or_else(|| place.1.to_bytes());
+            self.removed_places.push((create_revision, key));
             self.previous_heads.entry(name).or_insert(first);
         }
     }
@@ -197,7 +204,7 @@ impl Edit<'_> {
     /// distinguish it from other deletes of the key. No other client waits for this.
     pub fn report_release(&mut self, record: &Record) {
         let info = self.places.by_key.get(record.key());
-        let has_stream = |place: &PackedPlace| place.session || !place.names.owner.is_empty();
+        let has_stream = |place: &PackedPlace| place.owns_lease() || !place.names.owner.is_empty();
         if self.places.has_registrations && info.is_some_and(has_stream) {
             let key = Bytes::copy_from_slice(record.key());
             let create_revision = record.create_revision();
@@ -224,16 +231,16 @@ impl Edit<'_> {
         // Keys that name their lease in a form other than `LeaseId::to_hex` are not queued yet.
         for key in lease_keys.collect::<Vec<_>>() {
             let record = self.writer.get(&key).expect("an attached key exists");
-            let place = (record.create_revision(), key);
+            let place = (record.create_revision(), self.writer.shared(&key));
             let name = queue_name(&place.1).unwrap_or_default();
             if !self.queues.contains(name, &place) {
-                self.queues.add(&place.1, place.0);
+                self.queues.add(place.1, place.0);
             }
         }
         let mut previous = None;
         let mut places = Vec::new();
         for (name, (create_revision, key)) in self.queues.all() {
-            let current = Some((name.clone(), *create_revision));
+            let current = Some((name, *create_revision));
             places.push((key.clone(), self.holders(name).has_turn(key), previous == current));
             previous = current;
         }
@@ -263,8 +270,9 @@ impl Edit<'_> {
             });
             let info = PlaceInfo { registration: Some(registration), ..info };
             if !self.places.update(&key, self.writer.batch(), |stored| *stored = info.clone()) {
-                self.places.insert(key.clone(), info, self.writer.batch());
+                self.places.insert(key.to_bytes(), info, self.writer.batch());
             }
+            self.places.update_standing(&key, |standing| standing.has_turn = has_turn);
             self.places.lease_changed(&key, record.lease());
         }
     }
@@ -274,19 +282,23 @@ impl Machine {
     /// Builds the queues from the places among `pairs`, after a start.
     pub(in crate::machine) fn derive_queues(&mut self, pairs: &[Record]) {
         self.places.shares = Shares::after(self.history.published());
-        for record in pairs {
-            if !self.places.is_place(record.key()) {
-                continue;
-            }
-            let key = self.places.shared_key(record.key());
-            self.queues.add(&key, record.create_revision());
-            let share = self.places.by_key.get(&key).and_then(PackedPlace::session_share);
-            if let Some((lease, share)) = share {
-                self.places.shares.add(lease, &key, record.create_revision(), &share);
+        let places = Vec::from_iter(pairs.iter().filter(|it| self.places.is_place(it.key())));
+        for record in &places {
+            let key = self.keys.shared(record.key()).expect("the pair is current");
+            self.queues.add(key, record.create_revision());
+            if let Some(row) = self.places.by_key.row(record.key()) {
+                self.places.shares.add(record.create_revision(), row.clone());
             }
         }
-        if self.places.has_registrations {
-            pairs.iter().for_each(|record| self.places.lease_changed(record.key(), record.lease()));
+        for record in places {
+            let (key, name) = (record.key(), queue_name(record.key()).unwrap_or_default());
+            let is_alone = self.queues.length(name) == 1;
+            let has_turn = is_alone || self.holders(name).has_turn(key);
+            if !is_alone {
+                self.places.mark_contended(key);
+            }
+            self.places.update_standing(key, |standing| standing.has_turn = has_turn);
+            self.places.lease_changed(record.key(), record.lease());
         }
     }
 

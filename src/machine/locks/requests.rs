@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::shares::{Ended, Request};
+use super::shares::{Ended, Placed};
 use super::{ReleaseRequest, Session, Share, Want, names_lease, names_request, queue_name};
 use crate::machine::{Machine, Record};
 use crate::mutant;
@@ -69,38 +69,41 @@ impl Machine {
     /// The requests on `lease` that have places, by id. This is several times as fast as [`Machine::request`] for each.
     pub fn requests(&self, lease: LeaseId) -> impl Iterator<Item = RequestSummary> {
         let has_detached_keys = self.places.detached.contains_key(&lease);
-        self.places.shares.requests(lease).map(move |(id, Request { token, keys })| {
-            let is_undisturbed = |key: &Bytes| {
-                self.places.by_key.get(key).is_some_and(|place| {
-                    let holds =
-                        |it: Share| it.slot.is_some() && usize::from(it.places) == keys.len();
-                    place.release_request.is_none() && place.share.is_some_and(holds)
-                })
+        let summary = |places: &[(u64, &Placed)]| {
+            let holds = |it: Share| it.slot.is_some() && usize::from(it.places) == places.len();
+            let is_undisturbed = |(_, place): &(u64, &Placed)| {
+                place.row.1.release_request().is_none() && place.row.1.share().is_some_and(holds)
             };
-            let only_holds = !has_detached_keys && keys.iter().all(is_undisturbed);
-            RequestSummary { id, token: *token, only_holds }
-        })
+            let only_holds = !has_detached_keys && places.iter().all(is_undisturbed);
+            RequestSummary { id: places[0].0, token: places[0].1.token, only_holds }
+        };
+        let places = self.places.shares.places(lease);
+        Vec::from_iter(places.chunk_by(|one, next| one.0 == next.0).map(summary)).into_iter()
+    }
+
+    /// The ids of requests on `lease` for which others may be waiting.
+    pub(crate) fn contended_requests(&self, lease: LeaseId) -> impl Iterator<Item = u64> {
+        self.places.shares.contended.range((lease, 0)..=(lease, u64::MAX)).map(|(_, id)| *id)
     }
 
     pub fn request_has_name(&self, lease: LeaseId, id: u64, name: &[u8]) -> bool {
-        self.places.shares.keys(lease, id).iter().any(|key| queue_name(key) == Some(name))
+        self.places.shares.key(lease, id, name).is_some()
     }
 
     /// `None` if the request has no place.
     pub fn request(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
-        let &Request { token, ref keys } = self.places.shares.request(lease, id)?;
+        let placed = self.places.shares.sorted_request(lease, id);
+        let token = placed.first()?.token;
         let (mut places, mut asked) = (Vec::new(), None::<(&Bytes, &ReleaseRequest)>);
         let (mut is_detached, mut is_complete) = (false, true);
-        for key in keys {
-            let info = self.places.by_key.get(key)?;
-            let share = info.share?;
-            is_complete &= usize::from(share.places) == keys.len();
+        for (key, place) in placed.iter().map(|it| &*it.row) {
+            let share = place.share()?;
+            is_complete &= usize::from(share.places) == placed.len();
             is_detached |= self.keys.get(key)?.lease() != lease;
-            let requests =
-                asked.into_iter().chain(info.release_request.iter().map(|it| (key, &**it)));
+            let requests = asked.into_iter().chain(place.release_request().map(|it| (key, it)));
             asked = requests.max_by_key(|(_, it)| (!it.delivered, it.at));
             let borrows_turn = mutant::is("granted-by-one-name")
-                && keys.iter().any(|key| self.places.has_slot(key));
+                && placed.iter().any(|it| self.places.has_slot(&it.row.0));
             if let Some(slot) = share.slot.or(borrows_turn.then_some(0)) {
                 let is_first = share.is_exclusive() || mutant::is("floor-is-token");
                 let floor = if is_first { token } else { self.holders_beside(key)?.floor()? };
@@ -108,7 +111,7 @@ impl Machine {
                 places.push(HeldPlace { key, weight, limit, slot, floor });
             }
         }
-        let is_granted = places.len() == keys.len();
+        let is_granted = places.len() == placed.len();
         let standing = match () {
             () if !is_complete => RequestStanding::Incomplete,
             () if is_detached => RequestStanding::Detached,

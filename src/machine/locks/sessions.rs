@@ -9,11 +9,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::key::{queue_key, queue_name, request_key};
+use super::key::{queue_key, request_key};
 use super::{PlaceInfo, Registration, Share, names_lease};
 use crate::machine::apply::Edit;
 use crate::machine::{
-    AuthRejection, CommandEntry, Effect, Rejection, Reply, Right, Table, codec, schema,
+    AuthRejection, CommandEntry, Effect, ExpiredLease, Rejection, Reply, Right, Table, codec,
+    schema,
 };
 use crate::mutant;
 use crate::types::LeaseId;
@@ -229,7 +230,7 @@ impl Edit<'_> {
             self.delete_request(lease, *id);
         }
         let keys: Vec<Bytes> = wants.iter().map(|want| enter.key(lease, &want.name)).collect();
-        if !self.places.shares.keys(lease, *id).is_empty()
+        if self.places.shares.request(lease, *id).next().is_some()
             || keys.iter().any(|key| self.writer.get(key).is_some())
         {
             return Err(SessionRejection::IdInUse.into());
@@ -243,21 +244,22 @@ impl Edit<'_> {
             return Ok(Reply::Busy);
         }
         for (want, key) in wants.iter().zip(keys) {
-            self.create_place(lease, enter, want, key);
+            self.create_place(lease, enter, want, &key);
         }
         Ok(Reply::Done)
     }
 
-    fn create_place(&mut self, lease: LeaseId, enter: &Enter, want: &Want, key: Bytes) {
+    fn create_place(&mut self, lease: LeaseId, enter: &Enter, want: &Want, key: &[u8]) {
         let &Want { ref name, weight, limit, ref value } = want;
-        let create_revision = self.writer.put(&key, value, lease, None).create_revision();
+        let create_revision = self.writer.put(key, value, lease, None).create_revision();
+        let shared = self.writer.shared(key);
+        let key = shared.to_bytes();
         self.leases.attach(lease, key.clone());
         // A place in an empty queue has its turn at once. That saves storing it again.
-        let is_alone = self.queues.add(&key, create_revision);
+        let is_alone = self.queues.add(shared, create_revision);
         let (id, places) = (enter.id, enter.wants.len() as u8);
         let shared_since = (limit > 1).then_some(create_revision);
         let share = Share { id, places, weight, limit, slot: is_alone.then_some(0), shared_since };
-        self.places.shares.add(lease, &key, create_revision, &share);
         let session = self.sessions.by_lease.get(&lease).expect("the command has a session");
         let user = self.user.to_owned();
         let registration = Registration { lease, user, is_retroactive: false, shares_token: false };
@@ -271,7 +273,8 @@ impl Edit<'_> {
             registration: Some(registration),
             share: Some(share),
         };
-        self.places.insert(key.clone(), info, self.writer.batch());
+        let row = self.places.insert(key.clone(), info, self.writer.batch());
+        self.places.shares.add(create_revision, row);
         if is_alone {
             self.effects.push(Effect::RequestChanged { lease, id });
             return self.effects.push(Effect::QueueHead {
@@ -280,30 +283,53 @@ impl Edit<'_> {
                 lease_alive: true,
             });
         }
+        self.note_contention(name);
         self.note_changed_queue(name);
         let prefix = self.places.shares.prefix(name);
         if mutant::is("session-overtakes")
             && let Some(slot) = prefix.admits(weight, limit).filter(|_| prefix.count > 0)
         {
-            self.give_slot((create_revision, key), slot);
+            self.give_turn((create_revision, self.writer.shared(&key)), Some(slot));
+        }
+    }
+
+    pub(in crate::machine) fn expire_requests(
+        &mut self,
+        requests: &[(ExpiredLease, u64)],
+    ) -> Reply {
+        for (lease, id) in requests {
+            if self.leases.is_expired(lease, self.now) {
+                self.delete_request(lease.id, *id);
+            }
+        }
+        Reply::Done
+    }
+
+    /// Marks the requests of the last two places of the queue `name`, which a second or later place has joined.
+    pub(super) fn note_contention(&mut self, name: &[u8]) {
+        if self.places.shares.is_empty() {
+            return;
+        }
+        let length = self.queues.length(name);
+        for (_, key) in (length - 2..length).filter_map(|ahead| self.queues.nth(name, ahead)) {
+            self.places.mark_contended(key);
         }
     }
 
     /// Deletes the places of a request. Returns whether it had any.
     pub(super) fn delete_request(&mut self, lease: LeaseId, id: u64) -> bool {
-        let keys = self.places.shares.keys(lease, id).to_vec();
-        for key in &keys {
-            let record = self.writer.get(key).expect("a place has a key");
-            self.delete(record);
-        }
-        !keys.is_empty()
+        let places = self.places.shares.sorted_request(lease, id).into_iter();
+        let records = places.map(|it| self.writer.get(&it.row.0).expect("a place has a key"));
+        let records: Vec<_> = records.collect();
+        let had_places = !records.is_empty();
+        records.into_iter().for_each(|record| self.delete(record));
+        had_places
     }
 
     fn relax(&mut self, lease: LeaseId, relax: &Relax) -> Result<Reply, Rejection> {
         let &Relax { id, ref name, weight, limit } = relax;
-        let mut keys = self.places.shares.keys(lease, id).iter();
-        let key = keys.find(|key| queue_name(key) == Some(name)).cloned();
-        let record = key.and_then(|key| self.writer.get(&key));
+        let key = self.places.shares.key(lease, id, name);
+        let record = key.and_then(|key| self.writer.get(key));
         let record = record.filter(|it| self.places.is_attached(it));
         let record = record.ok_or(SessionRejection::UnknownId)?;
         let key = record.key();
@@ -319,16 +345,10 @@ impl Edit<'_> {
         let revision =
             self.write(key, record.value(), lease, Some(record.clone())).mod_revision().main;
         let shared_since = share.shared_since.or(Some(revision));
-        self.change_share(key, |share| Share { weight, limit, shared_since, ..share });
+        let share = Share { weight, limit, shared_since, ..share };
+        self.places.update(key, self.writer.batch(), |info| info.share = Some(share));
         self.note_changed_queue(name);
         Ok(Reply::Done)
-    }
-
-    pub(super) fn change_share(&mut self, key: &[u8], change: impl FnOnce(Share) -> Share) {
-        let Some((_, before)) = self.places.share(key) else { return };
-        let after = change(before);
-        self.places.update(key, self.writer.batch(), |info| info.share = Some(after));
-        self.places.shares.replace(key, &before, &after);
     }
 
     /// Wakes the stream of the session that has the place `key`, if one does.

@@ -2,13 +2,15 @@
 //!
 //! Only [`Share`] is stored, as a part of its place. [`Shares`] is derived from that.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher;
 
 use bytes::Bytes;
+use foldhash::quality::RandomState;
+use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 
-use super::queue_name;
+use super::{PlaceRow, queue_name};
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -106,19 +108,25 @@ pub(super) enum Ended {
     Forgotten,
 }
 
-/// The places that a request still has.
+/// A place of a request.
 #[derive(Debug)]
-pub(super) struct Request {
-    /// The create revision of its keys.
+pub(super) struct Placed {
+    /// The create revision of its key.
     pub token: i64,
-    /// In the order of their names. Not empty.
-    pub keys: Box<[Bytes]>,
+    pub row: PlaceRow,
 }
+
+/// A session's table shrinks when it has room for this many times its places, unless it is small.
+const SHRINK_FACTOR: usize = 8;
 
 /// The places of sessions, by request and by queue.
 #[derive(Debug, Default)]
 pub struct Shares {
-    requests: BTreeMap<(LeaseId, u64), Request>,
+    /// Never contains an empty table. The hash is that of the request's id, so its order differs between members.
+    sessions: BTreeMap<LeaseId, HashTable<Placed>>,
+    hasher: RandomState,
+    /// Existing requests that have shared a queue with another place. It differs between members, and apply never reads it.
+    pub(super) contended: BTreeSet<(LeaseId, u64)>,
     /// Never contains an empty prefix.
     prefixes: BTreeMap<Bytes, Prefix>,
     /// [`Share::shared_since`] of the newest ended places, by create revision and checksum of the key. Observers of
@@ -135,54 +143,72 @@ impl Shares {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.requests.is_empty()
+        self.sessions.is_empty()
     }
 
     pub(super) fn prefix(&self, name: &[u8]) -> &Prefix {
         self.prefixes.get(name).unwrap_or(&EMPTY)
     }
 
-    pub(super) fn request(&self, lease: LeaseId, id: u64) -> Option<&Request> {
-        self.requests.get(&(lease, id))
+    /// The places that a request still has, in any order.
+    pub(super) fn request(&self, lease: LeaseId, id: u64) -> impl Iterator<Item = &Placed> {
+        let candidates = self.sessions.get(&lease).map(|it| it.iter_hash(self.hasher.hash_one(id)));
+        candidates.into_iter().flatten().filter(move |place| place.row.1.id() == id)
     }
 
-    /// The keys of the places that a request still has.
-    pub(super) fn keys(&self, lease: LeaseId, id: u64) -> &[Bytes] {
-        self.request(lease, id).map_or(&[], |request| &request.keys)
+    /// The same in the order of their names.
+    pub(super) fn sorted_request(&self, lease: LeaseId, id: u64) -> Vec<&Placed> {
+        let mut places: Vec<_> = self.request(lease, id).collect();
+        places.sort_unstable_by_key(|place| queue_name(&place.row.0));
+        places
     }
 
-    /// The requests of a session that have places, with their ids.
-    pub(super) fn requests(&self, lease: LeaseId) -> impl Iterator<Item = (u64, &Request)> {
-        self.requests.range((lease, 0)..=(lease, u64::MAX)).map(|((_, id), it)| (*id, it))
+    /// The key of a request in the queue `name`.
+    pub(super) fn key(&self, lease: LeaseId, id: u64, name: &[u8]) -> Option<&Bytes> {
+        self.request(lease, id).map(|place| &place.row.0).find(|key| queue_name(key) == Some(name))
     }
 
-    pub(super) fn add(&mut self, lease: LeaseId, key: &Bytes, token: i64, share: &Share) {
-        match self.requests.entry((lease, share.id)) {
-            Entry::Vacant(none) => _ = none.insert(Request { token, keys: [key.clone()].into() }),
-            Entry::Occupied(request) => {
-                let keys = &mut request.into_mut().keys;
-                let (before, after) =
-                    keys.split_at(keys.partition_point(|it| queue_name(it) < queue_name(key)));
-                *keys = [before, std::slice::from_ref(key), after].concat().into();
-            }
+    /// The places of a session, by the ids of their requests.
+    pub(super) fn places(&self, lease: LeaseId) -> Vec<(u64, &Placed)> {
+        let places = self.sessions.get(&lease).into_iter().flatten();
+        let mut places: Vec<_> = places.map(|place| (place.row.1.id(), place)).collect();
+        places.sort_unstable_by_key(|(id, _)| *id);
+        places
+    }
+
+    /// Like the next two, this does nothing for a place without a share.
+    pub(super) fn add(&mut self, token: i64, row: PlaceRow) {
+        let Some((lease, share)) = row.1.session_share() else { return };
+        self.count(&row.0, &share);
+        let hash = |place: &Placed| self.hasher.hash_one(place.row.1.id());
+        let place = Placed { token, row };
+        self.sessions.entry(lease).or_default().insert_unique(hash(&place), place, hash);
+    }
+
+    pub(super) fn remove(&mut self, row: &PlaceRow) {
+        let Some((lease, share)) = row.1.session_share() else { return };
+        self.discount(&row.0, &share);
+        self.contended.remove(&(lease, share.id));
+        let places = self.sessions.get_mut(&lease).expect("the place was added");
+        let hash = self.hasher.hash_one(share.id);
+        let place = places.find_entry(hash, |it| PlaceRow::ptr_eq(&it.row, row));
+        place.expect("the place was added").remove();
+        if places.is_empty() {
+            self.sessions.remove(&lease);
+        } else if places.capacity() > SHRINK_FACTOR * places.len().max(SHRINK_FACTOR) {
+            places.shrink_to(2 * places.len(), |it| self.hasher.hash_one(it.row.1.id()));
         }
-        self.count(key, share);
     }
 
-    pub(super) fn remove(&mut self, lease: LeaseId, key: &[u8], share: &Share) {
-        self.discount(key, share);
-        if let Entry::Occupied(mut request) = self.requests.entry((lease, share.id)) {
-            let keys = &mut request.get_mut().keys;
-            *keys = keys.iter().filter(|it| *it != key).cloned().collect();
-            if keys.is_empty() {
-                request.remove();
-            }
-        }
-    }
-
-    pub(super) fn replace(&mut self, key: &[u8], before: &Share, after: &Share) {
-        self.discount(key, before);
-        self.count(key, after);
+    pub(super) fn replace(&mut self, before: &PlaceRow, after: &PlaceRow) {
+        let (Some((lease, old)), Some(new)) = (before.1.session_share(), after.1.share()) else {
+            return;
+        };
+        self.discount(&before.0, &old);
+        self.count(&after.0, &new);
+        let (places, hash) = (self.sessions.get_mut(&lease), self.hasher.hash_one(old.id));
+        let place = places.and_then(|it| it.find_mut(hash, |it| PlaceRow::ptr_eq(&it.row, before)));
+        place.expect("the place was added").row = after.clone();
     }
 
     fn count(&mut self, key: &[u8], share: &Share) {

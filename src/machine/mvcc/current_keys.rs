@@ -3,6 +3,7 @@
 //! Every put needs the previous pair and adds to the history of the same key. The index has both, but with
 //! many keys a search there takes a dozen cache misses, which would be most of the cost of applying a put.
 
+use super::SharedKey;
 use super::chain::{Chain, ChainTable};
 use super::counted_keys::CountedKeys;
 use crate::machine::Record;
@@ -31,6 +32,11 @@ impl CurrentKeys {
     /// The history of `key`, if the key exists.
     pub fn history(&self, key: &[u8]) -> Option<&Chain> {
         self.histories.get(key)
+    }
+
+    /// `None` if the key does not exist.
+    pub fn shared(&self, key: &[u8]) -> Option<SharedKey> {
+        self.history(key).cloned().map(SharedKey)
     }
 
     /// Prefetches the pairs of `keys`.

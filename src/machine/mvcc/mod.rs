@@ -24,6 +24,7 @@ mod journal;
 mod pages;
 mod prefixed_keys;
 mod range;
+mod shared_key;
 mod space;
 mod steps;
 mod view;
@@ -46,6 +47,7 @@ pub(super) use compaction::Scrubber;
 pub(super) use current_keys::CurrentKeys;
 pub(super) use hash::Hasher;
 pub(super) use range::Snapshot;
+pub(super) use shared_key::SharedKey;
 pub(super) use space::Space;
 #[cfg(test)]
 pub(super) use space::record_bytes;

@@ -1,6 +1,6 @@
 //! The changes of one entry to the key history.
 
-use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, Snapshot, Space};
+use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapshot, Space};
 use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Revision};
@@ -49,6 +49,18 @@ impl<'a> Writer<'a> {
     /// The pair of `key`, including the changes made so far.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
         self.keys.get(key)
+    }
+
+    /// # Panics
+    ///
+    /// If `key` does not exist.
+    pub fn shared(&self, key: &[u8]) -> SharedKey {
+        self.keys.shared(key).expect("the key exists")
+    }
+
+    /// Prefetches the pairs of `keys`.
+    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.keys.prefetch(keys);
     }
 
     /// The state, including the changes made so far.

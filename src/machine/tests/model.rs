@@ -351,7 +351,9 @@ impl Model {
             }
             Command::Alarm(AlarmAction::BeginDigest) => Reply::Done,
             Command::Auth(_) => unreachable!("the model has no users"),
-            Command::Session(_) | Command::FencedShared { .. } => unreachable!("see `sessions.rs`"),
+            Command::Session(_) | Command::FencedShared { .. } | Command::ExpireRequests(_) => {
+                unreachable!("see `sessions.rs`")
+            }
             Command::Alarm(AlarmAction::Clear(alarm)) => {
                 Reply::Alarm(self.alarms.remove(alarm).then_some(*alarm))
             }

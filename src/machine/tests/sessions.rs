@@ -91,7 +91,7 @@ fn check_queue(machine: &Machine, name: &str) -> BTreeMap<(i64, Bytes), u32> {
     slots
 }
 
-fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Command {
+pub fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Command {
     let lease = 1 + random.below(3) as i64;
     let epoch = machine.session(LeaseId(lease)).map_or(1, |session| session.epoch);
     let name = random.pick(&["a", "b"]);
@@ -99,7 +99,7 @@ fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Command {
         random.pick(&[WRITE, READ, READ, (1, 2), (1, 3), (1, 3), (2, 3), (2, 5)])
     };
     let ids: Vec<u64> = machine.requests(LeaseId(lease)).map(|it| it.id).chain([id]).collect();
-    let places: Vec<Bytes> = machine.place_keys().cloned().chain([key("a/none")]).collect();
+    let places: Vec<Bytes> = machine.place_keys().chain([key("a/none")]).collect();
     let place = random.pick(&places).escape_ascii().to_string();
     let action = match random.below(40) {
         0..=9 => SessionAction::Enter(request(id, &[(name, terms(random))])),
@@ -122,6 +122,37 @@ fn random_command(random: &mut Random, machine: &Machine, id: u64) -> Command {
         _ => return Command::DeleteRange(delete(one(&place))),
     };
     command(lease, epoch, action)
+}
+
+#[test]
+fn places_are_stored_in_few_cells_before_and_after_a_restart_and_an_image() {
+    let stored = |member: &Member| {
+        let mut keys = Vec::new();
+        for prefix in [b"h", b"i"] {
+            let mut add = |key: &[u8], _: &[u8]| {
+                keys.push(key.escape_ascii().to_string());
+                true
+            };
+            member.engine.scan(prefix, &mut add).unwrap();
+        }
+        assert_eq!(Machine::load(&member.engine).unwrap().hash(), member.machine.hash());
+        keys
+    };
+    let cell = |number| format!("i\\x00\\x00\\x00\\x0{number}");
+    let mut member = with_sessions();
+    (1..=3).for_each(|id| _ = member.ok(enter(1, id, &[("a", WRITE)])));
+    member.ok(leave(1, 1));
+    member.restart();
+    for id in 4..100 {
+        member.ok(enter(2, id, &[("b", WRITE)]));
+        assert_eq!(stored(&member), [1, 2, 3].map(cell));
+        member.ok(leave(2, id));
+    }
+    member.install(member.machine.image());
+    member.ok(leave(1, 2));
+    member.ok(enter(2, 1, &[("a", WRITE)]));
+    assert_eq!(stored(&member), ["ha/1.3".to_owned(), cell(1)]);
+    assert_eq!(holders(&member, "a"), ["a/1.3"]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Statistics of locks and elections, and the log lines about holders that lose their locks.
 //!
-//! The ledger mirrors which keys hold and wait, so that a query takes the same time for any number of locks, and so
-//! that a holder is still known when its key was deleted. It follows the effects of entries, and is rebuilt from the
-//! machine when the state is replaced.
+//! The ledger counts holders and waiters by their ages, so that a query takes the same time for any number of locks.
+//! It follows the changes of places, and is rebuilt from the machine when the state is replaced. In cluster version 0
+//! it misses the places of recipes, about which nothing is stored.
 //!
 //! All members have the same holders and waiters. An event is counted and logged only by the process that proposed
 //! its entry: once in the cluster, and not again when a start replays the log.
@@ -14,8 +14,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::machine::{
-    Command, CommandEntry, Effect, Machine, Origin, Outcome, PlaceRole, PlaceRow, Rejection,
-    Release, ReleaseFrom, Reply, Table, names_lease, names_request, queue_name,
+    Command, CommandEntry, Machine, Origin, Outcome, PackedPlace, PlaceChange, PlaceRole, Record,
+    Rejection, Release, ReleaseFrom, Reply, queue_name,
 };
 use crate::metrics::{Counter, Histogram, LOCK_BOUNDS_US};
 use crate::node::{Node, locked};
@@ -76,26 +76,8 @@ pub(in crate::node) struct LockLedger {
     /// By descending length of the prefix. The last one is empty.
     meters: Vec<LockMeters>,
     refused_fences: Counter,
-    places: Mutex<Places>,
-}
-
-struct Places {
-    by_key: Table<Bytes, Place>,
-    /// For each of the ledger's prefixes.
-    ages: Vec<Ages>,
-}
-
-/// A key that holds or waits.
-#[derive(Clone)]
-struct Place {
-    role: PlaceRole,
-    /// When it got that role.
-    since: Timestamp,
-    /// The index of its prefix.
-    group: usize,
-    fence: i64,
-    /// Only for holders.
-    row: Option<PlaceRow>,
+    /// For each of the `meters`.
+    ages: Mutex<Vec<Ages>>,
 }
 
 #[derive(Clone, Default)]
@@ -131,24 +113,12 @@ impl Times {
     }
 }
 
-impl Places {
-    fn times(&mut self, place: &Place) -> &mut Times {
-        let ages = &mut self.ages[place.group];
-        match place.role {
-            PlaceRole::Holds => &mut ages.holders,
-            PlaceRole::Waits => &mut ages.waiters,
+impl Ages {
+    fn of(&mut self, role: PlaceRole) -> &mut Times {
+        match role {
+            PlaceRole::Holds => &mut self.holders,
+            PlaceRole::Waits => &mut self.waiters,
         }
-    }
-
-    fn insert(&mut self, key: Bytes, place: Place) {
-        self.times(&place).add(place.since);
-        self.by_key.insert(key, place);
-    }
-
-    fn remove(&mut self, key: &[u8]) -> Option<Place> {
-        let (_, place) = self.by_key.remove(key)?;
-        self.times(&place).remove(place.since);
-        Some(place)
     }
 }
 
@@ -164,23 +134,30 @@ impl LockLedger {
             holds: Histogram::new(LOCK_BOUNDS_US),
             losses: Default::default(),
         });
-        let places = Mutex::new(Places { by_key: Table::default(), ages: Vec::new() });
-        let refused_fences = Counter::default();
-        let ledger = LockLedger { first_call, meters: meters.collect(), refused_fences, places };
+        let (refused_fences, ages) = Default::default();
+        let ledger = LockLedger { first_call, meters: meters.collect(), refused_fences, ages };
         ledger.rebuild(machine);
         ledger
     }
 
     /// Reads all holders and waiters from `machine`.
     pub fn rebuild(&self, machine: &Machine) {
-        let ages = vec![Ages::default(); self.meters.len()];
-        let mut places = Places { by_key: Table::default(), ages };
-        for key in machine.place_keys() {
-            if let Some(place) = self.read(machine, key) {
-                places.insert(key.clone(), place);
+        let mut ages = vec![Ages::default(); self.meters.len()];
+        for (key, place) in machine.packed_places() {
+            if let Some((role, since)) = place.role() {
+                ages[self.group(key)].of(role).add(since);
             }
         }
-        *locked(&self.places) = places;
+        *locked(&self.ages) = ages;
+    }
+
+    /// The index of the prefix of a place.
+    fn group(&self, key: &[u8]) -> usize {
+        let listed = &self.meters[..self.meters.len() - 1];
+        let matches = |it: &LockMeters| {
+            queue_name(key).is_some_and(|name| name.starts_with(it.prefix.as_bytes()))
+        };
+        listed.iter().position(matches).unwrap_or(listed.len())
     }
 
     /// Follows an entry that `machine` has just applied.
@@ -190,44 +167,23 @@ impl LockLedger {
         if is_own && matches!(outcome.reply, Err(Rejection::StaleFence { .. })) {
             self.refused_fences.increment();
         }
-        if matches!(entry.command, Command::RaiseVersion(_)) {
-            // Which keys are places depends on the version.
-            return self.rebuild(machine);
-        }
-        let created = outcome.events.iter().filter(|event| event.prev.is_none());
-        let joined = created.map(|event| &event.record);
-        let joined = joined.filter(|record| {
-            names_lease(record.key(), record.lease()) || names_request(record.key(), record.lease())
-        });
-        let changed = outcome.effects.iter().filter_map(|effect| match effect {
-            Effect::QueueLeft { key, .. }
-            | Effect::QueueHead { key, .. }
-            | Effect::PlaceChanged { key } => Some(&key[..]),
-            Effect::LeaseHeld { .. }
-            | Effect::LeaseEnded { .. }
-            | Effect::Released { .. }
-            | Effect::RequestChanged { .. } => None,
-        });
-        let (mut losses, mut previous) = (0, None);
-        for key in changed.chain(joined.map(|record| record.key())) {
-            // Most locks are granted by the entry that joins their queue.
-            if previous.replace(key) == Some(key) {
-                continue;
-            }
-            let Some(holder) = self.update(machine, key, is_own).filter(|_| is_own) else {
+        // A new cluster version registers places that exist already.
+        let counts_events = is_own && !matches!(entry.command, Command::RaiseVersion(_));
+        // The events have the order of the changes.
+        let (mut losses, mut replaced) = (0, outcome.events.iter().flat_map(|event| &event.prev));
+        for change in machine.place_changes() {
+            let Some(held_for) = self.follow(change, machine.now(), counts_events) else {
                 continue;
             };
-            let meters = &self.meters[holder.group];
-            meters.holds.observe(machine.now().since(holder.since));
-            let name = queue_name(key).unwrap_or_default();
-            let is_queued = || machine.queue_ahead(name, holder.fence).is_some();
-            let Some(loss) = loss(entry, outcome, &holder, is_queued) else { continue };
-            meters.losses[loss as usize].increment();
+            let (Some(holder), after) = change else { continue };
+            let Some(loss) = loss(entry, outcome, &holder.1, after.is_some()) else { continue };
+            self.meters[self.group(&holder.0)].losses[loss as usize].increment();
             // The call that releases another client's lock logs that itself, with its caller.
             if !matches!(loss, Loss::Forced | Loss::ReleasedByOther) {
                 losses += 1;
                 if losses <= MAX_LINES_PER_ENTRY {
-                    log_loss(machine, name, &holder, loss);
+                    let record = replaced.find(|record| record.key() == holder.0);
+                    log_loss(machine, holder, record.map(Record::create_revision), held_for, loss);
                 }
             }
         }
@@ -237,39 +193,35 @@ impl LockLedger {
         }
     }
 
-    /// Copies the state of `key` from `machine`. Returns its previous state if it has ceased to hold its lock.
-    fn update(&self, machine: &Machine, key: &[u8], counts_grant: bool) -> Option<Place> {
-        let mut places = locked(&self.places);
-        let before = places.remove(key);
-        let Some(mut place) = self.read(machine, key) else {
-            return before.filter(|before| before.role == PlaceRole::Holds);
-        };
-        match before {
-            Some(before) if before.role == place.role => place.since = before.since,
+    /// Counts one change. If `counts_events` and it ends a hold, returns how long that has lasted.
+    fn follow(
+        &self,
+        change: &PlaceChange,
+        now: Timestamp,
+        counts_events: bool,
+    ) -> Option<Duration> {
+        let [before, after] = [&change.0, &change.1].map(|row| row.as_ref()?.1.role());
+        let row = change.0.as_ref().or(change.1.as_ref()).filter(|_| before != after)?;
+        let group = self.group(&row.0);
+        let (ages, meters) = (&mut locked(&self.ages)[group], &self.meters[group]);
+        before.inspect(|(role, since)| ages.of(*role).remove(*since));
+        after.inspect(|(role, since)| ages.of(*role).add(*since));
+        match (before, after) {
+            _ if !counts_events => {}
+            (Some((PlaceRole::Holds, since)), None) => {
+                meters.holds.observe(now.since(since));
+                return Some(now.since(since));
+            }
+            (Some((PlaceRole::Waits, since)), Some((PlaceRole::Holds, _))) => {
+                meters.waits.observe(now.since(since));
+            }
             // A key that is attached to its lease again has an earlier grant.
-            _ if counts_grant && place.role == PlaceRole::Holds && place.since == machine.now() => {
-                let waited = before.map_or(Duration::ZERO, |it| place.since.since(it.since));
-                self.meters[place.group].waits.observe(waited);
+            (None, Some((PlaceRole::Holds, _))) if change.0.is_none() => {
+                meters.waits.observe(Duration::ZERO);
             }
             _ => {}
         }
-        let shared_key = machine.place_row(key).map(|row| row.0.clone());
-        places.insert(shared_key.unwrap_or_else(|| Bytes::copy_from_slice(key)), place);
         None
-    }
-
-    fn read(&self, machine: &Machine, key: &[u8]) -> Option<Place> {
-        let (role, fence) = machine.place_role(key)?;
-        let name = queue_name(key)?;
-        let group = self.meters.iter().position(|it| name.starts_with(it.prefix.as_bytes()))?;
-        // In cluster version 0, nothing is stored about the keys of recipes.
-        let row = machine.place_row(key);
-        let since = row.and_then(|row| match role {
-            PlaceRole::Holds => row.1.granted_at,
-            PlaceRole::Waits => Some(row.1.joined_at),
-        });
-        let row = row.filter(|_| role == PlaceRole::Holds).cloned();
-        Some(Place { role, since: since.unwrap_or(machine.now()), group, fence, row })
     }
 
     /// The counts for each prefix, in the order of `meters`.
@@ -280,7 +232,7 @@ impl LockLedger {
             oldest_hold: ages.holders.oldest(now),
             oldest_wait: ages.waiters.oldest(now),
         };
-        locked(&self.places).ages.iter().map(counts).collect()
+        locked(&self.ages).iter().map(counts).collect()
     }
 }
 
@@ -288,11 +240,11 @@ impl LockLedger {
 fn loss(
     entry: &CommandEntry,
     outcome: &Outcome,
-    holder: &Place,
-    is_queued: impl Fn() -> bool,
+    holder: &PackedPlace,
+    is_queued: bool,
 ) -> Option<Loss> {
     match &entry.command {
-        Command::LeaseExpire { .. } => Some(Loss::Expired),
+        Command::LeaseExpire { .. } | Command::ExpireRequests(_) => Some(Loss::Expired),
         Command::Release(Release { forced: Some(_), .. })
         | Command::ReleaseFrom(ReleaseFrom { release: Release { forced: Some(_), .. }, .. }) => {
             Some(Loss::Forced)
@@ -303,25 +255,31 @@ fn loss(
         | Command::Txn(_)
         | Command::Fenced(_)
         | Command::FencedShared { .. }
-        | Command::WriteFrom(_) => match is_queued() {
+        | Command::WriteFrom(_) => match is_queued {
             true => Some(Loss::Detached),
-            false => holder.row.as_ref().filter(|row| row.1.uses_own_api()).map(|_| Loss::Deleted),
+            false => holder.uses_own_api().then_some(Loss::Deleted),
         },
         _ => None,
     }
 }
 
-fn log_loss(machine: &Machine, name: &[u8], holder: &Place, loss: Loss) {
+fn log_loss(
+    machine: &Machine,
+    (key, holder): &(Bytes, PackedPlace),
+    fence: Option<i64>,
+    held_for: Duration,
+    loss: Loss,
+) {
+    let (name, names) = (queue_name(key).unwrap_or_default(), &holder.names);
     let (_, length) = machine.queue(name, 0);
-    let names = holder.row.as_ref().map(|row| row.1.names.clone()).unwrap_or_default();
     tracing::warn!(
         lock = escaped(name),
         cause = LOSS_NAMES[loss as usize],
         owner = escaped(names.owner.as_bytes()),
         client = names.client,
         // The log hides fields that are called tokens.
-        fence = holder.fence,
-        held_ms = machine.now().since(holder.since).as_millis() as u64,
+        fence,
+        held_ms = held_for.as_millis() as u64,
         waiters = length.saturating_sub(usize::from(loss == Loss::Detached)),
         "a holder lost its lock"
     );
@@ -353,8 +311,12 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Bound;
+
     use super::*;
-    use crate::machine::tests::{Member, Random, delete, grant, one, put, put_on, random_command};
+    use crate::machine::tests::{
+        Member, Random, delete, grant, one, put, put_on, random_command, sessions,
+    };
     use crate::machine::{ClusterVersion, Enqueue, Join};
     use crate::types::{LeaseId, MemberId};
 
@@ -402,29 +364,39 @@ mod tests {
         }
     }
 
+    /// The holders and waiters by the rules of the queues, without the recipes of cluster version 0.
+    fn counted_in_queues(machine: &Machine) -> (u64, u64) {
+        let names = machine.queue_sizes(Bound::Unbounded).map(|(name, _)| name);
+        let places = names.flat_map(|name| machine.queue(name, usize::MAX).0);
+        let (held, waiting): (Vec<_>, Vec<_>) = places
+            .filter(|place| place.attached && place.info.is_some())
+            .partition(|place| place.holds);
+        (held.len() as u64, waiting.len() as u64)
+    }
+
     #[test]
-    fn after_any_entries_the_ledger_equals_one_that_is_read_from_the_machine() {
+    fn after_any_entries_the_ledger_has_the_places_of_the_queues_as_after_a_restart() {
         let mut most = (0, 0);
         for seed in 0..20 {
             let (mut random, mut followed) = (Random::new(seed), Followed::new());
             for step in 0..600 {
                 followed.apply(match step {
                     200 => Command::RaiseVersion(ClusterVersion::SUPPORTED),
+                    201.. if random.one_in(2) => {
+                        sessions::random_command(&mut random, &followed.member.machine, step)
+                    }
                     _ => random_command(&mut random),
                 });
+                if step % 10 == 0 {
+                    followed.member.restart();
+                }
                 let machine = &followed.member.machine;
                 let read = LockLedger::new(FIRST_CALL, &["a".to_owned()], machine);
                 let [kept, read] = [&followed.ledger, &read].map(|it| it.counts(machine.now()));
-                for (kept, read) in kept.into_iter().zip(read) {
-                    assert_eq!(
-                        (kept.held, kept.waiters),
-                        (read.held, read.waiters),
-                        "{seed} {step}"
-                    );
-                    // Cluster version 0 does not store the times of recipes.
-                    assert!(step < 200 || kept == read, "{seed} {step}: {kept:?} {read:?}");
-                    most = (most.0.max(kept.held), most.1.max(kept.waiters));
-                }
+                assert_eq!(kept, read, "{seed} {step}");
+                let sums = (kept[0].held + kept[1].held, kept[0].waiters + kept[1].waiters);
+                assert_eq!(sums, counted_in_queues(machine), "{seed} {step}");
+                most = (most.0.max(sums.0), most.1.max(sums.1));
             }
         }
         assert!(most.0 > 0 && most.1 > 0, "the entries make holders and waiters");

@@ -88,16 +88,16 @@ impl Scan {
             // Names ascend, so with an equal rank this lock is behind those that were found before.
             let is_full = best.len() > query.max_locks;
             if is_full && best.peek().is_some_and(|(worst, _)| *worst <= rank)
-                || query.after.as_ref().is_some_and(|after| (rank, name) <= (after.0, &after.1))
+                || query.after.as_ref().is_some_and(|after| (rank, name) <= (after.0, &after.1[..]))
             {
                 continue;
             }
             if is_full {
                 best.pop();
             }
-            best.push((rank, name.clone()));
+            best.push((rank, Bytes::copy_from_slice(name)));
         }
-        *last = visited.cloned();
+        *last = visited.map(Bytes::copy_from_slice);
         last.is_some()
     }
 

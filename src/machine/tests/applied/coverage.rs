@@ -17,6 +17,7 @@ const UNRELEASED: &[&str] = &[
     "effect Released",
     "command Session",
     "command FencedShared",
+    "command ExpireRequests",
     "rejection Session",
     "effect RequestChanged",
 ];
@@ -83,6 +84,7 @@ kinds!(command, COMMANDS: Command {
     Command::ReleaseFrom(_) => "command ReleaseFrom",
     Command::Session(_) => "command Session",
     Command::FencedShared { .. } => "command FencedShared",
+    Command::ExpireRequests(_) => "command ExpireRequests",
     Command::DropTombstones => "command DropTombstones",
 });
 
