@@ -15,7 +15,7 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-var errSilent = errors.New("no answer within a sixth of the TTL")
+var errSilent = errors.New("no answer in time")
 
 // A session connects the protocol's machine to the clock, the network and the callers. Each of them steps the machine
 // itself, under mu. No action blocks or runs code of the application.
@@ -49,7 +49,10 @@ type stream struct {
 }
 
 func startSession(config Config, cluster *rpc.Cluster) *session {
-	settings := protocol.Settings{Owner: config.Owner, TTL: config.TTL, Grace: config.Grace, Watchdog: config.Watchdog}
+	settings := protocol.Settings{
+		Owner: config.Owner, TTL: config.TTL, Grace: config.Grace, Watchdog: config.Watchdog,
+		Endpoints: len(config.Endpoints),
+	}
 	s := &session{
 		config:   config,
 		cluster:  cluster,

@@ -68,6 +68,22 @@ def test_a_renewal_that_arrives_with_the_deadline_revives_nothing() -> None:
     assert bench.did(m.Confirm)[0].usable_until == pytest.approx(109 + 9.4)
 
 
+@pytest.mark.parametrize(
+    ("also_waits", "failed_after", "waited"),
+    [(False, 1, 4), (False, 3.9, 3.5), (False, 7, 2), (True, 1, 2.5)],
+)
+def test_an_attach_after_an_error_waits_longer_but_leaves_time_for_another_member(
+    also_waits: bool, failed_after: float, waited: float
+) -> None:
+    bench = Bench().hold()
+    bench.step(m.Acquire(2, (WANT,)) if also_waits else None, after=failed_after)
+    bench.fail()
+    assert bench.machine.deadline() == pytest.approx(bench.now + waited)
+    bench.step(after=waited + 0.001)
+    assert bench.did(m.Connect)
+    assert bench.machine.deadline() <= bench.now + 2
+
+
 def test_retries_begin_at_once_and_slow_down_to_a_bound() -> None:
     bench, pauses = Bench().hold(), []
     for _ in range(10):

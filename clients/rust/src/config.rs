@@ -202,8 +202,11 @@ impl Config {
         self
     }
 
-    /// How long a member may take to connect, or to answer a renewal, before the client moves to the next. The default
-    /// is a sixth of the TTL. It grows up to 4 s while all members are slower.
+    /// How long a member may take to connect, or to answer a renewal, before the client moves to the next. It grows up
+    /// to 4 s while all members are slower.
+    ///
+    /// The default is a sixth of the TTL, and allows for thousands of clients that attach at once: the attempt after an
+    /// error gets up to 4 s, and without a held lock the limit grows up to 16 s.
     pub fn answer_timeout(mut self, timeout: Duration) -> Config {
         self.settings.answer_timeout = Some(timeout);
         self

@@ -218,6 +218,14 @@ impl Session {
         }
     }
 
+    async fn connect(&self, endpoint: usize) -> Result<Link, tonic::Status> {
+        let Setup { urls, connector, login, .. } = &self.setup;
+        let limit = self.core().machine.connect_timeout();
+        let link = Link::connect(urls[endpoint].clone(), connector.clone(), login.clone());
+        let late = |_| tonic::Status::unavailable(format!("no answer within {limit:.1?}"));
+        tokio::time::timeout(limit, link).await.map_err(late)?
+    }
+
     /// Connects, and passes on the member's messages until the stream ends.
     async fn stream(
         &self,
@@ -225,15 +233,12 @@ impl Session {
         endpoint: usize,
         requests: mpsc::UnboundedReceiver<SessionRequest>,
     ) {
-        let Setup { urls, connector, login, .. } = &self.setup;
         let mut link =
             self.core().kept.take().filter(|(at, _)| *at == endpoint).map(|(_, link)| link);
         let ended = async {
             let link = match &mut link {
                 Some(kept) => kept,
-                none => none.insert(
-                    Link::connect(urls[endpoint].clone(), connector.clone(), login.clone()).await?,
-                ),
+                none => none.insert(self.connect(endpoint).await?),
             };
             let mut responses = self.fallback.open(link, requests).await?;
             while let Some(message) = responses.next().await {

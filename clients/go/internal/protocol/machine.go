@@ -22,6 +22,12 @@ const (
 	maxBackoff = 500 * time.Millisecond
 	// A stream that has worked for stableAfter resets the delay.
 	stableAfter = time.Second
+	// These bound the longer time that an Attach gets after an error. Waiters are removed if their client stays away
+	// for 3 s.
+	maxCrowded            = 4 * time.Second
+	maxCrowdedWithWaiters = 2500 * time.Millisecond
+	// The time for an answer doubles after each round of silent members, at most maxDoublings times.
+	maxDoublings = 2
 	// maxSleep bounds the time until a suspension is noticed, because timers do not count it.
 	maxSleep = 250 * time.Millisecond
 )
@@ -33,6 +39,8 @@ type Settings struct {
 	TTL, Grace time.Duration
 	// Watchdog is 0 if there is none.
 	Watchdog time.Duration
+	// Endpoints is the number of members that streams go to in turn.
+	Endpoints int
 }
 
 type link int
@@ -68,6 +76,8 @@ type Machine struct {
 	renewalAt  time.Duration
 	unanswered bool
 	lastPing   uint64
+	// silences counts the streams that were given up for silence since the last prompt answer.
+	silences int
 	// named has the ids that the server has reported in answer to the current Attach.
 	named map[uint64]bool
 
@@ -131,7 +141,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
 	next := m.now + maxSleep
-	for _, at := range [...]time.Duration{m.retryAt, m.renewalAt + m.ttl/6, m.renewalAt + m.ttl/3, m.cancelAt()} {
+	for _, at := range [...]time.Duration{m.retryAt, m.silentAt(), m.renewalAt + m.ttl/3, m.cancelAt()} {
 		if at > m.now {
 			next = min(next, at)
 		}
@@ -152,6 +162,29 @@ func (m *Machine) cancelAt() time.Duration {
 	return m.until - min(m.settings.Grace, m.ttl/2)
 }
 
+// silentAt returns when the latest renewal is overdue. After an error, all clients of a lost member attach at once, and
+// if they gave up early, their next attempts would keep the cluster overloaded. So such an Attach gets longer, as long
+// as enough time remains to pass a silent minority.
+func (m *Machine) silentAt() time.Duration {
+	usual := m.renewalAt + m.ttl/6
+	if m.expired {
+		// No hold is at risk, and a cluster that is always slower must still be reached.
+		usual = m.renewalAt + m.ttl/6<<min(m.silences/max(m.settings.Endpoints, 1), maxDoublings)
+	}
+	if m.link != attaching || m.lease == 0 || m.silences > 0 || m.closing {
+		return usual
+	}
+	reserve := m.ttl / 6 * time.Duration(max(m.settings.Endpoints/2, 1))
+	longest := maxCrowded
+	for _, r := range m.requests {
+		if r.state == waiting {
+			longest = maxCrowdedWithWaiters
+			break
+		}
+	}
+	return max(usual, min(m.renewalAt+longest, m.cancelAt()-reserve))
+}
+
 func (m *Machine) expire() {
 	if m.expired || m.now < m.cancelAt() {
 		return
@@ -168,7 +201,8 @@ func (m *Machine) expire() {
 
 // keepAlive replaces a silent stream and sends the renewal that is due.
 func (m *Machine) keepAlive() {
-	if m.unanswered && m.now >= m.renewalAt+m.ttl/6 && !defect.On(defect.IgnoreSilence) {
+	if m.unanswered && m.now >= m.silentAt() && !defect.On(defect.IgnoreSilence) {
+		m.silences++
 		m.retry(Hangup{Silent: true})
 	}
 	pingDue := m.link == up && !m.unanswered && m.now >= m.renewalAt+m.ttl/3
@@ -219,6 +253,9 @@ func (m *Machine) renewed() {
 		from = m.now
 	}
 	m.until, m.unanswered = from+m.ttl/20*19, false
+	if m.now < m.renewalAt+m.ttl/6 {
+		m.silences = 0
+	}
 	m.expired = m.now >= m.cancelAt()
 	for _, r := range m.inOrder() {
 		m.deliver(r)

@@ -82,6 +82,48 @@ func TestEachDeadlineIsExactAndHasATick(t *testing.T) {
 	}
 }
 
+func TestAnAttachAfterAnErrorWaitsLongerButLeavesTimeForOtherMembers(t *testing.T) {
+	for _, c := range []struct {
+		endpoints           int
+		alsoWaits           bool
+		failedAt, givenUpAt time.Duration
+	}{
+		{3, false, second, 5 * second},
+		{3, false, 3900 * time.Millisecond, 7400 * time.Millisecond},
+		{5, false, 3 * second, 5400 * time.Millisecond},
+		{3, true, second, 3500 * time.Millisecond},
+	} {
+		s := holder(t, 0)
+		s.settings.Endpoints = c.endpoints
+		if c.alsoWaits {
+			s.at(0, Acquire{Handle: 2, Wants: wants}, enter(2))
+		}
+		s.at(c.failedAt, doubt, Hangup{}, attach(2))
+		s.at(c.givenUpAt-1, Tick{})
+		s.at(c.givenUpAt, Tick{}, Hangup{Silent: true})
+		s.at(c.givenUpAt+minBackoff, Tick{}, attach(3))
+		if wait := s.silentAt() - s.now; wait != 2*second {
+			t.Fatalf("an Attach after silence gets %v", wait)
+		}
+	}
+}
+
+func TestAClientWithoutLocksOutwaitsAnOverloadedCluster(t *testing.T) {
+	m := New(Settings{TTL: 12 * second, Endpoints: 2})
+	var waits []time.Duration
+	for now := time.Duration(0); len(waits) < 7; now = max(m.silentAt(), m.retryAt) {
+		m.Step(now, Tick{})
+		if m.link == down {
+			now = m.retryAt
+			m.Step(now, Tick{})
+		}
+		waits = append(waits, (m.silentAt()-now)/second)
+	}
+	if want := []time.Duration{2, 2, 4, 4, 8, 8, 8}; !reflect.DeepEqual(waits, want) {
+		t.Fatalf("it waits for %d seconds, want %d", waits, want)
+	}
+}
+
 func TestARenewalThatIsReadTooLateRevivesNothing(t *testing.T) {
 	s := holder(t, 0)
 	s.at(4*second, Tick{}, Send{wire.Ping{ID: 1}})

@@ -33,6 +33,10 @@ _LONGEST_PAUSE_SECONDS = 1.0
 _OPEN_SECONDS = 2.0
 #: The time for an answer doubles after each round of silent endpoints, at most so often.
 _MOST_DOUBLINGS = 2
+#: The most time that an Attach after an error gets, unless the usual time is longer.
+_CROWDED_SECONDS = 4.0
+#: The same with waiters, which are removed if their client stays away for 3 s.
+_CROWDED_WITH_WAITERS_SECONDS = 2.5
 #: How long a closed client tries to revoke its lease.
 CLOSE_SECONDS = 2.0
 
@@ -277,7 +281,15 @@ class Machine:
             return inf
         patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
         rounds = self._silences // len(self._settings.endpoints)
-        return self._stream.sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
+        usual = self._stream.sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
+        if self.phase is not Phase.ATTACHING or self._silences or self._closing:
+            return usual
+        # After an error, all clients of a lost member attach at once. If they gave up early, their
+        # next attempts would keep the cluster overloaded. Time remains to pass a silent minority.
+        latest = self._usable_until() - patience * max(len(self._settings.endpoints) // 2, 1)
+        has_waiters = len(self._requests) > len(self._holding)
+        longest = _CROWDED_WITH_WAITERS_SECONDS if has_waiters else _CROWDED_SECONDS
+        return max(usual, min(self._stream.sent_at + longest, latest))
 
     def _stalled_at(self) -> float:
         return next(iter(self._progress.values()), inf) + self._settings.watchdog

@@ -18,6 +18,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// The time limit for an answer grows up to this while all members are slower than it.
 const MAX_GROWN_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same for the default limit without holders. With less, the attempts of thousands of clients can keep a cluster
+/// too slow to answer any.
+const MAX_TIMEOUT_WITHOUT_HOLDERS: Duration = Duration::from_secs(16);
+/// Waiters are removed if their client stays away for 3 s.
+const MAX_CROWDED_WITH_WAITERS: Duration = Duration::from_millis(2_500);
 /// The time limit for closing, and for each answer meanwhile.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -343,7 +348,33 @@ impl Machine {
         let left = cancel_at.unwrap_or_default().saturating_sub(asked_at);
         let grown =
             doubled(timeouts / self.settings.endpoints.len()).max(doubled(timeouts).min(left / 2));
-        let grown = grown.min(MAX_GROWN_TIMEOUT).max(first);
+        let grown = match (self.settings.answer_timeout, cancel_at) {
+            (Some(_), _) => grown.min(MAX_GROWN_TIMEOUT),
+            (None, Some(_)) => grown.min(MAX_GROWN_TIMEOUT).max(self.time_in_a_crowd(asked_at)),
+            (None, None) => {
+                grown.min(MAX_TIMEOUT_WITHOUT_HOLDERS).max(self.time_in_a_crowd(asked_at))
+            }
+        };
+        let grown = grown.max(first);
         if self.is_closing() { grown.min(CLOSE_ANSWER_TIMEOUT) } else { grown }
+    }
+
+    /// The time for an Attach after an error. All clients of a lost member attach at once, and if they gave up early,
+    /// their next attempts would keep the cluster overloaded. Enough time remains to pass a silent minority.
+    fn time_in_a_crowd(&self, asked_at: Duration) -> Duration {
+        let Connection { phase: Phase::Attaching { .. }, timeouts: 0, .. } = self.connection else {
+            return Duration::ZERO;
+        };
+        let attempts = (self.settings.endpoints.len() as u32 / 2).max(1);
+        let reserve = self.first_answer_timeout().saturating_mul(attempts);
+        let left = self.cancel_at().unwrap_or_default().saturating_sub(asked_at);
+        let max =
+            if self.requests.has_waiters() { MAX_CROWDED_WITH_WAITERS } else { MAX_GROWN_TIMEOUT };
+        left.saturating_sub(reserve).min(max)
+    }
+
+    /// The time limit for making a connection. It does not grow, because a member that is only slow accepts one.
+    pub fn connect_timeout(&self) -> Duration {
+        self.first_answer_timeout().max(MAX_GROWN_TIMEOUT)
     }
 }

@@ -457,3 +457,45 @@ fn a_member_that_follows_a_new_leader_gets_the_next_attach_with_the_settled_gran
     };
     assert_eq!(attach.granted, [1]);
 }
+
+/// A holder at the second of `members`, with a TTL of 12 s. Its work is cancelled at 9.4 s.
+fn with_short_ttl(members: usize, answer_timeout: Option<Duration>) -> Scene {
+    let endpoints = (0..members).map(|it| format!("member {it}")).collect();
+    let grace = Duration::from_secs(2);
+    let mut scene = Scene::holding(Settings { endpoints, grace, answer_timeout, ..settings() });
+    scene.fail(Reason::NoLeader);
+    let attached = answer::Attached { lease: 7, epoch: 2, ttl_seconds: 12, granted: vec![1] };
+    assert_eq!(scene.receive(Response::Attached(attached)), "");
+    scene
+}
+
+#[test]
+fn an_attach_after_an_error_waits_longer_but_leaves_time_for_other_members() {
+    let given_up_at = |mut scene: Scene, failed_at| {
+        assert_eq!(scene.at(failed_at).fail(Reason::NoLeader), "disconnect, connect 2, attach 3");
+        scene.now = scene.machine.deadline().unwrap();
+        assert!(scene.tick().ends_with("attach 4"));
+        scene.now.as_millis()
+    };
+    assert_eq!(given_up_at(with_short_ttl(3, None), 1.0), 5_000);
+    assert_eq!(given_up_at(with_short_ttl(3, None), 3.5), 7_400);
+    assert_eq!(given_up_at(with_short_ttl(5, None), 3.0), 5_400);
+    // Such a caller may stop its work before the machine does.
+    assert_eq!(given_up_at(with_short_ttl(3, Some(Duration::from_secs(1))), 1.0), 2_000);
+    let mut also_waiting = with_short_ttl(3, None);
+    also_waiting.step(Event::Enter(2, lock("y")));
+    assert_eq!(given_up_at(also_waiting, 1.0), 3_500);
+}
+
+#[test]
+fn a_client_without_locks_outwaits_a_cluster_that_is_overloaded() {
+    for (answer_timeout, seconds) in [(None, 16), (Some(Duration::from_secs(1)), 4)] {
+        let mut scene = with_short_ttl(3, answer_timeout);
+        let waits = (0..60).map(|_| {
+            let began = std::mem::replace(&mut scene.now, scene.machine.deadline().unwrap());
+            scene.tick();
+            scene.now - began
+        });
+        assert_eq!(waits.max(), Some(Duration::from_secs(seconds)));
+    }
+}
