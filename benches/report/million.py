@@ -10,16 +10,17 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 from members import Cluster, result_of, running, until, url
 from rates import Setup, in_turn, median, started
 
 LOCKS_EACH = 100
+# A session holds at most 10,000 locks.
+FEW_SESSIONS = 100
 LOAD = "session-lock --clients 1024 --leader"
 # The allocator returns unused memory within this time.
 SETTLING_SECONDS = 40
-# One thread runs all clients, and takes longer to attach them than a shorter TTL allows.
-TTL_SECONDS = 30
 # A failover is over when no session has attached for this long.
 QUIET_SECONDS = 15
 
@@ -29,10 +30,10 @@ Lines = queue.SimpleQueue[tuple[float, str]]
 
 @contextmanager
 def holding(
-    cluster: Cluster, sessions: int, locks: int
+    cluster: Cluster, sessions: int, locks: int, ttl_seconds: int = 30
 ) -> Iterator[tuple[subprocess.Popen[str], Lines]]:
     arguments = f"hold --clients {sessions} --key-space {locks} --others {sessions // 10}"
-    command = cluster.bench_command(f"{arguments} --ttl {TTL_SECONDS}s --duration 86400")
+    command = cluster.bench_command(f"{arguments} --ttl {ttl_seconds}s --duration 86400")
     lines: Lines = queue.SimpleQueue()
     reading, writing = os.pipe()
 
@@ -63,23 +64,17 @@ def failover_seconds(cluster: Cluster, member: int, lines: Lines) -> float:
     return attached_at - killed_at
 
 
-def capacity(setup: Setup, sessions: int) -> Iterator[str]:
+def capacity(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
     locks = sessions * LOCKS_EACH
-    yield f"| {sessions:,} sessions hold {locks:,} locks | |"
+    yield f"| {sessions:,} sessions hold {locks:,} locks, with a TTL of {ttl_seconds} s | |"
     yield "| --- | --: |"
 
-    def cpu_of_cycle(cluster: Cluster) -> float:
-        [results] = in_turn(setup, [(cluster, "session-lock --clients 64 --leader")])
-        return median(results, "cpu_seconds_per_1000")
-
-    with started(setup.holdfast, setup) as cluster, holding(cluster, sessions, locks // 10):
-        with_a_tenth = cpu_of_cycle(cluster)
-    with started(setup.holdfast, setup) as cluster, holding(cluster, sessions, locks) as held:
-        generator, lines = held
+    with (
+        started(setup.holdfast, setup) as cluster,
+        holding(cluster, sessions, locks, ttl_seconds) as (generator, lines),
+    ):
         time.sleep(SETTLING_SECONDS)
         yield f"| memory of the largest member | {cluster.memory_mib():,} MiB |"
-        growth = cpu_of_cycle(cluster) / with_a_tenth
-        yield f"| CPU of another lock and release, against a tenth of the locks | {growth:.2f} x |"
         for role in ("a follower", "the leader"):
             member = (cluster.leader() + (role == "a follower")) % 3
             seconds = failover_seconds(cluster, member, lines)
@@ -93,6 +88,18 @@ def capacity(setup: Setup, sessions: int) -> Iterator[str]:
         f"| {sessions // 10:,} sessions expire together, with a waiter each: "
         f"median grant; last | {result['p50_ms'] / 1000:.1f} s; {result['max_ms'] / 1000:.1f} s |"
     )
+
+
+def growth(setup: Setup, full: Cluster, locks: int) -> Iterator[str]:
+    """Few sessions hold the locks, or their renewals would hide the difference."""
+    with started(setup.holdfast, setup) as small, holding(small, FEW_SESSIONS, locks // 10):
+        runs = in_turn(replace(setup, rounds=3 * setup.rounds), [(full, LOAD), (small, LOAD)])
+    more, fewer = (median(results, "cpu_seconds_per_1000") for results in runs)
+    yield (
+        f"Beside {locks:,} held locks, a lock and its release take {more / fewer:.2f} x "
+        "the CPU time that they take beside a tenth of them."
+    )
+    yield ""
 
 
 def outliers(setup: Setup, locks: int) -> Iterator[str]:
@@ -125,18 +132,21 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
         )
 
     works: dict[str, Callable[[], None]] = {
-        "nothing": lambda: time.sleep(15),
+        # About as long as the others, so that it meets as many stalls of the machine.
+        "nothing": lambda: time.sleep(60),
         "a snapshot": snapshot,
         "a listing of all locks": listing,
         "the first 10 s of a compaction": compaction,
         "a learner that catches up": learner,
     }
-    with started(setup.holdfast, setup) as cluster, holding(cluster, 100, locks):
+    with started(setup.holdfast, setup) as cluster, holding(cluster, FEW_SESSIONS, locks):
+        yield from growth(setup, cluster, locks)
         at_leader = url(cluster.client_ports[cluster.leader()])
         rate = round(cluster.bench(f"{LOAD} {setup.timing}")["ops_per_second"] / 2)
         title = f"{rate:,} locks a second beside {locks:,} held ones, and"
-        yield f"| {title} | p50 ms | p99.9 | measured for |"
-        yield "| --- | --: | --: | --: |"
+        yield f"| {title} | p50 ms | p99.9 | ratio | measured for |"
+        yield "| --- | --: | --: | --: | --: |"
+        tails = []
         for name, work in works.items():
             load = cluster.bench_command(f"{LOAD} --rate {rate} --duration 86400 --timeout 120")
             with running(load) as generator:
@@ -146,4 +156,8 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
                 took = time.monotonic() - began
                 generator.send_signal(signal.SIGINT)
                 result = result_of(generator)
-            yield f"| {name} | {result['p50_ms']:.1f} | {result['p999_ms']:.0f} | {took:.0f} s |"
+            tails.append(result["p999_ms"])
+            yield (
+                f"| {name} | {result['p50_ms']:.1f} | {tails[-1]:.0f} "
+                f"| {tails[-1] / tails[0]:.1f} x | {took:.0f} s |"
+            )
