@@ -15,7 +15,7 @@ mod orders;
 mod proposed;
 mod reports;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -38,6 +38,8 @@ use crate::types::LeaseId;
 
 /// While this many messages wait for the client, the stream takes no commands and renews nothing.
 const MAX_UNSENT: usize = 64;
+/// An idle stream keeps room for this many orders and messages.
+const IDLE_CAPACITY: usize = 4;
 /// How much cluster time a client that has closed its stream has to attach again, before its waiters get no turn.
 const ABSENT_AFTER: Duration = Duration::from_secs(3);
 /// The pause before a Leave is proposed again that an alarm or a limit has refused.
@@ -60,7 +62,7 @@ pub async fn serve(
     client: Client<'_>,
     begin: Begin,
     from_client: impl Stream<Item = FromClient> + Unpin,
-    to_client: mpsc::Sender<ToClient>,
+    to_client: mpsc::Sender<Vec<ToClient>>,
 ) -> Result<(), Failure> {
     let role = node.role();
     let mut stopping = node.stopping();
@@ -118,7 +120,7 @@ struct SessionStream<'a> {
     is_renewing: bool,
     /// The latest Ping that waits for the renewal before it.
     ping: Option<u64>,
-    unsent: VecDeque<ToClient>,
+    unsent: Vec<ToClient>,
 }
 
 impl<'a> SessionStream<'a> {
@@ -175,7 +177,7 @@ impl<'a> SessionStream<'a> {
             confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds, granted }, ids)),
             is_renewing: false,
             ping: None,
-            unsent: VecDeque::new(),
+            unsent: Vec::new(),
         })
     }
 
@@ -183,7 +185,7 @@ impl<'a> SessionStream<'a> {
     async fn run(
         &mut self,
         mut from_client: impl Stream<Item = FromClient> + Unpin,
-        to_client: mpsc::Sender<ToClient>,
+        to_client: mpsc::Sender<Vec<ToClient>>,
     ) -> Result<End, Failure> {
         let mut end = None;
         while end.is_none() || !self.orders.is_empty() {
@@ -194,12 +196,11 @@ impl<'a> SessionStream<'a> {
                 () = self.changes.session_changed() => self.check_session()?,
                 room = to_client.reserve(), if !self.unsent.is_empty() => {
                     // Without room the client is gone, which the other direction reports.
-                    if let (Some(message), Ok(room)) = (self.unsent.pop_front(), room) {
-                        room.send(message);
+                    let messages = self.unsent.drain(..self.unsent.len().min(MAX_UNSENT)).collect();
+                    if self.unsent.is_empty() {
+                        self.unsent.shrink_to(IDLE_CAPACITY);
                     }
-                    while !self.unsent.is_empty() && let Ok(room) = to_client.try_reserve() {
-                        room.send(self.unsent.pop_front().expect("it is not empty"));
-                    }
+                    _ = room.map(|room| room.send(messages));
                 }
                 Some(answer) = self.proposed.next() => {
                     let mut next = Some(answer);
@@ -230,16 +231,13 @@ impl<'a> SessionStream<'a> {
         if end == Some(End::Closed) {
             let close = self.command(SessionAction::Close);
             Box::pin(self.node.propose_for(self.caller()?, close)).await?;
-            self.unsent.push_back(ToClient::Closed);
+            self.unsent.push(ToClient::Closed);
         }
-        let flush = async {
-            while let Some(message) = self.unsent.pop_front() {
-                to_client.send(message).await.ok()?;
-            }
-            Some(())
-        };
-        // A client that reads nothing misses only answers.
-        let _ = tokio::time::timeout(self.node.limits().call_timeout, flush).await;
+        if !self.unsent.is_empty() {
+            let flush = to_client.send(std::mem::take(&mut self.unsent));
+            // A client that reads nothing misses only answers.
+            let _ = tokio::time::timeout(self.node.limits().call_timeout, flush).await;
+        }
         Ok(end.unwrap_or(End::Interrupted))
     }
 
@@ -252,7 +250,7 @@ impl<'a> SessionStream<'a> {
             FromClient::Ping(ping) => self.ping = Some(ping),
             FromClient::Order(order) => self.orders.push(order),
             FromClient::Invalid { id, kind, text } => {
-                self.unsent.push_back(ToClient::Invalid { id, kind, text });
+                self.unsent.push(ToClient::Invalid { id, kind, text });
             }
             FromClient::Close => return Some(End::Closed),
             FromClient::Gone => return Some(End::ClientGone),
@@ -388,7 +386,7 @@ impl<'a> SessionStream<'a> {
             }
             (_, Err(failure)) => return Err(failure),
         };
-        self.unsent.push_back(message);
+        self.unsent.push(message);
         Ok(())
     }
 
@@ -410,7 +408,7 @@ impl<'a> SessionStream<'a> {
                         (id, false)
                     }
                     None => {
-                        self.unsent.push_back(message);
+                        self.unsent.push(message);
                         continue;
                     }
                 },
@@ -431,7 +429,7 @@ impl<'a> SessionStream<'a> {
             self.unsent.extend(self.reports.standing(self.node, id, state.as_ref()));
             let asked = state.filter(|_| may_ask).and_then(|state| self.reports.asked(id, &state));
             if let Some((message, record)) = asked {
-                self.unsent.push_back(message);
+                self.unsent.push(message);
                 let recorded = self.node.propose(None, record);
                 self.in_flight
                     .push(recorded.map(move |recorded| Done::Delivery { id, recorded }).boxed());

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::IDLE_CAPACITY;
 use super::messages::Order;
 use crate::machine::Want;
 
@@ -56,6 +57,9 @@ impl Orders {
     pub fn finish(&mut self, order: &Order) {
         self.in_flight.remove(&order.id());
         self.size_bytes -= order.size_bytes();
+        if self.is_empty() {
+            self.waiting.shrink_to(IDLE_CAPACITY);
+        }
     }
 }
 
@@ -91,5 +95,6 @@ mod tests {
         assert_eq!(started(&mut orders), all[4..]);
         all[2..].iter().for_each(|order| orders.finish(order));
         assert!(orders.is_empty() && orders.size_bytes == 0);
+        assert!(orders.waiting.capacity() <= IDLE_CAPACITY);
     }
 }

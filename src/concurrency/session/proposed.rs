@@ -7,11 +7,9 @@ use std::collections::VecDeque;
 
 use futures::FutureExt;
 
+use super::IDLE_CAPACITY;
 use super::messages::Order;
 use crate::node::{Applied, Failure, OpenCall};
-
-/// An idle stream keeps room for this many.
-const IDLE_CAPACITY: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Proposed<'a>(VecDeque<(Order, OpenCall<'a>)>);

@@ -11,14 +11,15 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::link::{Forwarded, Link};
-use super::{
-    Incoming, MAX_QUEUED_MESSAGES, Responses, SessionClient, StreamPermit, serve, with_end,
-};
+use super::{Incoming, Responses, SessionClient, StreamPermit, serve, with_end};
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::node::{Node, Role, until_true};
 use crate::pb::holdfastpb as pb;
 use crate::pb::peer::{Frame, sessions_server};
 use crate::raft::frame;
+
+/// How many messages wait between the task of a stream and its client's connection.
+const MAX_QUEUED_MESSAGES: usize = 32;
 
 /// Starts the task that connects a client with the leader of `role`.
 pub(super) fn to_leader(

@@ -36,8 +36,6 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The trailer that [`invite_back`] sets.
 const ATTACH_HERE: &str = "holdfast-attach-here";
-/// How many messages wait between the task of a stream and its connection.
-const MAX_QUEUED_MESSAGES: usize = 32;
 
 /// The client of a stream, as the member that it is connected to sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,7 +131,8 @@ fn serve(
     incoming: BoxStream<'static, Incoming>,
     permit: Option<StreamPermit>,
 ) -> Responses {
-    let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    // Messages go in lists, because even an idle channel has room for 64 items.
+    let (to_client, messages) = mpsc::channel(1);
     let (ended, end) = oneshot::channel();
     let responder = node.clone();
     node.background().clone().spawn(async move {
@@ -147,7 +146,7 @@ fn serve(
         // Fails if the client no longer reads.
         let _ = ended.send(result);
     });
-    let messages = ReceiverStream::new(messages);
+    let messages = ReceiverStream::new(messages).flat_map(futures::stream::iter);
     with_end(messages.map(move |message| convert::to_client(&responder, message)), end)
 }
 
@@ -155,7 +154,7 @@ async fn run(
     node: &Node,
     client: &SessionClient,
     mut incoming: BoxStream<'static, Incoming>,
-    to_client: mpsc::Sender<ToClient>,
+    to_client: mpsc::Sender<Vec<ToClient>>,
 ) -> Result<(), Status> {
     let first = match tokio::time::timeout(BEGIN_TIMEOUT, incoming.next()).await {
         Ok(Some(Incoming::Message(message))) => Some(message),
