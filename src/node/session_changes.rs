@@ -35,7 +35,8 @@ pub(crate) struct ChangedRequests<'a> {
 impl SessionChanges {
     pub(super) fn on_effects(&self, effects: &[Effect]) {
         let mut streams = None;
-        for effect in effects {
+        // Grants come last among the effects. Their streams go first, because the next holder waits for nothing else.
+        for effect in effects.iter().rev() {
             let &Effect::RequestChanged { lease, id } = effect else { continue };
             let streams = streams.get_or_insert_with(|| locked(&self.streams));
             for (_, inbox) in streams.range((lease, 0)..=(lease, u64::MAX)) {
