@@ -47,6 +47,9 @@ use crate::types::MemberId;
 
 /// The maximum number of in-flight appends per peer.
 const APPENDS_IN_FLIGHT: usize = 64;
+/// How many of those may wait for the connection. Preparing more for a peer that is far behind would only take memory,
+/// and delay the clients.
+const APPENDS_QUEUED: usize = 8;
 
 /// The minimum time for a peer to answer an append. openraft's limit is one heartbeat interval, which a disk
 /// under load may exceed.
@@ -184,7 +187,7 @@ impl Remote {
     }
 
     async fn open_appends(&self, deadline: Duration) -> Result<AppendLink, RPCError<Raft>> {
-        let (requests, outgoing) = mpsc::channel(APPENDS_IN_FLIGHT);
+        let (requests, outgoing) = mpsc::channel(APPENDS_QUEUED);
         let peer = self.peer()?;
         let mut client = peer.raft_bulk();
         let call = client.append(receipts::request(ReceiverStream::new(outgoing)));
@@ -377,10 +380,14 @@ where
     async fn step(&mut self) -> Step {
         let has_capacity = self.in_flight.len() < APPENDS_IN_FLIGHT;
         let is_waiting = !self.in_flight.is_empty();
-        let input = &mut self.input;
+        let (input, queue) = (&mut self.input, &self.link.requests);
         let next_request = async {
             match input {
-                Some(input) if has_capacity => input.next().await,
+                Some(input) if has_capacity => {
+                    // Answers and the deadline are not watched while `send` waits. It also notices a closed queue.
+                    drop(queue.reserve().await);
+                    input.next().await
+                }
                 _ => std::future::pending().await,
             }
         };

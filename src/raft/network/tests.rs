@@ -11,7 +11,7 @@ use super::*;
 use crate::clock::ManualClock;
 use crate::pb::peer::raft_server::{self, RaftServer};
 use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
-use crate::raft::types::{LogEntry, LogId};
+use crate::raft::types::{LogEntry, LogId, Payload};
 use crate::types::{ClusterId, MemberId};
 use crate::vfs::MemVfs;
 
@@ -38,6 +38,16 @@ struct Follower {
     vote: Arc<Mutex<Option<Vote>>>,
     /// If set, each answer takes a permit.
     answers: Option<Arc<tokio::sync::Semaphore>>,
+    /// It reads on without answering, as one whose disk hangs.
+    is_silent: bool,
+}
+
+impl Follower {
+    async fn has_received(&self, requests: usize) {
+        while self.quiet.lock().unwrap().len() < requests {
+            tokio::task::yield_now().await;
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -50,7 +60,7 @@ impl raft_server::Raft for Follower {
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         *self.streams.lock().unwrap() += 1;
-        let (seen, vote) = (self.quiet.clone(), self.vote.clone());
+        let (seen, vote, is_silent) = (self.quiet.clone(), self.vote.clone(), self.is_silent);
         let answers = request.into_inner().filter_map(move |frame| {
             let frame = frame.unwrap();
             seen.lock().unwrap().push(frame.quiet);
@@ -60,7 +70,7 @@ impl raft_server::Raft for Follower {
             let later = *vote.lock().unwrap();
             let response = later.map_or(Ok(last), |vote| Err(StreamAppendError::HigherVote(vote)));
             let response = wire::AppendResponse::from(response);
-            std::future::ready((!frame.quiet).then(|| frame::encode(&response)))
+            std::future::ready((!frame.quiet && !is_silent).then(|| frame::encode(&response)))
         });
         let permits = self.answers.clone();
         let answers = answers.then(move |answer| {
@@ -148,6 +158,26 @@ async fn a_commit_index_is_sent_with_the_next_entries_or_not_answered() {
 }
 
 #[tokio::test]
+async fn large_appends_are_prepared_as_the_peer_reads_them_even_if_it_does_not_answer() {
+    let follower = Follower { is_silent: true, ..Follower::default() };
+    let mut network = network(&follower).await;
+    let (received, payload) = (follower.quiet.clone(), Payload(vec![0; 1 << 20].into()));
+    let requests = futures::stream::iter(1..=32).map(move |prev| {
+        let unread = prev - received.lock().unwrap().len() as u64;
+        assert!(unread <= 16, "{unread} appends are prepared in advance");
+        let mut request = request(prev, &[prev + 1]);
+        request.entries[0].payload = EntryPayload::Normal(payload.clone());
+        request
+    });
+    let option = RPCOption::new(Duration::from_secs(60));
+    let mut answers = network.stream_append(requests, option).await.unwrap();
+    tokio::select! {
+        answer = answers.next() => panic!("{answer:?}"),
+        () = follower.has_received(32) => {}
+    }
+}
+
+#[tokio::test]
 async fn a_stream_ends_once_the_log_is_no_longer_kept_for_its_peer() {
     let follower = Follower::default();
     let mut network = network(&follower).await;
@@ -216,14 +246,9 @@ async fn a_late_answer_to_a_heartbeat_counts_as_contact_but_confirms_no_later_re
     let mut network = network(&follower).await;
     network.heartbeats = Some(Heartbeats::default());
     let option = || RPCOption::new(Duration::from_secs(60));
-    let has_arrived = async |count| {
-        while follower.quiet.lock().unwrap().len() < count {
-            tokio::task::yield_now().await;
-        }
-    };
     tokio::select! {
         answer = network.append_entries(request(1, &[]), option()) => panic!("{answer:?}"),
-        () = has_arrived(1) => {}
+        () = follower.has_received(1) => {}
     }
     let confirmations = network.remote.confirmations.clone();
     let (before, voters) = (confirmations.newest(), [[1, 2].into()]);
