@@ -180,6 +180,7 @@ async fn step<S: Send + 'static, T: Send + 'static>(
     work: impl FnOnce(&mut S) -> Result<T, Fault> + Send + 'static,
 ) -> Result<(S, T), Failure> {
     if sender.pieces.is_closed() {
+        node.in_background(move || drop(state)).await?;
         return Err(Failure::Stopping);
     }
     let stepped = node.in_background(move || work(&mut state).map(|done| (state, done))).await?;
@@ -227,25 +228,26 @@ async fn send_in_etcd_format(
 ) -> Result<(), Failure> {
     let start =
         |(image, header): &mut (Image, Header)| etcd::Encoder::plan(image.clone(), header.clone());
-    let (source, mut encoder) = step(node, &sender, (image, header), start).await?;
-    let mut plan = None;
+    // Both have large tables, which only `step` frees outside the runtime.
+    let (mut planning, mut plan) = (step(node, &sender, (image, header), start).await?, None);
     while plan.is_none() {
-        (encoder, plan) = step(node, &sender, encoder, etcd::Encoder::advance).await?;
+        (planning, plan) = step(node, &sender, planning, |(_, it)| it.advance()).await?;
     }
     let plan = plan.expect("the loop has ended");
     sender.begin(etcd::file_bytes(plan));
-    let restart = move |planner: &mut Option<etcd::Encoder>| {
-        drop(planner.take());
-        etcd::Encoder::write(plan, source.0, source.1)
+    let restart = move |planning: &mut Option<((Image, Header), etcd::Encoder)>| {
+        let ((image, header), planner) = planning.take().expect("it runs once");
+        drop(planner);
+        etcd::Encoder::write(plan, image, header)
     };
-    let (_, mut encoder) = step(node, &sender, Some(encoder), restart).await?;
+    let (_, mut encoder) = step(node, &sender, Some(planning), restart).await?;
     loop {
         let encode = |it: &mut etcd::Encoder| Ok((it.advance()?.is_some(), it.take()));
         let (next, (is_done, bytes)) = step(node, &sender, encoder, encode).await?;
         encoder = next;
-        sender.put(bytes).await?;
-        if is_done {
-            return node.in_background(move || drop(encoder)).await;
+        let sent = sender.put(bytes).await;
+        if is_done || sent.is_err() {
+            return node.in_background(move || drop(encoder)).await.and(sent);
         }
     }
 }

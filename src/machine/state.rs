@@ -251,11 +251,11 @@ impl Machine {
     }
 
     /// Continues with the state of `other`, which was loaded from a snapshot. Handles on this machine's
-    /// store read the new state from now on.
-    pub fn replace(&mut self, other: Machine) {
+    /// store read the new state from now on. Returns the former state, which may take long to drop.
+    pub fn replace(&mut self, other: Machine) -> Machine {
         let store = self.store.clone();
         store.replace(other.history.clone());
-        *self = Machine { store, ..other };
+        std::mem::replace(self, Machine { store, ..other })
     }
 
     /// The number of existing keys.

@@ -397,14 +397,21 @@ impl RaftStateMachine<Raft> for Applier {
         .await?;
 
         self.state = state;
-        let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-        shared.replace(machine);
-        if let Some(applied) = self.state.applied {
-            let membership = self.state.membership.clone();
-            let position = position(applied);
-            (self.observer)(&shared, Observed::Installed { position, membership });
-        }
-        Ok(())
+        let former = {
+            let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let former = shared.replace(machine);
+            if let Some(applied) = self.state.applied {
+                let membership = self.state.membership.clone();
+                let position = position(applied);
+                (self.observer)(&shared, Observed::Installed { position, membership });
+            }
+            former
+        };
+        blocking(simulated, move || {
+            drop(former);
+            Ok(())
+        })
+        .await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf>, io::Error> {

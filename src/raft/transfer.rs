@@ -101,6 +101,22 @@ pub struct SnapshotSender {
     /// The highest chunk count that the receiver has confirmed, and when it was reached.
     max_confirmed: (u64, Instant),
     outgoing: OutgoingSnapshot,
+    /// Must be dropped after the other images.
+    _last_image: LastImage,
+}
+
+/// Frees the tables that the clones of an image share on a blocking thread, if they are large.
+struct LastImage(Option<Image>);
+
+impl Drop for LastImage {
+    #[allow(clippy::disallowed_methods, reason = "a simulation has no large tables")]
+    fn drop(&mut self) {
+        if let Some(image) = self.0.take().filter(Image::has_large_tables)
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn_blocking(move || drop(image));
+        }
+    }
 }
 
 impl SnapshotSender {
@@ -115,6 +131,7 @@ impl SnapshotSender {
         let begin = Part::Begin { vote: vote.into(), meta, image: outgoing.number() };
         Ok(SnapshotSender {
             begin: frame::encode(&begin)?,
+            _last_image: LastImage(Some((*image).clone())),
             rest: (*image).clone(),
             image: *image,
             encoded: 0,
