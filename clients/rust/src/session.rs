@@ -297,3 +297,27 @@ impl State {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::DuplexStream;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::Config;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_for_making_a_connection_does_not_grow_with_that_for_answers() {
+        let (began, (dialled, mut attempts)) = (Instant::now(), mpsc::unbounded_channel());
+        let hangs = move |_| {
+            dialled.send(began.elapsed()).unwrap();
+            std::future::pending::<std::io::Result<DuplexStream>>()
+        };
+        let config = Config::default().connector(hangs).clock(move || began.elapsed());
+        let config = config.runtime(Handle::current()).timeout(Duration::from_secs(60));
+        config.connect().await.expect_err("no member accepts");
+        let times = Vec::from_iter(std::iter::from_fn(|| attempts.try_recv().ok()));
+        let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
+        assert_eq!(longest.as_secs(), 4, "{times:?}");
+    }
+}
