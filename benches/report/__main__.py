@@ -50,7 +50,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.5, help="of each measurement")
     parser.add_argument("--rounds", type=int, default=3, help="of which the median counts")
     parser.add_argument("--sessions", type=int, default=10_000, help="with 100 locks each")
-    parser.add_argument("--ttl", type=int, default=30, help="of those sessions, in seconds")
+    parser.add_argument("--ttl", type=int, default=10, help="of those sessions, in seconds")
     parser.add_argument("--only", nargs="+", choices=tables, default=tables, help="these tables")
     parser.add_argument("--page", type=Path, default=ROOT / "docs/performance.md")
     options = parser.parse_args()
