@@ -399,7 +399,7 @@ impl RaftStateMachine<Raft> for Applier {
         self.state = state;
         let former = {
             let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-            let former = shared.replace(machine);
+            let former = shared.exchange(machine);
             if let Some(applied) = self.state.applied {
                 let membership = self.state.membership.clone();
                 let position = position(applied);
