@@ -384,7 +384,7 @@ where
         let next_request = async {
             match input {
                 Some(input) if has_capacity => {
-                    // Answers and the deadline are not watched while `send` waits. It also notices a closed queue.
+                    // Waits here, where answers and the deadline are still watched. `send` handles a closed queue.
                     drop(queue.reserve().await);
                     input.next().await
                 }
