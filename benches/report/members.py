@@ -1,43 +1,42 @@
 """Three members of Holdfast or etcd on loopback, and the generator that measures them."""
 
+import itertools
 import json
 import re
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
 Result = dict[str, Any]
 PATIENCE_SECONDS = 300
 QUOTA = f"--quota-backend-bytes={8 << 30}"
+# Below those that the kernel hands out: it could take a port while its member is not running.
+PORTS = itertools.cycle(range(25_000, 32_000))
+# Of each member's log, after a failure.
+SHOWN_LINES = 30
+
+
+def is_free(port: int) -> bool:
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        listeners = (socket.create_server(("127.0.0.1", 0)) for _ in range(count))
-        return [stack.enter_context(listener).getsockname()[1] for listener in listeners]
+    return list(itertools.islice(filter(is_free, PORTS), count))
 
 
 def url(port: int) -> str:
     return f"http://127.0.0.1:{port}"
-
-
-def until(what: str, holds: Callable[[], object]) -> None:
-    """Waits for a condition on members that may not answer yet."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while time.monotonic() < deadline:
-        try:
-            if holds():
-                return
-        except OSError:
-            pass
-        time.sleep(0.1)
-    raise TimeoutError(f"not within {PATIENCE_SECONDS} s: {what}")
 
 
 @contextmanager
@@ -59,12 +58,32 @@ class Cluster(ExitStack):
         super().__init__()
         self.program, self.generator = program, generator
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="report-")))
+        self.push(self.show_logs_of_failure)
         ports = free_ports(8)
         self.client_ports, self.peer_ports = ports[:4], ports[4:]
         # Where the others connect to each member.
         self.advertised_ports = self.peer_ports
         self.processes: dict[int, subprocess.Popen[str]] = {}
         self.endpoints = ",".join(url(port) for port in self.client_ports[:3])
+
+    def show_logs_of_failure(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind and issubclass(kind, Exception):
+            for log in sorted(self.folder.glob("*.log")):
+                lines = log.read_text(errors="replace").splitlines()[-SHOWN_LINES:]
+                print(f"--- {self.program}, {log.name}", *lines, sep="\n", file=sys.stderr)
+
+    def until(self, what: str, holds: Callable[[], object]) -> None:
+        """Waits for a condition on members that may not answer yet."""
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while time.monotonic() < deadline:
+            for member, process in self.processes.items():
+                if process.poll() is not None:
+                    raise RuntimeError(f"m{member} has ended with status {process.returncode}")
+            with suppress(OSError):
+                if holds():
+                    return
+            time.sleep(0.1)
+        raise TimeoutError(f"not within {PATIENCE_SECONDS} s: {what}")
 
     def start(self) -> None:
         for member in range(3):
@@ -93,7 +112,7 @@ class Cluster(ExitStack):
         process.wait()
 
     def wait_until_healthy(self) -> None:
-        until("all are healthy", lambda: all(self.get(it, "/health") for it in self.processes))
+        self.until("all are healthy", lambda: all(self.get(it, "/health") for it in self.processes))
 
     def wait_for_sessions(self) -> None:
         """A new cluster has sessions once its version has risen."""
@@ -101,7 +120,7 @@ class Cluster(ExitStack):
         def versions() -> list[float]:
             return [self.metric(it, "holdfast_cluster_version") for it in self.processes]
 
-        until("the cluster has sessions", lambda: min(versions()) >= 2)
+        self.until("the cluster has sessions", lambda: min(versions()) >= 2)
 
     def get(self, member: int, path: str, body: object = None) -> str:
         data = None if body is None else json.dumps(body).encode()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from members import Cluster, result_of, running, until, url
+from members import Cluster, result_of, running, url
 from rates import Setup, in_turn, median, started
 
 LOCKS_EACH = 100
@@ -126,7 +126,7 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
         cluster.spawn(3)
         read = {"key": "AA==", "serializable": True}
         wanted = int(cluster.call(0, "/v3/kv/range", read)["header"]["revision"])
-        until(
+        cluster.until(
             "the learner has caught up",
             lambda: int(cluster.call(3, "/v3/kv/range", read)["header"]["revision"]) >= wanted,
         )
