@@ -1,7 +1,9 @@
 """Three members of Holdfast or etcd on loopback, and the generator that measures them."""
 
+import errno
 import itertools
 import json
+import random
 import re
 import socket
 import subprocess
@@ -18,7 +20,7 @@ Result = dict[str, Any]
 PATIENCE_SECONDS = 300
 QUOTA = f"--quota-backend-bytes={8 << 30}"
 # Below those that the kernel hands out: it could take a port while its member is not running.
-PORTS = itertools.cycle(range(25_000, 32_000))
+PORTS = itertools.cycle(random.sample(range(25_000, 32_000), 7_000))
 # Of each member's log, after a failure.
 SHOWN_LINES = 30
 
@@ -26,7 +28,9 @@ SHOWN_LINES = 30
 def is_free(port: int) -> bool:
     try:
         socket.create_server(("127.0.0.1", port)).close()
-    except OSError:
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
         return False
     return True
 
