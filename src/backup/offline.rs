@@ -82,8 +82,9 @@ fn write(member: &StoppedMember, path: &Path) -> io::Result<()> {
     file.into_inner()?.sync_all()
 }
 
-fn write_in_etcd_format(image: Image, header: Header, file: &mut impl Write) -> io::Result<()> {
+fn write_in_etcd_format(mut image: Image, header: Header, file: &mut impl Write) -> io::Result<()> {
     let unreadable = |fault: Fault| io::Error::new(io::ErrorKind::InvalidData, fault.to_string());
+    image.convert_for_backup().map_err(unreadable)?;
     let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
     let plan = loop {
         if let Some(plan) = planner.advance().map_err(unreadable)? {

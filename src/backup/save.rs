@@ -197,26 +197,31 @@ async fn send(
     header: Header,
     mut sender: PieceSender,
 ) -> Result<(), Failure> {
-    let (mut counting, mut has_more) = ((image.clone(), SizeCounter::new(&header)), true);
+    // Both images go through `step`, which frees them outside the runtime.
+    let (mut counting, mut has_more) = ((image.clone(), SizeCounter::new(&header), image), true);
     while has_more {
-        let count = |(image, size): &mut (Image, SizeCounter)| {
+        let count = |(image, size, _): &mut (Image, SizeCounter, Image)| {
             Ok(image.next().map(|chunk| size.add(&chunk)).is_some())
         };
         (counting, has_more) = step(node, &sender, counting, count).await?;
     }
-    let (counted, size) = counting;
+    let (counted, size, image) = counting;
     drop(counted);
     sender.begin(size.total());
     let (encoder, first) = Encoder::begin(&header);
     let (mut encoding, mut next) = ((image, encoder), Some(first));
     while let Some(bytes) = next {
-        sender.put(bytes).await?;
+        if let Err(failure) = sender.put(bytes).await {
+            return node.in_background(move || drop(encoding)).await.and(Err(failure));
+        }
         let encode = |(image, encoder): &mut (Image, Encoder)| {
             Ok(image.next().map(|chunk| encoder.block(&chunk)))
         };
         (encoding, next) = step(node, &sender, encoding, encode).await?;
     }
-    sender.put(encoding.1.end()).await
+    let (image, encoder) = encoding;
+    node.in_background(move || drop(image)).await?;
+    sender.put(encoder.end()).await
 }
 
 /// As [`send`], in the format that etcd's tools read.
@@ -226,8 +231,10 @@ async fn send_in_etcd_format(
     header: Header,
     mut sender: PieceSender,
 ) -> Result<(), Failure> {
-    let start =
-        |(image, header): &mut (Image, Header)| etcd::Encoder::plan(image.clone(), header.clone());
+    let start = |(image, header): &mut (Image, Header)| {
+        image.convert_for_backup()?;
+        etcd::Encoder::plan(image.clone(), header.clone())
+    };
     // Both have large tables, which only `step` frees outside the runtime.
     let (mut planning, mut plan) = (step(node, &sender, (image, header), start).await?, None);
     while plan.is_none() {

@@ -114,7 +114,10 @@ fn snapshot_of(machine: &Machine) -> Vec<u8> {
 }
 
 fn in_etcd_format(machine: &Machine) -> Vec<u8> {
-    let (image, header) = (machine.image(), header_of(machine));
+    image_in_etcd_format(machine.image(), header_of(machine))
+}
+
+fn image_in_etcd_format(image: crate::machine::Image, header: Header) -> Vec<u8> {
     let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).expect("an image");
     let plan = std::iter::from_fn(|| Some(planner.advance().expect("an image")));
     let plan = plan.flatten().next().expect("it ends");

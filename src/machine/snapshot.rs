@@ -31,6 +31,7 @@ pub type Pair = (Vec<u8>, Vec<u8>);
 pub struct Image {
     history: Arc<History>,
     tables: LazyPairs,
+    newer: Arc<Vec<Pair>>,
     has_large_tables: bool,
     /// How many pairs of `tables` were yielded.
     tables_done: usize,
@@ -52,6 +53,7 @@ impl Image {
             _pin: history.pin(),
             has_large_tables: tables.rows() > MAX_SMALL_ROWS,
             tables: lazily(move || tables.into_pairs()),
+            newer: Arc::default(),
             tables_done: 0,
             next: Some(Revision::default()),
             last: Revision::last_of(history.published()),
@@ -59,40 +61,52 @@ impl Image {
         }
     }
 
-    /// The image for a backup: with the earliest cluster version that has the same stored forms. Earlier releases
+    /// Converts the image for a backup: to the earliest cluster version that has the same stored forms. Earlier releases
     /// verify a file while they save it, and would refuse a later version. A restored cluster raises it again.
     ///
-    /// It has no history of locks and no sessions, whose places are exclusive. The pairs beside it replace those with the same keys for a
-    /// release that can read them. There are none unless a place belongs to a session.
-    pub(crate) fn for_backup(mut self) -> Result<(Image, Vec<Pair>), Fault> {
+    /// It then has no history of locks and no sessions, whose places are exclusive. A second call changes nothing. Call it
+    /// before cloning, or the tables are copied.
+    pub(crate) fn convert_for_backup(&mut self) -> Result<(), Fault> {
         let Some(first) = self.tables.first().filter(|(key, _)| *key == schema::META_KEY) else {
-            return Ok((self, Vec::new()));
+            return Ok(());
         };
-        let meta = codec::decode_meta(&first.1)?;
+        let (meta, first) = (codec::decode_meta(&first.1)?, first.clone());
         let version = meta.version.of_stored_forms();
         if version == meta.version {
-            return Ok((self, Vec::new()));
+            return Ok(());
         }
-        let mut tables = vec![(first.0.clone(), codec::encode_meta(&Meta { version, ..meta }))];
+        let mut tables = match Arc::get_mut(&mut self.tables) {
+            Some(unshared) => std::mem::take(&mut **unshared),
+            None => self.tables.to_vec(),
+        };
+        tables[0].1 = codec::encode_meta(&Meta { version, ..meta });
+        tables.retain(|(key, _)| {
+            !matches!(key.first(), Some(&(schema::SESSION_PREFIX | schema::PAST_PREFIX)))
+        });
         let mut newer = Vec::new();
-        for pair @ (key, value) in &self.tables[1..] {
-            let value = match key.first() {
-                Some(&(schema::SESSION_PREFIX | schema::PAST_PREFIX)) => continue,
+        for (key, value) in &mut tables {
+            match key.first() {
                 // No alarm is self-clearing in that version. A restore drops alarms in any case.
-                Some(&schema::ALARM_PREFIX) => Vec::new(),
+                Some(&schema::ALARM_PREFIX) => value.clear(),
                 Some(&schema::PLACE_PREFIX) if codec::has_share(value) => {
-                    newer.push(pair.clone());
-                    codec::encode_place(&PlaceInfo { share: None, ..codec::decode_place(value)? })
+                    let exclusive = PlaceInfo { share: None, ..codec::decode_place(value)? };
+                    let shared = std::mem::replace(value, codec::encode_place(&exclusive));
+                    newer.push((key.clone(), shared));
                 }
-                _ => value.clone(),
-            };
-            tables.push((key.clone(), value));
+                _ => {}
+            }
         }
         if !newer.is_empty() {
-            newer.push(first.clone());
+            newer.push(first);
         }
-        self.tables = lazily(move || tables);
-        Ok((self, newer))
+        (self.tables, self.newer) = (lazily(move || tables), Arc::new(newer));
+        Ok(())
+    }
+
+    /// The pairs that replace those with the same keys in a backup, for a release that can read them. There are none
+    /// unless [`Image::convert_for_backup`] has found the place of a session.
+    pub(crate) fn newer(&self) -> &[Pair] {
+        &self.newer
     }
 
     /// The revision of the state.
@@ -105,7 +119,7 @@ impl Image {
         self.has_large_tables
     }
 
-    /// All pairs except the records.
+    /// All pairs except the records: the meta record, then the leases, then the others.
     pub fn tables(&self) -> &[Pair] {
         &self.tables
     }

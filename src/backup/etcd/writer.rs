@@ -36,8 +36,6 @@ const PAIRS_PER_STEP: usize = 500;
 pub struct Encoder {
     writer: Writer,
     image: Image,
-    /// See [`Image::for_backup`].
-    newer: Vec<Pair>,
     header: Header,
     numbers: StateMeta,
     next: Step,
@@ -93,8 +91,8 @@ impl Encoder {
         Encoder::new(Writer::write(plan), image, header)
     }
 
-    fn new(writer: Writer, image: Image, header: Header) -> Result<Encoder, Fault> {
-        let (image, newer) = image.for_backup()?;
+    fn new(writer: Writer, mut image: Image, header: Header) -> Result<Encoder, Fault> {
+        image.convert_for_backup()?;
         let mut numbers = None;
         for pair in image.tables().iter().take(1) {
             if let StatePart::Meta(found) = StatePart::decode(pair)? {
@@ -110,7 +108,6 @@ impl Encoder {
         Ok(Encoder {
             writer,
             image,
-            newer,
             header,
             numbers,
             next,
@@ -176,7 +173,8 @@ impl Encoder {
     }
 
     fn put_newer(&mut self, pair: usize) -> Step {
-        let pairs = &self.newer[pair..self.newer.len().min(pair + PAIRS_PER_STEP)];
+        let newer = self.image.newer();
+        let pairs = &newer[pair..newer.len().min(pair + PAIRS_PER_STEP)];
         if pairs.is_empty() {
             if pair > 0 {
                 self.writer.end_bucket(HOLDFAST_NEWER);
@@ -190,8 +188,9 @@ impl Encoder {
 
     /// Writes the next batch of leases. etcd sorts lease ids as unsigned numbers, so negative ids come last.
     fn put_leases(&mut self, pair: usize, negative: bool) -> Result<Step, Fault> {
-        let tables = self.image.tables();
-        let end = tables.len().min(pair + PAIRS_PER_STEP);
+        let tables = &self.image.tables()[1..];
+        let leases = tables.partition_point(|(key, _)| key.first() == Some(&schema::LEASE_PREFIX));
+        let end = leases.min(pair + PAIRS_PER_STEP);
         if pair == end && !negative {
             return Ok(Step::Leases { pair: 0, negative: true });
         }

@@ -31,6 +31,32 @@ fn a_restore_keeps_shared_holders_and_ends_their_sessions() {
 #[test]
 fn an_earlier_release_finds_exclusive_places() {
     let mut copy = Member::new();
-    copy.install(with_readers().machine.image().for_backup().unwrap().0);
+    copy.install_backup_of(&with_readers());
     assert_eq!((copy.machine.version().number, holds(&copy.machine)), (1, vec![true, false]));
+}
+
+#[test]
+fn an_image_that_was_converted_in_place_gives_the_same_file() {
+    let machine = with_readers().machine;
+    let mut image = machine.image();
+    image.convert_for_backup().unwrap();
+    assert_eq!(image_in_etcd_format(image, header_of(&machine)), in_etcd_format(&machine));
+}
+
+#[test]
+fn etcd_finds_every_lease_beside_places_in_its_own_order() {
+    let mut member = with_readers();
+    let ids: Vec<i64> = (7..700).chain(-700..0).collect();
+    for id in &ids[1..] {
+        member.ok(grant(*id, 60));
+    }
+    let file = in_etcd_format(&member.machine);
+    let mut bolt = Bolt::open(Cursor::new(&file), (file.len() - HASH_BYTES) as u64).unwrap();
+    let mut found = Vec::new();
+    let read = bolt.read_bucket(b"lease", |key, _| {
+        found.push(i64::from_be_bytes(key.try_into().unwrap()));
+        Ok::<_, BoltError>(())
+    });
+    read.unwrap();
+    assert_eq!(found, ids);
 }

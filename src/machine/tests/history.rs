@@ -182,7 +182,7 @@ fn a_restart_a_snapshot_and_a_compaction_keep_the_history_but_a_backup_has_none(
         cycle(member, "n", "next");
     }
     assert_eq!(past(&member, "n"), past(&other, "n"));
-    other.install(member.machine.image().for_backup().unwrap().0);
+    other.install_backup_of(&member);
     assert!(past(&other, "n").is_empty());
 }
 

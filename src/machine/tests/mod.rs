@@ -155,6 +155,12 @@ impl Member {
         self.restart();
     }
 
+    pub(crate) fn install_backup_of(&mut self, other: &Member) {
+        let mut image = other.machine.image();
+        image.convert_for_backup().unwrap();
+        self.install(image);
+    }
+
     /// The number of records, including unreadable ones.
     pub fn stored_records(&self) -> usize {
         let mut count = 0;
