@@ -76,9 +76,11 @@ class Cluster(ExitStack):
                 lines = log.read_text(errors="replace").splitlines()[-SHOWN_LINES:]
                 print(f"--- {self.program}, {log.name}", *lines, sep="\n", file=sys.stderr)
 
-    def until(self, what: str, holds: Callable[[], object]) -> None:
+    def until(
+        self, what: str, holds: Callable[[], object], seconds: int = PATIENCE_SECONDS
+    ) -> None:
         """Waits for a condition on members that may not answer yet."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             for member, process in self.processes.items():
                 if process.poll() is not None:
@@ -87,7 +89,7 @@ class Cluster(ExitStack):
                 if holds():
                     return
             time.sleep(0.1)
-        raise TimeoutError(f"not within {PATIENCE_SECONDS} s: {what}")
+        raise TimeoutError(f"not within {seconds} s: {what}")
 
     def start(self) -> None:
         for member in range(3):

@@ -23,6 +23,8 @@ LOAD = "session-lock --clients 1024 --leader"
 SETTLING_SECONDS = 40
 # A failover is over when no session has attached for this long.
 QUIET_SECONDS = 15
+# Compacted records are removed only a little faster than they were written.
+REMOVAL_SECONDS = 1800
 
 # What the generator has reported, and when.
 Lines = queue.SimpleQueue[tuple[float, str]]
@@ -114,11 +116,15 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
     def listing() -> None:
         run(setup.holdfast, "locks", "ls", "--endpoints", at_leader, "--command-timeout=60s")
 
+    def is_removed() -> bool:
+        # Lets all members begin, and keeps the questions from being a load of their own.
+        time.sleep(1)
+        return not any(cluster.metric(it, "holdfast_removing_history") for it in range(3))
+
     def compaction() -> None:
         revision = cluster.call(0, "/v3/kv/range", {"key": "AA=="})["header"]["revision"]
         cluster.call(0, "/v3/kv/compaction", {"revision": revision})
-        # Records are removed in the background, and no call reports the end of that.
-        time.sleep(10)
+        cluster.until("the history is removed", is_removed, REMOVAL_SECONDS)
 
     def learner() -> None:
         member = {"peerURLs": [url(cluster.peer_ports[3])], "isLearner": True}
@@ -136,7 +142,7 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
         "nothing": lambda: time.sleep(60),
         "a snapshot": snapshot,
         "a listing of all locks": listing,
-        "the first 10 s of a compaction": compaction,
+        "a compaction": compaction,
         "a learner that catches up": learner,
     }
     with started(setup.holdfast, setup) as cluster, holding(cluster, FEW_SESSIONS, locks):
@@ -148,6 +154,9 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
         yield "| --- | --: | --: | --: | --: |"
         tails = []
         for name, work in works.items():
+            if work is learner:
+                # It receives the locks, without the history of the earlier rows.
+                compaction()
             load = cluster.bench_command(f"{LOAD} --rate {rate} --duration 86400 --timeout 120")
             with running(load) as generator:
                 time.sleep(1.5)

@@ -68,6 +68,7 @@ pub use locks::{
     names_lease, names_request, queue_key, queue_name, queue_range,
 };
 pub(crate) use locks::{PackedPlace, PlaceChange};
+pub(crate) use mvcc::Turnover;
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
     Store, View,

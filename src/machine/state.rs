@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::alarm::Alarms;
 use super::auth;
 use super::locks::{Cell, LockHistory, PlaceInfo, Places, Queues, Sessions};
-use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space};
+use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space, Turnover};
 use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
 use crate::storage::{Batch, Engine};
@@ -333,6 +333,10 @@ impl Machine {
     /// Nothing is removed while an image exists, so a caller that repeats this should pause between calls.
     pub fn scrub(&mut self, budget: usize, batch: &mut Batch) -> bool {
         self.scrubber.run(&self.history, budget, batch)
+    }
+
+    pub(crate) fn turnover(&self) -> Turnover {
+        self.scrubber.turnover(&self.space)
     }
 
     /// Whether an image or a reader prevents physical removal.

@@ -229,6 +229,10 @@ impl Applier {
         Ok(scrubbed)
     }
 
+    pub(crate) fn turnover(&self) -> crate::machine::Turnover {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner).turnover()
+    }
+
     fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
             last_log_id: self.state.applied,

@@ -170,6 +170,8 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     page.gauge("holdfast_compact_when_full", help, u8::from(size.compacts));
     let help = "Compactions that this member proposed to make room.";
     page.counter("holdfast_space_compactions_total", help, meters.space_compactions.get());
+    let help = "Whether this member is removing compacted history.";
+    page.gauge("holdfast_removing_history", help, meters.removing_history.get());
     let name = "holdfast_state_disk_bytes";
     page.gauge(name, "Compressed size of the state on disk.", stats.disk_bytes);
     let help = "1 for each alarm that is raised, with the member it was raised for.";

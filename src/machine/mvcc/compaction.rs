@@ -13,7 +13,8 @@
 //! So the records of a key are removed oldest first, in memory and in storage. This makes an interrupted
 //! removal harmless: no put ever outlives the tombstone that ended it.
 
-use super::{History, NEVER_COMPACTED};
+use super::space::record_bytes;
+use super::{History, NEVER_COMPACTED, Space};
 use crate::machine::{Record, schema};
 use crate::mutant;
 use crate::storage::Batch;
@@ -23,6 +24,16 @@ pub struct Scrubber {
     /// The compacted revision up to which all garbage has been removed.
     scrubbed_to: i64,
     pass: Option<Pass>,
+    scanned_bytes: u64,
+}
+
+/// Sizes of records, summed since the state was loaded. They show whether the removal keeps up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Turnover {
+    pub added_bytes: u64,
+    pub compacted_bytes: u64,
+    /// For each record that the removal has passed, its size or that of the garbage it made, whichever is larger.
+    pub scanned_bytes: u64,
 }
 
 struct Pass {
@@ -33,7 +44,15 @@ struct Pass {
 impl Scrubber {
     /// Starts from the beginning of the history, because progress is not persisted.
     pub fn new() -> Scrubber {
-        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None }
+        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None, scanned_bytes: 0 }
+    }
+
+    pub(crate) fn turnover(&self, space: &Space) -> Turnover {
+        Turnover {
+            added_bytes: space.added_bytes,
+            compacted_bytes: space.compacted_bytes,
+            scanned_bytes: self.scanned_bytes,
+        }
     }
 
     /// Scans up to `budget` records (at least one) and removes what they make garbage. The keys to remove
@@ -56,7 +75,8 @@ impl Scrubber {
                     return true;
                 }
                 remaining -= 1;
-                scrub(history, &record, pass.target, batch);
+                let removed_bytes = scrub(history, &record, pass.target, batch);
+                self.scanned_bytes += removed_bytes.max(record_bytes(&record));
             }
             self.scrubbed_to = pass.target;
             self.pass = None;
@@ -65,9 +85,11 @@ impl Scrubber {
     }
 }
 
-/// Removes the garbage made by `record`, which is at or before the compacted revision `target`.
-fn scrub(history: &History, record: &Record, target: i64, batch: &mut Batch) {
-    let remove = |record: &Record, batch: &mut Batch| {
+/// Removes the garbage made by `record`, which is at or before the compacted revision `target`. Returns its size.
+fn scrub(history: &History, record: &Record, target: i64, batch: &mut Batch) -> u64 {
+    let mut removed_bytes = 0;
+    let mut remove = |record: &Record, batch: &mut Batch| {
+        removed_bytes += record_bytes(record);
         history.journal.remove(record);
         batch.garbage.push(schema::record_key(record.mod_revision()).into());
     };
@@ -79,4 +101,5 @@ fn scrub(history: &History, record: &Record, target: i64, batch: &mut Batch) {
         history.index.remove_oldest(record);
         remove(record, batch);
     }
+    removed_bytes
 }

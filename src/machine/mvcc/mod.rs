@@ -44,6 +44,7 @@ pub use space::RECORD_OVERHEAD_BYTES;
 pub use view::{Changes, Store, View};
 
 pub(super) use compaction::Scrubber;
+pub(crate) use compaction::Turnover;
 pub(super) use current_keys::CurrentKeys;
 pub(super) use hash::Hasher;
 pub(super) use range::Snapshot;

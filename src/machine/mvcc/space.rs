@@ -26,7 +26,7 @@ pub const RECORD_OVERHEAD_BYTES: u64 = 256;
 #[derive(Debug, Default)]
 pub struct Space {
     /// The size of all records that were ever added.
-    added_bytes: u64,
+    pub(super) added_bytes: u64,
     /// The size of the records that a compaction at `revision` would remove.
     obsolete_bytes: u64,
     /// The main revision of the newest record.
@@ -35,7 +35,7 @@ pub struct Space {
     /// the next revision would remove them, too.
     tombstone_bytes: u64,
     /// The bytes freed by compactions so far, including records that are not physically removed yet.
-    compacted_bytes: u64,
+    pub(super) compacted_bytes: u64,
 }
 
 impl Space {

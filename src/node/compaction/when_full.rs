@@ -118,6 +118,15 @@ impl Node {
         [self.limits.quota_bytes, self.limits.memory_bytes].into_iter().flatten().min()
     }
 
+    /// Whether this member needs the space of compacted records soon.
+    pub(super) fn is_short_of_room(&self) -> bool {
+        let is_short =
+            |limit| self.own_memory_bytes() > Some(percent(limit, PROCESS_SHORT_PERCENT));
+        self.shared.space.is_alarmed()
+            || self.disk().free_bytes < COMPACT_BELOW_BYTES
+            || self.limits.process_bytes.is_some_and(is_short)
+    }
+
     /// Compacts if this member leads and the store is nearly full.
     pub(in crate::node) async fn compact_if_nearly_full(&self) -> Result<(), Failure> {
         let limit_bytes = self.store_limit_bytes().filter(|_| self.role().leading.is_some());

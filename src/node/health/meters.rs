@@ -34,6 +34,8 @@ pub struct Meters {
     pub reads_failed: Counter,
     /// Compactions that this member proposed to make room.
     pub(crate) space_compactions: Counter,
+    /// 1 while compacted history is being removed.
+    pub(crate) removing_history: Gauge,
     pub health_successes: Counter,
     pub health_failures: Counter,
     /// The open Hold streams.
@@ -75,6 +77,7 @@ impl Default for Meters {
             slow_reads: Counter::default(),
             reads_failed: Counter::default(),
             space_compactions: Counter::default(),
+            removing_history: Gauge::default(),
             health_successes: Counter::default(),
             health_failures: Counter::default(),
             sessions: Gauge::default(),
