@@ -39,6 +39,7 @@ const SCRUB_BLOCKED_PAUSE: Duration = Duration::from_millis(250);
 struct ScrubPace {
     /// After the last batch. `None` before the first.
     turnover: Option<Turnover>,
+    /// What the removal must still scan to make up for writes and further compactions.
     behind_bytes: u64,
     /// When an entry was last applied.
     applied_at: Duration,

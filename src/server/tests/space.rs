@@ -252,11 +252,20 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
         DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     kv.delete_range(delete).await.unwrap();
     let after = kv.put(put("rest", 1)).await.unwrap().into_inner().header.unwrap().revision;
+    let backup = cluster[0].node().image();
     kv.compact(CompactionRequest { revision: after, physical: false }).await.unwrap();
     assert!(status(&channel).await.db_size_in_use < 10_000, "at once");
+    let is_removing = || cluster[0].node().meters().removing_history.get() == 1;
+    let begun = async {
+        while !is_removing() {
+            status(&channel).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, begun).await.expect("the removal waits for the backup");
+    drop(backup);
     let started_at = tokio::time::Instant::now();
     let reclaimed = async {
-        while disk_bytes() > full / 4 {
+        while is_removing() || disk_bytes() > full / 4 {
             kv.put(put("rest", 1)).await.unwrap();
             maintenance.defragment(DefragmentRequest {}).await.unwrap();
         }
