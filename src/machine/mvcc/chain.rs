@@ -194,36 +194,18 @@ impl Chain {
         nodes.map(|node| node.record.clone()).chain(first)
     }
 
-    /// Removes the records before `revision` and returns them, newest first. The chain must have a record of
-    /// `revision`.
-    pub fn remove_before(&self, revision: Revision) -> Vec<Record> {
-        let mut cut = Vec::new();
-        let Some(kept) = self.node_at(revision) else { return cut };
-        let mut next = kept.older.swap(None);
-        while let Some(node) = next {
-            cut.push(node.record.clone());
-            next = node.older.load_full();
-        }
-        cut.extend(self.head().first.take());
-        cut
-    }
-
-    /// Removes the record of `revision` and all older ones. Returns whether the chain is empty now.
-    pub fn remove_through(&self, revision: Revision) -> bool {
+    /// Removes the records at and before `at`, and returns them newest first.
+    pub fn remove_through(&self, at: Revision) -> Vec<Record> {
         let Head { newest, first } = self.head();
-        match newest.load_full() {
-            Some(newest) if newest.is_newer_than(revision) => {
-                oldest_newer_than(&newest, revision).older.store(None);
-                first.set(None);
-            }
-            Some(_) => {
-                newest.store(None);
-                first.set(None);
-            }
-            None if self.first_at(revision).is_some() => first.set(None),
-            None => {}
-        }
-        self.is_empty()
+        // The first record goes first, or a reader could find it in place of a removed tombstone.
+        let first = self.first_at(at).and_then(|_| first.take());
+        let cut = match newest.load_full() {
+            Some(node) if node.is_newer_than(at) => oldest_newer_than(&node, at).older.swap(None),
+            Some(_) => newest.swap(None),
+            None => None,
+        };
+        let nodes = std::iter::successors(cut, |node| node.older.load_full());
+        nodes.map(|node| node.record.clone()).chain(first).collect()
     }
 }
 
@@ -369,12 +351,18 @@ mod tests {
         chain.back_from(Revision::last_of(at)).map(|record| record.mod_revision().main).collect()
     }
 
+    fn remove(chain: &Chain, at: i64) -> Vec<i64> {
+        let removed = chain.remove_through(Revision::first_of(at));
+        removed.iter().map(|record| record.mod_revision().main).collect()
+    }
+
     #[test]
     fn every_record_is_found_after_any_truncation() {
         for cut in [0, 1, 2, 50, 63, 64, 99, 100] {
             let chain = chain(100);
             if cut > 0 {
-                assert_eq!(chain.remove_through(Revision::first_of(2 * cut)), cut == 100);
+                assert_eq!(remove(&chain, 2 * cut).len() as i64, cut);
+                assert_eq!(chain.is_empty(), cut == 100);
             }
             // Records added after a cut are found as well.
             (101..=200).for_each(|number| chain.push(record(2 * number)));
@@ -397,7 +385,8 @@ mod tests {
             made.push(record(2 * number));
             pushed.push(record(2 * number));
         }
-        assert!(made.remove_through(Revision::first_of(10)));
+        assert_eq!(remove(&made, 10), remove(&pushed, 10));
+        assert!(made.is_empty());
     }
 
     #[test]
@@ -422,17 +411,31 @@ mod tests {
     #[test]
     fn removed_records_are_returned_newest_first() {
         let chain = chain(5);
-        let cut = chain.remove_before(Revision::first_of(6));
-        let cut: Vec<i64> = cut.iter().map(|record| record.mod_revision().main).collect();
-        assert_eq!(cut, [4, 2]);
+        assert!(remove(&chain, 1).is_empty());
+        assert_eq!(remove(&chain, 5), [4, 2]);
         assert_eq!(from(&chain, 10), [10, 8, 6]);
         assert_eq!(from(&chain, 9), [8, 6]);
-        assert!(chain.remove_before(Revision::first_of(6)).is_empty());
-        assert!(!chain.remove_through(Revision::first_of(6)));
+        assert!(remove(&chain, 5).is_empty());
+        assert_eq!(remove(&chain, 6), [6]);
         assert_eq!(from(&chain, 10), [10, 8]);
-        assert!(chain.remove_through(Revision::first_of(10)));
+        assert_eq!(remove(&chain, 10), [10, 8]);
         assert_eq!(newest(&chain, 10), None);
-        assert!(chain.remove_before(Revision::first_of(10)).is_empty());
+        assert!(remove(&chain, 10).is_empty());
+    }
+
+    #[test]
+    fn a_deleted_key_does_not_reappear_while_its_records_are_removed() {
+        let chains: Vec<_> = (0..20_000).map(|_| chain(1)).collect();
+        let key = chains[0].key();
+        chains.iter().for_each(|chain| chain.push(Record::tombstone(key, Revision::first_of(3))));
+        std::thread::scope(|scope| {
+            scope.spawn(|| chains.iter().for_each(|chain| _ = remove(chain, 3)));
+            for chain in &chains {
+                while let Some(found) = chain.newest_at(Revision::first_of(4)) {
+                    assert!(found.is_tombstone());
+                }
+            }
+        });
     }
 
     #[test]
@@ -440,7 +443,7 @@ mod tests {
         // A test thread has a stack of 2 MiB.
         drop(chain(100_000));
         let chain = chain(100_000);
-        chain.remove_before(Revision::first_of(200_000));
+        remove(&chain, 199_999);
         assert_eq!(from(&chain, 200_000), [200_000]);
     }
 }

@@ -68,15 +68,20 @@ impl Scrubber {
                 target: history.compacted(),
                 next: Revision::first_of(self.scrubbed_to),
             });
-            let end = Revision::last_of(pass.target);
-            for record in history.records(pass.next, end) {
-                if remaining == 0 {
-                    pass.next = record.mod_revision();
-                    return true;
-                }
+            let mut records = history.records(pass.next, Revision::last_of(pass.target));
+            let mut removed = Vec::new();
+            for record in records.by_ref().take(remaining) {
                 remaining -= 1;
-                let removed_bytes = scrub(history, &record, pass.target, batch);
-                self.scanned_bytes += removed_bytes.max(record_bytes(&record));
+                let garbage = take_garbage(history, &record, pass.target);
+                let garbage_bytes: u64 = garbage.iter().map(record_bytes).sum();
+                self.scanned_bytes += garbage_bytes.max(record_bytes(&record));
+                removed.extend(garbage.iter().rev().map(Record::mod_revision));
+            }
+            batch.garbage.extend(removed.iter().map(|at| schema::record_key(*at).into()));
+            history.journal.remove(removed);
+            if let Some(record) = records.next() {
+                pass.next = record.mod_revision();
+                return true;
             }
             self.scrubbed_to = pass.target;
             self.pass = None;
@@ -85,21 +90,18 @@ impl Scrubber {
     }
 }
 
-/// Removes the garbage made by `record`, which is at or before the compacted revision `target`. Returns its size.
-fn scrub(history: &History, record: &Record, target: i64, batch: &mut Batch) -> u64 {
-    let mut removed_bytes = 0;
-    let mut remove = |record: &Record, batch: &mut Batch| {
-        removed_bytes += record_bytes(record);
-        history.journal.remove(record);
-        batch.garbage.push(schema::record_key(record.mod_revision()).into());
-    };
-    for older in history.index.remove_before(record).iter().rev() {
-        remove(older, batch);
-    }
+/// Removes from the index the garbage made by `record`, which is at or before the compacted revision `target`, and
+/// returns it newest first.
+fn take_garbage(history: &History, record: &Record, target: i64) -> Vec<Record> {
+    let at = record.mod_revision();
     let spared = i64::from(!mutant::is("compaction-takes-the-delete"));
-    if record.is_tombstone() && record.mod_revision().main + spared <= target {
-        history.index.remove_oldest(record);
-        remove(record, batch);
-    }
-    removed_bytes
+    let last = if record.is_tombstone() && at.main + spared <= target {
+        Some(at)
+    } else if record.version() == 1 && at.main < target {
+        // It created its key. The tombstone before it, if any, was removed when it was scanned.
+        None
+    } else {
+        at.before()
+    };
+    last.map_or_else(Vec::new, |last| history.index.remove_through(record.key(), last))
 }

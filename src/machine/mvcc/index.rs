@@ -51,18 +51,14 @@ impl Index {
         self.keys.insert(chain);
     }
 
-    /// Removes `record`, which is the oldest of its key.
-    pub fn remove_oldest(&self, record: &Record) {
-        let Some(entry) = self.keys.get(record.key()) else { return };
-        if entry.value().remove_through(record.mod_revision()) {
+    /// Removes the records of `key` at and before `at`, and returns them newest first.
+    pub fn remove_through(&self, key: &[u8], at: Revision) -> Vec<Record> {
+        let Some(entry) = self.keys.get(key) else { return Vec::new() };
+        let removed = entry.value().remove_through(at);
+        if entry.value().is_empty() {
             entry.remove();
         }
-    }
-
-    /// Removes all older records of the key of `record`, and returns them newest first.
-    pub fn remove_before(&self, record: &Record) -> Vec<Record> {
-        let entry = self.keys.get(record.key());
-        entry.map_or_else(Vec::new, |entry| entry.value().remove_before(record.mod_revision()))
+        removed
     }
 
     /// The newest record of `key` at or before `at`; it may be a tombstone.
@@ -209,7 +205,7 @@ mod tests {
         let before = index.previous(&newest).unwrap();
         assert_eq!(before.mod_revision().main, 3);
         assert!(index.previous(&before).is_none());
-        assert_eq!(index.remove_before(&newest), [before]);
+        assert_eq!(index.remove_through(b"b", Revision::last_of(4)), [before]);
         assert!(index.previous(&newest).is_none());
         assert!(index.newest(b"b", Revision::last_of(4)).is_none());
     }
@@ -217,9 +213,7 @@ mod tests {
     #[test]
     fn a_key_can_be_created_again_after_its_last_record_was_removed() {
         let index = index(&[("a", 2, 1), ("a", 3, 0)]);
-        let end = index.newest(b"a", Revision::last_of(3)).unwrap();
-        assert_eq!(index.remove_before(&end).len(), 1);
-        index.remove_oldest(&end);
+        assert_eq!(index.remove_through(b"a", Revision::last_of(3)).len(), 2);
         assert_eq!(index.newest(b"a", Revision::last_of(9)), None);
         assert!(index.keys.is_empty());
         index.insert(record("a", 7, 1), None);

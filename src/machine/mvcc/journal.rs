@@ -58,6 +58,10 @@ struct Slot {
 const REMOVED: u64 = 1 << 63;
 
 impl Slot {
+    fn new(record: Record, obsolete_bytes: u64) -> Slot {
+        Slot { record: RecordCell::new(record), obsolete_bytes: obsolete_bytes.into() }
+    }
+
     fn is_removed(&self) -> bool {
         self.obsolete_bytes.load(Ordering::Relaxed) & REMOVED != 0
     }
@@ -110,17 +114,14 @@ impl Chunk {
     }
 
     /// Marks the record of `revision` as removed. A reader that sees the mark also sees the compaction that
-    /// allowed it. Returns whether the record was in the chunk.
-    fn remove(&self, revision: Revision) -> bool {
-        let slot = self.filled().get(self.count_before(revision));
-        let removed = slot.is_some_and(|slot| {
-            slot.revision() == revision
-                && slot.obsolete_bytes.fetch_or(REMOVED, Ordering::Release) & REMOVED == 0
-        });
-        if removed {
+    /// allowed it.
+    fn remove(&self, revision: Revision) {
+        if let Some(slot) = self.filled().get(self.count_before(revision))
+            && slot.revision() == revision
+            && slot.obsolete_bytes.fetch_or(REMOVED, Ordering::Release) & REMOVED == 0
+        {
             self.removed.fetch_add(1, Ordering::Relaxed);
         }
-        removed
     }
 
     fn is_sparse(&self) -> bool {
@@ -129,13 +130,13 @@ impl Chunk {
 
     /// A chunk with the records that are not removed; `None` if there are none.
     fn without_removed(&self) -> Option<Chunk> {
-        let left = self.remaining().count();
-        let smaller = Chunk::new(self.first, left);
-        for slot in self.remaining() {
-            let record = slot.record.get().expect(FILLED);
-            smaller.push(record, slot.obsolete_bytes.load(Ordering::Relaxed));
-        }
-        (left > 0).then_some(smaller)
+        let copy = |slot: &Slot| {
+            Slot::new(slot.record.get().expect(FILLED), slot.obsolete_bytes.load(Ordering::Relaxed))
+        };
+        let slots: Box<[Slot]> = self.remaining().map(copy).collect();
+        // Its size in bytes does not matter, because it has no free slot.
+        let (filled, (bytes, removed)) = (slots.len().into(), Default::default());
+        (!slots.is_empty()).then_some(Chunk { first: self.first, slots, filled, bytes, removed })
     }
 }
 
@@ -156,8 +157,7 @@ impl BulkLoad<'_> {
     /// Appends a record. It is in the journal when [`BulkLoad::finish`] returns.
     pub fn insert(&mut self, record: Record, obsolete_bytes: u64) {
         self.bytes += size_bytes(&record);
-        let (record, obsolete_bytes) = (RecordCell::new(record), AtomicU64::new(obsolete_bytes));
-        self.slots.push(Slot { record, obsolete_bytes });
+        self.slots.push(Slot::new(record, obsolete_bytes));
         if self.slots.len() == CHUNK_RECORDS || self.bytes >= CHUNK_BYTES {
             self.add_chunk(self.slots.len());
         }
@@ -221,13 +221,22 @@ impl Journal {
         })
     }
 
-    pub fn remove(&self, record: &Record) {
-        let revision = record.mod_revision();
-        let Some(entry) = self.chunks.upper_bound(Bound::Included(&revision)) else { return };
-        let chunk = entry.value().load();
-        // The open chunk is checked when it is full.
-        if chunk.remove(revision) && chunk.is_full() {
-            self.free_removed(&chunk);
+    /// Removes the records of these revisions, oldest first. Each chunk is searched for, and copied, only once.
+    pub fn remove(&self, mut revisions: Vec<Revision>) {
+        revisions.sort_unstable();
+        let mut revisions = revisions.into_iter().peekable();
+        while let Some(oldest) = revisions.next() {
+            let Some(entry) = self.chunks.upper_bound(Bound::Included(&oldest)) else { continue };
+            let chunk = entry.value().load();
+            let last = chunk.filled().last().map(Slot::revision);
+            chunk.remove(oldest);
+            while let Some(revision) = revisions.next_if(|revision| Some(*revision) <= last) {
+                chunk.remove(revision);
+            }
+            // The open chunk is checked when it is full.
+            if chunk.is_full() {
+                self.free_removed(&chunk);
+            }
         }
     }
 
@@ -325,10 +334,11 @@ mod tests {
                 } else if !model.is_empty() {
                     // Mostly the oldest, as compaction does.
                     let among = model.len().min(random.random_range(1..600));
-                    let chosen = model.keys().nth(random.random_range(0..among)).copied();
-                    let chosen = chosen.expect("the index is below the length");
-                    journal.remove(&record(chosen, b"v"));
-                    model.remove(&chosen);
+                    let count = if random.random_range(0..100) == 0 { 30 } else { 1 };
+                    let choose = |_| model.keys().nth(random.random_range(0..among)).copied();
+                    let chosen: Vec<_> = (0..count).filter_map(choose).collect();
+                    chosen.iter().for_each(|revision| _ = model.remove(revision));
+                    journal.remove(chosen);
                 }
                 let (a, b) = (random.random_range(0..newest.main + 2), newest.main + 1);
                 let (from, to) =
@@ -394,9 +404,7 @@ mod tests {
         for main in 1..=100 {
             journal.insert(record(Revision::first_of(main), &value), 0);
         }
-        for main in 1..=97 {
-            journal.remove(&record(Revision::first_of(main), &[]));
-        }
+        journal.remove((1..=97).map(Revision::first_of).collect());
         let kept: usize = journal.chunks.iter().map(|chunk| chunk.value().load().len()).sum();
         assert!(kept < 20, "{kept} records are kept for 3");
         assert_eq!(mains(&journal, 0, 200), [98, 99, 100]);
@@ -420,7 +428,7 @@ mod tests {
                 }
             });
             for main in (1..=RECORDS).filter(|main| !stays(main)) {
-                journal.remove(&record(Revision::first_of(main), b""));
+                journal.remove(vec![Revision::first_of(main)]);
             }
             done.store(true, Ordering::Relaxed);
         });
@@ -433,7 +441,7 @@ mod tests {
         let mut reading = journal.records(Revision::first_of(1), Revision::last_of(2000));
         assert_eq!(reading.next().map(|record| record.mod_revision().main), Some(1));
         for main in (1..=1000).filter(|main| main % 7 != 0) {
-            journal.remove(&record(Revision::first_of(main), b""));
+            journal.remove(vec![Revision::first_of(main)]);
         }
         (1001..=1010).for_each(|main| journal.insert(record(Revision::first_of(main), b""), 0));
         let rest: Vec<i64> = reading.map(|record| record.mod_revision().main).collect();
