@@ -162,6 +162,7 @@ impl<'m> Edit<'m> {
                 Ok(Reply::LeaseRevoked)
             }
             Command::LeaseRenew { ids } => {
+                self.leases.terms().prefetch(ids.iter());
                 Ok(Reply::LeaseRenewed(ids.iter().map(|id| self.renew(*id)).collect()))
             }
             // The term needs no check: cluster time is replicated, so a deadline that has passed has passed

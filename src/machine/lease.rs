@@ -127,7 +127,7 @@ impl LeaseTable {
         lease.deadline = deadline(now, lease.ttl_seconds);
         lease.renewed_at_index = index;
         self.by_deadline.insert((lease.deadline, id));
-        self.terms.insert(id, lease.terms());
+        *self.terms.get_mut(&id).expect("each lease has terms") = lease.terms();
         Some(lease)
     }
 

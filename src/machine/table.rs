@@ -17,7 +17,7 @@ use super::prefetch::prefetch;
 const ROWS_PER_SHARD: usize = 256;
 const MAX_SHARDS: usize = 4_096;
 
-/// A key and its value. It never changes: the table replaces it.
+/// A key and its value. It never changes while it is shared: the table replaces it.
 pub type Row<K, V> = Arc<(K, V)>;
 
 #[derive(Clone)]
@@ -111,6 +111,16 @@ impl<K: Hash + Ord, V> Table<K, V> {
         }
     }
 
+    /// The value of `key`. Unlike a replacement, this allocates only if a clone shares the row.
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V>
+    where
+        (K, V): Clone,
+    {
+        let (hash, shard) = self.locate(key);
+        let row = Arc::make_mut(&mut self.shards[shard]).find_mut(hash, |row| row.0 == *key)?;
+        Some(&mut Arc::make_mut(row).1)
+    }
+
     pub fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<Row<K, V>>
     where
         K: Borrow<Q>,
@@ -155,6 +165,9 @@ mod tests {
             assert_eq!(table.get(&key), model.get(&key));
             if random.one_in(3) {
                 assert_eq!(table.remove(&key).map(|row| *row), model.remove_entry(&key));
+            } else if random.one_in(3) {
+                let replace = |value: &mut i32| std::mem::replace(value, step);
+                assert_eq!(table.get_mut(&key).map(replace), model.get_mut(&key).map(replace));
             } else {
                 table.insert(key, step);
                 model.insert(key, step);

@@ -19,6 +19,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::header;
+use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::stopping::Stopping;
 use crate::api::grpc::{callers, status};
 use crate::machine::Right;
@@ -37,11 +38,30 @@ pub struct KeepAlives<S> {
     node: Arc<Node>,
     metadata: Arc<MetadataMap>,
     /// `None` after the client has half-closed the stream.
-    requests: Option<S>,
+    requests: Option<PollOnWake<Requests<S>>>,
     in_flight: VecDeque<KeepAlive>,
     /// Whether some requests still wait for the authentication of the caller.
     any_authenticating: bool,
+}
+
+/// The requests of a stream. When the member stops, an error takes the place of the next one.
+struct Requests<S> {
+    stream: S,
     stopping: Stopping,
+}
+
+impl<S> Stream for Requests<S>
+where
+    S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
+{
+    type Item = S::Item;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<S::Item>> {
+        if self.stopping.poll_unpin(context).is_ready() {
+            return Poll::Ready(Some(Err(Failure::Stopping.into())));
+        }
+        self.stream.poll_next_unpin(context).map_err(status::from_stream_error)
+    }
 }
 
 enum KeepAlive {
@@ -66,16 +86,16 @@ where
     S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
 {
     pub fn new(node: Arc<Node>, metadata: MetadataMap, requests: S) -> KeepAlives<S> {
-        let (metadata, requests) = (Arc::new(metadata), Some(requests));
-        let stopping = Stopping::new(node.stopping());
+        let requests = Requests { stream: requests, stopping: Stopping::new(node.stopping()) };
+        let (metadata, requests) = (Arc::new(metadata), Some(PollOnWake::new(requests)));
         let in_flight = VecDeque::new();
-        KeepAlives { node, metadata, requests, in_flight, any_authenticating: false, stopping }
+        KeepAlives { node, metadata, requests, in_flight, any_authenticating: false }
     }
 
     fn begin(&self, request: Result<LeaseKeepAliveRequest, Status>) -> KeepAlive {
         let id = match request {
             Ok(request) => LeaseId(request.id),
-            Err(error) => return KeepAlive::Refused(Some(status::from_stream_error(error))),
+            Err(error) => return KeepAlive::Refused(Some(error)),
         };
         if !self.node.auth_enabled() {
             return KeepAlive::Renewing(renew(&self.node, id));
@@ -182,11 +202,6 @@ where
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        if this.requests.is_some() && this.stopping.poll_unpin(context).is_ready() {
-            this.requests = None;
-            let stopping = Status::from(Failure::Stopping);
-            this.in_flight.push_back(KeepAlive::Refused(Some(stopping)));
-        }
         while this.in_flight.len() < KEEP_ALIVES_IN_FLIGHT
             && let Some(requests) = &mut this.requests
             && let Poll::Ready(request) = requests.poll_next_unpin(context)
