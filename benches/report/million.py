@@ -23,6 +23,8 @@ LOAD = "session-lock --clients 1024 --leader"
 SETTLING_SECONDS = 40
 # A failover is over when no session has attached for this long.
 QUIET_SECONDS = 15
+# The peak rate must include flushes of the state, which a short run can miss.
+PEAK_SECONDS = 15
 # Compacted records are removed only a little faster than they were written.
 REMOVAL_SECONDS = 1800
 
@@ -148,7 +150,8 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
     with started(setup.holdfast, setup) as cluster, holding(cluster, FEW_SESSIONS, locks):
         yield from growth(setup, cluster, locks)
         at_leader = url(cluster.client_ports[cluster.leader()])
-        rate = round(cluster.bench(f"{LOAD} {setup.timing}")["ops_per_second"] / 2)
+        peak = cluster.bench(f"{LOAD} {replace(setup, seconds=PEAK_SECONDS).timing}")
+        rate = round(peak["ops_per_second"] / 2)
         title = f"{rate:,} locks a second beside {locks:,} held ones, and"
         yield f"| {title} | p50 ms | p99.9 | ratio | measured for |"
         yield "| --- | --: | --: | --: | --: |"
