@@ -330,7 +330,10 @@ impl ChainTable {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
     use super::*;
+    use crate::machine::RecordParts;
 
     fn record(main: i64) -> Record {
         Record::tombstone(b"k", Revision::first_of(main))
@@ -425,15 +428,20 @@ mod tests {
 
     #[test]
     fn a_deleted_key_does_not_reappear_while_its_records_are_removed() {
-        let chains: Vec<_> = (0..20_000).map(|_| chain(1)).collect();
-        let key = chains[0].key();
-        chains.iter().for_each(|chain| chain.push(Record::tombstone(key, Revision::first_of(3))));
+        let put = Record::new(RecordParts { version: 1, create_revision: 2, ..record(2).parts() });
+        let chains: Vec<_> = (0..20_000).map(|_| Chain::with_first(&put)).collect();
+        chains.iter().for_each(|chain| chain.push(record(3)));
+        let removed = AtomicUsize::new(0);
         std::thread::scope(|scope| {
-            scope.spawn(|| chains.iter().for_each(|chain| _ = remove(chain, 3)));
-            for chain in &chains {
-                while let Some(found) = chain.newest_at(Revision::first_of(4)) {
-                    assert!(found.is_tombstone());
+            scope.spawn(|| {
+                while let Some(chain) = chains.get(removed.load(Relaxed)) {
+                    let found = chain.newest_at(Revision::first_of(4));
+                    assert!(found.is_none_or(|record| record.is_tombstone()));
                 }
+            });
+            for chain in &chains {
+                remove(chain, 3);
+                removed.fetch_add(1, Relaxed);
             }
         });
     }
