@@ -74,8 +74,8 @@ impl Slot {
 const FILLED: &str = "slots are filled before they are counted";
 
 impl Chunk {
-    fn new(first: Revision, slots: usize) -> Chunk {
-        let slots = std::iter::repeat_with(Slot::default).take(slots).collect();
+    fn new(first: Revision) -> Chunk {
+        let slots = std::iter::repeat_with(Slot::default).take(CHUNK_RECORDS).collect();
         let (filled, bytes, removed) = Default::default();
         Chunk { first, slots, filled, bytes, removed }
     }
@@ -197,7 +197,7 @@ impl Journal {
             }
             return;
         }
-        let chunk = Arc::new(Chunk::new(record.mod_revision(), CHUNK_RECORDS));
+        let chunk = Arc::new(Chunk::new(record.mod_revision()));
         chunk.push(record, obsolete_bytes);
         self.add_chunk(chunk);
     }
