@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Wake, Waker};
 
+use futures::{StreamExt, stream};
 use tokio::sync::Notify;
 
 use super::{Node, cluster, within};
@@ -36,6 +37,17 @@ async fn keep_alives_are_answered_in_order() {
         assert_eq!((answer.id, answer.ttl), (id, ttl));
     }
     assert_eq!(within("the end", answers.message()).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn an_idle_keep_alive_stream_ends_with_the_reason_when_the_member_stops() {
+    let member = cluster(1, &[]).await.remove(0);
+    let mut leases = LeaseClient::new(member.connect().await);
+    let requests = stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(stream::pending());
+    let mut answers = leases.lease_keep_alive(requests).await.unwrap().into_inner();
+    assert_eq!(within("an answer", answers.message()).await.unwrap().unwrap().id, 1);
+    let (end, ()) = tokio::join!(within("the end", answers.message()), member.terminate());
+    assert_eq!(end.unwrap_err().message(), "etcdserver: server stopped");
 }
 
 /// Records the applied index at the moment when its task was last woken.
