@@ -388,10 +388,13 @@ fn name(number: u64) -> Bytes {
 
 /// The value for this number: its name, sometimes with long padding.
 fn value(number: u64) -> Bytes {
-    let mut value = name(number).to_vec();
-    if number.is_multiple_of(LARGE_EVERY) {
-        value.resize(LARGE_BYTES, b'.');
+    let name = name(number);
+    if !number.is_multiple_of(LARGE_EVERY) {
+        return name;
     }
+    // Not `resize`: without optimization it fills byte by byte, and every reader calls this for every event.
+    let mut value = vec![b'.'; LARGE_BYTES];
+    value[..name.len()].copy_from_slice(&name);
     value.into()
 }
 
