@@ -1,4 +1,4 @@
-# Sourced by scripts that run members. It starts tests/harness, which removes all members when the script ends.
+# Sourced by scripts that run members. It starts tests/support/harness, which removes all members when the script ends.
 # Reads HOLDFAST_BIN, and HARNESS_BIN, without which cargo builds the harness. Sets holdfast_bin and work_dir.
 
 holdfast_bin=${HOLDFAST_BIN:?set HOLDFAST_BIN to the holdfast binary}

@@ -4,7 +4,7 @@
 //! `mutants` can return true, for the name in the environment variable `HOLDFAST_MUTANT`. In any other build the
 //! function is the constant `false`.
 //!
-//! `tests/promises/mutants/table` lists each defect with the test run that must fail because of it.
+//! `tests/mutants/table` lists each defect with the test run that must fail because of it.
 
 /// Returns whether the defect `name` is enabled.
 #[cfg(feature = "mutants")]

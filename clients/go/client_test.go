@@ -18,7 +18,7 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-// tests/conformance in the repository runs the client against real members. These tests cover what is particular to
+// tests/clients in the repository runs the client against real members. These tests cover what is particular to
 // Go: panics, contexts, goroutines and data races.
 
 // A member grants every request at once. Request ids must stay below 16,384.

@@ -175,5 +175,7 @@ fn platform() -> Platform {
     }
 }
 
+// These tests look inside the members, so they are compiled as a part of this module.
 #[cfg(test)]
+#[path = "../../tests/integration/members/mod.rs"]
 mod tests;

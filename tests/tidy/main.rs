@@ -191,7 +191,7 @@ fn files_say_what_they_are_for_and_are_short() {
 
 #[test]
 fn every_mutant_is_in_the_table_and_every_line_of_it_is_a_mutant() {
-    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promises/mutants/table");
+    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mutants/table");
     let table = fs::read_to_string(table).unwrap();
     let lines = table.lines().filter(|line| !line.starts_with('#'));
     let mut listed: Vec<String> =

@@ -1,4 +1,4 @@
-"""The driver for tests/conformance: `python driver.py threads` or `python driver.py asyncio`."""
+"""The driver for tests/clients: `python driver.py threads` or `python driver.py asyncio`."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The state machine, in virtual time. tests/conformance has the scenarios of all clients."""
+"""The state machine, in virtual time. tests/clients has the scenarios of all clients."""
 
 import random
 from math import inf

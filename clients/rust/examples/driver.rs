@@ -1,4 +1,4 @@
-//! Not a recipe: the driver of the conformance suite, whose README in `tests/conformance` has the protocol.
+//! Not a recipe: the driver of the conformance suite, whose README in `tests/clients` has the protocol.
 //!
 //! Its deliberate defects need the feature `defects`.
 

@@ -2,7 +2,7 @@
 // Without the build tag "conformance", its functions return constants and the compiler removes the defects.
 package defect
 
-// The defects of tests/conformance/README.md in the repository.
+// The defects of tests/clients/README.md in the repository.
 const (
 	UntilFromAnswer    = "until-from-answer"
 	LeaveBeforeReturn  = "leave-before-return"

@@ -1,6 +1,6 @@
 //go:build conformance && linux
 
-// The driver of the conformance suite. tests/conformance/README.md in the repository describes its protocol.
+// The driver of the conformance suite. tests/clients/README.md in the repository describes its protocol.
 package main
 
 import (

@@ -9,7 +9,7 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-// The shared rules are checked by tests/conformance in the repository. These tests cover exact times, and what only
+// The shared rules are checked by tests/clients in the repository. These tests cover exact times, and what only
 // this client does.
 
 const second = time.Second

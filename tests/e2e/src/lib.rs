@@ -1,0 +1,44 @@
+//! What the black-box tests share: `etcdctl`, other clients, and workloads. `tests/support/harness` starts the members.
+//!
+//! Nothing here depends on the server's code, so the same tests run against Holdfast and against etcd:
+//!
+//! ```text
+//! HOLDFAST_BIN=DIR/usr/bin/etcd ETCDCTL=DIR/usr/bin/etcdctl cargo test -p holdfast-e2e
+//! ```
+//!
+//! Where Holdfast differs from etcd on purpose, a test calls [`target_is_etcd`] and expects the behaviour of its
+//! target. No test is skipped.
+
+pub mod calls;
+pub mod check;
+pub mod compose;
+pub mod disk_model;
+pub mod disks;
+pub mod etcd_server;
+pub mod etcdctl;
+pub mod history;
+pub mod hold_stream;
+pub mod holders;
+pub mod load;
+pub mod lock_command;
+pub mod memory;
+pub mod process;
+pub mod raw;
+pub mod shell;
+pub mod strace;
+pub mod timestamp;
+pub mod traffic;
+pub mod variables;
+pub mod watchers;
+pub mod wire;
+
+/// The messages of `proto/`.
+#[allow(clippy::all, reason = "generated")]
+pub mod pb {
+    include!(concat!(env!("OUT_DIR"), "/messages.rs"));
+}
+
+pub use check::{eventually, status_of, within};
+pub use etcdctl::Etcdctl;
+pub use holdfast_harness::{Cluster, Exit, addresses, certificates, ports, program};
+pub use program::target_is_etcd;

@@ -1,0 +1,130 @@
+//! Locks across a leader failure, with timings.
+//!
+//! The tests assert that no waiter is granted the lock before a dead holder's lease could have
+//! expired, and that every waiter is granted it eventually. They print the durations, for
+//! `docs/performance.md`; `LOCK_FAILOVERS` sets the number of repetitions. The same is measured
+//! against etcd.
+
+use std::time::{Duration, Instant};
+
+use etcd_client::{Client, LockOptions};
+use holdfast_e2e::Cluster;
+use holdfast_e2e::check::{AFTER_ELECTION, SOON, eventually, min_median_max, report, within};
+use holdfast_e2e::variables::size;
+
+/// The TTL of the holder that dies.
+const LEASE: Duration = Duration::from_secs(5);
+
+async fn lease(client: &mut Client, ttl: Duration) -> i64 {
+    let ttl = i64::try_from(ttl.as_secs()).expect("a TTL");
+    client.lease_grant(ttl, None).await.expect("a lease").id()
+}
+
+async fn wait_until_queued(client: &Client, name: &str, length: i64) {
+    eventually(SOON, "the waiter is queued", || {
+        let (mut client, prefix) = (client.clone(), format!("{name}/"));
+        async move {
+            let options = etcd_client::GetOptions::new().with_prefix().with_count_only();
+            (client.get(prefix, Some(options)).await.ok()?.count() == length).then_some(())
+        }
+    })
+    .await;
+}
+
+/// A waiter on `member` that asks again, as clients do, until it is granted.
+fn waiter(
+    cluster: &Cluster,
+    member: usize,
+    name: &str,
+    lease: i64,
+) -> tokio::task::JoinHandle<Instant> {
+    let (addresses, name) = ((**cluster).clone(), name.to_owned());
+    tokio::spawn(async move {
+        loop {
+            let mut client = addresses.client(member).await;
+            let options = LockOptions::new().with_lease(lease);
+            if client.lock(name.as_str(), Some(options)).await.is_ok() {
+                return Instant::now();
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+}
+
+/// The holder dies silently, and the leader right after it.
+#[tokio::test]
+async fn the_lock_of_a_dead_holder_is_granted_after_its_lease_though_the_leader_dies_too() {
+    let mut cluster = Cluster::start(3).await;
+    let mut took = Vec::new();
+    for round in 0..size("LOCK_FAILOVERS", 2) {
+        cluster.extend_deadline(Duration::from_secs(120));
+        let leader = cluster.leader().await;
+        let follower = cluster.others(leader)[0];
+        let name = format!("dead/{round}");
+        let mut client = cluster.client(follower).await;
+        let waiter_lease = lease(&mut client, Duration::from_secs(60)).await;
+        let holder_lease = lease(&mut client, LEASE).await;
+        // The holder never renews its lease from here on.
+        let granted = Instant::now();
+        let options = LockOptions::new().with_lease(holder_lease);
+        client.lock(name.as_str(), Some(options)).await.expect("the lock");
+        let waiter = waiter(&cluster, follower, &name, waiter_lease);
+        wait_until_queued(&client, &name, 2).await;
+        cluster.kill(leader);
+        let next = within(LEASE + AFTER_ELECTION, "the next grant", waiter).await;
+        let after = next.expect("no panic").duration_since(granted);
+        assert!(after >= LEASE, "granted {after:?} after a lease of {LEASE:?} was granted");
+        took.push(after);
+        cluster.restart(leader).await;
+        client.lease_revoke(waiter_lease).await.expect("a revoke");
+    }
+    report(&format!(
+        "holder and leader dead, lease of {LEASE:?}: next grant {}",
+        min_median_max(&took)
+    ));
+}
+
+/// An Unlock races with the leader's death.
+#[tokio::test]
+async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
+    let mut cluster = Cluster::start(3).await;
+    let mut took = Vec::new();
+    for round in 0..size("LOCK_FAILOVERS", 2) {
+        cluster.extend_deadline(Duration::from_secs(120));
+        let leader = cluster.leader().await;
+        let follower = cluster.others(leader)[0];
+        let name = format!("over/{round}");
+        let mut client = cluster.client(follower).await;
+        let (first, second) = (
+            lease(&mut client, Duration::from_secs(60)).await,
+            lease(&mut client, Duration::from_secs(60)).await,
+        );
+        let options = LockOptions::new().with_lease(first);
+        let held = client.lock(name.as_str(), Some(options)).await.expect("the lock");
+        let key = held.key().to_vec();
+        let waiter = waiter(&cluster, follower, &name, second);
+        wait_until_queued(&client, &name, 2).await;
+        // Sent first and not awaited, so that the two race.
+        let mut unlocker = client.clone();
+        let sent = Instant::now();
+        let unlocking = tokio::spawn(async move { unlocker.unlock(key).await });
+        tokio::task::yield_now().await;
+        cluster.kill(leader);
+        let unlocked = within(AFTER_ELECTION, "the unlock ends", unlocking).await;
+        if unlocked.expect("no panic").is_err() {
+            // Its outcome is unknown: an Unlock may be sent again.
+            eventually(AFTER_ELECTION, "an unlock", || {
+                let (mut client, key) = (client.clone(), held.key().to_vec());
+                async move { client.unlock(key).await.ok() }
+            })
+            .await;
+        }
+        let next = within(AFTER_ELECTION, "the next grant", waiter).await;
+        took.push(next.expect("no panic").duration_since(sent));
+        wait_until_queued(&client, &name, 1).await;
+        cluster.restart(leader).await;
+        client.lease_revoke(second).await.expect("a revoke");
+        client.lease_revoke(first).await.expect("a revoke");
+    }
+    report(&format!("handed over while the leader dies: next grant {}", min_median_max(&took)));
+}

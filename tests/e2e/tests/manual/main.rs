@@ -1,0 +1,231 @@
+//! Runs the commands of the README, the tutorial and the runbooks as they are printed, and checks what the text promises.
+//!
+//! Each test takes the shell blocks of one page in order, and fails if one is left over. So a new block needs a line
+//! here. The tests need root for their namespaces, and the migration needs `ETCD` with `etcdutl` beside it.
+
+mod page;
+mod site;
+
+use std::time::{Duration, Instant, SystemTime};
+
+use holdfast_e2e::program::{etcd, target_is_etcd};
+
+use page::Page;
+use site::{ETCD_MACHINES, MACHINES, Site, Terminal};
+
+const MEMBER: &str = r#"holdfast "${flags[@]}""#;
+
+/// The definition of `flags`, which all runbooks use.
+fn flags() -> String {
+    Page::read("docs/operations.md").take("Start")
+}
+
+#[track_caller]
+fn assert_equal(comparison: &str) {
+    assert!(
+        comparison.lines().last().is_some_and(|verdict| verdict.starts_with("equal")),
+        "{comparison}"
+    );
+}
+
+/// Puts the key `color`, and returns the revision of the write.
+#[track_caller]
+fn set_color(client: &mut Terminal, color: &str) -> u64 {
+    let answer = client.run(&format!("etcdctl put color {color} --write-out fields"));
+    let revision = answer.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+    revision.expect(&answer).parse().unwrap()
+}
+
+/// Reads the key `color` with further `options` of etcdctl.
+#[track_caller]
+fn color(client: &mut Terminal, options: &str) -> String {
+    client.run(&format!("etcdctl get color --print-value-only {options}"))
+}
+
+/// The least revision of a cluster that is restored from now on.
+fn revision_by_the_clock() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() * 1_000_000
+}
+
+#[test]
+fn the_readme_leads_to_a_lock() {
+    if target_is_etcd() {
+        return;
+    }
+    let mut page = Page::read("README.md");
+    let site = Site::new(":".to_owned());
+    let (mut second, mut third) = (site.terminal(MACHINES[0]), site.terminal(MACHINES[0]));
+
+    let first_steps = "Run it and take a lock";
+    // The build takes minutes, so the program under test stands in for its result.
+    page.skip(first_steps, "cargo run");
+    let single = site.start(&MACHINES[..1], "target/debug/holdfast");
+    second.run("test -d default.holdfast");
+
+    let (lock, began) = (page.take(first_steps), Instant::now());
+    second.type_in(&lock);
+    third.type_in(&lock);
+    for terminal in [&mut second, &mut third] {
+        let output = terminal.finish();
+        assert!(output.contains("holding deploy/"), "{output}");
+    }
+    assert!(began.elapsed() >= Duration::from_secs(10), "the two commands of 5 s overlapped");
+
+    // CI runs it as a step of its own.
+    page.skip(first_steps, "cargo test");
+    drop(single);
+    page.assert_all_taken();
+}
+
+#[test]
+fn the_lock_of_the_tutorial_outlives_the_leader_and_fences_a_late_write() {
+    if target_is_etcd() {
+        return;
+    }
+    let mut page = Page::read("docs/tutorial.md");
+    let site = Site::new(":".to_owned());
+    let mut terminal = site.terminal(MACHINES[0]);
+    let status = terminal.run(&page.take("Start three members"));
+    assert!(status.contains("yes, tolerates 1 more failure"), "{status}");
+
+    // The watch may print after the script has ended.
+    terminal.run(&format!("{{ {}\n}} > watched", page.take("Watch a key")));
+    terminal.run("until grep -q green watched; do sleep 0.1; done; grep -q blue watched");
+
+    for step in ["Compete for a lock", "Kill the leader"] {
+        let shown = terminal.run(&page.take(step));
+        let has_row = |owner, position| {
+            shown.lines().any(|row| row.contains(owner) && row.contains(position))
+        };
+        assert!(has_row("alice", "holder") && has_row("bob", "waits"), "{step}: {shown}");
+    }
+    let written = terminal.run(&page.take("Fence a write"));
+    for expected in ["\"revision\"", "bob holds deploy=", "stale fencing token"] {
+        assert_eq!(written.matches(expected).count(), 1, "{expected} in {written}");
+    }
+    terminal.run(&page.take("Clean up"));
+    page.assert_all_taken();
+}
+
+#[test]
+fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
+    if target_is_etcd() {
+        return;
+    }
+    let mut page = Page::read("docs/backup.md");
+    let site = Site::new(flags());
+    let members = site.start(&MACHINES, MEMBER);
+    let mut operator = site.terminal(MACHINES[0]);
+    operator.run("export ETCDCTL_ENDPOINTS=$HOST:2379");
+    let saved = set_color(&mut operator, "saved");
+
+    operator.run(&page.take("Save"));
+    operator.run("gunzip --stdout backup.db.gz > piped.db");
+    for copy in ["piped.db", "/var/backups/holdfast/*"] {
+        assert_equal(&operator.run(&format!("holdfast compare backup.db {copy}")));
+    }
+    set_color(&mut operator, "lost");
+    drop(members);
+    site.erase_data(&MACHINES);
+
+    let least_revision = revision_by_the_clock();
+    let _members = site.start(&MACHINES, &page.take("Restore"));
+    assert_equal(&operator.run(&page.take("Compare")));
+    assert_eq!(color(&mut operator, ""), "saved");
+    let history = color(&mut operator, &format!("--rev {saved} || true"));
+    assert!(history.contains("has been compacted"), "{history}");
+    assert!(set_color(&mut operator, "new") > least_revision);
+    page.assert_all_taken();
+}
+
+#[test]
+fn the_data_outlive_a_lost_member_and_a_lost_majority() {
+    if target_is_etcd() {
+        return;
+    }
+    let (mut page, mut backup) = (Page::read("docs/recovery.md"), Page::read("docs/backup.md"));
+    let site = Site::new(flags());
+    let mut members = site.start(&MACHINES, MEMBER);
+    let mut operator = site.terminal(MACHINES[0]);
+    operator.run("export ETCDCTL_ENDPOINTS=$HOST:2379");
+    let ids = |operator: &mut Terminal| operator.run("etcdctl member list | cut -d, -f1");
+    set_color(&mut operator, "red");
+
+    let founders = ids(&mut operator);
+    members.pop();
+    members.extend(site.start(&MACHINES[2..], &page.take("Replace a member")));
+    let replaced = ids(&mut operator);
+    assert_eq!(replaced.lines().count(), 3, "{replaced}");
+    assert_eq!(replaced.lines().filter(|id| founders.contains(id)).count(), 2, "{replaced}");
+    let mut on_new_member = site.terminal(MACHINES[2]);
+    on_new_member.run("until curl --silent --fail http://$HOST:2379/readyz; do sleep 0.1; done");
+    assert_eq!(color(&mut on_new_member, "--endpoints $HOST:2379 --consistency s"), "red");
+
+    // With the third member down, the write is acknowledged only when it is on the disk of the first.
+    members.pop();
+    operator.run("until etcdctl put color green; do sleep 0.1; done");
+    drop(members);
+    site.erase_data(&MACHINES[1..]);
+    let saved = operator.run(&page.take("Lost majority"));
+    assert!(saved.contains("term") && saved.contains("entry"), "{saved}");
+    let members = site.start(&MACHINES, &backup.take("Restore"));
+    assert_equal(&operator.run(&backup.take("Compare")));
+    assert_eq!(color(&mut operator, ""), "green");
+
+    drop(members);
+    let least_revision = revision_by_the_clock();
+    let _member = site.start(&MACHINES[..1], &page.take("Lost majority"));
+    assert_eq!(ids(&mut operator).lines().count(), 1);
+    assert_eq!(color(&mut operator, ""), "green");
+    assert!(set_color(&mut operator, "blue") > least_revision);
+    operator.run("test -d /var/lib/holdfast/before-new-cluster");
+    page.assert_all_taken();
+}
+
+#[test]
+fn revisions_continue_from_etcd_to_holdfast_and_back() {
+    if target_is_etcd() {
+        return;
+    }
+    assert!(etcd().is_some(), "ETCD names no etcd: install Debian's etcd-server");
+    let mut page = Page::read("docs/migrate.md");
+    let site = Site::new(flags() + "\n" + &page.take("Move from etcd to Holdfast, and back"));
+    let start_etcd = |data_dir: &str| {
+        let member = format!(r#"etcd "${{flags[@]//10.0.0./10.0.1.}}" --data-dir {data_dir}"#);
+        site.start(&ETCD_MACHINES, &member)
+    };
+    let mut operator = site.terminal(MACHINES[0]);
+    let (mut old, mut new) = (site.terminal(MACHINES[0]), site.terminal(MACHINES[0]));
+    old.run("export ETCDCTL_ENDPOINTS=$OLD");
+    new.run("export ETCDCTL_ENDPOINTS=$NEW");
+    let etcd_members = start_etcd("/var/lib/etcd");
+    let first = set_color(&mut old, "red");
+    let [save, restore, check] = ["Switch"; 3].map(|heading| page.take(heading));
+
+    // The rehearsal.
+    assert_equal(&operator.run(&save));
+    let members = site.start(&MACHINES, &restore);
+    assert_equal(&operator.run(&check));
+    drop(members);
+    site.erase_data(&MACHINES);
+
+    let last = set_color(&mut old, "green");
+    assert_equal(&operator.run(&save));
+    drop(etcd_members);
+    let members = site.start(&MACHINES, &restore);
+    assert_equal(&operator.run(&check));
+    assert_eq!(color(&mut new, &format!("--rev {first}")), "red");
+    assert_eq!(set_color(&mut new, "blue"), last + 1);
+
+    assert_equal(&operator.run(&page.take("Return")));
+    drop(members);
+    let restore = page.take("Return");
+    for machine in ETCD_MACHINES {
+        site.terminal(machine).run(&restore);
+    }
+    let _etcd_members = start_etcd("/var/lib/etcd-back");
+    assert_equal(&operator.run(&page.take("Return")));
+    assert_eq!(color(&mut old, ""), "blue");
+    assert_eq!(set_color(&mut old, "white"), last + 2);
+    page.assert_all_taken();
+}

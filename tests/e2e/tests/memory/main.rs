@@ -1,0 +1,362 @@
+//! Whatever its clients do, a member with 512 MiB stays alive, serves locks, and raises no alarm.
+//!
+//! Each test prints the member's peak. Those with very many calls or much data run only with `--ignored`. etcd has no
+//! such bound.
+
+mod member;
+mod stalled;
+
+use std::io::Write;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use holdfast_e2e::check::{Code, eventually, within};
+use holdfast_e2e::memory::MIB;
+use holdfast_e2e::pb::holdfast::v1::{SessionRequest, session_request};
+use holdfast_e2e::raw::{LeaseKeepAliveRequest, LockRequest, grpc_frame};
+use holdfast_e2e::target_is_etcd;
+use holdfast_e2e::wire::{
+    self, DeleteRangeRequest, Op, PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WireClient,
+};
+use prost::Message;
+
+use self::member::{LONG_TIMEOUT, Member, VALUE_BYTES, values};
+use self::stalled::Calls;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// Starts a member with this many large values, or ends the test if it runs against etcd.
+macro_rules! member {
+    ($values:expr) => {
+        match target_is_etcd() {
+            true => return,
+            false => Member::with_values($values).await,
+        }
+    };
+}
+
+fn framed(message: &impl Message) -> Bytes {
+    grpc_frame(&message.encode_to_vec())
+}
+
+fn calls(connections: usize, each: usize, path: &'static str, body: Bytes) -> Calls {
+    Calls { connections, each, path, body, ..Calls::default() }
+}
+
+fn streams(connections: usize, each: usize, path: &'static str, body: Bytes) -> Calls {
+    Calls { stays_open: true, ..calls(connections, each, path, body) }
+}
+
+fn txn(operations: impl IntoIterator<Item = Op>) -> TxnRequest {
+    let success = operations.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+fn put(value_bytes: usize) -> PutRequest {
+    PutRequest { key: "k".into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
+}
+
+fn watch_values(start_revision: i64) -> wire::WatchRequest {
+    let (key, range_end) = ("v".into(), "w".into());
+    wire::create(WatchCreateRequest { key, range_end, start_revision, ..Default::default() })
+}
+
+#[tokio::test]
+async fn unfinished_requests_do_not_keep_the_budget() {
+    let mut member = member!(10);
+    let whole = framed(&put(1_400_000));
+    let puts = streams(4, 150, PUT, whole.slice(..whole.len() - 1)).begin(member.port());
+    let stalled = member.serves_locks_beside("600 unfinished puts", puts).await;
+    member.serves_values(10).await;
+    drop(stalled);
+    let is_free = || async { (member.metric("used_bytes").await < 2 * MIB).then_some(()) };
+    eventually(LONG_TIMEOUT, "the budget is returned", is_free).await;
+}
+
+#[tokio::test]
+async fn unfinished_json_requests() {
+    let mut member = member!(0);
+    let body = format!("{{\"key\":\"aw==\",\"value\":\"{}", "A".repeat(2_000_000));
+    let request = stalled::post("/v3/kv/put", &body, 2);
+    let puts = stalled::sockets(member.port(), 400, &request);
+    member.serves_locks_beside("400 unfinished JSON puts", puts).await;
+}
+
+#[tokio::test]
+async fn unfinished_metadata() {
+    let mut member = member!(0);
+    // One value of 1 MB, in HEADERS and CONTINUATION frames.
+    let first = (1, b"\x00\x01x\x7f\xc1\x83\x3d".to_vec());
+    let bytes = stalled::frames([first].into_iter().chain(vec![(9, vec![b'x'; 16_000]); 60]));
+    let heads = stalled::sockets(member.port(), 600, &bytes);
+    member.serves_locks_beside("600 unfinished heads", heads).await;
+}
+
+#[tokio::test]
+async fn requests_that_grow_when_they_are_decoded() {
+    let mut member = member!(0);
+    // 700,000 empty comparisons in lists of a permitted length.
+    let list = TxnRequest { compare: vec![Default::default(); 100], ..TxnRequest::default() };
+    let lists = txn(vec![Op::RequestTxn(list); 100]);
+    let nested = txn(vec![Op::RequestTxn(lists); 70]).encode_to_vec();
+    let messages = [
+        (4, TXN, nested),
+        (4, TXN, b"\x0a\x00".repeat(1_000_000)),
+        (400, PUT, put(1_400_000).encode_to_vec()),
+    ];
+    let clients = join_all(messages.map(|(count, path, message)| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+        encoder.write_all(&message).expect("it is in memory");
+        let mut body = grpc_frame(&encoder.finish().expect("it is in memory")).to_vec();
+        body[0] = 1;
+        let metadata = vec![("grpc-encoding", "gzip".to_owned())];
+        Calls { metadata, ..streams(1, count, path, body.into()) }.begin(member.port())
+    }));
+    member.serves_locks_beside("compressed transactions and puts", clients).await;
+}
+
+#[tokio::test]
+async fn unread_ranges_do_not_keep_the_budget() {
+    let mut member = member!(40);
+    let ranges = calls(2, 20, RANGE, framed(&values(20))).begin(member.port());
+    let _stalled = member.serves_locks_beside("40 unread ranges of 20 MB", ranges).await;
+    member.serves_values(20).await;
+    assert!(member.metric("closed_connections_total").await > 0);
+    assert!(member.cluster.log(0).contains("reads a large message too slowly"));
+}
+
+#[tokio::test]
+async fn unread_json_ranges() {
+    let mut member = member!(20);
+    let request = stalled::post("/v3/kv/range", r#"{"key":"dg==","range_end":"dw=="}"#, 0);
+    let ranges = stalled::sockets(member.port(), 40, &request);
+    member.serves_locks_beside("40 unread JSON ranges of 20 MB", ranges).await;
+}
+
+#[tokio::test]
+async fn unread_answers_of_writes() {
+    let mut member = member!(20);
+    let write = txn([Op::RequestPut(put(1)), Op::RequestRange(values(20))]);
+    let writes = calls(2, 20, TXN, framed(&write)).begin(member.port());
+    member.serves_locks_beside("40 unread transactions of 20 MB", writes).await;
+}
+
+#[tokio::test]
+async fn unread_watches_range_streams_and_snapshots() {
+    let mut member = member!(5);
+    let port = member.port();
+    let clients = join_all([
+        streams(2, 100, WATCH, framed(&watch_values(1))).begin(port),
+        calls(2, 200, "/etcdserverpb.KV/RangeStream", framed(&values(0))).begin(port),
+        calls(1, 50, "/etcdserverpb.Maintenance/Snapshot", framed(&())).begin(port),
+    ]);
+    member.serves_locks_beside("200 unread watches and 400 range streams", clients).await;
+}
+
+#[tokio::test]
+async fn clients_that_read_are_all_served_although_they_exceed_the_budget() {
+    let mut member = member!(10);
+    let wire = WireClient::connect(&member.cluster.endpoint(0)).await;
+    // The unread events fill the window of the first connection.
+    let writer = member.wire.clone();
+    let clients = async {
+        let mut watches = Vec::new();
+        for _ in 0..600 {
+            let mut watch = wire.watch(vec![watch_values(0)]).await.expect("a stream");
+            assert!(watch.next().await.expect("a response").created);
+            watches.push(watch);
+        }
+        writer.put("v", vec![0; VALUE_BYTES]).await.expect("a put");
+        let events =
+            watches.iter_mut().map(async |it| it.next().await.expect("an event").events.len());
+        assert_eq!(join_all(events).await, [1; 600]);
+        let ranges =
+            (0..20).map(async |_| wire.range(values(10)).await.expect("a range").kvs.len());
+        let puts = (0..60).map(async |_| wire.put("k", vec![0; VALUE_BYTES]).await.expect("a put"));
+        assert_eq!(tokio::join!(join_all(ranges), join_all(puts)).0, [10; 20]);
+        watches
+    };
+    let clients = within(LONG_TIMEOUT, "the answers", clients);
+    member.serves_locks_beside("600 watchers of 1 MB, then large calls", clients).await;
+    assert_eq!(member.metric("closed_connections_total").await, 0);
+}
+
+#[tokio::test]
+async fn a_lone_answer_may_exceed_the_budget_but_not_the_memory() {
+    let mut member = member!(100);
+    let wire = member.wire.clone();
+    let is_small = || async { (member.metric("limit_bytes").await < 120 * MIB).then_some(()) };
+    eventually(LONG_TIMEOUT, "the budget follows the size of the store", is_small).await;
+    let clients = async {
+        assert_eq!(wire.range(values(0)).await.expect("it is served").kvs.len(), 100);
+        let mut operations = vec![Op::RequestRange(values(0)); 10];
+        let refused = wire.txn(txn(operations.clone())).await.map(drop).expect_err("1 GB");
+        assert_eq!(refused.code(), Code::ResourceExhausted);
+        assert!(refused.message().contains("ask for less at a time"), "{refused}");
+        let (key, range_end) = ("v".into(), "w".into());
+        operations.push(Op::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: true,
+        }));
+        let lost = wire.txn(txn(operations)).await.map(drop).expect_err("1 GB");
+        assert!(lost.message().contains("the write was applied"), "{lost}");
+        assert_eq!(wire.range(values(0)).await.expect("it is served").count, 0);
+    };
+    member.serves_locks_beside("lone answers of 100 MB and 1 GB", clients).await;
+}
+
+#[tokio::test]
+#[ignore = "writes 200 MB"]
+async fn reads_raise_no_alarm_on_a_nearly_full_member() {
+    let mut member = member!(200);
+    let ranges = calls(9, 3, RANGE, framed(&values(20))).begin(member.port());
+    let _stalled = member.serves_locks_beside("200 MB of data and unread ranges", ranges).await;
+    member.serves_values(20).await;
+    member.serves_locks_beside("after them", async {}).await;
+}
+
+#[tokio::test]
+#[ignore = "takes much CPU time"]
+async fn very_many_watches() {
+    let mut member = member!(0);
+    let wire = WireClient::connect(&member.cluster.endpoint(0)).await;
+    let clients = async {
+        let mut streams = Vec::new();
+        for stream in 0..100 {
+            let key = |number| format!("{stream}/{number:0200}").into();
+            let create = |number| {
+                wire::create(WatchCreateRequest { key: key(number), ..Default::default() })
+            };
+            let mut watches =
+                wire.watch((0..10_000).map(create).collect()).await.expect("a stream");
+            for _ in 0..10_000 {
+                let response = watches.next().await.expect("the connection stays");
+                if response.canceled {
+                    assert_eq!(response.cancel_reason, "etcdserver: too many requests");
+                    return streams;
+                }
+            }
+            streams.push(watches);
+        }
+        streams
+    };
+    member.serves_locks_beside("up to 1,000,000 watches", clients).await;
+}
+
+#[tokio::test]
+#[ignore = "takes much CPU time"]
+async fn very_many_calls() {
+    let mut member = member!(0);
+    let metadata = vec![("x", "x".repeat(3_000))];
+    let heads = Calls { metadata, ..streams(5, 30_000, PUT, Bytes::from_static(b"\0")) };
+    let heads = heads.begin(member.port());
+    member.serves_locks_beside("150,000 calls without a request", heads).await;
+}
+
+#[tokio::test]
+#[ignore = "takes much CPU time"]
+async fn very_many_waiters() {
+    let mut member = member!(0);
+    let lock = framed(&LockRequest { name: "contended".into(), lease: 0 });
+    let waiters = calls(5, 10_000, "/v3lockpb.Lock/Lock", lock).begin(member.port());
+    member.serves_locks_beside("50,000 waiters", waiters).await;
+}
+
+#[tokio::test]
+#[ignore = "takes much CPU time"]
+async fn very_many_unread_keep_alives() {
+    let mut member = member!(0);
+    let renewals = framed(&LeaseKeepAliveRequest { id: i64::MAX }).repeat(10_000).into();
+    let floods = streams(20, 250, "/etcdserverpb.Lease/LeaseKeepAlive", renewals);
+    let floods = floods.begin(member.port());
+    member.serves_locks_beside("5,000 floods of keep-alives", floods).await;
+}
+
+#[tokio::test]
+#[ignore = "needs 16,000 file descriptors"]
+async fn very_many_connections() {
+    let mut member = member!(0);
+    let (port, preface) = (member.port(), stalled::frames([]));
+    let clients = async {
+        let mut sockets = Vec::new();
+        for _ in 0..150 {
+            sockets.push(stalled::sockets(port, 100, &preface).await);
+        }
+        sockets
+    };
+    let _idle = member.serves_locks_beside("15,000 idle connections", clients).await;
+    WireClient::connect(&member.cluster.endpoint(0))
+        .await
+        .put("k", "v")
+        .await
+        .expect("a new client");
+}
+
+#[tokio::test]
+#[ignore = "writes 2 GB"]
+async fn large_writes_to_one_key() {
+    let mut member = member!(0);
+    let wire = member.wire.clone();
+    let writers = join_all((0..50).map(async |_| {
+        for _ in 0..40 {
+            while let Err(status) = wire.put("k", vec![0; VALUE_BYTES]).await {
+                assert!(status.message().contains("too many requests"), "{status}");
+            }
+        }
+    }));
+    member.serves_locks_beside("2,000 puts of 1 MB by 50 writers", writers).await;
+}
+
+#[tokio::test]
+#[ignore = "takes much CPU time"]
+async fn very_many_observers_of_a_large_election() {
+    let mut member = member!(0);
+    let (port, wire) = (member.port(), member.wire.clone());
+    let name = Bytes::from(vec![b'e'; 4_000]);
+    let clients = async {
+        let campaign = framed(&LockRequest { name: name.to_vec(), lease: 0 });
+        let candidates =
+            calls(1, 300, "/v3electionpb.Election/Campaign", campaign).begin(port).await;
+        let keys = wire::RangeRequest { key: name.clone(), range_end: "f".into(), ..values(1) };
+        let have_joined =
+            || async { (wire.range(keys.clone()).await.ok()?.count == 300).then_some(()) };
+        eventually(LONG_TIMEOUT, "all candidates have joined", have_joined).await;
+        let observe = framed(&LockRequest { name: name.to_vec(), lease: 0 });
+        (candidates, calls(2, 300, "/v3electionpb.Election/Observe", observe).begin(port).await)
+    };
+    member.serves_locks_beside("600 observers of 300 candidates", clients).await;
+}
+
+#[tokio::test]
+#[ignore = "takes much CPU time"]
+async fn very_many_unread_sessions() {
+    let mut member = member!(0);
+    let message = |request| framed(&SessionRequest { request: Some(request) }).to_vec();
+    let open = message(session_request::Request::Open(Default::default()));
+    let ping = message(session_request::Request::Ping(session_request::Ping { id: u64::MAX }));
+    let body = [open, ping.repeat(5_000)].concat().into();
+    let sessions = streams(20, 250, "/holdfast.v1.Locks/Session", body).begin(member.port());
+    member.serves_locks_beside("5,000 unread sessions", sessions).await;
+}
+
+#[tokio::test]
+#[ignore = "fills the store"]
+async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
+    let member = member!(0);
+    let writers = (0..50).map(async |writer| {
+        for number in 0.. {
+            match member.wire.put(format!("{writer}/{number}"), vec![0; VALUE_BYTES]).await {
+                Err(status) if status.message().ends_with("database space exceeded") => return,
+                Err(status) => assert!(status.message().contains("too many requests"), "{status}"),
+                Ok(_) => {}
+            }
+        }
+    });
+    within(LONG_TIMEOUT, "the alarm", join_all(writers)).await;
+    member
+        .check_peak(&format!("full after {} puts", member.wire.revision().await.expect("a read")));
+}

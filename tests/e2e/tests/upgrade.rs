@@ -1,0 +1,509 @@
+//! Rolling upgrades from each released version and back under load, and compatibility of commands and files in both
+//! directions.
+//!
+//! The clients and the checks of what they saw are those of the other tests: `src/load.rs`,
+//! `src/holders.rs` and `src/watchers.rs`. The longest pause of writes during each replacement is printed.
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use etcd_client::{GetOptions, LockOptions, PutOptions};
+use holdfast_client::{Client, Config};
+use holdfast_e2e::check::{AFTER_ELECTION, SOON, report};
+use holdfast_e2e::hold_stream::HoldStream;
+use holdfast_e2e::holders::{HEX_METHODS, LockClients};
+use holdfast_e2e::load::Load;
+use holdfast_e2e::lock_command::LockCommand;
+use holdfast_e2e::pb::holdfast::v1::{SessionRequest, SessionResponse, session_request};
+use holdfast_e2e::process::{Exit, Finished, run_program_to_end};
+use holdfast_e2e::program::{program, releases};
+use holdfast_e2e::variables::seed;
+use holdfast_e2e::watchers::Watchers;
+use holdfast_e2e::{Cluster, Etcdctl, eventually, raw, target_is_etcd, within};
+use serde_json::Value;
+use tokio::task::block_in_place;
+use tonic::Code;
+
+/// If true, members keep the cluster version, which allows a downgrade. The released version ignores it.
+const HOLD_VERSION: &str = "HOLDFAST_HOLD_VERSION";
+const CLUSTER_VERSION: &str = "holdfast_cluster_version";
+
+/// Acknowledged writes and grants between two replacements.
+const WRITES: usize = 200;
+const GRANTS: usize = 50;
+/// Revisions between two replacements while watches are tested.
+const REVISIONS: i64 = 200;
+
+const CLIENTS: usize = 16;
+const NAMES: usize = 4;
+/// Clients that are programs of the released version.
+const COMMANDS: usize = 2;
+
+/// Outlasts a test without any renewal.
+const LONG_TTL_SECONDS: i64 = 600;
+
+/// The timeout of a command that does not wait for a lock.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Which member is replaced next.
+#[derive(Debug, Clone, Copy)]
+enum Order {
+    /// The leader, whenever it has not been replaced yet.
+    LeaderFirst,
+    /// Followers as long as there are some.
+    LeaderLast,
+}
+
+/// A cluster of the released version.
+async fn released_cluster(released: &Path, size: usize) -> Cluster {
+    let mut cluster = Cluster::prepare(size, &[]);
+    for member in 0..size {
+        cluster.set_program(member, released);
+    }
+    cluster.start_all().await;
+    cluster
+}
+
+/// Whether members hold the cluster version, from their next start on.
+fn hold_version(cluster: &mut Cluster, holds: bool) {
+    for member in 0..cluster.size() {
+        cluster.set_environment(member, vec![(HOLD_VERSION.to_owned(), holds.to_string())]);
+    }
+}
+
+/// Replaces the next member in `left`: stops it gracefully, starts `program` on its data, and waits until `holdfast
+/// version` allows the next step. Returns the member, whether it led, and the start time.
+async fn replace_next(
+    cluster: &mut Cluster,
+    left: &mut HashSet<usize>,
+    order: Order,
+    program: &Path,
+) -> (usize, bool, Instant) {
+    cluster.extend_deadline(Duration::from_secs(120));
+    let leader = cluster.leader().await;
+    let wanted = |member: &&usize| match order {
+        Order::LeaderFirst => **member == leader,
+        Order::LeaderLast => **member != leader,
+    };
+    let member = *left.iter().find(wanted).or(left.iter().next()).expect("members are left");
+    left.remove(&member);
+    let began = Instant::now();
+    assert_eq!(cluster.terminate(member, SOON).await, Exit::Code(0), "{}", cluster.name(member));
+    cluster.set_program(member, program);
+    cluster.restart(member).await;
+    eventually(AFTER_ELECTION, "the next member may be replaced", || async {
+        (version(cluster).await.exit == Exit::Code(0)).then_some(())
+    })
+    .await;
+    (member, member == leader, began)
+}
+
+/// The output of `holdfast version` for all members.
+async fn version(cluster: &Cluster) -> Finished {
+    let endpoints = cluster.endpoints();
+    run(program(), cluster, &["version", "--endpoints", &endpoints.join(",")]).await
+}
+
+/// Waits until all members show a later cluster version than `before`.
+async fn wait_for_version_above(cluster: &Cluster, before: f64) {
+    for member in 0..cluster.size() {
+        eventually(SOON, "the cluster version rises", || async {
+            let version = cluster.metric(member, CLUSTER_VERSION).await;
+            version.filter(|version| *version > before)
+        })
+        .await;
+    }
+}
+
+/// Once the cluster version has risen, the earlier program refuses the data without affecting other members.
+async fn assert_downgrade_is_refused(cluster: &mut Cluster, earlier: &Path) {
+    let later = cluster.program(0).to_owned();
+    assert_eq!(cluster.terminate(0, SOON).await, Exit::Code(0));
+    cluster.set_program(0, earlier);
+    cluster.spawn(0);
+    assert!(!cluster.serves_or_exits(0).await, "the earlier program serves data of a later one");
+    cluster.set_program(0, &later);
+    cluster.restart(0).await;
+    check_agreement(cluster).await;
+}
+
+/// All members run, have the same contents, and none has raised an alarm.
+async fn check_agreement(cluster: &mut Cluster) {
+    let put = cluster.client(0).await.put("end", "", None).await.expect("a put");
+    let revision = put.header().expect("a header").revision();
+    let mut hashes = HashSet::new();
+    for member in 0..cluster.size() {
+        // After a linearizable read it has applied the put.
+        cluster.wait_until_serving(member).await;
+        let hash = cluster.client(member).await.hash_kv(revision).await.expect("a hash");
+        hashes.insert((hash.hash(), hash.compact_version()));
+    }
+    assert_eq!(hashes.len(), 1, "members differ at revision {revision}: {hashes:?}");
+    assert_eq!(Etcdctl::all(cluster).ok(&["alarm", "list"]), "");
+}
+
+/// All members are replaced, one by one.
+struct Pass {
+    program: &'static Path,
+    order: Order,
+    /// Whether the cluster version is held, or has to rise at the end.
+    holds: bool,
+}
+
+/// Replaces all members of a running cluster in each pass, while clients write, lock and elect, and while one
+/// lock is held by the program `holder` and waited for by this build's.
+async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass]) {
+    let seed = seed();
+    report(&format!("upgrade: SEED={seed}"));
+    let mut holds = LockCommand::start(holder, cluster, &["lock", "upgrade"]);
+    let (_, first) = block_in_place(|| holds.granted()).expect("the lock");
+    let mut waits = LockCommand::start(program(), cluster, &["lock", "upgrade"]);
+    let mut load = Load::start(cluster);
+    load.probe(cluster, &[0, 1, 2]).await;
+    let mut lock_clients = LockClients::start(cluster, CLIENTS, NAMES, HEX_METHODS, seed);
+    lock_clients.add_commands(cluster, holder, COMMANDS);
+
+    let (mut replaced, mut grants) = (Vec::new(), 0);
+    for (number, pass) in passes.iter().enumerate() {
+        let before = cluster.metric(0, CLUSTER_VERSION).await.unwrap_or(0.0);
+        hold_version(cluster, pass.holds);
+        let mut left: HashSet<usize> = (0..cluster.size()).collect();
+        while !left.is_empty() {
+            grants += GRANTS;
+            lock_clients.wait_for_grants(grants).await;
+            load.wait_for_writes(WRITES).await;
+            let (member, led, began) =
+                replace_next(cluster, &mut left, pass.order, pass.program).await;
+            replaced.push((began, Instant::now()));
+            load.wait_for_writes(WRITES).await;
+            let pause = load.longest_gap(&cluster.others(member), began);
+            let role = if led { "leader" } else { "follower" };
+            report(&format!(
+                "pass {number}, {role}: longest pause of writes on the others {pause:?}"
+            ));
+        }
+        if !pass.holds {
+            wait_for_version_above(cluster, before).await;
+            load.wait_for_writes(WRITES).await;
+        }
+    }
+
+    assert!(waits.is_running(), "the waiter gave up");
+    assert_eq!(block_in_place(|| holds.release()), Some(0), "the lock was lost");
+    let (_, second) = block_in_place(|| waits.granted()).expect("the lock, in its turn");
+    assert!(second > first, "token {second} after {first}");
+    assert_eq!(block_in_place(|| waits.release()), Some(0));
+
+    let summary = load.finish(cluster).await;
+    report(&format!("{summary:?}"));
+    let history = lock_clients.finish(cluster, replaced).await;
+    let (summary, broken) = history.check();
+    assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
+    assert!(
+        summary.waiters.waited > GRANTS && summary.fencing.accepted > GRANTS,
+        "too little: {summary:?}"
+    );
+    check_agreement(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_and_locks_continue_while_released_members_are_upgraded_and_downgraded() {
+    if target_is_etcd() {
+        return;
+    }
+    for released in releases() {
+        let mut cluster = released_cluster(released, 3).await;
+        let passes = [
+            Pass { program: program(), order: Order::LeaderFirst, holds: true },
+            Pass { program: released, order: Order::LeaderLast, holds: true },
+        ];
+        replace_under_load(&mut cluster, released, &passes).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
+    if target_is_etcd() {
+        return;
+    }
+    for released in releases() {
+        upgrade_watched_members(released).await;
+    }
+}
+
+async fn upgrade_watched_members(released: &Path) {
+    let seed = seed();
+    report(&format!("upgrade of watched members: SEED={seed}"));
+    let mut cluster = released_cluster(released, 5).await;
+    let watchers = Watchers::start(&cluster, seed);
+    let mut left: HashSet<usize> = (0..5).collect();
+    while !left.is_empty() {
+        watchers.wait_for_revisions(REVISIONS).await;
+        replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
+    }
+    // No release supports more.
+    wait_for_version_above(&cluster, 1.0).await;
+    watchers.wait_for_revisions(REVISIONS).await;
+    let reported = watchers.stop().await;
+    let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
+    report(&format!("{} revisions, {summary:?}", reported.last));
+    check_agreement(&mut cluster).await;
+    assert_downgrade_is_refused(&mut cluster, released).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_begin_after_an_upgrade_from_the_first_release() {
+    upgrade_to_sessions(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sessions_begin_after_an_upgrade_from_the_second_release() {
+    upgrade_to_sessions(1).await;
+}
+
+/// Upgrades the members of a release under load, while Hold and `etcdctl lock` each keep a lock.
+async fn upgrade_to_sessions(release: usize) {
+    if target_is_etcd() {
+        return;
+    }
+    let seed = seed();
+    report(&format!("upgrade to sessions: SEED={seed}"));
+    let mut cluster = released_cluster(releases()[release], 3).await;
+    let channel = raw::channel(&cluster.endpoint(0)).await;
+    let hold = HoldStream::granted(&channel, "by-hold", LONG_TTL_SECONDS).await.expect("a grant");
+    let ttl = format!("--ttl={LONG_TTL_SECONDS}");
+    let recipe = Etcdctl::all(&cluster).spawn(&["lock", "by-etcdctl", &ttl]);
+    block_in_place(|| recipe.line());
+    let mut etcd = cluster.client(0).await;
+    let lease = etcd.lease_grant(LONG_TTL_SECONDS, None).await.expect("a lease").id();
+    let data = format!("data/{lease:x}.1");
+    etcd.put(&*data, "kept", Some(PutOptions::new().with_lease(lease))).await.expect("a put");
+    let mut clients = LockClients::start(&cluster, CLIENTS / 4, NAMES, HEX_METHODS, seed);
+    clients.add_hold_streams(1);
+    clients.add_etcdctl(1);
+
+    let (mut left, mut replaced) = ((0..cluster.size()).collect::<HashSet<_>>(), Vec::new());
+    while !left.is_empty() {
+        clients.wait_for_grants(GRANTS * (1 + replaced.len())).await;
+        for member in 0..cluster.size() {
+            assert_eq!(
+                open_session(&cluster, member).await,
+                Code::Unimplemented,
+                "{left:?} are left"
+            );
+        }
+        let (.., began) = replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
+        replaced.push((began, Instant::now()));
+    }
+    wait_for_version_above(&cluster, 1.0).await;
+    clients.add_sessions(2);
+    for member in 0..cluster.size() {
+        assert_eq!(open_session(&cluster, member).await, Code::Ok);
+    }
+
+    let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
+    let mut etcd = cluster.client(0).await;
+    let revoke = async { _ = etcd.lease_revoke(hold.lease).await.expect("its lease has lasted") };
+    assert_excludes_shared_holders(&client, "by-hold", revoke).await;
+    let interrupt = async { assert_eq!(block_in_place(|| recipe.interrupt()), Some(0)) };
+    assert_excludes_shared_holders(&client, "by-etcdctl", interrupt).await;
+    let held =
+        client.lock("data").try_acquire().await.expect("an answer").expect("data is no place");
+    assert_eq!(held.get(&data).await.expect("a read"), Some(b"kept".to_vec()));
+    drop(held);
+    client.close().await.expect("the session closes");
+
+    clients.wait_for_session_grants(GRANTS).await;
+    let (summary, broken) = clients.finish(&cluster, replaced).await.check();
+    assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
+    report(&format!("{:?}", summary.sessions));
+    check_agreement(&mut cluster).await;
+}
+
+/// The code with which a member answers Open. A session that it opens expires by itself.
+async fn open_session(cluster: &Cluster, member: usize) -> Code {
+    let open = session_request::Request::Open(session_request::Open::default());
+    let channel = raw::channel(&cluster.endpoint(member)).await;
+    eventually(AFTER_ELECTION, "an answer to Open", || async {
+        let requests = tokio_stream::iter([SessionRequest { request: Some(open.clone()) }]);
+        let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
+        let answer = async {
+            let path = "/holdfast.v1.Locks/Session";
+            raw::streaming::<_, SessionResponse>(&channel, path, requests).await?.message().await
+        };
+        let code = answer.await.map_or_else(|status| status.code(), |_| Code::Ok);
+        (code != Code::Unavailable).then_some(code)
+    })
+    .await
+}
+
+/// A reader and a holder of a semaphore get `name` only after `release`, and then together.
+async fn assert_excludes_shared_holders(client: &Client, name: &str, release: impl Future) {
+    let requests = [client.read(name), client.semaphore(name, 2)];
+    for request in requests.clone() {
+        let held = request.try_acquire().await.expect("an answer");
+        assert!(held.is_none(), "{held:?} beside the holder from before the upgrade");
+    }
+    let waiters = requests.map(|request| request.enter().expect("a waiter"));
+    release.await;
+    for waiter in &waiters {
+        drop(within(AFTER_ELECTION, "the grant", waiter.granted()).await.expect("granted"));
+    }
+}
+
+async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
+    let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
+    run_program_to_end(program, cluster.dir(), &arguments, COMMAND_TIMEOUT)
+        .await
+        .expect("the process exits")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_commands_work_with_members_of_this_build() {
+    if target_is_etcd() {
+        return;
+    }
+    for released in releases() {
+        use_commands_of(released).await;
+    }
+}
+
+async fn use_commands_of(released: &Path) {
+    let cluster = Cluster::start(1).await;
+    wait_for_version_above(&cluster, 1.0).await;
+    let endpoint = cluster.endpoint(0);
+    let at = ["--endpoints", &endpoint];
+    for what in [&["lock", "jobs"][..], &["elect", "jobs", "me"]] {
+        let command = [what, &at, &["--", "sh", "-c", "echo $HOLDFAST_FENCE; exit 7"]].concat();
+        let finished = run(released, &cluster, &command).await;
+        assert_eq!(finished.exit, Exit::Code(7), "{finished:?}");
+        assert!(finished.stdout.starts_with("jobs="), "{finished:?}");
+    }
+    let mut holder = LockCommand::start(released, &cluster, &["lock", "held", "--owner", "me"]);
+    let (key, token) = block_in_place(|| holder.granted()).expect("the lock");
+    let busy = run(released, &cluster, &[&["lock", "held", "--try"][..], &at].concat()).await;
+    assert_eq!(busy.exit, Exit::Code(75), "{busy:?}");
+    for what in [&["locks", "ls"][..], &["locks", "show", "held"]] {
+        let listed = run(released, &cluster, &[what, &["--json"], &at].concat()).await;
+        assert_eq!(listed.exit, Exit::Code(0), "{listed:?}");
+        assert!(listed.stdout.contains(&token.to_string()), "{key}: {listed:?}");
+    }
+    let token = token.to_string();
+    let taken = ["locks", "release", "held", "--token", &token, "--reason", "a test"];
+    let taken = run(released, &cluster, &[&taken[..], &at].concat()).await;
+    assert_eq!(taken.exit, Exit::Code(0), "{taken:?}");
+    assert_eq!(block_in_place(|| holder.release()), Some(74), "it lost the lock");
+    let health = run(released, &cluster, &[&["health"][..], &at].concat()).await;
+    assert_eq!(health.exit, Exit::Code(0), "{health:?}");
+    // The first release has neither of these.
+    if released != releases()[0] {
+        for what in [&["snapshot", "save", "saved"][..], &["version"]] {
+            let finished = run(released, &cluster, &[what, &at].concat()).await;
+            assert_eq!(finished.exit, Exit::Code(0), "{finished:?}");
+        }
+    }
+}
+
+/// The member ends the calls of waiters, which then report that, and leaves the streams of holders open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_holders_keep_their_locks_while_the_majority_is_away() {
+    if target_is_etcd() {
+        return;
+    }
+    let mut cluster = Cluster::start(2).await;
+    cluster.extend_deadline(Duration::from_secs(120));
+    let (at, mut holders, mut waiters) = (cluster.only(&[0]), Vec::new(), Vec::new());
+    for (released, name) in releases().into_iter().zip(["a", "b"]) {
+        let mut holder = LockCommand::start(released, &at, &["lock", name, "--ttl", "60s"]);
+        block_in_place(|| holder.granted()).expect("the lock");
+        holders.push(holder);
+        waiters.push(LockCommand::start(released, &at, &["lock", name]));
+        eventually(SOON, "the waiter is in the queue", || async {
+            let options = GetOptions::new().with_prefix().with_count_only();
+            let queue = at.client(0).await.get(name, Some(options)).await.expect("a range");
+            (queue.count() == 2).then_some(())
+        })
+        .await;
+    }
+    cluster.kill(1);
+    // Longer than the member waits for a leader, plus the quick refusals that a holder of 0.2.0 survives.
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    cluster.restart(1).await;
+    for (holder, mut waiter) in holders.into_iter().zip(waiters) {
+        assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
+        let expected = if block_in_place(|| waiter.granted()).is_some() { 0 } else { 76 };
+        assert_eq!(block_in_place(|| waiter.release()), Some(expected));
+    }
+}
+
+/// Pairs with revisions, versions and leases; leases; users and roles.
+fn contents(cluster: &Cluster) -> [Value; 4] {
+    let etcdctl = Etcdctl::member(cluster, 0);
+    let part = |command: &[&str], field: &str| etcdctl.json(command)[field].clone();
+    [
+        part(&["get", "", "--prefix"], "kvs"),
+        part(&["lease", "list"], "leases"),
+        part(&["user", "list"], "users"),
+        part(&["role", "get", "app"], "perm"),
+    ]
+}
+
+/// Each version opens the other's files: a data directory with unflushed log entries, and snapshots of a running
+/// and of a stopped member.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_and_snapshots_of_either_version_open_in_the_other() {
+    if target_is_etcd() {
+        return;
+    }
+    for (writer, reader) in releases().into_iter().flat_map(|it| [(it, program()), (program(), it)])
+    {
+        let mut cluster = Cluster::prepare(1, &[]);
+        hold_version(&mut cluster, true);
+        cluster.set_program(0, writer);
+        cluster.start_all().await;
+        let etcdctl = Etcdctl::member(&cluster, 0);
+        etcdctl.ok(&["user", "add", "alice:secret"]);
+        etcdctl.ok(&["role", "add", "app"]);
+        etcdctl.ok(&["role", "grant-permission", "app", "readwrite", "app/", "--prefix=true"]);
+        let mut client = cluster.client(0).await;
+        let lease = client.lease_grant(600, None).await.expect("a lease").id();
+        for n in 0..300 {
+            let options = PutOptions::new().with_lease(if n % 10 == 0 { lease } else { 0 });
+            client.put(format!("app/{}", n % 70), n.to_string(), Some(options)).await.expect("put");
+        }
+        client.delete("app/3", None).await.expect("a delete");
+        client.compact(150, None).await.expect("a compaction");
+        let options = LockOptions::new().with_lease(lease);
+        client.lock("held", Some(options)).await.expect("the lock");
+        let expected = contents(&cluster);
+        let online = cluster.dir().join("online").display().to_string();
+        etcdctl.ok(&["snapshot", "save", &online]);
+        let hash = client.hash_kv(200).await.expect("a hash").hash();
+        cluster.kill(0);
+
+        let offline = cluster.dir().join("offline").display().to_string();
+        let data = cluster.data_dir(0).display().to_string();
+        let saved =
+            run(reader, &cluster, &["snapshot", "save", "--data-dir", &data, &offline]).await;
+        assert_eq!(saved.exit, Exit::Code(0), "{saved:?}");
+        cluster.set_program(0, reader);
+        cluster.restart(0).await;
+        assert_eq!(contents(&cluster), expected, "{} opens the data", reader.display());
+        let now = cluster.client(0).await.hash_kv(200).await.expect("a hash").hash();
+        assert_eq!(now, hash, "{} has the same history", reader.display());
+
+        for file in [&online, &offline] {
+            cluster.kill(0);
+            fs::remove_dir_all(cluster.data_dir(0)).expect("a directory");
+            let identity = cluster.identity(0);
+            let identity: Vec<&str> = identity.iter().map(String::as_str).collect();
+            let restored =
+                run(reader, &cluster, &[&["restore", file][..], &identity].concat()).await;
+            assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");
+            cluster.restart(0).await;
+            assert_eq!(contents(&cluster), expected, "{} restores {file}", reader.display());
+        }
+    }
+}

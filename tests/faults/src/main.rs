@@ -1,0 +1,267 @@
+//! Runs a real cluster in network namespaces, injects the faults that occur in data centers, and
+//! checks the responses that clients received.
+//!
+//! ```text
+//! faults run --workload lock --fault partition-leader --seconds 45 --out DIR
+//! faults matrix --cells "lock:partition-leader register:kill@5" --seconds 45 --out DIR
+//! faults matrix --turn 17 --seconds 45 --least-operations 100000 --out DIR
+//! faults matrix --cells election:none --binary /usr/bin/etcd --expect-violated election:NoPhantom --out DIR
+//! faults soak --seconds 7200 --out DIR
+//! faults check DIR
+//! faults report DIR
+//! ```
+//!
+//! Exit codes: 0 passed, 1 violated, 2 wrong command line, 3 invalid (too little load, or a fault
+//! that had no effect), 4 it could not be run.
+//!
+//! It needs root, `ip`, `nft`, `mkfs.ext4`, `setpriv`, `nsenter` and `unshare`; `slow-net` also `/dev/net/tun` and
+//! nftables with `fwd`, `slow-disk` the blkio controller of cgroup v1, and `clock-jump` libfaketime and a program that
+//! is linked dynamically (`HOLDFAST_DYNAMIC_BIN`). Where something is missing, the cell is invalid and says why.
+
+mod cell;
+mod disks;
+mod matrix;
+mod members;
+mod namespaces;
+mod nemesis;
+mod net;
+mod packet_delay;
+mod record;
+mod report;
+mod resources;
+mod rotation;
+mod run;
+mod soak;
+mod verdict;
+mod witness;
+mod workloads;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Parser, Subcommand};
+use holdfast_e2e::{program, timestamp};
+
+use cell::{Cell, Fault, Setup, Workload};
+use matrix::Matrix;
+use record::{HISTORY, NEMESIS};
+use resources::{RESOURCES, Sample};
+use soak::Soak;
+use verdict::{Judgement, VERDICT, Verdict};
+
+/// The exit code if a run cannot be set up.
+const COULD_NOT_RUN: u8 = 4;
+
+#[derive(Parser)]
+#[command(
+    about = "Runs a cluster under real faults and checks the responses that clients received"
+)]
+struct Cli {
+    #[command(subcommand)]
+    what: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Runs one cell.
+    Run {
+        #[arg(long)]
+        workload: Workload,
+        #[arg(long)]
+        fault: Fault,
+        /// Run a released program from HOLDFAST_RELEASES on some members. The seed chooses both.
+        #[arg(long)]
+        mixed: bool,
+        /// Where the record goes.
+        #[arg(long)]
+        out: PathBuf,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Runs several cells and prints the outcome of each.
+    Matrix(Matrix),
+    /// One long cell under all faults, and the cells of the rotation beside it; a table of both.
+    Soak(Soak),
+    /// Checks a record again.
+    Check { dir: PathBuf },
+    /// Regenerates the HTML report of a record.
+    Report { dir: PathBuf },
+    /// A process of a job in the `command` workload.
+    #[command(hide = true)]
+    Work { notes: PathBuf, millis: u64 },
+}
+
+#[derive(Args, Clone)]
+pub struct Options {
+    /// How long clients work.
+    #[arg(long, default_value_t = 45)]
+    seconds: u64,
+    #[arg(long, default_value_t = cell::DEFAULT_MEMBERS)]
+    members: usize,
+    /// The seed for all random choices; random if not given.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// The program under test: HOLDFAST_BIN or the newest build, if not given.
+    #[arg(long)]
+    binary: Option<PathBuf>,
+    /// Acknowledged operations per second before the first fault, below which the run is invalid;
+    /// the default depends on the workload.
+    #[arg(long)]
+    least_rate: Option<f64>,
+    /// The maximum number of calls per second; `register` only.
+    #[arg(long)]
+    rate: Option<u32>,
+    /// For long runs: the number of revisions that members keep when they compact.
+    #[arg(long)]
+    retention: Option<u32>,
+    /// Check serializable reads as if they were linearizable, to show that the check finds stale
+    /// reads.
+    #[arg(long)]
+    treat_serializable_as_linearizable: bool,
+}
+
+fn main() -> ExitCode {
+    match execute(Cli::parse().what) {
+        Ok(code) => ExitCode::from(code),
+        Err(message) => {
+            eprintln!("{message}");
+            ExitCode::from(COULD_NOT_RUN)
+        }
+    }
+}
+
+fn execute(command: Command) -> Result<u8, String> {
+    match command {
+        Command::Run { workload, fault, mixed, out, options } => {
+            let members = Some(options.members);
+            run_cell(Cell { workload, fault, members, mixed }, &out, &options)
+        }
+        Command::Matrix(matrix) => matrix::run(&matrix),
+        Command::Soak(soak) => soak::run(&soak),
+        Command::Work { notes, millis } => {
+            let worked = workloads::command::work(&notes, std::time::Duration::from_millis(millis));
+            worked.map(|()| 0).map_err(|e| format!("{}: {e}", notes.display()))
+        }
+        Command::Check { dir } => {
+            let judgement = judge(&dir)?;
+            print(&judgement);
+            Ok(judgement.verdict.code())
+        }
+        Command::Report { dir } => {
+            let judgement = judge(&dir)?;
+            write_report(&dir, &judgement)?;
+            Ok(0)
+        }
+    }
+}
+
+fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
+    if !(3..=5).contains(&options.members) {
+        return Err("three to five members".to_owned());
+    }
+    if options.rate.is_some() && cell.workload != Workload::Register {
+        return Err("only register can be given a rate".to_owned());
+    }
+    if cell.workload == Workload::Session && cell.needs_release() {
+        return Err("a cluster with members of a release has no sessions; use lock".to_owned());
+    }
+    let binary = match &options.binary {
+        Some(binary) => binary.canonicalize().map_err(|e| format!("{}: {e}", binary.display()))?,
+        None => program::program().to_owned(),
+    };
+    namespaces::enter(&binary)?;
+    timestamp::origin();
+    let seed = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let setup = Setup {
+        workload: cell.workload,
+        fault: cell.fault,
+        seconds: options.seconds,
+        members: options.members,
+        seed,
+        least_rate: options.least_rate.unwrap_or_else(|| cell.workload.least_rate()),
+        treat_serializable_as_linearizable: options.treat_serializable_as_linearizable,
+        rate: options.rate,
+        retention: options.retention,
+        version: run::version_of(&binary)?,
+        binary: binary.to_string_lossy().into_owned(),
+        released: cell
+            .needs_release()
+            .then(|| program::releases()[(seed % 2) as usize].to_string_lossy().into_owned()),
+    };
+    println!("{} for {} s, seed {}, {}", setup.cell(), setup.seconds, setup.seed, setup.version);
+    std::fs::create_dir_all(out).map_err(|e| format!("{}: {e}", out.display()))?;
+    let out = out.canonicalize().map_err(|e| e.to_string())?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let result = runtime.map_err(|e| e.to_string())?.block_on(async {
+        tokio::select! {
+            result = run::run(&setup, &out) => result,
+            _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
+        }
+    });
+    if let Err(message) = result {
+        remove_data(&out)?;
+        return Err(message);
+    }
+    let judgement = judge(&out)?;
+    let text = serde_json::to_string_pretty(&judgement).map_err(|e| e.to_string())?;
+    std::fs::write(out.join(VERDICT), text).map_err(|e| e.to_string())?;
+    write_report(&out, &judgement)?;
+    print(&judgement);
+    println!("    {}", out.display());
+    if judgement.verdict != Verdict::Violated {
+        // The members' data is large, and useful only after a violation.
+        remove_data(&out)?;
+    }
+    Ok(judgement.verdict.code())
+}
+
+fn remove_data(out: &Path) -> Result<(), String> {
+    for entry in std::fs::read_dir(out).map_err(|e| e.to_string())? {
+        let path = entry.map_err(|e| e.to_string())?.path();
+        let removed = if path.ends_with("data") {
+            std::fs::remove_dir_all(&path)
+        } else if path.extension().is_some_and(|e| e == "img") {
+            std::fs::remove_file(&path)
+        } else {
+            Ok(())
+        };
+        removed.map_err(|e| format!("{}: {e}", path.display()))?;
+    }
+    Ok(())
+}
+
+fn judge(dir: &Path) -> Result<Judgement, String> {
+    let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
+    verdict::judge(&lines, &record::read(&dir.join(NEMESIS))?, &samples(dir)?)
+}
+
+/// Reads the resource samples in `dir`; empty if the run recorded none.
+fn samples(dir: &Path) -> Result<Vec<Sample>, String> {
+    let path = dir.join(RESOURCES);
+    if path.exists() { record::read(&path) } else { Ok(Vec::new()) }
+}
+
+fn write_report(dir: &Path, judgement: &Judgement) -> Result<(), String> {
+    let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
+    let events: Vec<record::Event> = record::read(&dir.join(NEMESIS))?;
+    let path = dir.join("report.html");
+    std::fs::write(&path, report::page(judgement, &lines, &events, &samples(dir)?))
+        .map_err(|e| format!("{}: {e}", path.display()))
+}
+
+fn print(judgement: &Judgement) {
+    let Judgement { verdict, cell, seed, rate, acknowledged, faults, .. } = judgement;
+    println!(
+        "{verdict} {cell}: {rate:.0}/s before the first of {faults} faults, {acknowledged} acknowledged, seed {seed}"
+    );
+    for fact in &judgement.facts {
+        println!("    {fact}");
+    }
+    for reason in &judgement.invalid {
+        println!("    INVALID: {reason}");
+    }
+    for violation in &judgement.violations {
+        println!("    VIOLATED: {violation}");
+    }
+}

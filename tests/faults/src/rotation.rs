@@ -1,0 +1,123 @@
+//! Divides all cells into turns of twelve, so that running every turn covers everything. Each turn
+//! has all workloads, twelve faults, clusters of three and five members, and clusters with members
+//! of the released version.
+//!
+//! The last cell of a turn has one of the long faults against leases. Few calls succeed during those, so
+//! they are paired only with the workloads that depend on leases.
+
+use clap::ValueEnum;
+use holdfast_e2e::program::RELEASES;
+
+use crate::cell::{Cell, Fault, Workload};
+use crate::{disks, nemesis, packet_delay};
+
+/// Cells of one turn, without the last one.
+const CELLS_PER_TURN: usize = 11;
+/// One cell in this many has five members; which ones changes with each cycle.
+const FIVE_MEMBERS_EVERY: usize = 4;
+/// Likewise, one cell in this many has a mixed-version cluster.
+const MIXED_EVERY: usize = 3;
+
+/// The cells of turn `number`. Any number is valid.
+pub fn turn(number: usize) -> Vec<Cell> {
+    let faults = Fault::value_variants().iter().copied().filter(is_supported);
+    let (long, faults): (Vec<Fault>, Vec<Fault>) =
+        faults.partition(|fault| Fault::AGAINST_LEASES.contains(fault));
+    (number * CELLS_PER_TURN..(number + 1) * CELLS_PER_TURN)
+        .map(|index| runnable(cell(&faults, index)))
+        .chain([long_cell(&long, number)])
+        .collect()
+}
+
+fn long_cell(faults: &[Fault], turn: usize) -> Cell {
+    let variants =
+        [(Workload::Lease, false), (Workload::Lock, false), (Workload::Lease, has_released())];
+    let (workload, mixed) = variants[turn / faults.len() % variants.len()];
+    Cell { workload, fault: faults[turn % faults.len()], members: None, mixed }
+}
+
+/// A cluster with members of a release has no sessions, so their members restart with the same program.
+fn runnable(cell: Cell) -> Cell {
+    match (cell.workload, cell.fault) {
+        (Workload::Session, Fault::Upgrade) => Cell { fault: Fault::Kill, mixed: false, ..cell },
+        (Workload::Session, _) => Cell { mixed: false, ..cell },
+        _ => cell,
+    }
+}
+
+/// Whether this machine and the available binaries support `fault`.
+fn is_supported(fault: &Fault) -> bool {
+    match fault {
+        Fault::None => false,
+        Fault::ClockJump => nemesis::clocks_can_jump(),
+        Fault::SlowDisk => disks::can_throttle(),
+        Fault::SlowNet | Fault::Narrow | Fault::Distant | Fault::Lag => {
+            packet_delay::is_supported()
+        }
+        Fault::Upgrade => has_released(),
+        _ => true,
+    }
+}
+
+fn has_released() -> bool {
+    std::env::var_os(RELEASES).is_some()
+}
+
+fn cell(faults: &[Fault], index: usize) -> Cell {
+    let workloads = Workload::value_variants();
+    let cycle = index / (workloads.len() * faults.len());
+    let (row, column) = (index / workloads.len() % faults.len(), index % workloads.len());
+    // Within a row, each workload gets a different fault. The next row advances each by one.
+    let fault = faults[(row + column * faults.len() / workloads.len()) % faults.len()];
+    let five = (index + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
+    let mixed = (row + column + cycle) % MIXED_EVERY == 1 && has_released();
+    Cell { workload: workloads[column], fault, members: five.then_some(5), mixed }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn in_one_cycle_every_workload_is_under_every_fault_once() {
+        for count in [14, 15, 16, 17, 18, 19] {
+            let faults = &Fault::value_variants()[..count];
+            let all = 0..count * Workload::value_variants().len();
+            let pairs = all.map(|index| cell(faults, index));
+            let pairs = pairs.map(|c| Cell { members: None, mixed: false, ..c });
+            let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
+            assert_eq!(pairs.len(), count * Workload::value_variants().len());
+        }
+    }
+
+    #[test]
+    fn each_long_fault_meets_leases_and_locks() {
+        let cells = (0..15).map(|turn| long_cell(&Fault::AGAINST_LEASES, turn));
+        let pairs: HashSet<_> = cells.map(Cell::names).collect();
+        assert_eq!(pairs.len(), 2 * Fault::AGAINST_LEASES.len());
+    }
+
+    #[test]
+    fn sessions_never_meet_members_of_a_release() {
+        for fault in Fault::value_variants().iter().copied() {
+            let cell = Cell { workload: Workload::Session, fault, members: None, mixed: true };
+            assert!(!runnable(cell).needs_release(), "{cell}");
+            assert!(runnable(Cell { workload: Workload::Lock, ..cell }).needs_release(), "{cell}");
+        }
+    }
+
+    #[test]
+    fn a_turn_has_all_workloads_and_both_sizes() {
+        for number in 0..40 {
+            let cells = turn(number);
+            for workload in Workload::value_variants() {
+                assert!(cells.iter().any(|c| c.workload == *workload), "{number}: {cells:?}");
+            }
+            for members in [None, Some(5)] {
+                assert!(cells.iter().any(|c| c.members == members), "{number}: {cells:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,541 @@
+//! The verdict on a run: a function of its record.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::time::Instant;
+
+use holdfast_e2e::timestamp::since_origin;
+use holdfast_e2e::{holders, load, watchers};
+use holdfast_rules::agreement::hashes_diverge;
+use holdfast_rules::membership::{self, Assumptions};
+use holdfast_rules::transactions::check_balances;
+use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
+use serde::{Deserialize, Serialize};
+
+use crate::cell::{Fault, Setup, Workload};
+use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
+use crate::resources::{Sample, Usage, growth, usages};
+use crate::workloads::{command, lease, member, txn};
+
+/// The file that holds the judgement.
+pub const VERDICT: &str = "verdict.json";
+
+/// How soon all watches must reach the final revision. Two seconds are promised; the rest allows
+/// for a machine that is busy with the run itself.
+const CATCH_UP_LIMIT_MS: u64 = 8000;
+
+/// The minimum number of faults in a valid run of at least [`LONG_SECONDS`].
+const MIN_FAULTS: usize = 2;
+const LONG_SECONDS: u64 = 30;
+
+/// Resource usage must not grow in a run that lasts at least this long and compacts its history.
+const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
+
+/// A run with compaction has hundreds of faults; one in this many may fail to take effect.
+const FAULTS_PER_TOLERATED_MISS: usize = 20;
+
+/// The minimum number of adds, updates and removals in a valid run of `check_membership`.
+const MIN_CHANGES: usize = 10;
+
+/// A kind of violation is listed with this many examples.
+const EXAMPLES: usize = 20;
+
+/// The reported percentile of wake-up latencies. A busy machine causes outliers.
+const WAKE_UP_PERCENTILE: usize = 95;
+
+/// Path fragments of the files whose checksums Holdfast verifies at each start.
+const CHECKSUMMED_FILES: [&str; 3] = ["member.json", "/state/", ".log"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Verdict {
+    /// All promises were kept.
+    Passed,
+    /// A promise was broken.
+    Violated,
+    /// The run proved nothing: the load was too low, or a fault did not take effect.
+    Invalid,
+}
+
+impl Verdict {
+    /// The exit code; 2 is that of a wrong command line, 4 of a run that could not be set up.
+    pub fn code(self) -> u8 {
+        match self {
+            Verdict::Passed => 0,
+            Verdict::Violated => 1,
+            Verdict::Invalid => 3,
+        }
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Verdict::Passed => "PASSED",
+            Verdict::Violated => "VIOLATED",
+            Verdict::Invalid => "INVALID",
+        })
+    }
+}
+
+/// The verdict and its reasons.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Judgement {
+    pub verdict: Verdict,
+    pub cell: String,
+    pub seed: u64,
+    /// Promises that were not kept.
+    pub violations: Vec<String>,
+    /// The reasons why the run is invalid.
+    pub invalid: Vec<String>,
+    /// Statistics of the run.
+    pub facts: Vec<String>,
+    /// Acknowledged operations a second before the first fault.
+    pub rate: f64,
+    pub acknowledged: usize,
+    pub faults: usize,
+    /// What each member used, from the end of the warm-up on.
+    #[serde(default)]
+    pub resources: Vec<Usage>,
+}
+
+impl Judgement {
+    /// Reads the judgement in `dir`; `None` if the run did not finish.
+    pub fn read_from(dir: &Path) -> Option<Judgement> {
+        serde_json::from_slice(&std::fs::read(dir.join(VERDICT)).ok()?).ok()
+    }
+}
+
+/// Judges a record.
+///
+/// # Errors
+///
+/// If the record has no setup.
+pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Judgement, String> {
+    let setup = events.iter().find_map(|event| match &event.kind {
+        EventKind::Setup(setup) => Some(setup.clone()),
+        _ => None,
+    });
+    let setup = setup.ok_or("the record has no setup line")?;
+    let mut judge = Judge {
+        setup,
+        lines,
+        events,
+        violations: Vec::new(),
+        invalid: Vec::new(),
+        facts: Vec::new(),
+    };
+    let (rate, acknowledged) = judge.check_load();
+    let faults = judge.check_faults();
+    let resources = judge.check_resources(samples);
+    judge.check_clients();
+    judge.check_workload();
+    let Judge { setup, violations, invalid, facts, .. } = judge;
+    let violations = examples(violations);
+    let verdict = match (violations.is_empty(), invalid.is_empty()) {
+        (false, _) => Verdict::Violated,
+        (true, false) => Verdict::Invalid,
+        (true, true) => Verdict::Passed,
+    };
+    let (cell, seed) = (setup.cell().to_string(), setup.seed);
+    Ok(Judgement {
+        verdict,
+        cell,
+        seed,
+        violations,
+        invalid,
+        facts,
+        rate,
+        acknowledged,
+        faults,
+        resources,
+    })
+}
+
+struct Judge<'a> {
+    setup: Setup,
+    lines: &'a [Line],
+    events: &'a [Event],
+    violations: Vec<String>,
+    invalid: Vec<String>,
+    facts: Vec<String>,
+}
+
+/// Keeps some violations of each kind and counts the rest. The kind is the first word.
+fn examples(violations: Vec<String>) -> Vec<String> {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    let mut listed = Vec::new();
+    for violation in violations {
+        let kind = violation.split([' ', ':']).next().unwrap_or_default();
+        let count = counts.entry(kind.to_owned()).or_default();
+        *count += 1;
+        if *count <= EXAMPLES {
+            listed.push(violation);
+        }
+    }
+    let more = counts.into_iter().filter(|(_, count)| *count > EXAMPLES);
+    listed.extend(more.map(|(kind, count)| format!("{kind}: {} more", count - EXAMPLES)));
+    listed
+}
+
+impl Judge<'_> {
+    /// Checks the load, and returns the rate before the first fault and the number of acknowledged calls. Refusals
+    /// do not count, because a broken cluster can refuse at any rate.
+    fn check_load(&mut self) -> (f64, usize) {
+        let baseline_start = self
+            .events
+            .iter()
+            .find(|event| matches!(event.kind, EventKind::Baseline))
+            .map(|event| event.at);
+        let until = self.events.iter().find(|event| {
+            matches!(
+                event.kind,
+                EventKind::Injecting { .. }
+                    | EventKind::Finished
+                    | EventKind::InjectionFailed { .. }
+            )
+        });
+        let (mut acknowledged, mut in_baseline) = (0, 0);
+        for span in self.lines.iter().filter_map(Line::span) {
+            if span.outcome != Outcome::Done {
+                continue;
+            }
+            acknowledged += 1;
+            if let (Some(from), Some(until)) = (baseline_start, until) {
+                in_baseline +=
+                    usize::from((since_origin(from)..since_origin(until.at)).contains(&span.ended));
+            }
+        }
+        let time = match (baseline_start, until) {
+            (Some(from), Some(until)) => until.at.saturating_duration_since(from).as_secs_f64(),
+            _ => 0.0,
+        };
+        let rate = if time > 0.0 { in_baseline as f64 / time } else { 0.0 };
+        let minimum = self.setup.least_rate;
+        if rate < minimum {
+            self.invalid.push(format!(
+                "{rate:.0} operations a second before the first fault, at least {minimum:.0} are required"
+            ));
+        }
+        (rate, acknowledged)
+    }
+
+    /// Checks that every fault took effect and that the cluster served in time. Returns the number
+    /// of confirmed faults.
+    fn check_faults(&mut self) -> usize {
+        let mut missed = Vec::new();
+        for event in self.events {
+            match &event.kind {
+                EventKind::InjectionFailed { reason } => missed.push(reason.clone()),
+                EventKind::Unconfirmed { reason } => {
+                    missed.push(format!("a fault did not take effect: {reason}"));
+                }
+                EventKind::Availability { serving, required, limit_ms } if serving < required => {
+                    self.violations.push(format!(
+                        "{serving} members served {limit_ms} ms into a fault at {}, not {required}",
+                        seconds(event.at)
+                    ));
+                }
+                EventKind::NotServing { members, limit_ms } => self.violations.push(format!(
+                    "members {members:?} do not serve {limit_ms} ms after a fault at {}",
+                    seconds(event.at)
+                )),
+                EventKind::Broken { what } => {
+                    self.violations.push(format!("{what}, at {}", seconds(event.at)));
+                }
+                EventKind::Hashes { revision, hashes } => {
+                    if hashes_diverge(hashes.iter().flatten().copied()) {
+                        self.violations
+                            .push(format!("members differ at revision {revision}: {hashes:?}"));
+                    } else if !comparable(hashes) {
+                        missed.push(format!("hashes that cannot be compared: {hashes:?}"));
+                    }
+                }
+                _ => {}
+            }
+        }
+        let count = self
+            .events
+            .iter()
+            .filter(|event| matches!(event.kind, EventKind::Confirmed { .. }))
+            .count();
+        if self.setup.retention.is_some() && missed.len() * FAULTS_PER_TOLERATED_MISS <= count {
+            self.facts.extend(missed);
+        } else {
+            self.invalid.extend(missed);
+        }
+        let began =
+            self.events.iter().find(|event| matches!(event.kind, EventKind::Injecting { .. }));
+        let finished = self.events.iter().find(|event| matches!(event.kind, EventKind::Finished));
+        if let (Some(began), Some(finished)) = (began, finished) {
+            let hours = finished.at.saturating_duration_since(began.at).as_secs_f64() / 3600.0;
+            self.facts.push(format!("{count} faults, {:.0} an hour", count as f64 / hours));
+        }
+        let minimum = match (self.setup.fault, self.setup.seconds >= LONG_SECONDS) {
+            (Fault::None, _) => 0,
+            (Fault::Snapshot, _) => 1,
+            (_, true) => MIN_FAULTS,
+            (_, false) => 1,
+        };
+        if count < minimum {
+            self.invalid
+                .push(format!("{count} faults took effect, at least {minimum} are required"));
+        }
+        if !self.events.iter().any(|event| matches!(event.kind, EventKind::Hashes { .. })) {
+            self.invalid.push("the members' hashes were never compared".to_owned());
+        }
+        self.check_storage_faults();
+        if !self.events.iter().any(|event| matches!(event.kind, EventKind::Finished)) {
+            self.invalid.push("the run did not finish".to_owned());
+        }
+        count
+    }
+
+    /// Checks that at least one power cut lost data, and that at least one damaged file was detected.
+    fn check_storage_faults(&mut self) {
+        let (mut cut, mut lost, mut checked, mut refused) = (0, 0, 0, 0);
+        for event in self.events {
+            match &event.kind {
+                EventKind::PowerLost { members, lost: members_with_loss } => {
+                    cut += members;
+                    lost += members_with_loss;
+                }
+                EventKind::Damaged { files, refused: was_refused } => {
+                    let is_checked =
+                        |file: &String| CHECKSUMMED_FILES.iter().any(|part| file.contains(part));
+                    checked += usize::from(files.iter().any(is_checked));
+                    refused += usize::from(*was_refused);
+                }
+                _ => {}
+            }
+        }
+        if cut > 0 {
+            self.facts.push(format!("{lost} of {cut} power cuts lost a write that was not synced"));
+            if lost == 0 {
+                self.invalid.push("no power cut lost a write that was not synced".to_owned());
+            }
+        }
+        if checked > 0 {
+            self.facts.push(format!("{refused} starts on damaged files refused"));
+            if refused == 0 {
+                self.invalid.push(
+                    "no start was refused, though files that are checked were damaged".to_owned(),
+                );
+            }
+        }
+    }
+
+    /// Returns the members' resource usage, and checks that it did not grow in a long run.
+    fn check_resources(&mut self, samples: &[Sample]) -> Vec<Usage> {
+        let at =
+            |wanted: fn(&EventKind) -> bool| self.events.iter().find(|event| wanted(&event.kind));
+        let from = at(|kind| matches!(kind, EventKind::Baseline)).map(|event| event.at);
+        let until = at(|kind| matches!(kind, EventKind::Finished)).map(|event| event.at);
+        let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
+        let usages = usages(samples, from, until);
+        if self.setup.retention.is_some() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
+            match growth(&usages, self.setup.members) {
+                Ok(grown) => self.violations.extend(grown),
+                Err(reason) => self.invalid.push(reason),
+            }
+        }
+        usages
+    }
+
+    fn check_clients(&mut self) {
+        for line in self.lines {
+            match line {
+                Line::Failed { what } => self.violations.push(what.clone()),
+                Line::Differs { member, witnessed } => self.violations.push(format!(
+                    "members report different histories: member {member} at {}: {:?}",
+                    witnessed.revision, witnessed.changes
+                )),
+                _ => {}
+            }
+        }
+    }
+
+    fn clock(&self) -> WallClock {
+        let faults = faults(self.events).into_iter();
+        WallClock {
+            seen: seen(self.lines),
+            faults: faults.map(|(_, from, to)| (since_origin(from), since_origin(to))).collect(),
+            limits: holders::LIMITS,
+            end: since_origin(self.events.last().expect("the setup is recorded").at),
+        }
+    }
+
+    /// Adds the result of a check to the judgement, and returns its summary.
+    fn report<S: fmt::Debug>(&mut self, (summary, violations): (S, Vec<Violation>)) -> S {
+        self.violations.extend(violations.iter().map(ToString::to_string));
+        self.facts.push(format!("{summary:?}"));
+        summary
+    }
+
+    fn check_workload(&mut self) {
+        let calls = calls(self.lines);
+        match self.setup.workload {
+            Workload::Register => {
+                self.report(load::check(&calls, &changes(self.lines, load::PREFIX)));
+            }
+            Workload::Txn => self.check_txns(&calls),
+            Workload::Watch => self.check_watches(calls),
+            Workload::Lease => self.check_leases(&calls),
+            Workload::Lock | Workload::Election | Workload::Session => self.check_locks(calls),
+            Workload::Member => self.check_membership(&calls),
+            Workload::Command => self.check_jobs(),
+        }
+    }
+
+    fn check_jobs(&mut self) {
+        let (mut jobs, mut disturbances) = (Vec::new(), BTreeMap::<_, usize>::new());
+        for line in self.lines {
+            match line {
+                Line::Job(job) => jobs.push(job),
+                Line::Disturbed(disturbance) => *disturbances.entry(disturbance).or_default() += 1,
+                _ => {}
+            }
+        }
+        // Availability is checked during each fault that leaves a majority.
+        let has_majority = |from, until| {
+            let mut during = self.events.iter().filter(|event| (from..=until).contains(&event.at));
+            during.any(|event| matches!(event.kind, EventKind::Availability { .. }))
+        };
+        let outages =
+            faults(self.events).into_iter().filter(|(_, from, until)| !has_majority(*from, *until));
+        let outages: Vec<_> =
+            outages.map(|(_, from, until)| (since_origin(from), since_origin(until))).collect();
+        let finished = self.events.iter().find(|event| matches!(event.kind, EventKind::Finished));
+        let end = finished.map(|event| since_origin(event.at)).unwrap_or_default();
+        let (summary, violations) = command::check(jobs, &outages, end);
+        self.violations.extend(violations);
+        self.facts.push(format!("{summary:?}, disturbed: {disturbances:?}"));
+        if disturbances.is_empty() {
+            self.invalid.push("no wrapper was disturbed".to_owned());
+        }
+    }
+
+    fn check_keys(&mut self, calls: &[Call], prefix: &str) {
+        self.report(holdfast_rules::check_keys(&History::new(calls, &changes(self.lines, prefix))));
+    }
+
+    fn check_txns(&mut self, calls: &[Call]) {
+        self.check_keys(calls, txn::PREFIX);
+        if let Err(violation) = check_balances(calls, txn::ACCOUNTS, txn::TOTAL) {
+            self.violations.push(violation.to_string());
+        }
+    }
+
+    fn check_watches(&mut self, puts: Vec<Call>) {
+        let mut recorded = watchers::Recorded { puts, ..Default::default() };
+        let mut ended = false;
+        for line in self.lines {
+            match line {
+                Line::Watched { witness: true, record } => recorded.witnesses.push(record.clone()),
+                Line::Watched { witness: false, record } => recorded.readers.push(record.clone()),
+                Line::End { revision, compacted, caught_up_ms } => {
+                    ended = true;
+                    (recorded.last, recorded.compacted) = (*revision, *compacted);
+                    if *caught_up_ms > CATCH_UP_LIMIT_MS {
+                        let violation = format!("the last watch caught up after {caught_up_ms} ms");
+                        self.violations.push(violation);
+                    }
+                }
+                _ => {}
+            }
+        }
+        if !ended {
+            self.invalid.push("the watches did not finish".to_owned());
+            return;
+        }
+        match recorded.check() {
+            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", recorded.last)),
+            Err(violation) => self.violations.push(violation),
+        }
+    }
+
+    fn check_leases(&mut self, calls: &[Call]) {
+        let mut clock = self.clock();
+        // A new leader may restart the TTL, even without a fault.
+        let elections = self
+            .events
+            .iter()
+            .filter(|event| matches!(event.kind, EventKind::LeaderChanged { .. }));
+        clock
+            .faults
+            .extend(elections.map(|event| (since_origin(event.at), since_origin(event.at))));
+        let changes = changes(self.lines, lease::PREFIX);
+        let (summary, violations) = holdfast_rules::check(&History::new(calls, &changes), &clock);
+        let expired = self.report((summary.leases, violations)).expired;
+        if expired < 10 {
+            self.invalid.push(format!("only {expired} leases expired"));
+        }
+    }
+
+    fn check_membership(&mut self, calls: &[Call]) {
+        self.check_keys(calls, member::PREFIX);
+        let assumptions = Assumptions {
+            permanent_voters: &[],
+            learners_start: false,
+            final_lists: self.setup.members,
+        };
+        match membership::check(calls, assumptions) {
+            Ok(summary) => {
+                let minimum = summary.adds.min(summary.updates).min(summary.removals);
+                if minimum < MIN_CHANGES {
+                    self.invalid.push(format!("{minimum} adds, updates or removals"));
+                }
+                self.facts.push(format!("{summary:?}"));
+            }
+            Err(found) => self.violations.extend(found),
+        }
+    }
+
+    fn check_locks(&mut self, calls: Vec<Call>) {
+        let changes = changes(self.lines, holders::PREFIX);
+        let summary =
+            self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
+        if summary.waiters.waited < 20 {
+            self.invalid.push(format!("only {} grants waited", summary.waiters.waited));
+        }
+        if self.setup.workload == Workload::Election {
+            let observed =
+                self.lines.iter().filter(|line| matches!(line, Line::Uncounted(_))).count();
+            if observed < 20 {
+                self.invalid.push(format!("the observers received only {observed} leaders"));
+            }
+        }
+        if self.setup.workload == Workload::Session {
+            let missing = summary.sessions.missing();
+            self.invalid.extend(missing.map(|what| format!("the sessions had no {what}")));
+        }
+        self.report_wake_ups(&summary);
+    }
+
+    /// Reports wake-up latencies, and the longest time in which two clients assumed they held one lock.
+    fn report_wake_ups(&mut self, summary: &Summary) {
+        let mut latencies = summary.waiters.wake_ups.0.clone();
+        latencies.sort_unstable();
+        if let Some(longest) = latencies.last() {
+            let percentile = latencies[(latencies.len() - 1) * WAKE_UP_PERCENTILE / 100];
+            self.facts.push(format!(
+                "from release to grant, without faults: {WAKE_UP_PERCENTILE} % within {} ms, longest {} ms",
+                millis(percentile),
+                millis(*longest)
+            ));
+        }
+        let overlap = millis(summary.locks.overlap);
+        self.facts.push(format!(
+            "longest time in which two clients assumed they held the same lock: {overlap} ms"
+        ));
+    }
+}
+
+fn seconds(at: Instant) -> String {
+    format!("{:.1} s", holdfast_e2e::timestamp::micros(at) as f64 / 1e6)
+}
+
+#[cfg(test)]
+#[path = "verdict_tests.rs"]
+mod tests;

@@ -1,0 +1,267 @@
+//! Verdicts on a correct record and on records with injected defects.
+
+use std::time::Duration;
+
+use holdfast_e2e::timestamp;
+use holdfast_rules::{Change, Pair, Request, Response};
+
+use super::*;
+use crate::witness::Witnessed;
+
+const KEY: &str = "load/k";
+
+fn at(millis: u64) -> Instant {
+    timestamp::at(millis * 1000)
+}
+
+fn call(member: usize, began_ms: u64, request: Request, response: Response) -> Line {
+    let [began, ended] = [began_ms, began_ms + 5].map(Duration::from_millis);
+    Line::Call(Call { member: Some(member), request, response, began, ended })
+}
+
+fn event(millis: u64, kind: EventKind) -> Event {
+    Event { at: at(millis), kind }
+}
+
+/// A run of `register` with one kill, 100 puts a second before it, and nothing wrong.
+fn good() -> (Vec<Line>, Vec<Event>) {
+    let setup = Setup {
+        workload: Workload::Register,
+        fault: Fault::Kill,
+        seconds: 10,
+        members: 3,
+        seed: 7,
+        least_rate: 50.0,
+        treat_serializable_as_linearizable: false,
+        rate: None,
+        retention: None,
+        binary: String::new(),
+        version: String::new(),
+        released: None,
+    };
+    let mut lines = Vec::new();
+    for n in 0..500 {
+        let (began, revision) = (n * 10, i64::try_from(n).expect("the number fits") + 2);
+        let value = format!("v{n}");
+        let request = Request::Put { key: KEY.to_owned(), value: value.clone(), lease: 0 };
+        let response = Response::Done { revision };
+        lines.push(call(0, began, request, response));
+        let change = Change {
+            key: KEY.to_owned(),
+            value,
+            revision,
+            deleted: false,
+            create_revision: 2,
+            version: revision - 1,
+            lease: 0,
+        };
+        let seen = vec![began * 1000 + 4000; 3];
+        lines.push(Line::Revision(Witnessed { revision, changes: vec![change], seen }));
+    }
+    let hashes = vec![Some((1, -1)), Some((1, -1)), Some((1, -1))];
+    let events = vec![
+        event(0, EventKind::Setup(setup)),
+        event(0, EventKind::Baseline),
+        event(5000, EventKind::Injecting { fault: Fault::Kill, leader: 0 }),
+        event(5001, EventKind::Injected { targets: vec![0], description: String::new() }),
+        event(6000, EventKind::Availability { serving: 2, required: 2, limit_ms: 10_000 }),
+        event(7000, EventKind::Confirmed { by: String::new() }),
+        event(7001, EventKind::Healed { description: String::new() }),
+        event(8000, EventKind::Serving),
+        event(8100, EventKind::Hashes { revision: 3, hashes }),
+        event(10_000, EventKind::Finished),
+    ];
+    (lines, events)
+}
+
+fn verdict(lines: &[Line], events: &[Event]) -> Verdict {
+    judge(lines, events, &[]).expect("it is a record").verdict
+}
+
+fn read(began: u64, revision: i64, mod_revision: i64, value: &str) -> Line {
+    let request = Request::Get { key: KEY.to_owned(), serializable: false };
+    let pairs = vec![Pair { key: KEY.to_owned(), mod_revision, value: value.to_owned() }];
+    call(1, began, request, Response::Found { revision, pairs })
+}
+
+#[test]
+fn a_good_record_passes_and_is_the_same_when_it_is_read_back() {
+    let (lines, events) = good();
+    let judgement = judge(&lines, &events, &[]).expect("it is a record");
+    assert_eq!((judgement.verdict, judgement.faults), (Verdict::Passed, 1), "{judgement:?}");
+    assert!((judgement.rate - 100.0).abs() < 1.0, "{judgement:?}");
+    let dir = std::env::temp_dir().join(format!("holdfast-faults-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).expect("a directory");
+    let (history, nemesis) = (dir.join("h"), dir.join("n"));
+    crate::record::write(&history, &lines).expect("written");
+    crate::record::write(&nemesis, &events).expect("written");
+    let read: (Vec<Line>, Vec<Event>) = (
+        crate::record::read(&history).expect("read"),
+        crate::record::read(&nemesis).expect("read"),
+    );
+    std::fs::remove_dir_all(&dir).expect("removed");
+    assert_eq!(judge(&read.0, &read.1, &[]).expect("a record"), judgement);
+}
+
+#[test]
+fn a_wrong_response_is_a_violation() {
+    let (good, events) = good();
+    let with = |line| [&good[..], &[line]].concat();
+    assert_eq!(verdict(&with(read(5000, 501, 501, "v499")), &events), Verdict::Passed);
+    // A stale read, an invented value, a failed client, and a member with another history.
+    assert_eq!(verdict(&with(read(5000, 400, 400, "v398")), &events), Verdict::Violated);
+    assert_eq!(verdict(&with(read(5000, 501, 501, "other")), &events), Verdict::Violated);
+    let failed = Line::Failed { what: "no answer".to_owned() };
+    assert_eq!(verdict(&with(failed), &events), Verdict::Violated);
+    let witnessed = Witnessed { revision: 600, changes: vec![], seen: vec![0] };
+    assert_eq!(verdict(&with(Line::Differs { member: 2, witnessed }), &events), Verdict::Violated);
+}
+
+#[test]
+fn an_outage_or_a_hash_mismatch_is_a_violation() {
+    let (lines, good) = good();
+    let hashes = vec![Some((1, -1)), Some((2, -1)), None];
+    for kind in [
+        EventKind::Availability { serving: 1, required: 2, limit_ms: 10_000 },
+        EventKind::NotServing { members: vec![1], limit_ms: 20_000 },
+        EventKind::Hashes { revision: 3, hashes },
+    ] {
+        let events = [&good[..9], &[event(9000, kind)], &good[9..]].concat();
+        assert_eq!(verdict(&lines, &events), Verdict::Violated);
+    }
+}
+
+#[test]
+fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
+    let (lines, good) = good();
+    let without = |at: usize| [&good[..at], &good[at + 1..]].concat();
+    // No fault took effect; the hashes were never compared; it did not finish.
+    assert_eq!(verdict(&lines, &without(5)), Verdict::Invalid);
+    assert_eq!(verdict(&lines, &without(8)), Verdict::Invalid);
+    assert_eq!(verdict(&lines, &without(9)), Verdict::Invalid);
+    // A fault that did not take effect beside one that did.
+    let unconfirmed = event(9000, EventKind::Unconfirmed { reason: String::new() });
+    assert_eq!(
+        verdict(&lines, &[&good[..9], &[unconfirmed], &good[9..]].concat()),
+        Verdict::Invalid
+    );
+    // A quarter of the load.
+    let few: Vec<Line> = lines
+        .iter()
+        .enumerate()
+        .filter(|(n, line)| line.span().is_none() || n % 8 == 0)
+        .map(|(_, line)| line.clone())
+        .collect();
+    let judgement = judge(&few, &good, &[]).expect("a record");
+    assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
+}
+
+#[test]
+fn incomparable_hashes_make_a_run_invalid() {
+    let (lines, mut events) = good();
+    for hashes in [vec![Some((1, -1)), Some((1, -1)), None], vec![Some((1, 5)), Some((2, -1))]] {
+        events[8].kind = EventKind::Hashes { revision: 3, hashes };
+        assert_eq!(verdict(&lines, &events), Verdict::Invalid);
+    }
+}
+
+#[test]
+fn faults_without_effect_make_a_run_invalid() {
+    let (lines, good) = good();
+    let with = |kind: &[EventKind]| {
+        let more: Vec<Event> = kind.iter().map(|kind| event(7000, kind.clone())).collect();
+        verdict(&lines, &[&good[..6], &more[..], &good[6..]].concat())
+    };
+    let cut = |lost| EventKind::PowerLost { members: 1, lost };
+    assert_eq!(with(&[cut(0), cut(0)]), Verdict::Invalid);
+    assert_eq!(with(&[cut(0), cut(1)]), Verdict::Passed);
+    let damaged =
+        |file: &str, refused| EventKind::Damaged { files: vec![file.to_owned()], refused };
+    assert_eq!(with(&[damaged("m1/data/log/1-2.log", false)]), Verdict::Invalid);
+    assert_eq!(
+        with(&[damaged("m1/data/state/CURRENT", false), damaged("m1/data/state/CURRENT", true)]),
+        Verdict::Passed
+    );
+    assert_eq!(with(&[damaged("m1/data/lock", false)]), Verdict::Passed);
+}
+
+#[test]
+fn each_kind_of_violation_has_its_examples() {
+    let violations =
+        |kind: &str, count| (0..count).map(|n| format!("{kind}: {n}")).collect::<Vec<_>>();
+    let listed = examples([violations("NoGhost", 30), violations("Lasting", 2)].concat());
+    assert_eq!(listed.len(), EXAMPLES + 3);
+    assert_eq!(listed[EXAMPLES..], ["Lasting: 0", "Lasting: 1", "NoGhost: 10 more"]);
+}
+
+#[test]
+fn refused_calls_do_not_count_as_load() {
+    let (mut lines, events) = good();
+    lines.retain(|line| line.witnessed().is_none());
+    for line in &mut lines {
+        if let Line::Call(call) = line {
+            call.response = Response::Refused { revision: 1 };
+        }
+    }
+    let judgement = judge(&lines, &events, &[]).expect("a record");
+    assert_eq!((judgement.acknowledged, judgement.rate), (0, 0.0));
+    assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
+}
+
+#[test]
+fn too_few_membership_changes_make_a_run_invalid() {
+    let (_, mut events) = good();
+    let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
+    (setup.workload, setup.least_rate) = (Workload::Member, 0.0);
+    let call =
+        |member, request| call(member, 1000, request, Response::Members { list: Vec::new() });
+    let mut lines: Vec<Line> = (0..3).map(|m| call(m, Request::FinalMembers)).collect();
+    let judgement = judge(&lines, &events, &[]).expect("it is a record");
+    assert_eq!(judgement.invalid, ["0 adds, updates or removals"]);
+    lines.push(call(0, Request::PromoteMember { id: 7 }));
+    assert_eq!(verdict(&lines, &events), Verdict::Violated);
+}
+
+/// Samples of all members, every 10 s throughout a long run. `descriptors` maps a sample's index to
+/// its descriptor count.
+fn samples(descriptors: impl Fn(u64) -> u64) -> Vec<Sample> {
+    let sample = |n: u64, member| Sample {
+        at: at(n * 10_000),
+        member,
+        memory_bytes: 50 << 20,
+        descriptors: descriptors(n),
+        disk_bytes: 50 << 20,
+    };
+    (0..GROWTH_CHECK_SECONDS / 10)
+        .flat_map(|n| (0..3).map(move |member| sample(n, member)))
+        .collect()
+}
+
+#[test]
+fn a_long_run_that_compacts_its_history_must_not_grow() {
+    let (lines, mut events) = good();
+    // A run of this length has more than one fault.
+    events.insert(9, event(9000, EventKind::Confirmed { by: String::new() }));
+    let last = events.len() - 1;
+    events[last] = event(GROWTH_CHECK_SECONDS * 1000, EventKind::Finished);
+    let (flat, growing) = (samples(|_| 40), samples(|n| 40 + 2 * n));
+    let mut setup = |seconds, retention| {
+        let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
+        (setup.seconds, setup.retention) = (seconds, retention);
+        events.clone()
+    };
+    let verdict = |events: &[Event], samples: &[Sample]| {
+        judge(&lines, events, samples).expect("it is a record")
+    };
+    let long = setup(GROWTH_CHECK_SECONDS, Some(10_000));
+    let passed = verdict(&long, &flat);
+    assert_eq!(passed.verdict, Verdict::Passed, "{passed:?}");
+    assert_eq!(passed.resources[2].descriptors.last_quarter, Some(40));
+    let violated = verdict(&long, &growing);
+    assert_eq!(violated.verdict, Verdict::Violated);
+    assert!(violated.violations.iter().all(|v| v.starts_with("growth: ")), "{violated:?}");
+    // No samples; an uncompacted history may grow; a short run proves nothing.
+    assert_eq!(verdict(&long, &[]).verdict, Verdict::Invalid);
+    assert_eq!(verdict(&setup(GROWTH_CHECK_SECONDS, None), &growing).verdict, Verdict::Passed);
+    assert_eq!(verdict(&setup(600, Some(10_000)), &growing).verdict, Verdict::Passed);
+}

@@ -1,0 +1,135 @@
+//! Starts and stops the workloads, and turns their calls into lines of the record.
+//!
+//! Clients never retry implicitly: a call without a response is recorded as unknown.
+
+pub mod command;
+pub mod lease;
+pub mod member;
+pub mod observers;
+pub mod txn;
+
+use std::path::Path;
+
+use holdfast_e2e::addresses::Addresses;
+use holdfast_e2e::holders::{LockClients, Method};
+use holdfast_e2e::load::{Load, Reads};
+use holdfast_e2e::watchers::Watchers;
+use holdfast_rules::Outcome;
+
+use crate::cell::{Setup, Workload};
+use crate::record::{Line, Span, millis};
+
+/// The numbers of lock clients and locks, chosen so that some clients always wait, but never for long.
+const HOLDERS: usize = 36;
+const NAMES: usize = 12;
+/// The same for `session`, with the number of processes, and of clients of each other kind.
+const SESSION_NAMES: usize = 6;
+const SESSIONS: usize = 4;
+const BESIDE_SESSIONS: usize = 2;
+
+const LOCKS: &[Method] = &[
+    Method::Lock,
+    Method::LockWithoutLease,
+    Method::Recipe,
+    Method::Lock,
+    Method::LockWithoutLease,
+    Method::DecimalRecipe,
+];
+/// For clusters with members of release 0.1, which ignores decimal keys.
+const HEX_LOCKS: &[Method] = &[Method::Lock, Method::LockWithoutLease, Method::Recipe];
+const CANDIDATES: &[Method] = &[Method::Campaign];
+
+/// The clients of a running workload.
+pub enum RunningWorkload {
+    Register(Load),
+    Txn(txn::Accounts),
+    Watch(Watchers),
+    Lease(lease::Clients),
+    Lock(LockClients),
+    Election(LockClients, observers::Observers),
+    Member(member::Clients),
+    Command(command::Clients),
+}
+
+impl RunningWorkload {
+    pub async fn start(
+        cluster: &Addresses,
+        setup: &Setup,
+        dir: &Path,
+    ) -> Result<RunningWorkload, String> {
+        let seed = setup.seed;
+        Ok(match setup.workload {
+            Workload::Register => {
+                let reads = match setup.treat_serializable_as_linearizable {
+                    true => Reads::Serializable,
+                    false => Reads::Linearizable,
+                };
+                RunningWorkload::Register(Load::start_paced(cluster, reads, setup.rate))
+            }
+            Workload::Txn => RunningWorkload::Txn(txn::Accounts::start(cluster, seed).await?),
+            Workload::Watch => RunningWorkload::Watch(Watchers::start(cluster, seed)),
+            Workload::Lease => RunningWorkload::Lease(lease::Clients::start(cluster, seed)),
+            Workload::Lock => {
+                let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
+                RunningWorkload::Lock(LockClients::without_witness(
+                    cluster, HOLDERS, NAMES, methods, seed,
+                ))
+            }
+            Workload::Session => {
+                let mut clients =
+                    LockClients::without_witness(cluster, LOCKS.len(), SESSION_NAMES, LOCKS, seed);
+                clients.add_hold_streams(BESIDE_SESSIONS);
+                clients.add_etcdctl(BESIDE_SESSIONS);
+                clients.add_sessions(SESSIONS);
+                RunningWorkload::Lock(clients)
+            }
+            Workload::Election => {
+                let observers = observers::Observers::start(cluster, NAMES);
+                let lock_clients =
+                    LockClients::without_witness(cluster, HOLDERS, NAMES, CANDIDATES, seed);
+                RunningWorkload::Election(lock_clients, observers)
+            }
+            Workload::Member => RunningWorkload::Member(member::Clients::start(cluster, seed)),
+            Workload::Command => {
+                RunningWorkload::Command(command::Clients::start(cluster, dir, seed)?)
+            }
+        })
+    }
+
+    /// Stops the clients and returns their record. All members must serve.
+    pub async fn stop(self, cluster: &Addresses) -> Vec<Line> {
+        let (calls, observers) = match self {
+            RunningWorkload::Register(load) => (load.stop().await, None),
+            RunningWorkload::Txn(accounts) => (accounts.stop().await, None),
+            RunningWorkload::Watch(watchers) => return stop_watchers(watchers).await,
+            RunningWorkload::Lease(clients) => (clients.stop().await, None),
+            RunningWorkload::Lock(mut lock_clients) => (lock_clients.stop().await, None),
+            RunningWorkload::Election(mut lock_clients, observers) => {
+                (lock_clients.stop().await, Some(observers))
+            }
+            RunningWorkload::Member(clients) => (clients.stop().await, None),
+            RunningWorkload::Command(clients) => return clients.stop().await,
+        };
+        let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();
+        if let Some(observers) = observers {
+            lines.extend(observers.finish(cluster).await);
+        }
+        lines
+    }
+}
+
+async fn stop_watchers(watchers: Watchers) -> Vec<Line> {
+    let recorded = watchers.stop().await;
+    let record = |witness| move |record| Line::Watched { witness, record };
+    let mut lines: Vec<Line> = recorded.witnesses.into_iter().map(record(true)).collect();
+    lines.extend(recorded.readers.into_iter().map(record(false)));
+    lines.extend(recorded.puts.into_iter().map(Line::Uncounted));
+    lines.extend(recorded.calls.iter().map(|call| {
+        let outcome = if call.done { Outcome::Done } else { Outcome::Unknown };
+        let (began, ended) = (call.began, call.ended);
+        Line::Wrote(Span { member: Some(call.member), began, ended, outcome })
+    }));
+    let caught_up_ms = millis(recorded.caught_up);
+    lines.push(Line::End { revision: recorded.last, compacted: recorded.compacted, caught_up_ms });
+    lines
+}
