@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use futures::stream::BoxStream;
+use holdfast_harness::Proxy;
 use openraft::alias::CommittedLeaderIdOf;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::storage::RaftLogStorage;
-use tokio::io::AsyncReadExt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tonic::{Request, Response, Streaming};
 
 use super::*;
@@ -150,32 +150,6 @@ async fn serve(receiver: &Receiver) -> SocketAddr {
     address
 }
 
-/// A proxy for `target`. Its connections break after the given numbers of bytes, one after another. Later
-/// ones do not break.
-async fn unreliable_proxy(target: SocketAddr, breaks: Vec<u64>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
-        let mut breaks = breaks.into_iter();
-        loop {
-            let (near, _) = listener.accept().await.unwrap();
-            let far = TcpStream::connect(target).await.unwrap();
-            let length = breaks.next().unwrap_or(u64::MAX);
-            tokio::spawn(async move {
-                let (near_reader, mut near_writer) = near.into_split();
-                let (mut far_reader, mut far_writer) = far.into_split();
-                let mut near_reader = near_reader.take(length);
-                // Both directions are closed when either has ended.
-                tokio::select! {
-                    _ = tokio::io::copy(&mut near_reader, &mut far_writer) => {}
-                    _ = tokio::io::copy(&mut far_reader, &mut near_writer) => {}
-                }
-            });
-        }
-    });
-    address
-}
-
 async fn send(to: SocketAddr, snapshot: SnapshotOf) -> Vote {
     let links = Links::new(ClusterId(1), MemberId(1), Arc::new(ManualClock::default()));
     let node = PeerNode { name: "peer".to_owned(), peer_urls: vec![format!("http://{to}")] };
@@ -205,9 +179,10 @@ async fn a_snapshot_resumes_after_its_connection_breaks() {
     // The very first connection must deliver a chunk, because otherwise openraft decides when to try again.
     let breaks = vec![3_000_000, 1_500_000, 200, 2_200_000, 40_000];
     let connections = breaks.len() + 1;
-    let link = unreliable_proxy(serve(&receiver).await, breaks).await;
+    let link = Proxy::start(serve(&receiver).await).await;
+    link.break_after(breaks);
     let retention = Arc::default();
-    let vote = send(link, snapshot_of(&member, 7, &retention)).await;
+    let vote = send(link.address().parse().unwrap(), snapshot_of(&member, 7, &retention)).await;
     assert_eq!(vote, Vote::new_committed(1, 1));
     assert_eq!(*receiver.installed.lock().unwrap(), [member.machine.hash()]);
     assert_eq!(*receiver.chunks.lock().unwrap(), (0..chunks).collect::<Vec<_>>());

@@ -2,8 +2,7 @@
 //!
 //! `CATCH_UP_MIB` sets the size of the data. The test prints what it measured.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,10 +11,8 @@ use holdfast_e2e::traffic::call_concurrently;
 use holdfast_e2e::variables::size;
 use holdfast_e2e::wire::WireClient;
 use holdfast_e2e::{Cluster, target_is_etcd};
+use holdfast_harness::Proxy;
 use rand::RngCore;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 
 const FOLLOWER: usize = 2;
 const VALUE_BYTES: usize = 64 << 10;
@@ -30,38 +27,6 @@ const PURGED_LOG_FILES: usize = 4;
 /// The load is one write of this size after each pause.
 const LOAD_BYTES: usize = 8 << 10;
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
-
-/// Passes requests on to `port` at `rate`.
-async fn proxy(listener: TcpListener, port: u16, rate: Arc<AtomicU64>) {
-    let mut connections = JoinSet::new();
-    loop {
-        let (mut from, _) = listener.accept().await.expect("a connection");
-        let rate = rate.clone();
-        connections.spawn(async move {
-            let mut to = TcpStream::connect(("127.0.0.1", port)).await?;
-            from.set_nodelay(true).and(to.set_nodelay(true))?;
-            let ((mut requests, mut to_caller), (mut answers, mut to_member)) =
-                (from.split(), to.split());
-            let forward = async {
-                let (mut buffer, mut owed) = (vec![0; 64 << 10], Duration::ZERO);
-                while let count @ 1.. = requests.read(&mut buffer).await? {
-                    to_member.write_all(&buffer[..count]).await?;
-                    owed +=
-                        Duration::from_secs_f64(count as f64 / rate.load(Ordering::Relaxed) as f64);
-                    // Shorter pauses are below the timer's resolution.
-                    if owed >= Duration::from_millis(10) {
-                        tokio::time::sleep(std::mem::take(&mut owed)).await;
-                    }
-                }
-                Ok(0)
-            };
-            tokio::select! {
-                ended = tokio::io::copy(&mut answers, &mut to_caller) => ended,
-                ended = forward => ended,
-            }
-        });
-    }
-}
 
 fn random_bytes(length: usize) -> Bytes {
     let mut bytes = vec![0; length];
@@ -125,10 +90,8 @@ async fn a_slow_follower_catches_up_by_the_log_and_by_the_state() {
     // The leader must stay, although this machine may be busy.
     let mut cluster = Cluster::prepare(3, &[&quota, "--election-timeout=3000"]);
     cluster.extend_deadline(4 * limit);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    cluster.advertise_peer(FOLLOWER, &format!("http://{}", listener.local_addr().expect("bound")));
-    let (rate, mut tasks) = (Arc::new(AtomicU64::new(FASTER)), JoinSet::new());
-    tasks.spawn(proxy(listener, cluster.peer_port(FOLLOWER), rate.clone()));
+    let proxy = Proxy::start(format!("127.0.0.1:{}", cluster.peer_port(FOLLOWER))).await;
+    cluster.advertise_peer(FOLLOWER, &proxy.url());
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let status = cluster.client(0).await.status().await.expect("a status");
@@ -136,23 +99,23 @@ async fn a_slow_follower_catches_up_by_the_log_and_by_the_state() {
     cluster.client(leader).await.move_leader(first).await.expect("member 0 leads");
     let state = state_name(&cluster);
 
-    rate.store(SLOW, Ordering::Relaxed);
+    proxy.throttle_requests(SLOW);
     fill(&cluster, 0..lag_mib).await;
     let lag = revision(&cluster, 0).await - revision(&cluster, FOLLOWER).await;
     let lag_seen_mib = usize::try_from(lag).expect("not ahead") / VALUES_PER_MIB;
     assert!(lag_seen_mib >= lag_mib / 2, "the follower lags by only {lag_seen_mib} MiB");
-    rate.store(FASTER, Ordering::Relaxed);
+    proxy.throttle_requests(FASTER);
     catch_up_under_load(&cluster, limit, &format!("{lag_seen_mib} MiB from the log")).await;
     assert_eq!(state_name(&cluster), state, "the log was not kept for the follower");
 
     // With enough data, the log exceeds its limit here. Otherwise it is purged when the follower is down.
-    rate.store(SLOW, Ordering::Relaxed);
+    proxy.throttle_requests(SLOW);
     fill(&cluster, lag_mib..total_mib).await;
     cluster.kill(FOLLOWER);
     let log = cluster.data_dir(0).join("log");
     let is_purged = || std::fs::read_dir(&log).expect("a log").count() <= PURGED_LOG_FILES;
     eventually(limit, "a purge of the log", || async { is_purged().then_some(()) }).await;
-    rate.store(FASTER, Ordering::Relaxed);
+    proxy.throttle_requests(FASTER);
     cluster.spawn(FOLLOWER);
     catch_up_under_load(&cluster, limit, &format!("{total_mib} MiB from the state")).await;
     assert_ne!(state_name(&cluster), state, "the follower received no snapshot");

@@ -13,9 +13,8 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::proxy::Proxy;
 use crate::{
-    Running, WAITS, code, holdfast, is_etcd, member, program, queued, revoke, run, signal,
+    Proxy, Running, WAITS, code, holdfast, is_etcd, member, program, queued, revoke, run, signal,
 };
 
 /// Prints its key and the id of its parent, and runs the script `$1` in each place that a process can go to: the

@@ -11,7 +11,6 @@ mod jobs;
 mod listings;
 mod modes;
 mod outages;
-mod proxy;
 mod saves;
 mod terminal;
 mod transfers;
@@ -26,15 +25,13 @@ use holdfast::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast::pb::etcdserverpb::{LeaseRevokeRequest, RangeRequest};
 use holdfast::pb::holdfastpb::locks_client::LocksClient;
 use holdfast::pb::holdfastpb::{GetRequest, Lock, Place};
-use holdfast_harness::Cluster;
 use holdfast_harness::ports::Port;
 use holdfast_harness::program::{etcd, program};
+use holdfast_harness::{Cluster, Proxy};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tonic::transport::Channel;
-
-use proxy::Proxy;
 
 /// How long anything here may take.
 const LIMIT: Duration = Duration::from_secs(30);

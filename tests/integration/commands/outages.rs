@@ -13,8 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::proxy::Proxy;
-use crate::{LIMIT, Running, WAITS, holdfast, is_etcd, member, member_with, queued, revoke};
+use crate::{LIMIT, Proxy, Running, WAITS, holdfast, is_etcd, member, member_with, queued, revoke};
 
 /// Both commands, on the names `a` and `b`.
 const COMMANDS: [&[&str]; 2] = [&["lock", "a"], &["elect", "b", "v"]];
@@ -117,7 +116,7 @@ async fn closed_connections_change_nothing() {
 async fn a_holder_replaces_a_connection_that_stays_silent() {
     let (_cluster, at) = member().await;
     let keeps = async |command: &[&str]| {
-        let mut proxy = Proxy::start(&at).await;
+        let proxy = Proxy::start(&at).await;
         let mut running =
             Running::spawn(&proxy.address(), &[command, &["--", "sh", "-c", WAITS]].concat());
         running.line().await.expect("the key");
@@ -229,7 +228,7 @@ async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
     let mut proxies = Vec::new();
     for member in 0..2 {
         let proxy = Proxy::start(&format!("127.0.0.1:{}", cluster.peer_port(member))).await;
-        cluster.advertise_peer(member, &format!("http://{}", proxy.address()));
+        cluster.advertise_peer(member, &proxy.url());
         proxies.push(proxy);
     }
     cluster.start_all().await;

@@ -5,8 +5,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 
-use tokio::net::TcpStream;
-
 use super::*;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::{PutRequest, RangeRequest};
@@ -46,60 +44,10 @@ fn id(member: &Running) -> MemberId {
     member.node().identity().member_id
 }
 
-/// A proxy in front of a member's peer port.
-struct Proxy {
-    url: String,
-    cut: watch::Sender<u64>,
-    _tasks: JoinSet<()>,
-}
-
-impl Proxy {
-    async fn before(target: SocketAddr) -> Proxy {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let cut = watch::Sender::new(0);
-        let cuts = cut.clone();
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut connections = JoinSet::new();
-            loop {
-                let (mut from, _) = listener.accept().await.unwrap();
-                let mut cut = cuts.subscribe();
-                connections.spawn(async move {
-                    let Ok(mut to) = TcpStream::connect(target).await else { return };
-                    let through = tokio::io::copy_bidirectional(&mut from, &mut to);
-                    tokio::select! {
-                        _ = through => {}
-                        _ = cut.changed() => {}
-                    }
-                });
-            }
-        });
-        Proxy { url, cut, _tasks: tasks }
-    }
-
-    /// Breaks all open connections. New ones are accepted.
-    fn cut(&self) {
-        self.cut.send_modify(|cuts| *cuts += 1);
-    }
-}
-
-/// Starts three members that are connected through proxies.
-async fn proxied() -> (Vec<Running>, Vec<Proxy>) {
-    let mut proxies = Vec::new();
-    // A check of the leader may take a tenth of the election timeout, and this machine may be busy.
-    let members = cluster_of(3, &["--election-timeout=10000"], async |setup| {
-        let proxy = Proxy::before(setup.peer).await;
-        setup.peer_url.clone_from(&proxy.url);
-        proxies.push(proxy);
-    })
-    .await;
-    (members, proxies)
-}
-
 #[tokio::test]
 async fn broken_connections_do_not_depose_a_running_leader() {
-    let (members, proxies) = proxied().await;
+    // A check of the leader may take a tenth of the election timeout, and this machine may be busy.
+    let (members, proxies) = proxied(&["--election-timeout=10000"]).await;
     let leader = leader_of(&members).await;
     let role = members[leader].node().role();
     let followers: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
@@ -108,7 +56,7 @@ async fn broken_connections_do_not_depose_a_running_leader() {
     for (round, cut) in [&followers[..1], &followers[..]].iter().cycle().take(20).enumerate() {
         let check_count = |member: &usize| members[*member].node().failover().leader_checks.get();
         let before: Vec<u64> = cut.iter().map(check_count).collect();
-        cut.iter().for_each(|member| proxies[*member].cut());
+        cut.iter().for_each(|member| proxies[*member].close_connections());
         seen("the followers check the leader", || {
             cut.iter()
                 .zip(&before)

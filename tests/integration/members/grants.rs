@@ -1,7 +1,5 @@
 //! Locks that are granted while messages between the leader and the client are delayed, or a member stops.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
@@ -38,57 +36,11 @@ async fn unlock(channel: &Channel, lease: i64) {
     LockClient::new(channel.clone()).unlock(UnlockRequest { key }).await.unwrap();
 }
 
-/// A proxy in front of a member's peer port that can hold back the member's answers.
-struct DelayProxy {
-    held: watch::Sender<bool>,
-    _tasks: JoinSet<()>,
-}
-
-impl DelayProxy {
-    async fn before(setup: &mut MemberSetup) -> DelayProxy {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        setup.peer_url = format!("http://{}", listener.local_addr().unwrap());
-        let (target, held) = (setup.peer, watch::Sender::new(false));
-        let holds = held.clone();
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut connections = JoinSet::new();
-            loop {
-                let (from, _) = listener.accept().await.unwrap();
-                let mut held = holds.subscribe();
-                connections.spawn(async move {
-                    let Ok(to) = TcpStream::connect(target).await else { return };
-                    let (mut client_reader, mut client_writer) = from.into_split();
-                    let (mut server_reader, mut server_writer) = to.into_split();
-                    let answers = async {
-                        let mut buffer = vec![0; 64 << 10];
-                        while let Ok(count @ 1..) = server_reader.read(&mut buffer).await {
-                            if held.wait_for(|held| !held).await.is_err()
-                                || client_writer.write_all(&buffer[..count]).await.is_err()
-                            {
-                                return;
-                            }
-                        }
-                    };
-                    // Both directions are closed when either has ended.
-                    tokio::select! {
-                        _ = tokio::io::copy(&mut client_reader, &mut server_writer) => {}
-                        () = answers => {}
-                    }
-                });
-            }
-        });
-        DelayProxy { held, _tasks: tasks }
-    }
-}
-
 /// The leader's answer arrives after the lease has ended and the next caller has the lock.
 #[tokio::test]
 async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
     const TTL: i64 = 6;
-    let mut proxies = Vec::new();
-    let members =
-        cluster_of(3, &[], async |setup| proxies.push(DelayProxy::before(setup).await)).await;
+    let (members, proxies) = proxied(&[]).await;
     let leader = leader_of(&members).await;
     let (proxy, follower, leader) =
         (&proxies[leader], &members[(leader + 1) % 3], &members[leader]);
@@ -110,7 +62,7 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
         let call = waits(follower, late, 2).await;
         let joined = tokio::time::Instant::now();
         await_waiters(1).await;
-        proxy.held.send_replace(true);
+        proxy.hold_answers(true);
         unlock(&channel, first).await;
         await_waiters(0).await;
         let mut leases = LeaseClient::new(channel.clone());
@@ -119,7 +71,7 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
         let (node, key) = (follower.node(), format!("m/{next:x}"));
         eventually(node, "the next holder", || node.view().get(key.as_bytes())).await;
         tokio::time::sleep_until(joined + held_back).await;
-        proxy.held.send_replace(false);
+        proxy.hold_answers(false);
         let refused = within("an answer", call).await.unwrap().unwrap_err();
         let text = "mutex: session is expired";
         assert_eq!((refused.code(), refused.message()), (Code::Unknown, text));

@@ -1,8 +1,5 @@
 //! Leases, holds and tokens on a follower that reaches the leader, but receives no entries.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-
 use super::auth::{by, guard};
 use super::failover::leader_of;
 use super::locks::Hold;
@@ -19,11 +16,9 @@ use crate::types::{KeyRange, LeaseId};
 /// A cluster with a proxy in front of each peer port.
 struct Proxied {
     members: Vec<Running>,
-    /// For each member: whether its proxy holds back what is sent to it.
-    held: Vec<watch::Sender<bool>>,
+    proxies: Vec<Proxy>,
     leader: usize,
     follower: usize,
-    _proxies: JoinSet<()>,
 }
 
 impl Proxied {
@@ -33,45 +28,13 @@ impl Proxied {
     }
 
     async fn start_with(flag: &str) -> Proxied {
-        let (mut held, mut proxies) = (Vec::new(), JoinSet::new());
-        let members = cluster_of(3, &[flag], async |setup| {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            setup.peer_url = format!("http://{}", listener.local_addr().unwrap());
-            let (sender, receiver) = watch::channel(false);
-            held.push(sender);
-            proxies.spawn(proxy(listener, setup.peer, receiver));
-        })
-        .await;
+        let (members, proxies) = proxied(&[flag]).await;
         let leader = leader_of(&members).await;
-        Proxied { members, held, leader, follower: (leader + 1) % 3, _proxies: proxies }
+        Proxied { members, proxies, leader, follower: (leader + 1) % 3 }
     }
 
     fn set_lagging(&self, is_lagging: bool) {
-        self.held[self.follower].send_replace(is_lagging);
-    }
-}
-
-async fn proxy(listener: TcpListener, target: SocketAddr, held: watch::Receiver<bool>) {
-    let mut connections = JoinSet::new();
-    loop {
-        let (mut from, _) = listener.accept().await.unwrap();
-        let mut held = held.clone();
-        connections.spawn(async move {
-            let Ok(mut to) = TcpStream::connect(target).await else { return };
-            let (mut requests, mut to_caller) = from.split();
-            let (mut answers, mut to_member) = to.split();
-            let forward = async {
-                let mut buffer = vec![0; 64 << 10];
-                while let Ok(count @ 1..) = requests.read(&mut buffer).await
-                    && held.wait_for(|held| !held).await.is_ok()
-                    && to_member.write_all(&buffer[..count]).await.is_ok()
-                {}
-            };
-            tokio::select! {
-                _ = tokio::io::copy(&mut answers, &mut to_caller) => {}
-                () = forward => {}
-            }
-        });
+        self.proxies[self.follower].hold_requests(is_lagging);
     }
 }
 
@@ -123,7 +86,7 @@ async fn a_renewal_waits_for_only_one_of_the_large_writes_of_all_members() {
     let nodes = [0, 1, 2].map(|n| cluster.members[(cluster.leader + n) % 3].node());
     let leader = nodes[0];
     let (revision, index) = (leader.header().revision, leader.status().raft_index);
-    let hold = |held| [1, 2].map(|n| cluster.held[(cluster.leader + n) % 3].send_replace(held));
+    let hold = |held| [1, 2].map(|n| cluster.proxies[(cluster.leader + n) % 3].hold_requests(held));
     hold(true);
     let writes = nodes.iter().cycle().take(9);
     let writes = writes.map(|node| node.propose(None, Command::Put(put("k", &"x".repeat(LARGE)))));

@@ -42,6 +42,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
+use holdfast_harness::Proxy;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -150,6 +151,18 @@ async fn cluster_of(
     let starts = starts
         .map(|(n, (listeners, setup))| launch(format!("m{n}"), listeners, setup, &initial, flags));
     within("a cluster", futures::future::join_all(starts)).await
+}
+
+/// Starts three members, with a proxy in front of each one's peer port.
+async fn proxied(flags: &[&str]) -> (Vec<Running>, Vec<Proxy>) {
+    let mut proxies = Vec::new();
+    let members = cluster_of(3, flags, async |setup| {
+        let proxy = Proxy::start(setup.peer).await;
+        setup.peer_url = proxy.url();
+        proxies.push(proxy);
+    })
+    .await;
+    (members, proxies)
 }
 
 /// A listener without TLS.

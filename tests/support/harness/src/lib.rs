@@ -16,7 +16,9 @@ mod limits;
 pub mod ports;
 mod process;
 pub mod program;
+mod proxy;
 pub mod wait;
 
 pub use cluster::{Cluster, founder_flags};
 pub use process::{Exit, Process};
+pub use proxy::Proxy;
