@@ -1,5 +1,5 @@
 //! Compiles `proto/` to Rust without `protoc`. Generates the JSON gateway's tables and the descriptors for
-//! reflection from the part that clients use, and the list of the page's files.
+//! reflection from the part that clients use.
 //!
 //! Paths are relative: cargo runs this in the folder of the package.
 
@@ -34,17 +34,25 @@ const FILES: [&str; 17] = [
     "holdfast/v1/inspector.proto",
 ];
 
-const ASSETS: &str = "src/api/http/ui/assets";
+/// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while
+/// those of `src/codec/calls.rs` are shared.
+const PATCHES: [(&str, &str); 4] = [
+    ("tonic::server::Grpc::new(", "crate::codec::calls::Server::new("),
+    ("B: Body + ", "B: Body<Data = Bytes> + "),
+    ("tonic::client::Grpc<", "crate::codec::calls::Client<"),
+    ("tonic::client::Grpc::", "crate::codec::calls::Client::"),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rerun-if-changed={ASSETS}");
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let descriptors = protox::compile(FILES, ["proto"])?;
     let for_clients = for_clients(descriptors.clone());
     let pool = DescriptorPool::from_file_descriptor_set(for_clients.clone())?;
     fs::write(out.join("gateway.rs"), tables(&pool)?)?;
+    let with_services = descriptors.file.iter().filter(|file| !file.service.is_empty());
+    let packages: BTreeSet<String> = with_services.map(|file| file.package().to_owned()).collect();
     tonic_prost_build::configure()
         .build_client(true)
         .build_server(true)
@@ -52,9 +60,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .codec_path("crate::codec::LeanCodec")
         .extern_path(".etcdserverpb.WatchResponse", "crate::pb::WatchResponse")
         .compile_fds(descriptors)?;
-    share_code(&out)?;
-    fs::write(out.join("descriptors.bin"), for_clients.encode_to_vec())?;
-    Ok(fs::write(out.join("assets.rs"), assets()?)?)
+    for package in packages {
+        patch(&out.join(format!("{package}.rs")))?;
+    }
+    Ok(fs::write(out.join("descriptors.bin"), for_clients.encode_to_vec())?)
 }
 
 /// Leaves out the protocol between members.
@@ -63,39 +72,23 @@ fn for_clients(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
     descriptors
 }
 
-/// Generates the name, content type and content of each file of the page. Skips others, such as those of editors.
-fn assets() -> Result<String, Box<dyn Error>> {
-    let mut lines = BTreeSet::new();
-    for file in fs::read_dir(ASSETS)? {
-        let name = file?.file_name().to_string_lossy().into_owned();
-        let content_type = match name.split_once('.') {
-            Some((_, "html")) => "text/html; charset=utf-8",
-            Some((_, "css")) => "text/css; charset=utf-8",
-            Some((_, "js")) => "text/javascript; charset=utf-8",
-            Some((_, "svg")) => "image/svg+xml",
-            _ => continue,
-        };
-        let path = format!("concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/{ASSETS}/\", {name:?})");
-        lines.insert(format!("({name:?}, {content_type:?}, include_bytes!({path})),\n"));
-    }
-    Ok(format!("&[\n{}]\n", String::from_iter(lines)))
-}
-
-/// Replaces tonic's call types, which are monomorphized for each method, with those of
-/// `src/codec/calls.rs`.
-fn share_code(folder: &Path) -> Result<(), Box<dyn Error>> {
-    for file in fs::read_dir(folder)? {
-        let path = file?.path();
-        if path.extension().is_none_or(|it| it != "rs") {
-            continue;
+/// Applies [`PATCHES`] to a generated file with services. Fails if one does not match, or if tonic's types remain,
+/// because the code could then compile and silently bypass ours.
+fn patch(path: &Path) -> Result<(), Box<dyn Error>> {
+    let outdated = |finding: String| {
+        Err(format!("{} {finding}: adapt PATCHES in build.rs to this tonic", path.display()).into())
+    };
+    let mut text = fs::read_to_string(path)?;
+    for (old, new) in PATCHES {
+        if !text.contains(old) {
+            return outdated(format!("has no `{old}`"));
         }
-        let text = fs::read_to_string(&path)?;
-        let text = text.replace("tonic::server::Grpc::new(", "crate::codec::calls::Server::new(");
-        let text = text.replace("B: Body + ", "B: Body<Data = Bytes> + ");
-        let text = text.replace("tonic::client::Grpc<", "crate::codec::calls::Client<");
-        fs::write(&path, text.replace("tonic::client::Grpc::", "crate::codec::calls::Client::"))?;
+        text = text.replace(old, new);
     }
-    Ok(())
+    if let Some(left) = ["server::Grpc", "client::Grpc:"].iter().find(|it| text.contains(**it)) {
+        return outdated(format!("still has `{left}`"));
+    }
+    Ok(fs::write(path, text)?)
 }
 
 /// Generates the methods of all services with their requests and responses, in the types of

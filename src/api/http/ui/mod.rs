@@ -1,4 +1,4 @@
-//! The page at `/ui/`: the files of `assets/`, which `build.rs` builds into the program.
+//! The page at `/ui/`: the files of `assets/`, which are built into the program.
 //!
 //! The files contain no data of the cluster. The page reads those through the JSON API, with its user's rights.
 
@@ -13,8 +13,22 @@ use http::{Method, StatusCode};
 
 use crate::api::grpc::gate;
 
+macro_rules! assets {
+    ($($content_type:literal: $($name:literal),+;)+) => {
+        &[$($(($name, $content_type, include_bytes!(concat!("assets/", $name))),)+)+]
+    };
+}
+
 /// The name, content type and content of each file.
-const ASSETS: &[(&str, &str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
+const ASSETS: &[(&str, &str, &[u8])] = assets! {
+    "text/html; charset=utf-8": "index.html";
+    "image/svg+xml": "icon.svg";
+    "text/css; charset=utf-8": "parts.css", "shell.css", "table.css", "theme.css", "timeline.css";
+    "text/javascript; charset=utf-8": "api.js", "bytes.js", "dom.js", "feed.js", "format.js", "keyboard.js",
+        "main.js", "parts.js", "places.js", "read-cluster.js", "read-keys.js", "read-locks.js", "release.js",
+        "route.js", "shell.js", "text.js", "timeline.js", "view-cluster.js", "view-keys.js", "view-lock.js",
+        "view-locks.js", "view-login.js";
+};
 
 /// Allows only the member's own files and API. Trusted types keep scripts from turning any text into HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
@@ -55,4 +69,21 @@ fn asset(name: &str) -> Response {
         (REFERRER_POLICY, "same-origin"),
     ];
     (headers, *content).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_file_of_the_page_is_served() {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/api/http/ui/assets");
+        for file in std::fs::read_dir(folder).unwrap() {
+            let name = file.unwrap().file_name().into_string().unwrap();
+            // Editors leave other files.
+            if matches!(name.split_once('.'), Some((_, "html" | "svg" | "css" | "js"))) {
+                assert_eq!(asset(&name).status(), StatusCode::OK, "add {name} to ASSETS");
+            }
+        }
+    }
 }
