@@ -265,7 +265,16 @@ fn exit_after_log(reason: impl std::fmt::Display) -> ExitCode {
 /// only if that fails.
 fn re_exec() -> io::Error {
     let mut words = std::env::args_os();
-    let mut program = process::Command::new("/proc/self/exe");
+    // Linux's link leads to this program even if its file was replaced.
+    let path = if cfg!(target_os = "linux") {
+        Ok("/proc/self/exe".into())
+    } else {
+        std::env::current_exe()
+    };
+    let mut program = match path {
+        Ok(path) => process::Command::new(path),
+        Err(error) => return error,
+    };
     if let Some(name) = words.next() {
         program.arg0(name);
     }

@@ -4,11 +4,17 @@
 use std::ops::Add;
 use std::time::Duration;
 
-use rustix::time::{ClockId, Timespec, clock_gettime};
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 /// How late [`BootTime::reached`] can return after a suspension, during which tokio's timers stop.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(target_os = "linux")]
+const CLOCK: ClockId = ClockId::Boottime;
+/// On macOS this one counts suspension. The client library reads the same clock.
+#[cfg(not(target_os = "linux"))]
+const CLOCK: ClockId = ClockId::Monotonic;
 
 /// The time since the machine has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -16,7 +22,7 @@ pub struct BootTime(Duration);
 
 impl BootTime {
     pub fn now() -> BootTime {
-        let now = clock_gettime(ClockId::Boottime);
+        let now = clock_gettime(CLOCK);
         BootTime(now.try_into().expect("the time since the start is not negative"))
     }
 
@@ -32,8 +38,9 @@ impl BootTime {
         }
     }
 
-    pub fn timespec(self) -> Timespec {
-        self.0.try_into().unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 })
+    #[cfg(target_os = "linux")]
+    pub fn timespec(self) -> rustix::time::Timespec {
+        self.0.try_into().unwrap_or(rustix::time::Timespec { tv_sec: i64::MAX, tv_nsec: 0 })
     }
 }
 

@@ -64,6 +64,7 @@ const KEEP_ALIVE: KeepAlive =
     KeepAlive { idle: Duration::from_secs(15), probe_interval: Duration::from_secs(5), probes: 3 };
 
 impl KeepAlive {
+    #[cfg(target_os = "linux")]
     fn total(self) -> Duration {
         self.idle + self.probes * self.probe_interval
     }
@@ -258,16 +259,22 @@ fn is_connection_error(error: &io::Error) -> bool {
 ///
 /// If the limit is too low for a member.
 pub fn max_client_connections() -> Result<usize, TooFewFiles> {
-    let found = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: found.maximum, maximum: found.maximum };
-    let files = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => found.maximum,
-        Err(error) => {
-            tracing::warn!(%error, "the limit of open files cannot be raised");
-            found.current
-        }
+    if let Err(error) = raise_file_limit() {
+        tracing::warn!(%error, "the limit of open files cannot be raised");
+    }
+    clients_within(getrlimit(Resource::Nofile).current)
+}
+
+/// Lets this process open as many files as its hard limit allows.
+pub(crate) fn raise_file_limit() -> io::Result<()> {
+    /// `OPEN_MAX` of macOS, which may refuse more although its hard limit is infinite.
+    const MACOS_FILES: u64 = 10_240;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = match maximum {
+        None if cfg!(target_os = "macos") => current.map(|files| files.max(MACOS_FILES)),
+        _ => maximum,
     };
-    clients_within(files)
+    Ok(setrlimit(Resource::Nofile, Rlimit { current, maximum })?)
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

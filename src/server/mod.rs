@@ -35,6 +35,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
 pub use self::error::ServerError;
+pub(crate) use self::incoming::raise_file_limit;
 pub use self::lifecycle::{Ports, Server};
 pub(crate) use self::prepare::discover_members;
 pub use self::settings::settings;

@@ -201,7 +201,11 @@ fn open_db<const LEAF_FANOUT: usize>(
         // systems of the machine. Members hide the program from sled (`main.rs`) and sync only this file
         // system.
         if path.is_dir() {
+            #[cfg(target_os = "linux")]
             rustix::fs::syncfs(std::fs::File::open(path)?)?;
+            // Other systems cannot sync a single file system.
+            #[cfg(not(target_os = "linux"))]
+            rustix::fs::sync();
         }
         flushed::check(&OsVfs, path)?;
         remove_unwritten_cookie(path)?;

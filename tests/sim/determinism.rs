@@ -5,6 +5,7 @@
 //! that they all call, and the linker prefers these definitions. One process therefore runs one seed.
 
 #![allow(unsafe_code, reason = "they replace two functions of libc and keep their contracts")]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the simulation needs Linux"))]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -60,7 +61,7 @@ const CLOCK_GETTIME: i64 = 113;
 /// # Safety
 ///
 /// As in libc: `buffer` must be valid for `length` bytes.
-#[unsafe(no_mangle)]
+#[cfg_attr(target_os = "linux", unsafe(no_mangle))]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     // SAFETY: guaranteed by the caller.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
@@ -73,7 +74,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
 /// # Safety
 ///
 /// As in libc: `time` must be valid for writes.
-#[unsafe(no_mangle)]
+#[cfg_attr(target_os = "linux", unsafe(no_mangle))]
 unsafe extern "C" fn clock_gettime(clock: i32, time: *mut Timespec) -> i32 {
     let now_ns = NOW_NS.load(Ordering::Relaxed);
     if now_ns == 0 {

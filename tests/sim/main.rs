@@ -59,6 +59,10 @@ const SESSIONS_EVERY: u64 = 15;
 const LEAST_RUNS: usize = 100;
 
 fn main() -> ExitCode {
+    if !cfg!(target_os = "linux") {
+        println!("skipped: the simulation needs Linux, whose linker lets it replace the clock");
+        return ExitCode::SUCCESS;
+    }
     let child = env::var(CHILD_ENV).unwrap_or_default();
     if let Some(run) = Run::parse(child.split_whitespace()) {
         return run_one(run, false);

@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::link::Login;
 use crate::machine::Settings;
 use crate::session::{Clock, Setup};
+use crate::system::{boot_time, host_name};
 
 const MAX_OWNER_BYTES: usize = 256;
 /// etcd's longest lease is far longer. This keeps sums of times from overflowing.
@@ -50,7 +51,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Config {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let host = host_name();
         Config {
             settings: Settings {
                 endpoints: vec!["127.0.0.1:2379".to_owned()],
@@ -323,16 +324,6 @@ fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {
             "endpoint {endpoint:?}: write HOST:PORT, perhaps after http:// or https://"
         ))
     })
-}
-
-/// The time since the system started, including suspension.
-fn boot_time() -> Duration {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    let clock = rustix::time::ClockId::Boottime;
-    // On macOS this one counts suspension.
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    let clock = rustix::time::ClockId::Monotonic;
-    rustix::time::clock_gettime(clock).try_into().expect("the time since boot is not negative")
 }
 
 #[cfg(test)]

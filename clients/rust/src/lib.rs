@@ -40,7 +40,8 @@
 //!
 //! The futures of this crate run on any executor. The crate does not print, exit or install signal handlers.
 
-#![forbid(unsafe_code)]
+// Windows needs the declaration of one system call.
+#![cfg_attr(not(windows), forbid(unsafe_code))]
 #![warn(missing_docs)]
 
 mod calls;
@@ -59,6 +60,7 @@ pub mod machine;
 pub mod pb;
 mod request;
 mod session;
+mod system;
 
 pub use client::Client;
 pub use config::Config;

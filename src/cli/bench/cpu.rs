@@ -59,6 +59,9 @@ impl CpuTime {
 }
 
 fn read_cpu_seconds(path: &str) -> io::Result<f64> {
+    if !cfg!(target_os = "linux") {
+        return Err(io::Error::new(ErrorKind::Unsupported, "measuring CPU time needs Linux"));
+    }
     let stat = fs::read_to_string(path)?;
     let ticks = ticks(&stat).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, stat.clone()))?;
     Ok(ticks as f64 / TICKS_PER_SECOND)

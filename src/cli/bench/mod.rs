@@ -36,7 +36,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::ClusterOptions;
@@ -282,8 +281,7 @@ async fn measure(options: &Options) -> Result<Report, BenchError> {
         return Err(BenchError::NoRate);
     }
     // Each connection takes a file. If this fails, so does the connection that needs it.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = crate::server::raise_file_limit();
     let meter = CpuMeter::new(&options.pids)?;
     let measurement = async {
         let channels = Channels::open(options).await?;

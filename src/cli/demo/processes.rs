@@ -3,6 +3,8 @@
 //! The kernel kills each child when the demo ends, however it ends. The folder belongs to a *keeper*: one more process,
 //! which reads from a pipe. The demo and all its children have the other end, so the keeper reads the end of the pipe
 //! when the last of them is gone, and then removes the folder.
+//!
+//! On macOS the demo must kill its children itself, so they stay if it receives KILL.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
@@ -13,9 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use rustix::process::{
-    Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,
-};
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
 
 /// A temporary folder. Dropping it waits until its processes have ended and it is removed, so drop those first.
 pub struct Folder {
@@ -63,7 +63,8 @@ impl Folder {
         command.args(arguments).env_clear().current_dir(&self.path).stdin(lifetime).stderr(stderr);
         let demo = getpid();
         let end_with_demo = move || {
-            set_parent_process_death_signal(Some(Signal::KILL))?;
+            #[cfg(target_os = "linux")]
+            rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
             if getppid() == Some(demo) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
         };
         // SAFETY: these are plain system calls, and nothing is allocated.

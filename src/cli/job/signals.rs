@@ -5,7 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-use libc::{SIGALRM, SIGHUP, SIGINT, SIGPWR, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
+use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use tokio::signal::unix::{self, SignalKind};
 
 /// The signals that end a wait, or a hold without a job.
@@ -18,7 +18,8 @@ static IGNORED_AT_START: AtomicU64 = AtomicU64::new(0);
 
 /// Runs before `main`, because Rust's runtime begins by ignoring SIGPIPE.
 #[used]
-#[unsafe(link_section = ".init_array")]
+#[cfg_attr(not(target_os = "macos"), unsafe(link_section = ".init_array"))]
+#[cfg_attr(target_os = "macos", unsafe(link_section = "__DATA,__mod_init_func,mod_init_funcs"))]
 static RECORD_IGNORED: extern "C" fn() = record_ignored;
 
 extern "C" fn record_ignored() {
@@ -46,8 +47,9 @@ pub fn set_ignored(signal: i32, is_ignored: bool) {
 
 /// The signals that are passed on to the job.
 pub fn passed() -> impl Iterator<Item = i32> {
-    let others = [SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH, SIGPWR];
-    let all = ENDING.into_iter().chain(others).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
+    let all = ENDING.into_iter().chain([SIGUSR1, SIGUSR2, SIGALRM, SIGWINCH]);
+    #[cfg(target_os = "linux")]
+    let all = all.chain([libc::SIGPWR]).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
     all.filter(|signal| !was_ignored(*signal))
 }
 

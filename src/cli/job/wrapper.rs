@@ -1,0 +1,233 @@
+//! The wrapper's side of a job: it starts the guard, sends it the deadlines, and kills the job if the guard fails.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::panic::AssertUnwindSafe;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
+};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{ReadHalf, WriteHalf};
+use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::watch;
+
+use super::guard::{self, KILL_PAUSES, Order, Report};
+use super::terminal::Terminal;
+use super::{HoldState, Outcome, Signals, StopPolicy, signals, tree, wait_until};
+use crate::cli::notice;
+
+/// A job that has not started yet. If this is dropped, the guard ends.
+pub struct Job {
+    socket: std::os::unix::net::UnixStream,
+    /// Dropped after the socket.
+    guard: GuardProcess,
+    policy: StopPolicy,
+    /// The processes that the wrapper has inherited from its caller, such as the logger in `2> >(logger)`.
+    inherited: Vec<Pid>,
+}
+
+impl Job {
+    /// Starts the guard for `command`. Call this before the process has other threads or a runtime.
+    pub fn prepare(command: &[OsString], policy: StopPolicy) -> io::Result<Job> {
+        // If it is ignored, the end of a child is not reported.
+        signals::set_ignored(libc::SIGCHLD, false);
+        // If the guard is killed, the job's processes become children of this one.
+        set_child_subreaper(Some(getpid()))?;
+        let has_children = tree::reap(|_, _| {});
+        let inherited = if has_children { tree::descendants(&[]) } else { Vec::new() };
+        let (socket, guards_socket) = std::os::unix::net::UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
+        // SAFETY: the process has one thread, so the child may do anything.
+        match unsafe { libc::fork() } {
+            -1 => Err(io::Error::last_os_error()),
+            0 => {
+                drop(socket);
+                let run = AssertUnwindSafe(|| guard::run(guards_socket, command, policy));
+                let has_failed = !matches!(std::panic::catch_unwind(run), Ok(Ok(())));
+                // SAFETY: the child must not return into the wrapper's code.
+                unsafe { libc::_exit(has_failed.into()) }
+            }
+            id => {
+                let guard = GuardProcess(Pid::from_raw(id).expect("it is positive"));
+                Ok(Job { socket, guard, policy, inherited })
+            }
+        }
+    }
+
+    /// Returns a task that collects the wrapper's children, which as process 1 include all orphans of a container.
+    /// It also continues the guard if that is stopped.
+    pub fn reaper(&self) -> io::Result<impl Future<Output = ()> + use<>> {
+        let (guard, mut changes) = (self.guard.0, unix::signal(SignalKind::child())?);
+        Ok(async move {
+            loop {
+                tree::reap(|child, status| {
+                    if child == guard && status.stopped() {
+                        // This fails only if it has ended meanwhile.
+                        _ = kill_process(guard, Signal::CONT);
+                    }
+                });
+                changes.recv().await;
+            }
+        })
+    }
+
+    /// Waits until the guard has ended, or cannot be observed. The job can then no longer be run.
+    pub async fn guard_ended(&self) -> io::Error {
+        let read = async { UnixStream::from_std(self.socket.try_clone()?)?.read(&mut [0]).await };
+        // The guard sends nothing before the job starts.
+        read.await.err().unwrap_or_else(|| io::Error::other("the process lock-guard has ended"))
+    }
+
+    /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
+    /// of the job runs, unless the command has ended by itself.
+    pub async fn run(
+        self,
+        variables: Vec<(String, Option<String>)>,
+        state: watch::Receiver<HoldState>,
+        signals: &mut Signals,
+    ) -> Outcome {
+        let Job { socket, guard: _guard, policy, inherited } = self;
+        let mut socket = match UnixStream::from_std(socket) {
+            Ok(socket) => socket,
+            Err(error) => {
+                return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
+            }
+        };
+        if !tree::is_visible() {
+            notice::print(
+                "/proc is not mounted: only the command's own process group can be stopped",
+            );
+        }
+        let (reports, orders) = socket.split();
+        let mut progress = Progress { terminal: Terminal::new(), command: None, is_lost: false };
+        let reported = tokio::select! {
+            biased;
+            reported = progress.follow(reports, &state) => reported,
+            never = send_orders(orders, variables, policy, state.clone(), signals) => match never {},
+            () = wait_until(state.clone(), |state| policy.deadlines(state.since, state.ttl).kill_at) => {
+                progress.report_loss(&state);
+                None
+            }
+        };
+        let outcome = match reported {
+            Some(outcome) => outcome,
+            None => {
+                if !progress.is_lost {
+                    notice::print("the process lock-guard has ended, so the job is killed");
+                }
+                kill_all(progress.command, &inherited).await;
+                Outcome::Exited(ExitStatus::from_raw(libc::SIGKILL))
+            }
+        };
+        let signal = if let Outcome::Exited(status) = &outcome { status.signal() } else { None };
+        progress.terminal.take_back(signal);
+        if progress.is_lost { Outcome::Lost } else { outcome }
+    }
+}
+
+struct GuardProcess(Pid);
+
+impl Drop for GuardProcess {
+    /// Waits for the guard, which ends when its socket is closed. It would be left as a zombie in a container whose
+    /// process 1 collects none.
+    fn drop(&mut self) {
+        // This fails if it was already collected.
+        _ = waitpid(Some(self.0), WaitOptions::UNTRACED);
+    }
+}
+
+/// What the guard has reported so far.
+struct Progress {
+    terminal: Terminal,
+    command: Option<Pid>,
+    is_lost: bool,
+}
+
+impl Progress {
+    /// Reads reports until the job has ended. Returns `None` if the guard ends first.
+    async fn follow(
+        &mut self,
+        reports: ReadHalf<'_>,
+        state: &watch::Receiver<HoldState>,
+    ) -> Option<Outcome> {
+        let mut lines = BufReader::new(reports).lines();
+        loop {
+            let line = tokio::select! {
+                line = lines.next_line() => line.ok()??,
+                never = self.terminal.serve(self.command) => match never {},
+            };
+            match serde_json::from_str(&line).ok()? {
+                Report::Started(id) => self.command = Pid::from_raw(id),
+                Report::WantsTerminal => self.terminal.on_stopped(),
+                Report::Lost => self.report_loss(state),
+                Report::Protected(id) => notice::print(format_args!(
+                    "process {id} of the job may not be signalled by this user; waiting until it ends"
+                )),
+                Report::NotStarted { reason, is_missing } => {
+                    return Some(Outcome::NotStarted { reason, is_missing });
+                }
+                Report::Ended(status) => {
+                    return Some(
+                        status.map(ExitStatus::from_raw).map_or(Outcome::Lost, Outcome::Exited),
+                    );
+                }
+            }
+        }
+    }
+
+    fn report_loss(&mut self, state: &watch::Receiver<HoldState>) {
+        if !std::mem::replace(&mut self.is_lost, true) {
+            state.borrow().print_loss();
+        }
+    }
+}
+
+/// Starts the job, and then passes renewals, the loss, a transfer and signals to the guard.
+async fn send_orders(
+    mut socket: WriteHalf<'_>,
+    variables: Vec<(String, Option<String>)>,
+    policy: StopPolicy,
+    mut state: watch::Receiver<HoldState>,
+    signals: &mut Signals,
+) -> Infallible {
+    let deadlines = |state: &HoldState| policy.deadlines(state.since, state.ttl);
+    let mut order = Order::Start { variables, deadlines: deadlines(&state.borrow()) };
+    state.mark_changed();
+    let (mut transfers, mut has_yielded) = (state.clone(), false);
+    loop {
+        // If the guard has ended, its reports end too.
+        _ = socket.write_all(&guard::line(&order)).await;
+        order = tokio::select! {
+            signal = signals.next() => Order::Signal(signal),
+            Ok(_) = transfers.wait_for(|state| state.yields), if !has_yielded => {
+                has_yielded = true;
+                Order::Signal(libc::SIGTERM)
+            }
+            Ok(()) = state.changed() => {
+                let state = state.borrow_and_update();
+                if state.loss.is_some() { Order::Lost } else { Order::Renewed(deadlines(&state)) }
+            }
+        };
+    }
+}
+
+/// Kills the guard and the job, and waits until they are gone.
+async fn kill_all(mut command: Option<Pid>, inherited: &[Pid]) {
+    let [mut pause, longest_pause] = KILL_PAUSES;
+    loop {
+        let processes = tree::descendants(inherited);
+        command = command.filter(|group| tree::has_processes(*group));
+        tree::signal(&processes, command, &[Signal::KILL]);
+        if processes.is_empty() && command.is_none() {
+            return;
+        }
+        tokio::time::sleep(pause).await;
+        pause = Duration::min(pause * 2, longest_pause);
+    }
+}
