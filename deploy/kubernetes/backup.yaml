@@ -44,7 +44,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: holdfast-backup
-              image: "holdfast:0.3.0"
+              image: "holdfast:0.4.0"
               imagePullPolicy: IfNotPresent
               # The last line of the log says why the process ended.
               terminationMessagePolicy: FallbackToLogsOnError

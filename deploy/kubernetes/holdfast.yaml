@@ -131,7 +131,7 @@ spec:
                   matchLabels: {app: holdfast}
       containers:
         - name: holdfast
-          image: "holdfast:0.3.0"
+          image: "holdfast:0.4.0"
           imagePullPolicy: IfNotPresent
           # The last line of the log says why the process ended.
           terminationMessagePolicy: FallbackToLogsOnError

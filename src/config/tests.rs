@@ -536,7 +536,7 @@ fn mutated_flags_are_accepted_or_refused_in_one_line() {
         "-1",
         "periodic",
     ];
-    let flags = Program::command();
+    let mut flags = Program::command();
     let names: Vec<String> = flags
         .get_arguments()
         .filter_map(|argument| argument.get_long().map(|long| format!("--{long}")))
@@ -549,7 +549,11 @@ fn mutated_flags_are_accepted_or_refused_in_one_line() {
         // Two flags together also test the rules between them.
         let other = format!("{}={}", pick(&names, rng), pick(&valid, rng));
         let arguments = ["holdfast", &flag, &other].map(str::to_owned);
-        match Program::try_parse_from(&arguments) {
+        // Building the parser takes far longer than using it.
+        let matches = flags.try_get_matches_from_mut(&arguments);
+        match matches
+            .and_then(|mut it| <Program as clap::FromArgMatches>::from_arg_matches_mut(&mut it))
+        {
             Ok(program) => match program.server.check_with([], 2) {
                 Ok(_) => understood += 1,
                 Err(error) => {

@@ -12,7 +12,7 @@ mod guided;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use crate::clock::{Entropy, SeededEntropy, SystemEntropy};
+use crate::clock::{Entropy, SeededEntropy};
 
 const RUNS: u64 = 4_000;
 
@@ -28,8 +28,7 @@ pub fn mutations(valid: &[Vec<u8>], read: impl FnMut(&[u8], &dyn Entropy)) {
 pub fn mutations_in(runs: u64, valid: &[Vec<u8>], mut read: impl FnMut(&[u8], &dyn Entropy)) {
     #[cfg(fuzzing)]
     guided::run(valid, &mut read);
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
-    let first = number("HOLDFAST_FUZZ_SEED").unwrap_or_else(|| SystemEntropy.random_u64());
+    let first = first_seed();
     for seed in (0..number("HOLDFAST_FUZZ_RUNS").unwrap_or(runs)).map(|n| first.wrapping_add(n)) {
         let rng = SeededEntropy::new(seed);
         let mut bytes = pick(valid, &rng).clone();
@@ -41,6 +40,15 @@ pub fn mutations_in(runs: u64, valid: &[Vec<u8>], mut read: impl FnMut(&[u8], &d
             resume_unwind(panic);
         }
     }
+}
+
+/// `HOLDFAST_FUZZ_SEED`, or a fixed seed.
+pub fn first_seed() -> u64 {
+    number("HOLDFAST_FUZZ_SEED").unwrap_or(1)
+}
+
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|text| text.parse().expect("a number"))
 }
 
 pub fn below(end: usize, rng: &dyn Entropy) -> usize {

@@ -177,6 +177,6 @@ fn platform() -> Platform {
 }
 
 // These tests look inside the members, so they are compiled as a part of this module.
-#[cfg(test)]
+#[cfg(all(test, feature = "integration"))]
 #[path = "../../tests/integration/members/mod.rs"]
 mod tests;

@@ -64,7 +64,7 @@ impl Memory {
     pub fn open_in(vfs: Arc<dyn Vfs>, dir: &Path) -> io::Result<Memory> {
         let path = dir.join("pairs");
         let flushed: Pairs = match vfs.read(&path) {
-            Ok(bytes) => match bincode::serde::decode_from_slice(&bytes, ENCODING) {
+            Ok(bytes) => match bincode::decode_from_slice(&bytes, ENCODING) {
                 Ok((pairs, _)) => pairs,
                 Err(error) => {
                     let text = format!("{}: {error}", path.display());
@@ -112,7 +112,7 @@ impl Engine for Memory {
             write(&mut disk.flushed, &batch);
         }
         if let Some((vfs, path)) = &self.file {
-            let bytes = bincode::serde::encode_to_vec(&disk.flushed, ENCODING);
+            let bytes = bincode::encode_to_vec(&disk.flushed, ENCODING);
             replace_file(vfs.as_ref(), path, &bytes.map_err(io::Error::other)?)?;
         }
         Ok(())

@@ -45,8 +45,8 @@ impl StoreBuilder<Raft, LogStore, Applier, TempDir> for Builder {
     }
 }
 
-#[tokio::test]
-#[ignore = "takes long; .ci/run runs it"]
+/// The suite sleeps after each purge, which our log does not need.
+#[tokio::test(start_paused = true)]
 async fn openrafts_storage_suite_passes() {
     Suite::<Raft, LogStore, Applier, Builder, TempDir>::test_all(Builder)
         .await

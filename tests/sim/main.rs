@@ -13,7 +13,6 @@
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
-//! HOLDFAST_SIM_UNTIL=T   after this Unix time, only the first 100 runs still begin
 //! ```
 
 mod agreement;
@@ -34,7 +33,6 @@ use std::fmt;
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::thread;
-use std::time::UNIX_EPOCH;
 
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -54,9 +52,6 @@ const LEASE_SEEDS: [u64; 5] = [2, 3, 4, 5, faults::DISTANT_SEED];
 const HOLDS_EVERY: u64 = 5;
 /// Seeds that are multiples of this also run [`Scenario::Sessions`].
 const SESSIONS_EVERY: u64 = 15;
-
-/// The runs that no time limit leaves out.
-const LEAST_RUNS: usize = 100;
 
 fn main() -> ExitCode {
     if !cfg!(target_os = "linux") {
@@ -93,18 +88,13 @@ fn main() -> ExitCode {
         runs.chain(seeds.clone().filter(|seed| seed.is_multiple_of(HOLDS_EVERY)).map(Run::Holds));
     let runs = runs
         .chain(seeds.clone().filter(|seed| seed.is_multiple_of(SESSIONS_EVERY)).map(Run::Sessions));
-    let mut runs: Vec<Run> = runs.chain(seeds.step_by(10).map(Run::Founders)).collect();
-    // So that a time limit shortens all scenarios alike.
-    runs.sort_by_key(|run| run.seed());
+    let runs = runs.chain(seeds.step_by(10).map(Run::Founders));
     report(&corpus_seeds.map(Run::Faults).chain(runs).collect::<Vec<_>>())
 }
 
 fn report(runs: &[Run]) -> ExitCode {
-    let (failed, left_out) = run_all(runs);
-    println!("{} runs, {} failed: {failed:?}", runs.len() - left_out, failed.len());
-    if left_out > 0 {
-        println!("NOT TESTED: the last {left_out} runs, because HOLDFAST_SIM_UNTIL has passed");
-    }
+    let failed = run_all(runs);
+    println!("{} runs, {} failed: {failed:?}", runs.len(), failed.len());
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -194,23 +184,18 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
     std::process::exit(i32::from(!outcome.violations.is_empty()));
 }
 
-/// Runs each in its own process, one per processor at a time, and returns the failures and how many did not begin in time.
+/// Runs each in its own process, one per processor at a time, and returns the failures.
 #[allow(clippy::disallowed_methods, reason = "the threads only wait for processes")]
-fn run_all(runs: &[Run]) -> (Vec<Run>, usize) {
-    let until = env_number("HOLDFAST_SIM_UNTIL").unwrap_or(u64::MAX);
-    let is_late = || UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > until);
+fn run_all(runs: &[Run]) -> Vec<Run> {
     let workers = thread::available_parallelism().map_or(1, usize::from);
-    let waiting = Mutex::new(runs.iter().copied().enumerate().peekable());
+    let waiting = Mutex::new(runs.iter().copied());
     let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 loop {
-                    let run = waiting
-                        .lock()
-                        .expect("not poisoned")
-                        .next_if(|(number, _)| *number < LEAST_RUNS || !is_late());
-                    let Some((_, run)) = run else { return };
+                    let run = waiting.lock().expect("not poisoned").next();
+                    let Some(run) = run else { return };
                     if !passes(run) {
                         failed.lock().expect("not poisoned").push(run);
                     }
@@ -220,7 +205,7 @@ fn run_all(runs: &[Run]) -> (Vec<Run>, usize) {
     });
     let mut failed = failed.into_inner().expect("not poisoned");
     failed.sort_unstable();
-    (failed, waiting.into_inner().expect("not poisoned").count())
+    failed
 }
 
 fn passes(run: Run) -> bool {

@@ -391,7 +391,7 @@ mod tests {
 
     /// Writes LARGE_FILE with LARGE_FILE_KEYS keys of 10 kB each, as etcd would, to measure `holdfast restore` with.
     #[test]
-    #[ignore = "makes a file to measure with, and checks nothing"]
+    #[ignore = "by hand: makes a file to measure with, and checks nothing"]
     fn a_large_file() {
         let variable = |name| std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
         let keys: i64 = variable("LARGE_FILE_KEYS").parse().expect("a number");

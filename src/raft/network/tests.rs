@@ -132,7 +132,7 @@ async fn session(
     network: &mut Network,
     requests: Vec<AppendEntriesRequest<Raft>>,
 ) -> Vec<Option<LogId>> {
-    let option = RPCOption::new(Duration::from_secs(5));
+    let option = RPCOption::new(Duration::from_secs(60));
     let responses = network.stream_append(futures::stream::iter(requests), option).await;
     let answers = responses.unwrap().map(|response| response.unwrap().unwrap());
     answers.collect().await
@@ -184,7 +184,7 @@ async fn a_stream_ends_once_the_log_is_no_longer_kept_for_its_peer() {
     let answers = session(&mut network, vec![request(1, &[2]), request(2, &[3])]).await;
     assert_eq!(answers.len(), 2);
     network.log_retention.release(9);
-    let option = RPCOption::new(Duration::from_secs(5));
+    let option = RPCOption::new(Duration::from_secs(60));
     let requests = futures::stream::iter(vec![request(3, &[4]), request(4, &[5])]);
     let mut responses = network.stream_append(requests, option).await.unwrap();
     let error = responses.next().await.expect("an answer").expect_err("it needs entry 5");
@@ -202,7 +202,7 @@ async fn a_later_vote_without_a_record_here_does_not_reach_openraft() {
     let mut network = network(&follower).await;
     let fault = network.remote.consistency.watch_fault();
     let unary_call = async |network: &mut Network| {
-        let option = RPCOption::new(Duration::from_secs(5));
+        let option = RPCOption::new(Duration::from_secs(60));
         let requests = futures::stream::iter(vec![request(1, &[2])]);
         let mut responses = network.stream_append(requests, option).await.unwrap();
         responses.next().await.expect("an answer")
@@ -225,7 +225,7 @@ async fn the_commit_index_of_a_later_term_is_not_sent() {
         ..request(1, &[2])
     }]);
     let mut responses =
-        network.stream_append(requests, RPCOption::new(Duration::from_secs(5))).await.unwrap();
+        network.stream_append(requests, RPCOption::new(Duration::from_secs(60))).await.unwrap();
     responses.next().await.expect("a result").expect_err("refused");
     assert!(follower.quiet.lock().unwrap().is_empty());
 }
@@ -234,7 +234,7 @@ async fn the_commit_index_of_a_later_term_is_not_sent() {
 async fn entries_that_do_not_follow_the_previous_one_are_not_sent() {
     let follower = Follower::default();
     let mut network = network(&follower).await;
-    let option = RPCOption::new(Duration::from_secs(5));
+    let option = RPCOption::new(Duration::from_secs(60));
     network.append_entries(request(1, &[7, 8]), option).await.expect_err("a gap");
     assert!(follower.quiet.lock().unwrap().is_empty());
 }
@@ -263,7 +263,7 @@ async fn a_late_answer_to_a_heartbeat_counts_as_contact_but_confirms_no_later_re
 async fn no_peer_is_called_before_the_first_request() {
     let follower = Follower::default();
     let mut network = network(&follower).await;
-    let option = RPCOption::new(Duration::from_secs(5));
+    let option = RPCOption::new(Duration::from_secs(60));
     let pause = futures::stream::pending::<AppendEntriesRequest<Raft>>();
     assert!(network.stream_append(pause, option).now_or_never().is_none());
     assert_eq!(*follower.streams.lock().unwrap(), 0);

@@ -1,6 +1,6 @@
 //! Deployments of etcd, started with their own command lines, variables and files.
 //!
-//! With `ETCD` set to the path of etcd, it must start with them as well.
+//! Some tests also run etcd, to show that it starts with them as well.
 
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
@@ -13,10 +13,11 @@ mod starting;
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use holdfast_harness::Exit;
 use holdfast_harness::ports::Port;
+use holdfast_harness::program::etcd;
 
 use member::{Fixture, HOLDFAST};
 
@@ -132,13 +133,10 @@ const DEPLOYMENTS: [Deployment; 9] = [
     },
 ];
 
-fn etcd() -> Option<PathBuf> {
-    std::env::var_os("ETCD").map(PathBuf::from)
-}
-
 #[test]
+#[ignore = "needs etcd"]
 fn configurations_of_etcd_start_holdfast() {
-    for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
+    for program in [Path::new(HOLDFAST), etcd()] {
         let is_etcd = program != Path::new(HOLDFAST);
         for Deployment { line, prepare, client_flags, in_etcd } in DEPLOYMENTS {
             if is_etcd && !in_etcd {
@@ -147,7 +145,7 @@ fn configurations_of_etcd_start_holdfast() {
             let fixture = Fixture::new();
             prepare(&fixture);
             for start in ["first", "second"] {
-                let member = fixture.start(&program, line);
+                let member = fixture.start(program, line);
                 assert!(
                     fixture.is_served(client_flags),
                     "{start}: {program:?} {line}: {}",
@@ -210,6 +208,7 @@ fn clients_on_the_same_machine_may_use_a_socket_and_http_may_have_a_port_of_its_
 
 /// In a network of its own, where no other machine can reach the member.
 #[test]
+#[ignore = "needs namespaces"]
 fn every_interface_includes_ipv6() {
     let fixture = Fixture::new();
     let script = "ip link set lo up || exit 9
@@ -227,10 +226,6 @@ fn every_interface_includes_ipv6() {
         command.args(["--user", "--map-root-user", "--net", "sh", "-c", &script]);
         command.status().is_ok_and(|status| status.success())
     };
-    if !run("ip link set lo up") {
-        eprintln!("not tested: this system allows no network namespaces, or has no `ip`");
-        return;
-    }
     assert!(run(script), "{:?}", std::fs::read_to_string(fixture.path("stderr")));
 }
 
@@ -262,6 +257,7 @@ fn no_empty_cluster_begins_where_etcd_has_its_data() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_member_with_data_ignores_the_initial_flags() {
     let fixture = Fixture::new();
     let first = format!("--data-dir DIR/data {URLS}");
@@ -274,15 +270,15 @@ fn a_member_with_data_ignores_the_initial_flags() {
         "--initial-cluster-state new --initial-cluster other=http://10.0.0.9:2380",
         "--initial-advertise-peer-urls http://127.0.0.1:1",
     ] {
-        for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
+        for program in [Path::new(HOLDFAST), etcd()] {
             if program != Path::new(HOLDFAST) {
-                let member = fixture.start(&program, &format!("--data-dir DIR/of-etcd {URLS}"));
+                let member = fixture.start(program, &format!("--data-dir DIR/of-etcd {URLS}"));
                 assert!(fixture.is_served(PLAIN));
                 member.stop();
             }
             let data = if program == Path::new(HOLDFAST) { "data" } else { "of-etcd" };
             let line = format!("--data-dir DIR/{data} {URLS} {changed}");
-            let member = fixture.start(&program, &line);
+            let member = fixture.start(program, &line);
             assert!(fixture.is_served(PLAIN), "{program:?} {changed}: {}", member.log());
             member.stop();
         }
@@ -365,15 +361,16 @@ fn log_in(fixture: &Fixture) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_jwt_is_valid_on_every_server_with_its_key() {
     let fixture = Fixture::new();
     fixture.write_key();
     let auth = "--auth-token jwt,sign-method=RS256,pub-key=DIR/pub,priv-key=DIR/key,ttl=10m";
     let mut tokens = Vec::new();
-    for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
+    for program in [Path::new(HOLDFAST), etcd()] {
         let data = if program == Path::new(HOLDFAST) { "own" } else { "of-etcd" };
         let line = format!("--data-dir DIR/{data} {URLS} {auth}");
-        let member = fixture.start(&program, &line);
+        let member = fixture.start(program, &line);
         assert!(fixture.is_served(PLAIN), "{program:?}: {}", member.log());
         for (path, json) in [
             ("/v3/auth/user/add", r#"{"name": "root", "password": "p"}"#),

@@ -1,6 +1,6 @@
 //! Members whose name changes, or whose address is written in two ways.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::member::{Fixture, HOLDFAST};
 use crate::{PLAIN, URLS, etcd, refuses};
@@ -35,15 +35,16 @@ fn a_member_is_restored_with_a_host_name_for_its_advertised_address() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_single_member_keeps_its_data_under_a_new_name_and_address() {
-    for program in [Some(PathBuf::from(HOLDFAST)), etcd()].into_iter().flatten() {
+    for program in [Path::new(HOLDFAST), etcd()] {
         let fixture = Fixture::new();
-        let member = fixture.start(&program, &single("a", "127.0.0.1"));
+        let member = fixture.start(program, &single("a", "127.0.0.1"));
         assert!(fixture.is_served(PLAIN), "{}", member.log());
         fixture.post("/v3/kv/put", "", r#"{"key": "a2V5", "value": "a2VwdA=="}"#);
         member.stop();
         let moved = "--initial-advertise-peer-urls http://127.0.0.2:PEER";
-        let member = fixture.start(&program, &format!("{} {moved}", single("b", "127.0.0.2")));
+        let member = fixture.start(program, &format!("{} {moved}", single("b", "127.0.0.2")));
         assert!(fixture.is_served(PLAIN), "{}", member.log());
         assert!(fixture.post("/v3/kv/range", "", r#"{"key": "a2V5"}"#).contains("a2VwdA=="));
     }

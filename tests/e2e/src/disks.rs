@@ -7,7 +7,6 @@
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 
 use rustix::ioctl::{Setter, ioctl};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -35,24 +34,11 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Whether this process can make such disks. Reports the reason if not.
-    pub fn available() -> bool {
-        static AVAILABLE: OnceLock<bool> = OnceLock::new();
-        *AVAILABLE.get_or_init(|| {
-            let dir = tempfile::tempdir().expect("a temporary directory can be made");
-            let tried = Disk::make(&dir.path().join("disk"));
-            if let Err(reason) = &tried {
-                report(&format!("skipped: no loop-mounted disks here: {reason}"));
-            }
-            tried.is_ok()
-        })
-    }
-
     /// Makes an empty disk and mounts it at `mount`, which is made.
     ///
     /// # Panics
     ///
-    /// If that fails; check [`Disk::available`] first.
+    /// If that fails, as it does without root.
     pub fn new(mount: &Path) -> Disk {
         Disk::make(mount)
             .unwrap_or_else(|reason| panic!("no disk at {}: {reason}", mount.display()))

@@ -3,11 +3,12 @@
 //! Nothing here depends on the server's code, so the same tests run against Holdfast and against etcd:
 //!
 //! ```text
-//! HOLDFAST_BIN=DIR/usr/bin/etcd ETCDCTL=DIR/usr/bin/etcdctl cargo test -p holdfast-e2e
+//! .ci/run e2e
+//! .ci/run e2e-of-etcd
 //! ```
 //!
 //! Where Holdfast differs from etcd on purpose, a test calls [`target_is_etcd`] and expects the behaviour of its
-//! target. No test is skipped.
+//! target.
 
 pub mod calls;
 pub mod check;

@@ -10,10 +10,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
-use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::check::{SOON, eventually_blocking, report};
+use crate::check::{SOON, eventually_blocking};
 use crate::program;
 
 /// The system calls that are interpreted, or that must not occur on the recorded files.
@@ -48,19 +47,6 @@ pub enum Operation {
     Remove(PathBuf),
     Sync(PathBuf),
     SyncAll,
-}
-
-/// Whether programs can be recorded here. Reports the reason if not.
-pub fn available() -> bool {
-    static AVAILABLE: OnceLock<bool> = OnceLock::new();
-    *AVAILABLE.get_or_init(|| {
-        let tried = Command::new("strace").args(["-qq", "-e", "trace=sync", "true"]).output();
-        let works = tried.as_ref().is_ok_and(|output| output.status.success());
-        if !works {
-            report(&format!("skipped: strace is unavailable: {tried:?}"));
-        }
-        works
-    })
 }
 
 /// A command that runs the program under test and records it in `file`. The child process is the

@@ -1,8 +1,7 @@
 //! Backup, restore, and migration from etcd, with real processes and files.
 //!
 //! Restoring uses Holdfast's own commands, so with etcd as the program under test only saving is
-//! checked. The import takes its file from a real etcd, which the variable `ETCD` names; without it
-//! that test is skipped with a message.
+//! checked. The import takes its file from a real etcd, which the variable `ETCD` names.
 
 use std::fs;
 use std::path::Path;
@@ -345,13 +344,12 @@ async fn a_killed_save_or_restore_is_repeated() {
 
 #[tokio::test]
 async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
-    let Some(etcd_program) = etcd().filter(|_| !target_is_etcd()) else {
-        eprintln!("skipped: ETCD names no etcd to import from");
+    if target_is_etcd() {
         return;
-    };
+    }
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.extend_deadline(Duration::from_secs(240));
-    let mut etcd = Etcd::start(etcd_program, &[]).await;
+    let mut etcd = Etcd::start(etcd(), &[]).await;
     let from = Etcdctl::at(&etcd.endpoint);
     let leases = fill(&mut connect(&etcd.endpoint).await).await;
     from.ok(&["user", "add", "alice:secret"]);

@@ -19,7 +19,7 @@ const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Disconnect];
 const OPEN_CALLS: Duration = Duration::from_secs(7);
 
 #[tokio::test]
-#[ignore = "needs Docker and a static binary"]
+#[ignore = "needs docker"]
 async fn containers_come_healthy_and_keep_a_lock_when_they_are_replaced() {
     let compose = Compose::up().await;
     for member in 0..3 {
@@ -58,7 +58,7 @@ async fn containers_come_healthy_and_keep_a_lock_when_they_are_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Docker and a static binary"]
+#[ignore = "needs docker"]
 async fn registers_keep_their_history_while_containers_fail() {
     let compose = Compose::up().await;
     let load = Load::start(&compose.addresses);
@@ -73,7 +73,7 @@ async fn registers_keep_their_history_while_containers_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Docker and a static binary"]
+#[ignore = "needs docker"]
 async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     let seed = seed();
     let compose = Compose::up().await;

@@ -174,8 +174,9 @@ async fn cut_power_during_start(cluster: &mut Cluster, file: &Path, rng: &mut St
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn a_member_keeps_what_it_acknowledged_wherever_the_power_fails() {
-    if target_is_etcd() || !strace::available() {
+    if target_is_etcd() {
         return;
     }
     let mut rng = rng();
@@ -225,8 +226,9 @@ async fn record_restore(cluster: &mut Cluster) -> Vec<Recorded> {
 
 /// An operator may start the member although `restore` did not finish.
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn an_interrupted_restore_is_never_served() {
-    if target_is_etcd() || !strace::available() {
+    if target_is_etcd() {
         return;
     }
     let mut rng = rng();

@@ -192,6 +192,7 @@ impl Accounts {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn a_database_refuses_a_stale_holder() {
     let accounts = Accounts::create();
     let cluster = Cluster::start(1).await;
@@ -241,6 +242,7 @@ impl Holders {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn a_database_accepts_living_readers_and_writers_and_refuses_those_that_were_succeeded() {
     if target_is_etcd() {
         return;
@@ -275,6 +277,7 @@ async fn a_database_accepts_living_readers_and_writers_and_refuses_those_that_we
 }
 
 #[tokio::test]
+#[ignore = "needs postgres"]
 async fn a_database_refuses_a_former_holder_of_a_slot_while_an_older_holder_lives() {
     if target_is_etcd() {
         return;

@@ -1,13 +1,13 @@
 //! Where Holdfast's locks and elections differ from etcd's on purpose.
 //!
 //! Each test reproduces a defect against etcd, and shows its absence against Holdfast. Those that
-//! need a minute run only when `LONG_WAITS` is set, and also have a short form.
+//! need a minute run only before a release, and also have a short form.
 
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, LockOptions, PutOptions, ResignOptions};
 use holdfast_e2e::calls::{grant_lease, wait_for_queue};
-use holdfast_e2e::check::{Code, SOON, assert_pending, eventually, refused, report, status_of};
+use holdfast_e2e::check::{Code, SOON, assert_pending, eventually, refused, status_of};
 use holdfast_e2e::pb::holdfast::v1;
 use holdfast_e2e::raw::{
     self, AnyResponse, LockRequest, LockResponse, UnlockRequest, UnlockResponse,
@@ -228,16 +228,13 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
     }
 }
 
-/// Waits for longer than the 60 s that a server-made lease lives: only when `LONG_WAITS` is set.
+/// Waits for longer than the 60 s that a server-made lease lives.
 ///
 /// etcd 3.5 refuses the waiter when its turn comes, and both servers silently release an unattended
 /// lock. If configured to, Holdfast keeps it for as long as the caller's connection is open.
 #[tokio::test]
+#[ignore = "slow: waits for more than a minute"]
 async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
-    if std::env::var_os("LONG_WAITS").is_none() {
-        report("a wait of more than a minute is skipped: LONG_WAITS is not set");
-        return;
-    }
     let flags: &[&str] = if target_is_etcd() { &[] } else { &["--holdfast-lease0=connection"] };
     let cluster = Cluster::start_with(1, flags).await;
     cluster.extend_deadline(Duration::from_secs(240));

@@ -1,7 +1,7 @@
 //! The way from etcd to Holdfast and back, as an operator takes it: nothing is lost, revisions continue, and
 //! `holdfast compare` says so.
 //!
-//! Needs a real etcd (`ETCD`), with `etcdutl` beside it; without, the tests say so and do nothing.
+//! Needs a real etcd (`ETCD`), with `etcdutl` beside it.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -19,11 +19,11 @@ use holdfast_e2e::{Cluster, Etcdctl, eventually, target_is_etcd, within};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// etcd and etcdutl.
-fn programs() -> Option<(&'static Path, PathBuf)> {
-    let etcd = etcd().filter(|_| !target_is_etcd())?;
+fn programs() -> (&'static Path, PathBuf) {
+    let etcd = etcd();
     let etcdutl = etcd.with_file_name("etcdutl");
     assert!(etcdutl.is_file(), "{} is missing", etcdutl.display());
-    Some((etcd, etcdutl))
+    (etcd, etcdutl)
 }
 
 async fn holdfast(cluster: &Cluster, arguments: &[&str]) -> Finished {
@@ -61,10 +61,10 @@ async fn log_in(endpoint: &str, user: &str, password: &str) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
-    let Some((program, etcdutl)) = programs() else {
-        eprintln!("skipped: ETCD names no etcd");
+    if target_is_etcd() {
         return;
-    };
+    }
+    let (program, etcdutl) = programs();
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.extend_deadline(Duration::from_secs(240));
     let path = |name: &str| cluster.dir().join(name).display().to_string();
@@ -161,7 +161,9 @@ async fn move_to_etcd(cluster: &Cluster, (program, etcdutl): (&Path, PathBuf)) -
 
 #[tokio::test]
 async fn etcd_renews_a_restored_lease_for_its_full_ttl() {
-    let Some(programs) = programs() else { return eprintln!("skipped: ETCD names no etcd") };
+    if target_is_etcd() {
+        return;
+    }
     let cluster = member_at_latest_version().await;
     let client = cluster.client(0).await;
     let lease = client.clone().lease_grant(100, None).await.expect("a lease").id();
@@ -171,7 +173,7 @@ async fn etcd_renews_a_restored_lease_for_its_full_ttl() {
     let has_aged = || async { (remaining(client.clone()).await <= 93).then_some(()) };
     eventually(LIMIT, "the lease ages", has_aged).await;
 
-    let etcd = move_to_etcd(&cluster, programs).await;
+    let etcd = move_to_etcd(&cluster, programs()).await;
     let client = connect(&etcd.endpoint).await;
     eventually(SOON, "a renewal for the full TTL", || async {
         Etcdctl::at(&etcd.endpoint).ok(&["lease", "keep-alive", "--once", &format!("{lease:x}")]);
@@ -183,7 +185,9 @@ async fn etcd_renews_a_restored_lease_for_its_full_ttl() {
 /// A branch of the file has room for 123 leaves. bbolt panics if the 124th is alone in its branch and shrinks.
 #[tokio::test]
 async fn etcd_compacts_a_restored_history_that_just_overflows_a_branch() {
-    let Some(programs) = programs() else { return eprintln!("skipped: ETCD names no etcd") };
+    if target_is_etcd() {
+        return;
+    }
     let cluster = member_at_latest_version().await;
     let mut client = cluster.client(0).await;
     for leaf in 0..123 {
@@ -193,7 +197,7 @@ async fn etcd_compacts_a_restored_history_that_just_overflows_a_branch() {
     let put = client.put("last", "new", None).await.expect("a put");
     let revision = put.header().expect("a header").revision().to_string();
 
-    let etcd = move_to_etcd(&cluster, programs).await;
+    let etcd = move_to_etcd(&cluster, programs()).await;
     let etcdctl = Etcdctl::at(&etcd.endpoint);
     etcdctl.ok(&["compact", "--physical", &revision]);
     etcdctl.ok(&["defrag"]);

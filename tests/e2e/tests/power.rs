@@ -1,7 +1,7 @@
 //! Disk failures: power cuts, full disks, I/O errors and damaged files.
 //!
 //! Each member has a disk of its own ([`disks`](holdfast_e2e::disks)), which takes root and
-//! loop mounts; without them these tests say so and do nothing. `POWER_CUTS_ONE` and
+//! loop mounts. `POWER_CUTS_ONE` and
 //! `POWER_CUTS_ALL` set how often the power of one member and of all is cut under load, 8 and 4 times
 //! by default.
 
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, GetOptions};
 use holdfast_e2e::check::{AFTER_ELECTION, Code, SOON, eventually, min_median_max, report};
-use holdfast_e2e::disks::{Disk, Machines};
+use holdfast_e2e::disks::Machines;
 use holdfast_e2e::load::Load;
 use holdfast_e2e::process::run_to_end;
 use holdfast_e2e::variables::size;
@@ -24,14 +24,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Whether to skip these tests: they need their own disks, and do not apply to etcd.
-fn is_skipped() -> bool {
-    !Disk::available() || target_is_etcd()
-}
-
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
-    if is_skipped() {
+    if target_is_etcd() {
         return;
     }
     let mut machines = Machines::start(3).await;
@@ -56,8 +52,9 @@ async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
 }
 
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
-    if is_skipped() {
+    if target_is_etcd() {
         return;
     }
     let mut machines = Machines::start(3).await;
@@ -82,8 +79,9 @@ async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
 }
 
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
-    if is_skipped() {
+    if target_is_etcd() {
         return;
     }
     let mut machines = Machines::start(3).await;
@@ -138,8 +136,9 @@ async fn value(client: &Client, key: &str, serializable: bool) -> Option<String>
 }
 
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_when_there_is_room() {
-    if is_skipped() {
+    if target_is_etcd() {
         return;
     }
     let mut machines = Machines::start(3).await;
@@ -185,8 +184,9 @@ fn errors(status: &etcd_client::StatusResponse) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
-    if is_skipped() {
+    if target_is_etcd() {
         return;
     }
     let mut machines = Machines::start(3).await;
@@ -219,8 +219,9 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
 
 /// The disk fills suddenly, so a write may fail before the member checks its free space.
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn a_disk_that_is_full_at_once_loses_nothing() {
-    if is_skipped() {
+    if target_is_etcd() {
         return;
     }
     let mut machines = Machines::start(3).await;
@@ -276,6 +277,7 @@ fn files(dir: &Path, part: &str) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue() {
     if target_is_etcd() {
         return;

@@ -1,7 +1,7 @@
 //! A disk that hangs: neither a write nor a sync returns, and nothing fails.
 //!
 //! Each member has an ext4 file system of its own, mounted through a loop device, and `fsfreeze`
-//! stops one of them. That takes root; where it does not work, the test says so and passes.
+//! stops one of them. That takes root.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -59,24 +59,14 @@ impl Drop for Disk {
     }
 }
 
-/// The reason why disks cannot be frozen here, if any.
-fn unavailable() -> Option<String> {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let tried = Disk::make(&dir.path().join("disk")).and_then(|mut disk| disk.freeze());
-    tried.err()
-}
-
 #[tokio::test]
+#[ignore = "needs disks"]
 async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
-    if let Some(reason) = unavailable() {
-        report(&format!("skipped: {reason}"));
-        return;
-    }
     let mut cluster = Cluster::prepare(3, &[]);
     let mut disks = Vec::new();
     for member in 0..3 {
         let data = cluster.dir().join(format!("m{}", member + 1));
-        disks.push(Disk::make(&data).expect("it has worked before"));
+        disks.push(Disk::make(&data).expect("a disk can be mounted and frozen"));
         cluster.spawn(member);
     }
     for member in 0..3 {
@@ -89,7 +79,7 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     load.probe(&cluster, &others).await;
     load.wait_for_writes(WRITES).await;
 
-    disks[leader].freeze().expect("it has worked before");
+    disks[leader].freeze().expect("a disk can be mounted and frozen");
     let frozen = Instant::now();
     let next = within(AFTER_ELECTION, "another leader", async {
         loop {

@@ -9,9 +9,10 @@ use etcd_client::{Client, DeleteOptions, LockOptions};
 use holdfast_e2e::check::{AFTER_ELECTION, report};
 use holdfast_e2e::memory::{MIB, MemoryMonitor};
 use holdfast_e2e::process::{Finished, run_program_to_end};
-use holdfast_e2e::program::{etcd, program, releases};
+use holdfast_e2e::program::{etcd, program};
 use holdfast_e2e::variables::size;
 use holdfast_e2e::{Cluster, Etcdctl, Exit, eventually, target_is_etcd};
+use holdfast_harness::Release;
 use serde_json::{Value, json};
 
 const QUOTA: &str = "--quota-backend-bytes=1048576";
@@ -149,11 +150,12 @@ async fn live_data_raise_an_alarm_that_survives_a_restart_and_ends_when_they_are
 }
 
 #[tokio::test]
+#[ignore = "needs releases"]
 async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
     if target_is_etcd() {
         return;
     }
-    let mut cluster = Cluster::start_program(releases()[1], 1, &[QUOTA]).await;
+    let mut cluster = Cluster::start_program(&Release::named("0.2.0").program(), 1, &[QUOTA]).await;
     assert!(overflows(&mut cluster.client(0).await, |_| "one".to_owned()).await);
     health_fails_for_no_space(&cluster).await;
     cluster.kill(0);
@@ -175,11 +177,12 @@ async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
 }
 
 #[tokio::test]
+#[ignore = "needs releases"]
 async fn a_restored_cluster_compacts_if_the_saved_one_did() {
     if target_is_etcd() {
         return;
     }
-    for (founder, compacts) in [(program(), 1.0), (releases()[1], 0.0)] {
+    for (founder, compacts) in [(program(), 1.0), (&Release::named("0.2.0").program(), 0.0)] {
         let saved = Cluster::start_program(founder, 1, &[]).await;
         let file = saved.dir().join("saved").display().to_string();
         assert_eq!(ask(&saved, &["snapshot", "save", &file]).await.exit, Exit::Code(0));
@@ -229,11 +232,12 @@ async fn status_names_dead_members_without_a_quorum_and_without_a_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs releases"]
 async fn status_works_with_earlier_releases_and_etcd() {
     if target_is_etcd() {
         return;
     }
-    let [first, second] = releases();
+    let [first, second] = &["0.1.0", "0.2.0"].map(|name| Release::named(name).program());
     let mut mixed = Cluster::prepare(3, &[]);
     mixed.set_program(1, first);
     mixed.set_program(2, second);
@@ -242,8 +246,8 @@ async fn status_works_with_earlier_releases_and_etcd() {
     assert_eq!([&shown[1], &shown[2]], ["0.1.0", "0.2.0"]);
     drop(mixed);
 
-    let others = [(first, "0.1.0"), (second, "0.2.0")];
-    for (program, release) in others.into_iter().chain(etcd().map(|etcd| (etcd, "etcd 3."))) {
+    let others = [(first.as_path(), "0.1.0"), (second, "0.2.0"), (etcd(), "etcd 3.")];
+    for (program, release) in others {
         let mut cluster = Cluster::start_program(program, 3, &[]).await;
         let well = status(&cluster, |status| status["healthy"] == true).await;
         assert!(well["members"][2]["release"].as_str().unwrap().starts_with(release), "{well}");

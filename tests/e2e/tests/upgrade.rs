@@ -18,10 +18,11 @@ use holdfast_e2e::load::Load;
 use holdfast_e2e::lock_command::LockCommand;
 use holdfast_e2e::pb::holdfast::v1::{SessionRequest, SessionResponse, session_request};
 use holdfast_e2e::process::{Exit, Finished, run_program_to_end};
-use holdfast_e2e::program::{program, releases};
+use holdfast_e2e::program::program;
 use holdfast_e2e::variables::seed;
 use holdfast_e2e::watchers::Watchers;
 use holdfast_e2e::{Cluster, Etcdctl, eventually, raw, target_is_etcd, within};
+use holdfast_harness::Release;
 use serde_json::Value;
 use tokio::task::block_in_place;
 use tonic::Code;
@@ -56,13 +57,12 @@ enum Order {
     LeaderLast,
 }
 
-/// A cluster of the released version.
-async fn released_cluster(released: &Path, size: usize) -> Cluster {
-    let mut cluster = Cluster::prepare(size, &[]);
-    for member in 0..size {
-        cluster.set_program(member, released);
+/// A cluster of `release`, at its cluster version.
+async fn released_cluster(release: Release, size: usize) -> Cluster {
+    let cluster = Cluster::start_program(&release.program(), size, &[]).await;
+    if let Some(before) = release.cluster_version.checked_sub(1) {
+        wait_for_version_above(&cluster, before.into()).await;
     }
-    cluster.start_all().await;
     cluster
 }
 
@@ -117,13 +117,17 @@ async fn wait_for_version_above(cluster: &Cluster, before: f64) {
     }
 }
 
-/// Once the cluster version has risen, the earlier program refuses the data without affecting other members.
-async fn assert_downgrade_is_refused(cluster: &mut Cluster, earlier: &Path) {
+/// A release serves the data if it supports the cluster version. Otherwise it refuses them without affecting other
+/// members.
+async fn check_downgrade(cluster: &mut Cluster, earlier: Release) {
+    let version = cluster.metric(0, CLUSTER_VERSION).await.expect("a cluster version");
     let later = cluster.program(0).to_owned();
     assert_eq!(cluster.terminate(0, SOON).await, Exit::Code(0));
-    cluster.set_program(0, earlier);
+    cluster.set_program(0, &earlier.program());
     cluster.spawn(0);
-    assert!(!cluster.serves_or_exits(0).await, "the earlier program serves data of a later one");
+    let is_supported = version <= earlier.cluster_version.into();
+    assert_eq!(cluster.serves_or_exits(0).await, is_supported, "{earlier:?} at version {version}");
+    cluster.kill(0);
     cluster.set_program(0, &later);
     cluster.restart(0).await;
     check_agreement(cluster).await;
@@ -145,16 +149,17 @@ async fn check_agreement(cluster: &mut Cluster) {
 }
 
 /// All members are replaced, one by one.
-struct Pass {
-    program: &'static Path,
+struct Pass<'a> {
+    program: &'a Path,
     order: Order,
     /// Whether the cluster version is held, or has to rise at the end.
     holds: bool,
 }
 
 /// Replaces all members of a running cluster in each pass, while clients write, lock and elect, and while one
-/// lock is held by the program `holder` and waited for by this build's.
-async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass]) {
+/// lock is held by the program of `release` and waited for by this build's.
+async fn replace_under_load(cluster: &mut Cluster, release: Release, passes: &[Pass<'_>]) {
+    let holder = &release.program();
     let seed = seed();
     report(&format!("upgrade: SEED={seed}"));
     let mut holds = LockCommand::start(holder, cluster, &["lock", "upgrade"]);
@@ -164,6 +169,9 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
     load.probe(cluster, &[0, 1, 2]).await;
     let mut lock_clients = LockClients::start(cluster, CLIENTS, NAMES, HEX_METHODS, seed);
     lock_clients.add_commands(cluster, holder, COMMANDS);
+    if release.has_sessions() {
+        lock_clients.add_sessions(2);
+    }
 
     let (mut replaced, mut grants) = (Vec::new(), 0);
     for (number, pass) in passes.iter().enumerate() {
@@ -209,34 +217,37 @@ async fn replace_under_load(cluster: &mut Cluster, holder: &Path, passes: &[Pass
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn writes_and_locks_continue_while_released_members_are_upgraded_and_downgraded() {
     if target_is_etcd() {
         return;
     }
-    for released in releases() {
-        let mut cluster = released_cluster(released, 3).await;
+    for release in Release::all() {
+        let released = &release.program();
+        let mut cluster = released_cluster(release, 3).await;
         let passes = [
             Pass { program: program(), order: Order::LeaderFirst, holds: true },
             Pass { program: released, order: Order::LeaderLast, holds: true },
         ];
-        replace_under_load(&mut cluster, released, &passes).await;
+        replace_under_load(&mut cluster, release, &passes).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
     if target_is_etcd() {
         return;
     }
-    for released in releases() {
-        upgrade_watched_members(released).await;
+    for release in Release::all() {
+        upgrade_watched_members(release).await;
     }
 }
 
-async fn upgrade_watched_members(released: &Path) {
+async fn upgrade_watched_members(release: Release) {
     let seed = seed();
     report(&format!("upgrade of watched members: SEED={seed}"));
-    let mut cluster = released_cluster(released, 5).await;
+    let mut cluster = released_cluster(release, 5).await;
     let watchers = Watchers::start(&cluster, seed);
     let mut left: HashSet<usize> = (0..5).collect();
     while !left.is_empty() {
@@ -250,27 +261,29 @@ async fn upgrade_watched_members(released: &Path) {
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
     report(&format!("{} revisions, {summary:?}", reported.last));
     check_agreement(&mut cluster).await;
-    assert_downgrade_is_refused(&mut cluster, released).await;
+    check_downgrade(&mut cluster, release).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn sessions_begin_after_an_upgrade_from_the_first_release() {
-    upgrade_to_sessions(0).await;
+    upgrade_to_sessions("0.1.0").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn sessions_begin_after_an_upgrade_from_the_second_release() {
-    upgrade_to_sessions(1).await;
+    upgrade_to_sessions("0.2.0").await;
 }
 
 /// Upgrades the members of a release under load, while Hold and `etcdctl lock` each keep a lock.
-async fn upgrade_to_sessions(release: usize) {
+async fn upgrade_to_sessions(release: &str) {
     if target_is_etcd() {
         return;
     }
     let seed = seed();
     report(&format!("upgrade to sessions: SEED={seed}"));
-    let mut cluster = released_cluster(releases()[release], 3).await;
+    let mut cluster = released_cluster(Release::named(release), 3).await;
     let channel = raw::channel(&cluster.endpoint(0)).await;
     let hold = HoldStream::granted(&channel, "by-hold", LONG_TTL_SECONDS).await.expect("a grant");
     let ttl = format!("--ttl={LONG_TTL_SECONDS}");
@@ -361,16 +374,18 @@ async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn released_commands_work_with_members_of_this_build() {
     if target_is_etcd() {
         return;
     }
-    for released in releases() {
-        use_commands_of(released).await;
+    for release in Release::all() {
+        use_commands_of(release).await;
     }
 }
 
-async fn use_commands_of(released: &Path) {
+async fn use_commands_of(release: Release) {
+    let released = &release.program();
     let cluster = Cluster::start(1).await;
     wait_for_version_above(&cluster, 1.0).await;
     let endpoint = cluster.endpoint(0);
@@ -398,7 +413,7 @@ async fn use_commands_of(released: &Path) {
     let health = run(released, &cluster, &[&["health"][..], &at].concat()).await;
     assert_eq!(health.exit, Exit::Code(0), "{health:?}");
     // The first release has neither of these.
-    if released != releases()[0] {
+    if release.name != "0.1.0" {
         for what in [&["snapshot", "save", "saved"][..], &["version"]] {
             let finished = run(released, &cluster, &[what, &at].concat()).await;
             assert_eq!(finished.exit, Exit::Code(0), "{finished:?}");
@@ -408,6 +423,7 @@ async fn use_commands_of(released: &Path) {
 
 /// The member ends the calls of waiters, which then report that, and leaves the streams of holders open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn released_holders_keep_their_locks_while_the_majority_is_away() {
     if target_is_etcd() {
         return;
@@ -415,7 +431,8 @@ async fn released_holders_keep_their_locks_while_the_majority_is_away() {
     let mut cluster = Cluster::start(2).await;
     cluster.extend_deadline(Duration::from_secs(120));
     let (at, mut holders, mut waiters) = (cluster.only(&[0]), Vec::new(), Vec::new());
-    for (released, name) in releases().into_iter().zip(["a", "b"]) {
+    for release in Release::all() {
+        let (released, name) = (&release.program(), release.name);
         let mut holder = LockCommand::start(released, &at, &["lock", name, "--ttl", "60s"]);
         block_in_place(|| holder.granted()).expect("the lock");
         holders.push(holder);
@@ -453,12 +470,13 @@ fn contents(cluster: &Cluster) -> [Value; 4] {
 /// Each version opens the other's files: a data directory with unflushed log entries, and snapshots of a running
 /// and of a stopped member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
 async fn data_and_snapshots_of_either_version_open_in_the_other() {
     if target_is_etcd() {
         return;
     }
-    for (writer, reader) in releases().into_iter().flat_map(|it| [(it, program()), (program(), it)])
-    {
+    let released: Vec<_> = Release::all().into_iter().map(Release::program).collect();
+    for (writer, reader) in released.iter().flat_map(|it| [(&**it, program()), (program(), it)]) {
         let mut cluster = Cluster::prepare(1, &[]);
         hold_version(&mut cluster, true);
         cluster.set_program(0, writer);

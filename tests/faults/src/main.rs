@@ -41,6 +41,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use holdfast_e2e::{program, timestamp};
+use holdfast_harness::Release;
 
 use cell::{Cell, Fault, Setup, Workload};
 use matrix::Matrix;
@@ -184,9 +185,10 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
         retention: options.retention,
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
-        released: cell
-            .needs_release()
-            .then(|| program::releases()[(seed % 2) as usize].to_string_lossy().into_owned()),
+        released: cell.needs_release().then(|| {
+            let all = Release::all();
+            all[seed as usize % all.len()].program().to_string_lossy().into_owned()
+        }),
     };
     println!("{} for {} s, seed {}, {}", setup.cell(), setup.seconds, setup.seed, setup.version);
     std::fs::create_dir_all(out).map_err(|e| format!("{}: {e}", out.display()))?;

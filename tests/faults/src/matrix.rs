@@ -17,11 +17,14 @@ pub const INVALID: u8 = 3;
 #[derive(Args)]
 pub struct Matrix {
     /// WORKLOAD:FAULT[@MEMBERS][+mixed], with spaces between them.
-    #[arg(long, required_unless_present = "turn", default_value = "")]
+    #[arg(long, required_unless_present_any = ["turn", "all"], default_value = "")]
     cells: String,
     /// Without --cells: run the twelve cells of this turn of the rotation.
     #[arg(long)]
     turn: Option<usize>,
+    /// Run all turns of the rotation: every workload under every fault.
+    #[arg(long, conflicts_with_all = ["cells", "turn"])]
+    all: bool,
     /// Where the records go, a directory each.
     #[arg(long)]
     out: PathBuf,
@@ -54,8 +57,13 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     let expected: Result<Vec<ExpectedViolation>, String> =
         matrix.expect_violated.split_whitespace().map(str::parse).collect();
     let expected = expected?;
-    if let Some(turn) = matrix.turn.filter(|_| cells.is_empty()) {
-        cells = rotation::turn(turn);
+    if cells.is_empty() {
+        cells = match matrix.turn {
+            Some(turn) => rotation::turn(turn),
+            None if matrix.all => rotation::all(),
+            None => return Err("--cells names no cell".to_owned()),
+        };
+        rotation::print_unsupported();
     }
     let mut waiting: VecDeque<(Cell, bool)> = cells.iter().map(|cell| (*cell, false)).collect();
     let mut running: Vec<(Cell, bool, Child)> = Vec::new();

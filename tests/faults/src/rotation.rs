@@ -5,8 +5,10 @@
 //! The last cell of a turn has one of the long faults against leases. Few calls succeed during those, so
 //! they are paired only with the workloads that depend on leases.
 
+use std::collections::HashSet;
+
 use clap::ValueEnum;
-use holdfast_e2e::program::RELEASES;
+use holdfast_harness::RELEASES;
 
 use crate::cell::{Cell, Fault, Workload};
 use crate::{disks, nemesis, packet_delay};
@@ -27,6 +29,23 @@ pub fn turn(number: usize) -> Vec<Cell> {
         .map(|index| runnable(cell(&faults, index)))
         .chain([long_cell(&long, number)])
         .collect()
+}
+
+/// The cells of as many turns as it takes to pair every workload with every fault, each once.
+pub fn all() -> Vec<Cell> {
+    let faults = Fault::value_variants().len() - Fault::AGAINST_LEASES.len();
+    let turns = (faults * Workload::value_variants().len()).div_ceil(CELLS_PER_TURN);
+    let mut seen = HashSet::new();
+    (0..turns).flat_map(turn).filter(|cell| seen.insert(cell.to_string())).collect()
+}
+
+/// Prints a line for each fault that the rotation lacks on this machine.
+pub fn print_unsupported() {
+    for fault in
+        Fault::value_variants().iter().filter(|it| **it != Fault::None && !is_supported(it))
+    {
+        println!("left out: the fault {fault:?}, which this machine cannot cause");
+    }
 }
 
 fn long_cell(faults: &[Fault], turn: usize) -> Cell {
@@ -76,8 +95,6 @@ fn cell(faults: &[Fault], index: usize) -> Cell {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
 
     #[test]
@@ -89,6 +106,17 @@ mod tests {
             let pairs = pairs.map(|c| Cell { members: None, mixed: false, ..c });
             let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
             assert_eq!(pairs.len(), count * Workload::value_variants().len());
+        }
+    }
+
+    #[test]
+    fn all_turns_together_have_locks_under_every_supported_fault() {
+        let cells = all();
+        for fault in Fault::value_variants().iter().copied().filter(is_supported) {
+            assert!(
+                cells.iter().any(|it| (it.workload, it.fault) == (Workload::Lock, fault)),
+                "{fault:?}"
+            );
         }
     }
 

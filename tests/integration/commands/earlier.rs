@@ -6,9 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_client::{Client, Config, Error, Reason};
-use holdfast_harness::Cluster;
-use holdfast_harness::program::{RELEASES, releases};
 use holdfast_harness::wait::eventually;
+use holdfast_harness::{Cluster, Release};
 use tokio::time::timeout;
 
 use crate::{
@@ -24,6 +23,7 @@ pub async fn member_without_sessions() -> (Cluster, String) {
 }
 
 #[tokio::test]
+#[ignore = "needs releases"]
 async fn jobs_and_waiters_outlast_the_upgrade_of_their_cluster() {
     if is_etcd() {
         return;
@@ -61,11 +61,8 @@ async fn jobs_and_waiters_outlast_the_upgrade_of_their_cluster() {
         next.unblock().await;
         assert_eq!(next.code().await, Some(0));
     };
-    let released = std::env::var_os(RELEASES).map(|_| releases());
-    if released.is_none() {
-        eprintln!("NOT TESTED: earlier releases, because {RELEASES} is not set");
-    }
-    join_all(released.into_iter().flatten().chain([program()]).map(outlasts)).await;
+    let released: Vec<_> = Release::all().into_iter().map(Release::program).collect();
+    join_all(released.iter().map(AsRef::as_ref).chain([program()]).map(outlasts)).await;
 }
 
 #[tokio::test]

@@ -248,12 +248,9 @@ async fn ignored_signals_stay_ignored() {
 
 /// Without its own `/proc`, the namespace sees the process ids of the outer one.
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn as_process_1_it_collects_orphans_and_stops_the_whole_job() {
     let apart = ["--pid", "--fork", "--kill-child", "--map-root-user"];
-    if !Command::new("unshare").args(apart).arg("true").status().await.is_ok_and(|it| it.success())
-    {
-        return eprintln!("NOT TESTED: no PID namespace can be made");
-    }
     let (cluster, at) = member().await;
     let orphan = r#"orphan=$(sleep 0.1 > /dev/null & echo $!); while kill -0 $orphan 2> /dev/null; do sleep 0.05; done"#;
     let job = format!("{orphan}; {TREE}");
@@ -348,6 +345,7 @@ async fn a_server_that_ignores_fences_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs proc_children"]
 async fn a_waiter_whose_guard_was_killed_leaves_the_queue() {
     let (cluster, at) = member().await;
     let mut holder = Running::spawn(&at, &["lock", "a", "--", "sh", "-c", WAITS]);
@@ -355,9 +353,7 @@ async fn a_waiter_whose_guard_was_killed_leaves_the_queue() {
     let waiter = Running::spawn(&at, &["lock", "a", "--", "true"]);
     queued(&cluster.channel(0), "a", &[key.into()]).await;
     let id = waiter.child.id().expect("it runs");
-    let Ok(guard) = fs::read_to_string(format!("/proc/{id}/task/{id}/children")) else {
-        return eprintln!("NOT TESTED: this kernel does not list children");
-    };
+    let guard = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).expect("its children");
     kill_process(pid(guard.trim()), Signal::KILL).expect("it is ours");
     assert_eq!(waiter.code().await, Some(1));
 }

@@ -36,22 +36,6 @@ use tonic::transport::Channel;
 /// How long anything here may take.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// These tests mostly wait for leases and timeouts, so more of them run at once than a small machine has processors.
-/// Cargo has no such setting for one test program, so the loader calls this before `main`.
-#[cfg(target_os = "linux")]
-#[used]
-#[unsafe(link_section = ".init_array")]
-static RAISE_TEST_THREADS: extern "C" fn() = {
-    extern "C" fn raise() {
-        let is_small = std::thread::available_parallelism().is_ok_and(|cores| cores.get() < 6);
-        if is_small && std::env::var_os("RUST_TEST_THREADS").is_none() {
-            // SAFETY: no other thread exists before `main`.
-            unsafe { std::env::set_var("RUST_TEST_THREADS", "6") };
-        }
-    }
-    raise
-};
-
 /// A member of Holdfast; of etcd, found through `ETCD`, when `HOLDFAST_LOCK_CLUSTER` is `etcd`. The
 /// commands fall back to etcd's own services then.
 async fn member() -> (Cluster, String) {
@@ -65,7 +49,7 @@ async fn member_with(flags: &[&str]) -> (Cluster, String) {
 }
 
 async fn cluster_of(size: usize, flags: &[&str]) -> Cluster {
-    let program = if is_etcd() { etcd().expect("ETCD names the binary") } else { program() };
+    let program = if is_etcd() { etcd() } else { program() };
     Cluster::start_program(program, size, flags).await
 }
 

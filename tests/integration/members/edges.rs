@@ -1,9 +1,6 @@
 //! Locks in unusual situations: queues shared with lock recipes of other languages, and grants near a
 //! caller's deadline.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
@@ -104,59 +101,12 @@ async fn an_observer_sees_the_next_leader_when_a_leader_without_its_lease_is_rem
     assert_eq!(leads().await, format!("e/{next:x}"));
 }
 
-/// A connection to a member that delays all data by `delay` in each direction.
-struct SlowLink {
-    endpoint: String,
-    _tasks: JoinSet<()>,
-}
-
-impl SlowLink {
-    async fn to(member: &Running, delay: Duration) -> SlowLink {
-        let target = member.endpoint.strip_prefix("http://").unwrap().to_owned();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            let mut connections = JoinSet::new();
-            loop {
-                let (from, _) = listener.accept().await.unwrap();
-                let to = TcpStream::connect(&target).await.unwrap();
-                for stream in [&from, &to] {
-                    stream.set_nodelay(true).unwrap();
-                }
-                let (client_reader, client_writer) = from.into_split();
-                let (server_reader, server_writer) = to.into_split();
-                connections.spawn(forward(client_reader, server_writer, delay));
-                connections.spawn(forward(server_reader, client_writer, delay));
-            }
-        });
-        SlowLink { endpoint, _tasks: tasks }
-    }
-
-    async fn connect(&self) -> Channel {
-        let endpoint = Endpoint::from_shared(self.endpoint.clone()).unwrap();
-        within("a connection", endpoint.connect()).await.unwrap()
-    }
-}
-
-/// Forwards all bytes, each after `delay`.
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
-    let (sender, mut in_flight) = tokio::sync::mpsc::unbounded_channel();
-    let reads = async move {
-        let mut buffer = vec![0; 16 << 10];
-        while let Ok(count @ 1..) = from.read(&mut buffer).await {
-            sender.send((Instant::now() + delay, buffer[..count].to_vec())).unwrap();
-        }
-    };
-    let writes = async move {
-        while let Some((at, bytes)) = in_flight.recv().await {
-            tokio::time::sleep_until(at).await;
-            if to.write_all(&bytes).await.is_err() {
-                return;
-            }
-        }
-    };
-    tokio::join!(reads, writes);
+/// A connection to a member that delays all data by `delay` in each direction, and the proxy that does so.
+async fn distant(member: &Running, delay: Duration) -> (Channel, Proxy) {
+    let proxy = Proxy::start(member.endpoint.strip_prefix("http://").unwrap()).await;
+    proxy.delay(delay);
+    let endpoint = Endpoint::from_shared(proxy.url()).unwrap();
+    (within("a connection", endpoint.connect()).await.unwrap(), proxy)
 }
 
 async fn lock(channel: &Channel, name: String, lease: i64, limit: Duration) -> Result<(), Status> {
@@ -174,8 +124,7 @@ async fn a_caller_with_an_expired_deadline_has_no_lock() {
     const HAND_OVERS: u32 = 75;
     let cluster = cluster(1, &[]).await;
     let (node, near) = (cluster[0].node(), cluster[0].connect().await);
-    let link = SlowLink::to(&cluster[0], Duration::from_millis(25)).await;
-    let far = link.connect().await;
+    let (far, _proxy) = distant(&cluster[0], Duration::from_millis(25)).await;
     let (holder, waiter) = (lease(&near).await, lease(&far).await);
     let hand_over = async |nth: u32| {
         let name = format!("m/{nth}");
@@ -212,7 +161,7 @@ struct LateGrants {
     cluster: Vec<Running>,
     far: Channel,
     lease: i64,
-    _link: SlowLink,
+    _proxy: Proxy,
 }
 
 impl LateGrants {
@@ -220,10 +169,9 @@ impl LateGrants {
 
     async fn new() -> LateGrants {
         let cluster = cluster(1, &[]).await;
-        let link = SlowLink::to(&cluster[0], Duration::from_millis(500)).await;
-        let far = link.connect().await;
+        let (far, _proxy) = distant(&cluster[0], Duration::from_millis(500)).await;
         let lease = lease(&far).await;
-        LateGrants { cluster, far, lease, _link: link }
+        LateGrants { cluster, far, lease, _proxy }
     }
 
     async fn call(&self, nth: u32) {

@@ -1,4 +1,6 @@
 //! Tests of whole members in one process, through real listeners, logs and engines.
+//!
+//! They are compiled as the module `server::tests` of the library: `cargo test --features integration --lib server::tests`.
 
 mod auth;
 mod backup;

@@ -34,7 +34,7 @@ from ._jobs import Leader
 from ._settings import Options
 from ._threads import Campaign, Client, Group, Held, Lock, Observer, Shard, Shards, Term, connect
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "Ask",

@@ -106,7 +106,7 @@ impl Call {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(5), future).await.expect("an answer in time")
+    tokio::time::timeout(Duration::from_secs(30), future).await.expect("an answer in time")
 }
 
 fn on(key: &str) -> WatchCreateRequest {

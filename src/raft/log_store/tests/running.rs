@@ -290,7 +290,7 @@ async fn a_closed_log_refuses_calls_and_can_be_closed_again() {
 
 /// Prints the performance of the disk with the temporary directory. Run it in a release build.
 #[tokio::test(flavor = "current_thread")]
-#[ignore = "a measurement, not a check"]
+#[ignore = "by hand: a measurement, not a check"]
 #[allow(clippy::disallowed_methods, reason = "measures real time")]
 async fn durable_entries_per_second() {
     let dir = tempfile::tempdir().unwrap();

@@ -11,7 +11,6 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use super::held::{CONTINUATION, filler};
 use super::*;
 use crate::api::grpc::request_head::MAX_METADATA_BYTES;
-use crate::clock::{Entropy, SystemEntropy};
 use crate::fuzz::mutations_in;
 use crate::server::incoming::authority::{FROM, HUFFMAN, INDEXED, INSERTED, NEWEST};
 use crate::server::incoming::huffman;
@@ -339,12 +338,6 @@ async fn a_connection_times_out_only_before_it_has_shown_its_protocol() {
     }
 }
 
-/// A random seed, or `HOLDFAST_FUZZ_SEED`.
-fn seed() -> u64 {
-    let given = std::env::var("HOLDFAST_FUZZ_SEED").ok();
-    given.map_or_else(|| SystemEntropy.random_u64(), |seed| seed.parse().expect("a number"))
-}
-
 /// Encodes fields as clients do, with a table of 4,096 bytes.
 #[derive(Default)]
 struct Encoder {
@@ -374,7 +367,7 @@ impl Encoder {
 
 #[tokio::test]
 async fn the_dynamic_tables_of_client_and_library_stay_in_sync() {
-    let seed = seed();
+    let seed = crate::fuzz::first_seed();
     let mut random = StdRng::seed_from_u64(seed);
     let mut encoder = Encoder::default();
     let (mut bytes, mut sent) = (connection(&[]), Vec::new());

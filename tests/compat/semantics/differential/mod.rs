@@ -25,9 +25,6 @@ mod watches;
 use std::fmt::Write;
 use std::str::FromStr;
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
-
 use generate::operations;
 use pair::{Pair, Stopped};
 use shrink::{Failing, Shrinker, no_answer};
@@ -41,7 +38,7 @@ const OPS: &str = "HOLDFAST_DIFFERENTIAL_OPS";
 
 const DEFAULT_OPS: usize = 10_000;
 
-/// Half of the operations come from here, always the same, half from a fresh seed.
+/// `.ci/run fresh-seeds` uses others.
 const FIXED_SEED: u64 = 1;
 
 /// The number of operations after which both clusters are compared in full and reset.
@@ -60,23 +57,12 @@ const MAX_LINES: usize = 40;
 const MAX_CHARACTERS: usize = 300;
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn random_operations_get_the_answers_that_etcd_gives() {
-    if holdfast_harness::program::etcd().is_none() {
-        println!("skipped: ETCD names no etcd to compare with");
-        return;
-    }
     let ops = from_environment(OPS).unwrap_or(DEFAULT_OPS);
-    let runs = match from_environment(SEED) {
-        Some(seed) => vec![(seed, ops)],
-        None => {
-            let fresh = u64::from(OsRng.try_next_u32().expect("the system has random numbers"));
-            vec![(FIXED_SEED, ops / 2), (fresh, ops - ops / 2)]
-        }
-    };
-    for (seed, ops) in runs {
-        println!("{ops} operations, {SEED}={seed}");
-        Run { seed, ops }.check().await;
-    }
+    let seed = from_environment(SEED).unwrap_or(FIXED_SEED);
+    println!("{ops} operations, {SEED}={seed}");
+    Run { seed, ops }.check().await;
 }
 
 fn from_environment<T: FromStr>(variable: &str) -> Option<T> {

@@ -47,10 +47,8 @@ pub struct Stopped {
 
 impl Pair {
     pub async fn start() -> Pair {
-        let (etcd, holdfast) = tokio::join!(
-            Side::start(etcd().expect("ETCD is set"), 1),
-            Side::start(program(), MEMBERS)
-        );
+        let (etcd, holdfast) =
+            tokio::join!(Side::start(etcd(), 1), Side::start(program(), MEMBERS));
         // Both are at the revision of an empty store.
         let now = Revisions { current: 1, compacted: 0 };
         Pair { etcd, holdfast, streams: Streams::closed(STREAMS), now }

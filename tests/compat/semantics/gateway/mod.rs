@@ -22,6 +22,7 @@ fn records(program: &str) -> bool {
 /// With `HOLDFAST_JSON_RECORD=holdfast` what differs from etcd is written into the scripts, to be read
 /// and explained.
 #[tokio::test]
+#[ignore = "runs real members: .ci/run integration"]
 async fn holdfast_answers_json_as_the_scripts_say() {
     let mut failures = Vec::new();
     for mut script in all() {
@@ -37,15 +38,11 @@ async fn holdfast_answers_json_as_the_scripts_say() {
 
 /// With `HOLDFAST_JSON_RECORD=etcd` the scripts are rewritten with etcd's answers.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_answers_json_as_the_scripts_say() {
-    let Some(etcd) = etcd() else {
-        assert!(!records("etcd"), "ETCD must name the binary whose answers are recorded");
-        println!("skipped: ETCD is not set");
-        return;
-    };
     let mut failures = Vec::new();
     for mut script in all() {
-        let found = answers(etcd, &script).await;
+        let found = answers(etcd(), &script).await;
         if records("etcd") {
             script.record(found, |step| &mut step.answer);
         } else {

@@ -37,6 +37,7 @@ async fn the_core_answers_as_the_scripts_say() {
 }
 
 #[tokio::test]
+#[ignore = "runs real members: .ci/run integration"]
 async fn a_cluster_answers_as_the_scripts_say() {
     let mut failures = Vec::new();
     let scripts = text::all();
@@ -49,17 +50,13 @@ async fn a_cluster_answers_as_the_scripts_say() {
 
 /// With `HOLDFAST_SCRIPTS=record` the scripts are rewritten with etcd's answers.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_answers_as_the_scripts_say() {
     let records = std::env::var("HOLDFAST_SCRIPTS").is_ok_and(|mode| mode == "record");
-    let Some(etcd) = etcd() else {
-        assert!(!records, "ETCD must name the binary whose answers are recorded");
-        println!("skipped: ETCD is not set");
-        return;
-    };
     let mut failures = Vec::new();
     let mut scripts = text::all();
     scripts.retain(|script| !script.without_etcd);
-    for_each(etcd, &scripts, async |script, live| {
+    for_each(etcd(), &scripts, async |script, live| {
         if records {
             match session::run(script, live).await {
                 Ok(answers) => script.record(&answers),

@@ -57,10 +57,8 @@ impl Site {
         fs::create_dir_all(&programs).unwrap();
         symlink(program(), programs.join("holdfast")).unwrap();
         symlink(etcdctl(), programs.join("etcdctl")).unwrap();
-        if let Some(etcd) = etcd() {
-            symlink(etcd, programs.join("etcd")).unwrap();
-            symlink(etcd.with_file_name("etcdutl"), programs.join("etcdutl")).unwrap();
-        }
+        symlink(etcd(), programs.join("etcd")).unwrap();
+        symlink(etcd().with_file_name("etcdutl"), programs.join("etcdutl")).unwrap();
         let mut network = Terminal::open(root.path(), &["unshare", "--net"]);
         network.run("ip link set lo up");
         for Machine { host, .. } in MACHINES.into_iter().chain(ETCD_MACHINES) {

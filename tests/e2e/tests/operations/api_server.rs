@@ -10,7 +10,7 @@ use holdfast_harness::wait::eventually_blocking;
 use holdfast_harness::{Cluster, Process};
 use serde_json::{Value, json};
 
-use crate::{attempt, run};
+use super::{attempt, run};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const LIFETIME: Duration = Duration::from_secs(900);
@@ -57,7 +57,7 @@ impl ApiServer {
             .args(["--authorization-mode=RBAC", "--token-auth-file"])
             .arg(tokens);
         let process = Process::spawn(command, &store.dir().join("api.log"));
-        let process = process.expect("kube-apiserver runs: see .ci/operator-tools");
+        let process = process.expect("kube-apiserver runs: `.ci/run operations` installs it");
         eventually_blocking(START_TIMEOUT, "the API server listens", || {
             assert_eq!(process.exit(), None, "{}", process.log());
             process.log().contains("Serving securely").then_some(())

@@ -5,14 +5,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use holdfast_harness::Release;
 use holdfast_harness::certificates::Authority;
-use holdfast_harness::program::{program, releases};
+use holdfast_harness::program::program;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::api_server::{ApiServer, Namespace};
-use crate::pods::Pods;
-use crate::{attempt, items, read, repository, run};
+use super::api_server::{ApiServer, Namespace};
+use super::pods::Pods;
+use super::{attempt, items, read, repository, run};
 
 const CHART: &str = "deploy/helm/holdfast";
 const MANIFESTS: [&str; 2] = ["holdfast.yaml", "backup.yaml"];
@@ -20,7 +21,7 @@ const RELEASE_0_2_0: &str = "6d7d8d7";
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]
-#[ignore = "needs Helm"]
+#[ignore = "needs kubernetes"]
 fn the_plain_manifests_are_those_of_the_chart_and_name_this_release() {
     run(Command::new("helm").args(["lint", "--strict"]).arg(repository(CHART)));
     let fresh = TempDir::new().expect("a directory");
@@ -36,7 +37,7 @@ fn the_plain_manifests_are_those_of_the_chart_and_name_this_release() {
 }
 
 #[test]
-#[ignore = "needs Helm"]
+#[ignore = "needs kubernetes"]
 fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
     let render = |values: &str| {
         let mut helm = Command::new("helm");
@@ -66,7 +67,7 @@ fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
 
 /// One test, because an API server takes long to start.
 #[tokio::test]
-#[ignore = "needs Docker, Helm and Kubernetes"]
+#[ignore = "needs docker kubernetes releases"]
 async fn clusters_run_with_the_settings_that_kubernetes_stores() {
     let server = ApiServer::start().await;
     the_plain_manifests_upgrade_those_of_0_2_0(server.namespace("plain"));
@@ -87,7 +88,7 @@ fn the_plain_manifests_upgrade_those_of_0_2_0(namespace: Namespace) {
     }
     apply(released.path());
     let pods = Pods::new(namespace, "holdfast");
-    ALL.into_iter().for_each(|member| pods.start(member, releases()[1]));
+    ALL.into_iter().for_each(|member| pods.start(member, &Release::named("0.2.0").program()));
     pods.wait_until_ready(&ALL);
     pods.eventually(0, &["etcdctl", "put", "key", "kept"]);
 

@@ -18,8 +18,8 @@ use holdfast_harness::{Cluster, Exit, Process};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::prometheus::{Prometheus, RULES};
-use crate::{attempt, read, run, text};
+use super::prometheus::{Prometheus, RULES};
+use super::{attempt, read, run, text};
 
 const MAX_LOG_LINES: usize = 59;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ const SHORTER: [(&str, &str, &str); 7] = [
 ];
 
 #[tokio::test]
-#[ignore = "needs Prometheus"]
+#[ignore = "needs prometheus"]
 async fn each_incident_of_a_night_fires_its_alert_and_the_log_tells_the_story() {
     let mut night = Night::begin().await;
     night.the_first_backup_is_missing();

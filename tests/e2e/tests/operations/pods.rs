@@ -15,8 +15,8 @@ use holdfast_harness::wait::eventually_blocking;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::api_server::Namespace;
-use crate::{attempt, items, repository, run, text};
+use super::api_server::Namespace;
+use super::{attempt, items, repository, run, text};
 
 pub const POD_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -14,7 +14,7 @@ use holdfast_harness::wait::eventually_blocking;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{items, read, repository, run, text};
+use super::{items, read, repository, run, text};
 
 pub const RULES: &str = "deploy/monitoring/alerts.yml";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ impl Prometheus {
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
         command.arg(format!("--web.listen-address=127.0.0.1:{}", port.number()));
         let process = Process::spawn(command, &dir.path().join("log"));
-        let process = process.expect("prometheus runs: see .ci/operator-tools");
+        let process = process.expect("prometheus runs: `.ci/run operations` installs it");
         let prometheus = Prometheus { process, port, started_at: now(), _dir: dir };
         eventually_blocking(TIMEOUT, "Prometheus is ready", || {
             assert_eq!(prometheus.process.exit(), None, "{}", prometheus.process.log());
@@ -195,7 +195,7 @@ fn each_alert_names_a_section_of_the_manual() {
 }
 
 #[test]
-#[ignore = "needs promtool"]
+#[ignore = "needs prometheus"]
 fn the_alerts_fire_on_recorded_series() {
     let tests = repository("deploy/monitoring/alerts.test.yml");
     run(Command::new("promtool").args(["check", "rules", "--lint-fatal"]).arg(repository(RULES)));

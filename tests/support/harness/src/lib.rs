@@ -17,8 +17,10 @@ pub mod ports;
 mod process;
 pub mod program;
 mod proxy;
+mod releases;
 pub mod wait;
 
 pub use cluster::{Cluster, founder_flags};
 pub use process::{Exit, Process};
 pub use proxy::Proxy;
+pub use releases::{RELEASES, Release};

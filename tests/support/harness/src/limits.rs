@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::Process;
 
-/// How many members may run at once in one test process. More would make elections late on a
-/// machine of two cores, which is not what tests look for.
-const MAX_RUNNING_MEMBERS: usize = 4;
+/// How many members may run at once in one test process, for each core. More would make elections late, which is not
+/// what tests look for. Under nextest each test is a process, and `.config/nextest.toml` limits them.
+const MEMBERS_PER_CORE: usize = 2;
 
 /// How long a cluster may live before its members are killed, so that a call without a deadline of
 /// its own fails instead of hanging.
@@ -69,12 +69,13 @@ impl MemberPermit {
     /// not wait either: the deadlines of its first one would pass, and two such tests would wait for each other.
     pub fn take(size: usize) -> MemberPermit {
         let wanted = if size == 1 { 0 } else { size };
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let thread = std::thread::current().id();
         let must_wait = |running: &mut Vec<(ThreadId, usize)>| {
             let members: usize = running.iter().map(|(_, members)| members).sum();
             wanted > 0
                 && members > 0
-                && members + wanted > MAX_RUNNING_MEMBERS
+                && members + wanted > cores * MEMBERS_PER_CORE
                 && running.iter().all(|(holder, _)| *holder != thread)
         };
         let running = RUNNING.lock().expect("not poisoned");

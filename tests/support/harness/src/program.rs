@@ -1,14 +1,11 @@
-//! Which programs the tests run: the server under test, those of the releases before and after it, and
-//! `etcdctl`.
+//! Which programs the tests run: the server under test, etcd and `etcdctl`.
 //!
-//! A program that is missing fails the test that needs it, with a line that says how to get it.
+//! A program that is missing fails the test that needs it, with a line that says how to get it. Such a test has
+//! the attribute `#[ignore = "needs TOOL"]`, so that it runs only where the tool is.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
-
-/// The variable that names the folder of the released programs.
-pub const RELEASES: &str = "HOLDFAST_RELEASES";
 
 /// The server under test: `HOLDFAST_BIN`, else the one that cargo has built beside the running test.
 ///
@@ -30,22 +27,6 @@ pub fn program() -> &'static Path {
     })
 }
 
-/// The released programs, oldest first, whose members, commands and files this build works with. They are in the
-/// folder `HOLDFAST_RELEASES`.
-///
-/// # Panics
-///
-/// If it is not set, or lacks one of them.
-pub fn releases() -> [&'static Path; 2] {
-    static FOUND: OnceLock<[PathBuf; 2]> = OnceLock::new();
-    let found = FOUND.get_or_init(|| {
-        let missing = format!("{RELEASES} names no folder that `.ci/released FOLDER` has filled");
-        let folder = PathBuf::from(std::env::var_os(RELEASES).expect(&missing));
-        ["0.1.0", "0.2.0"].map(|release| existing(folder.join(release), &missing))
-    });
-    found.each_ref().map(PathBuf::as_path)
-}
-
 /// etcd's command line client: `ETCDCTL`, else the first `etcdctl` on the path.
 ///
 /// # Panics
@@ -65,18 +46,20 @@ pub fn etcdctl() -> &'static Path {
     })
 }
 
-/// An etcd server to compare with or to take data from: `ETCD`, where that is set.
+/// An etcd server to compare with or to take data from: `ETCD`.
 ///
 /// # Panics
 ///
 /// If it names no file.
-pub fn etcd() -> Option<&'static Path> {
-    static ETCD: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let found = ETCD.get_or_init(|| {
-        let path = std::env::var_os("ETCD").filter(|path| !path.is_empty())?;
-        Some(existing(path.into(), "ETCD names no file"))
-    });
-    found.as_deref()
+pub fn etcd() -> &'static Path {
+    static ETCD: OnceLock<PathBuf> = OnceLock::new();
+    ETCD.get_or_init(|| {
+        let path = std::env::var_os("ETCD").unwrap_or_default();
+        existing(
+            path.into(),
+            "ETCD names no etcd, such as the one that `.ci/etcd FOLDER` downloads",
+        )
+    })
 }
 
 /// A command that runs `path` without inherited `ETCD*` and `HOLDFAST*` variables: these tests set
@@ -101,7 +84,7 @@ pub fn target_is_etcd() -> bool {
     })
 }
 
-fn existing(path: PathBuf, message: &str) -> PathBuf {
+pub(crate) fn existing(path: PathBuf, message: &str) -> PathBuf {
     assert!(path.is_file(), "{message}: {}", path.display());
     // Tests run programs in directories of their own.
     path.canonicalize().expect("a file that exists has a real path")

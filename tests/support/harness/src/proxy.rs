@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The most that is passed on at once. It is small enough that a slow link still delivers several times a second.
 const PACKET_BYTES: usize = 16 << 10;
+/// How many packets a link with a delay carries at once.
+const MAX_IN_FLIGHT: usize = 1_024;
 /// Shorter pauses are below the timer's resolution, so they are added up.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 
@@ -29,6 +32,8 @@ pub struct Proxy {
 struct Rules {
     requests: Flow,
     answers: Flow,
+    /// How long data take in each direction of a new connection.
+    delay: Option<Duration>,
     /// The number of the next connection.
     accepted: u64,
     /// Connections with a lower number pass nothing on.
@@ -75,6 +80,11 @@ impl Proxy {
         self.rules.send_modify(|rules| rules.answers.is_held = is_held);
     }
 
+    /// Delays the data of new connections by `time` in each direction.
+    pub fn delay(&self, time: Duration) {
+        self.rules.send_modify(|rules| rules.delay = Some(time));
+    }
+
     /// Limits the rate of requests on each connection.
     pub fn throttle_requests(&self, bytes_per_second: u64) {
         self.rules.send_modify(|rules| rules.requests.bytes_per_second = Some(bytes_per_second));
@@ -107,7 +117,7 @@ async fn accept(listener: TcpListener, target: String, rules: watch::Sender<Rule
         let (caller, _) = listener.accept().await.expect("a connection");
         let (target, receiver) = (target.clone(), rules.subscribe());
         rules.send_modify(|rules| {
-            let link = Link { number: rules.accepted, rules: receiver };
+            let link = Link { number: rules.accepted, delay: rules.delay, rules: receiver };
             rules.accepted += 1;
             connections.spawn(link.serve(caller, target, rules.breaks.pop_front()));
         });
@@ -117,6 +127,7 @@ async fn accept(listener: TcpListener, target: String, rules: watch::Sender<Rule
 /// One connection.
 struct Link {
     number: u64,
+    delay: Option<Duration>,
     rules: watch::Receiver<Rules>,
 }
 
@@ -146,19 +157,41 @@ impl Link {
         mut to: impl AsyncWrite + Unpin,
         flow: fn(&Rules) -> Flow,
     ) -> io::Result<()> {
-        let (mut packet, mut owed) = (vec![0; PACKET_BYTES], Duration::ZERO);
-        loop {
-            let read = from.read(&mut packet).await;
-            // The end of a connection is held back like its data.
-            self.until(|rules| self.number >= rules.silent_below && !flow(rules).is_held).await;
-            let count @ 1.. = read? else { return Ok(()) };
-            to.write_all(&packet[..count]).await?;
-            if let Some(rate) = flow(&self.rules.borrow()).bytes_per_second {
-                owed += Duration::from_secs_f64(count as f64 / rate as f64);
+        let (sender, mut in_flight) = mpsc::channel(self.delay.map_or(1, |_| MAX_IN_FLIGHT));
+        let read = async {
+            loop {
+                let mut packet = Vec::with_capacity(PACKET_BYTES);
+                // An empty packet stands for the end of the connection, which is delayed like its data.
+                let has_ended = !matches!(from.read_buf(&mut packet).await, Ok(1..));
+                if sender.send((Instant::now(), packet)).await.is_err() || has_ended {
+                    return pending().await;
+                }
             }
-            if owed >= MIN_PAUSE {
-                tokio::time::sleep(std::mem::take(&mut owed)).await;
+        };
+        let write = async {
+            let mut owed = Duration::ZERO;
+            while let Some((read_at, packet)) = in_flight.recv().await {
+                if let Some(delay) = self.delay {
+                    sleep_until(read_at + delay).await;
+                }
+                self.until(|rules| self.number >= rules.silent_below && !flow(rules).is_held).await;
+                if packet.is_empty() {
+                    break;
+                }
+                to.write_all(&packet).await?;
+                if let Some(rate) = flow(&self.rules.borrow()).bytes_per_second {
+                    owed += Duration::from_secs_f64(packet.len() as f64 / rate as f64);
+                }
+                if owed >= MIN_PAUSE {
+                    sleep(std::mem::take(&mut owed)).await;
+                }
             }
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            never = read => never,
+            ended = write => ended,
         }
     }
 

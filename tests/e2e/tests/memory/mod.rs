@@ -1,6 +1,6 @@
 //! Whatever its clients do, a member with 512 MiB stays alive, serves locks, and raises no alarm.
 //!
-//! Each test prints the member's peak. Those with very many calls or much data run only with `--ignored`. etcd has no
+//! Each test prints the member's peak. Those with very many calls or much data run only in `.ci/run slow`. etcd has no
 //! such bound.
 
 mod member;
@@ -65,6 +65,7 @@ fn watch_values(start_revision: i64) -> wire::WatchRequest {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unfinished_requests_do_not_keep_the_budget() {
     let mut member = member!(10);
     let whole = framed(&put(1_400_000));
@@ -77,6 +78,7 @@ async fn unfinished_requests_do_not_keep_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unfinished_json_requests() {
     let mut member = member!(0);
     let body = format!("{{\"key\":\"aw==\",\"value\":\"{}", "A".repeat(2_000_000));
@@ -86,6 +88,7 @@ async fn unfinished_json_requests() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unfinished_metadata() {
     let mut member = member!(0);
     // One value of 1 MB, in HEADERS and CONTINUATION frames.
@@ -96,6 +99,7 @@ async fn unfinished_metadata() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn requests_that_grow_when_they_are_decoded() {
     let mut member = member!(0);
     // 700,000 empty comparisons in lists of a permitted length.
@@ -119,6 +123,7 @@ async fn requests_that_grow_when_they_are_decoded() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unread_ranges_do_not_keep_the_budget() {
     let mut member = member!(40);
     let ranges = calls(2, 20, RANGE, framed(&values(20))).begin(member.port());
@@ -129,6 +134,7 @@ async fn unread_ranges_do_not_keep_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unread_json_ranges() {
     let mut member = member!(20);
     let request = stalled::post("/v3/kv/range", r#"{"key":"dg==","range_end":"dw=="}"#, 0);
@@ -137,6 +143,7 @@ async fn unread_json_ranges() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unread_answers_of_writes() {
     let mut member = member!(20);
     let write = txn([Op::RequestPut(put(1)), Op::RequestRange(values(20))]);
@@ -145,6 +152,7 @@ async fn unread_answers_of_writes() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn unread_watches_range_streams_and_snapshots() {
     let mut member = member!(5);
     let port = member.port();
@@ -157,6 +165,7 @@ async fn unread_watches_range_streams_and_snapshots() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn clients_that_read_are_all_served_although_they_exceed_the_budget() {
     let mut member = member!(10);
     let wire = WireClient::connect(&member.cluster.endpoint(0)).await;
@@ -185,6 +194,7 @@ async fn clients_that_read_are_all_served_although_they_exceed_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
 async fn a_lone_answer_may_exceed_the_budget_but_not_the_memory() {
     let mut member = member!(100);
     let wire = member.wire.clone();
@@ -210,7 +220,7 @@ async fn a_lone_answer_may_exceed_the_budget_but_not_the_memory() {
 }
 
 #[tokio::test]
-#[ignore = "writes 200 MB"]
+#[ignore = "slow: writes 200 MB"]
 async fn reads_raise_no_alarm_on_a_nearly_full_member() {
     let mut member = member!(200);
     let ranges = calls(9, 3, RANGE, framed(&values(20))).begin(member.port());
@@ -220,7 +230,7 @@ async fn reads_raise_no_alarm_on_a_nearly_full_member() {
 }
 
 #[tokio::test]
-#[ignore = "takes much CPU time"]
+#[ignore = "slow: takes much CPU time"]
 async fn very_many_watches() {
     let mut member = member!(0);
     let wire = WireClient::connect(&member.cluster.endpoint(0)).await;
@@ -248,7 +258,7 @@ async fn very_many_watches() {
 }
 
 #[tokio::test]
-#[ignore = "takes much CPU time"]
+#[ignore = "slow: takes much CPU time"]
 async fn very_many_calls() {
     let mut member = member!(0);
     let metadata = vec![("x", "x".repeat(3_000))];
@@ -258,7 +268,7 @@ async fn very_many_calls() {
 }
 
 #[tokio::test]
-#[ignore = "takes much CPU time"]
+#[ignore = "slow: takes much CPU time"]
 async fn very_many_waiters() {
     let mut member = member!(0);
     let lock = framed(&LockRequest { name: "contended".into(), lease: 0 });
@@ -267,7 +277,7 @@ async fn very_many_waiters() {
 }
 
 #[tokio::test]
-#[ignore = "takes much CPU time"]
+#[ignore = "slow: takes much CPU time"]
 async fn very_many_unread_keep_alives() {
     let mut member = member!(0);
     let renewals = framed(&LeaseKeepAliveRequest { id: i64::MAX }).repeat(10_000).into();
@@ -277,7 +287,7 @@ async fn very_many_unread_keep_alives() {
 }
 
 #[tokio::test]
-#[ignore = "needs 16,000 file descriptors"]
+#[ignore = "slow: needs 16,000 file descriptors"]
 async fn very_many_connections() {
     let mut member = member!(0);
     let (port, preface) = (member.port(), stalled::frames([]));
@@ -297,7 +307,7 @@ async fn very_many_connections() {
 }
 
 #[tokio::test]
-#[ignore = "writes 2 GB"]
+#[ignore = "slow: writes 2 GB"]
 async fn large_writes_to_one_key() {
     let mut member = member!(0);
     let wire = member.wire.clone();
@@ -312,7 +322,7 @@ async fn large_writes_to_one_key() {
 }
 
 #[tokio::test]
-#[ignore = "takes much CPU time"]
+#[ignore = "slow: takes much CPU time"]
 async fn very_many_observers_of_a_large_election() {
     let mut member = member!(0);
     let (port, wire) = (member.port(), member.wire.clone());
@@ -332,7 +342,7 @@ async fn very_many_observers_of_a_large_election() {
 }
 
 #[tokio::test]
-#[ignore = "takes much CPU time"]
+#[ignore = "slow: takes much CPU time"]
 async fn very_many_unread_sessions() {
     let mut member = member!(0);
     let message = |request| framed(&SessionRequest { request: Some(request) }).to_vec();
@@ -344,7 +354,7 @@ async fn very_many_unread_sessions() {
 }
 
 #[tokio::test]
-#[ignore = "fills the store"]
+#[ignore = "slow: fills the store"]
 async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
     let member = member!(0);
     let writers = (0..50).map(async |writer| {

@@ -1,7 +1,6 @@
 //! What operators run around a cluster: the Helm chart, the plain manifests, the alerts and the dashboard.
 //!
-//! The ignored tests need root, Docker, Helm, kubectl, kube-apiserver and Prometheus. `.ci/operator-tools` installs
-//! all but Docker.
+//! `.ci/run operations` installs Helm, kubectl, kube-apiserver and Prometheus, and runs these tests.
 
 mod api_server;
 mod chart;
@@ -24,8 +23,8 @@ fn read(path: &str) -> String {
 /// Runs `command` to its end. Returns its output, or everything that it printed if it fails.
 fn attempt(command: &mut Command) -> Result<String, String> {
     let output = command.output();
-    let output =
-        output.unwrap_or_else(|error| panic!("{command:?}: {error}: see .ci/operator-tools"));
+    let output = output
+        .unwrap_or_else(|error| panic!("{command:?}: {error}: `.ci/run operations` installs it"));
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         Ok(printed)

@@ -1,0 +1,36 @@
+//! All tests of this package. They are one program, so that the generic code of their clients is compiled once.
+
+mod auth;
+mod backup;
+mod big_and_slow;
+mod catch_up;
+mod compose;
+mod cut_points;
+mod errors;
+mod etcd_client;
+mod etcdctl;
+mod failover;
+mod faults;
+mod fenced_database;
+mod fenced_writes;
+mod lock_deviations;
+mod lock_failover;
+mod lock_histories;
+mod lost_founders;
+mod malformed;
+mod manual;
+mod membership;
+mod memory;
+mod migration;
+mod moving;
+mod operations;
+mod power;
+mod rust_client;
+mod stalled_disk;
+mod startup;
+mod streams;
+mod tls;
+mod unattended;
+mod upgrade;
+mod watch_guarantees;
+mod without_quorum;
