@@ -6,6 +6,7 @@
 
 mod dependencies;
 mod released_paths;
+mod releases;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 
 pub const READ: (u32, u32) = (1, u32::MAX);
-const WRITE: (u32, u32) = (1, 1);
+pub const WRITE: (u32, u32) = (1, 1);
 
-fn command(lease: i64, epoch: u64, action: SessionAction) -> Command {
+pub fn command(lease: i64, epoch: u64, action: SessionAction) -> Command {
     Command::Session(SessionCommand { lease: LeaseId(lease), epoch, action })
 }
 
@@ -16,11 +16,11 @@ pub fn open(lease: i64) -> Command {
     command(lease, 1, SessionAction::Open { ttl_seconds: 10, owner, client })
 }
 
-fn attach(lease: i64, epoch: u64) -> Command {
+pub fn attach(lease: i64, epoch: u64) -> Command {
     command(lease, epoch, SessionAction::Attach { client: String::new() })
 }
 
-fn request(id: u64, wants: &[(&str, (u32, u32))]) -> Enter {
+pub fn request(id: u64, wants: &[(&str, (u32, u32))]) -> Enter {
     let want = |&(name, (weight, limit)): &(&str, _)| Want {
         name: key(name),
         weight,
@@ -34,11 +34,11 @@ pub fn enter(lease: i64, id: u64, wants: &[(&str, (u32, u32))]) -> Command {
     command(lease, 1, SessionAction::Enter(request(id, wants)))
 }
 
-fn leave(lease: i64, id: u64) -> Command {
+pub fn leave(lease: i64, id: u64) -> Command {
     command(lease, 1, SessionAction::Leave { id })
 }
 
-fn relax(lease: i64, id: u64, name: &str, (weight, limit): (u32, u32)) -> Command {
+pub fn relax(lease: i64, id: u64, name: &str, (weight, limit): (u32, u32)) -> Command {
     command(lease, 1, SessionAction::Relax(Relax { id, name: key(name), weight, limit }))
 }
 

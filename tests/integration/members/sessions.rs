@@ -24,10 +24,10 @@ use crate::pb::v3lockpb::LockRequest;
 use crate::pb::v3lockpb::lock_client::LockClient;
 use crate::types::LeaseId;
 
-const READ: (u32, u32) = (1, u32::MAX);
-const WRITE: (u32, u32) = (1, 1);
+pub(super) const READ: (u32, u32) = (1, u32::MAX);
+pub(super) const WRITE: (u32, u32) = (1, 1);
 
-struct Stream {
+pub(super) struct Stream {
     requests: mpsc::UnboundedSender<SessionRequest>,
     responses: Streaming<SessionResponse>,
     lease: i64,
@@ -50,9 +50,18 @@ impl Stream {
         first: Request,
         lease: i64,
     ) -> Result<Stream, Status> {
+        Stream::begin_on(member.connect().await, token, first, lease).await
+    }
+
+    pub(super) async fn begin_on(
+        channel: Channel,
+        token: &str,
+        first: Request,
+        lease: i64,
+    ) -> Result<Stream, Status> {
         let (requests, outgoing) = mpsc::unbounded_channel();
         requests.send(SessionRequest { request: Some(first) }).unwrap();
-        let mut client = LocksClient::new(member.connect().await);
+        let mut client = LocksClient::new(channel);
         let responses = client.session(by(token, UnboundedReceiverStream::new(outgoing))).await?;
         Ok(Stream { requests, responses: responses.into_inner(), lease })
     }
@@ -69,7 +78,7 @@ impl Stream {
     }
 
     /// Returns the messages before Attached.
-    async fn attach(
+    pub(super) async fn attach(
         member: &Running,
         token: &str,
         lease: i64,
@@ -96,7 +105,7 @@ impl Stream {
         self.requests.send(SessionRequest { request: Some(request) }).unwrap();
     }
 
-    async fn next(&mut self) -> Response {
+    pub(super) async fn next(&mut self) -> Response {
         within("a message", self.responses.message()).await.unwrap().unwrap().response.unwrap()
     }
 
@@ -105,27 +114,27 @@ impl Stream {
         self.next().await
     }
 
-    async fn granted(&mut self) -> Granted {
+    pub(super) async fn granted(&mut self) -> Granted {
         match self.next().await {
             Response::Granted(granted) => granted,
             other => panic!("not granted: {other:?}"),
         }
     }
 
-    async fn take(&mut self, id: u64, wants: &[(&str, (u32, u32))]) -> Granted {
+    pub(super) async fn take(&mut self, id: u64, wants: &[(&str, (u32, u32))]) -> Granted {
         self.send(Request::Enter(enter(id, wants)));
         self.granted().await
     }
 
     /// Returns the token.
-    async fn queue(&mut self, id: u64, wants: &[(&str, (u32, u32))]) -> i64 {
+    pub(super) async fn queue(&mut self, id: u64, wants: &[(&str, (u32, u32))]) -> i64 {
         match self.ask(Request::Enter(enter(id, wants))).await {
             Response::Queued(queued) => queued.token,
             other => panic!("not queued: {other:?}"),
         }
     }
 
-    async fn leave(&mut self, id: u64) {
+    pub(super) async fn leave(&mut self, id: u64) {
         assert!(matches!(self.ask(Request::Leave(Leave { id })).await, Response::Left(_)));
     }
 

@@ -6,20 +6,20 @@ use std::collections::BTreeSet;
 
 use super::super::*;
 
-/// Variants that no release has written yet. The next release records them in its file.
-const UNRELEASED: &[&str] = &[
-    "command RaiseVersion",
-    "command Alarm Raise Diverged",
-    "command WriteFrom",
-    "command ReleaseFrom",
-    "command DropTombstones",
-    "reply ReleasedByOther",
-    "effect Released",
-    "command Session",
-    "command FencedShared",
-    "command ExpireRequests",
-    "rejection Session",
-    "effect RequestChanged",
+/// The variants that came with a cluster version, by the beginning of their names. All others exist in version 0.
+const SINCE: &[(u32, &str)] = &[
+    (1, "command RaiseVersion"),
+    (1, "command Alarm Raise Diverged"),
+    (1, "command WriteFrom"),
+    (1, "command ReleaseFrom"),
+    (1, "reply ReleasedByOther"),
+    (1, "effect Released"),
+    (2, "command DropTombstones"),
+    (2, "command Session"),
+    (2, "command FencedShared"),
+    (2, "command ExpireRequests"),
+    (2, "rejection Session"),
+    (2, "effect RequestChanged"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -82,7 +82,13 @@ kinds!(command, COMMANDS: Command {
     Command::RaiseVersion(_) => "command RaiseVersion",
     Command::WriteFrom(_) => "command WriteFrom",
     Command::ReleaseFrom(_) => "command ReleaseFrom",
-    Command::Session(_) => "command Session",
+    Command::Session(SessionCommand { action: SessionAction::Open { .. }, .. }) => "command Session Open",
+    Command::Session(SessionCommand { action: SessionAction::Attach { .. }, .. }) => "command Session Attach",
+    Command::Session(SessionCommand { action: SessionAction::Enter(_), .. }) => "command Session Enter",
+    Command::Session(SessionCommand { action: SessionAction::Leave { .. }, .. }) => "command Session Leave",
+    Command::Session(SessionCommand { action: SessionAction::Relax(_), .. }) => "command Session Relax",
+    Command::Session(SessionCommand { action: SessionAction::Detach, .. }) => "command Session Detach",
+    Command::Session(SessionCommand { action: SessionAction::Close, .. }) => "command Session Close",
     Command::FencedShared { .. } => "command FencedShared",
     Command::ExpireRequests(_) => "command ExpireRequests",
     Command::DropTombstones => "command DropTombstones",
@@ -155,7 +161,12 @@ kinds!(rejection, REJECTIONS: Rejection {
     Rejection::TooManyAlarms(_) => "rejection TooManyAlarms",
     Rejection::Corrupt => "rejection Corrupt",
     Rejection::Auth(_) => "rejection Auth",
-    Rejection::Session(_) => "rejection Session",
+    Rejection::Session(SessionRejection::Ended) => "rejection Session Ended",
+    Rejection::Session(SessionRejection::Superseded) => "rejection Session Superseded",
+    Rejection::Session(SessionRejection::UnknownId) => "rejection Session UnknownId",
+    Rejection::Session(SessionRejection::IdInUse) => "rejection Session IdInUse",
+    Rejection::Session(SessionRejection::TooManyPlaces) => "rejection Session TooManyPlaces",
+    Rejection::Session(SessionRejection::NotRelaxed) => "rejection Session NotRelaxed",
 });
 
 kinds!(refusal, REFUSALS: AuthRejection {
@@ -191,12 +202,15 @@ kinds!(effect, EFFECTS: Effect {
     Effect::RequestChanged { .. } => "effect RequestChanged",
 });
 
-/// All variants that the recorded entries of the releases must contain.
-pub fn all() -> impl Iterator<Item = &'static str> {
+/// All variants that a release with this cluster version must have recorded.
+pub fn all(version: u32) -> impl Iterator<Item = &'static str> {
     let lists = [
         COMMANDS, PRINCIPALS, OPERATIONS, TARGETS, RESULTS, REPLIES, REJECTIONS, REFUSALS, EFFECTS,
     ];
-    lists.into_iter().flatten().copied().filter(|name| !UNRELEASED.contains(name))
+    let is_later = move |name: &str| {
+        SINCE.iter().any(|(since, start)| *since > version && name.starts_with(start))
+    };
+    lists.into_iter().flatten().copied().filter(move |name| !is_later(name))
 }
 
 /// Adds the variants in an entry and its outcome.

@@ -1,5 +1,6 @@
 //! The histories that a release records: random entries, each command by each caller and under each
-//! alarm, and each limit at its edge.
+//! alarm, and each limit at its edge. They run at the cluster version of the release, and the random ones also rise
+//! to it from each earlier one.
 
 use super::super::model::bias_to_edge_cases;
 use super::*;
@@ -16,7 +17,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(name: &str) -> Recorder {
+    pub fn new(name: &str, version: ClusterVersion) -> Recorder {
         let replica = Replica::new();
         let history = History {
             name: name.to_owned(),
@@ -26,7 +27,17 @@ impl Recorder {
             digest: replica.machine.digest().unwrap(),
             hash: replica.machine.hash(),
         };
-        Recorder { replica, history, term: 1, index: 0, at: 0, by: None }
+        let mut recorder = Recorder { replica, history, term: 1, index: 0, at: 0, by: None };
+        recorder.raise_version(version);
+        recorder
+    }
+
+    fn raise_version(&mut self, version: ClusterVersion) {
+        if version > self.machine().version() {
+            let by = self.by.replace(Principal::Server);
+            self.ok(Command::RaiseVersion(version));
+            self.by = by;
+        }
     }
 
     pub fn machine(&self) -> &Machine {
@@ -72,22 +83,38 @@ impl Recorder {
     }
 }
 
-pub fn all() -> Vec<History> {
-    let random = (0..32).map(random_history);
-    let callers = callers().into_iter().map(|(name, by)| commands_by(name, Some(by)));
-    let alarms = [vec![], vec![AlarmKind::NoSpace], vec![AlarmKind::Corrupt]];
-    let alarms = alarms.into_iter().map(|alarms| commands_under(&alarms));
-    random.chain(callers).chain(alarms).chain(super::limits::all()).collect()
+pub fn all(version: ClusterVersion) -> Vec<History> {
+    let random = (0..48).map(|seed| random_history(seed, version));
+    let callers = callers().into_iter().map(|(name, by)| commands_by(name, Some(by), version));
+    let alarms = [&[][..], &[AlarmKind::NoSpace], &[AlarmKind::Corrupt], &[AlarmKind::Diverged]];
+    let alarms = alarms.into_iter().map(|alarms| commands_under(alarms, version));
+    random.chain(callers).chain(alarms).chain(super::limits::all(version)).collect()
 }
 
-fn random_history(seed: u64) -> History {
+/// The cluster versions before `version`.
+fn earlier(version: ClusterVersion) -> Vec<ClusterVersion> {
+    let mut releases = holdfast_harness::Release::all();
+    releases.dedup_by_key(|release| release.cluster_version);
+    let versions = releases.into_iter().map(|listed| {
+        let parts: Vec<u16> = listed.name.split('.').map(|part| part.parse().unwrap()).collect();
+        let release = crate::types::Release { major: parts[0], minor: parts[1], patch: parts[2] };
+        ClusterVersion { number: listed.cluster_version, release }
+    });
+    versions.filter(|it| *it < version).collect()
+}
+
+fn random_history(seed: u64, version: ClusterVersion) -> History {
     let mut random = Random::new(seed);
-    let mut recorder = Recorder::new(&format!("random {seed}"));
-    if seed % 2 == 1 {
+    let mut recorder = Recorder::new(&format!("random {seed}"), random.pick(&earlier(version)));
+    let raised_at = random.pick(&[0, 50, 100, 150]);
+    if seed % 3 == 1 {
         create_users(&mut recorder);
         recorder.ok(Command::Auth(AuthChange::Enable));
     }
-    for call in 0..250 {
+    for call in 0..400 {
+        if call == raised_at {
+            recorder.raise_version(version);
+        }
         recorder.wait_ms(random.below(800));
         let mut entry = random_entry(&mut random);
         // Small numbers keep the file small.
@@ -95,6 +122,12 @@ fn random_history(seed: u64) -> History {
         // Some entries have an earlier time than the previous one.
         entry.at = Timestamp(recorder.at.saturating_sub(random.pick(&[0, 0, 0, 500])));
         bias_to_edge_cases(&mut random, &mut entry.command, recorder.machine());
+        entry.command =
+            later_commands::vary(entry.command, &mut random, recorder.machine(), call + 1);
+        if call > raised_at && random.one_in(4) {
+            // The commands of a group share their entry of the log.
+            recorder.index -= 1;
+        }
         // Rejections are recorded like all answers.
         let _ = recorder.entry(&entry);
         if random.one_in(40) {
@@ -131,7 +164,7 @@ pub fn permit(role: &str, range: KeyRange, kind: PermissionKind) -> Command {
     auth(AuthChange::RoleGrantPermission { role: role.to_owned(), permission })
 }
 
-fn user(name: &str, auth_revision: u64) -> Principal {
+pub fn user(name: &str, auth_revision: u64) -> Principal {
     Principal::User { name: name.to_owned(), auth_revision }
 }
 
@@ -190,16 +223,16 @@ fn create_users(recorder: &mut Recorder) {
 }
 
 /// Each command by `by`, while authentication is on.
-fn commands_by(name: &str, by: Option<Option<Principal>>) -> History {
-    let mut recorder = Recorder::new(&format!("each command by {name}"));
+fn commands_by(name: &str, by: Option<Option<Principal>>, version: ClusterVersion) -> History {
+    let mut recorder = Recorder::new(&format!("each command by {name}"), version);
     create_users(&mut recorder);
     each_command(&mut recorder, by, &[]);
     recorder.finish()
 }
 
 /// Each command while `alarms` are raised and authentication is off.
-fn commands_under(alarms: &[AlarmKind]) -> History {
-    let mut recorder = Recorder::new(&format!("each command under the alarms {alarms:?}"));
+fn commands_under(alarms: &[AlarmKind], version: ClusterVersion) -> History {
+    let mut recorder = Recorder::new(&format!("each command under the alarms {alarms:?}"), version);
     create_users(&mut recorder);
     each_command(&mut recorder, None, alarms);
     recorder.finish()
@@ -233,11 +266,14 @@ fn each_command(recorder: &mut Recorder, by: Option<Option<Principal>>, alarms: 
 /// Restores the state that [`commands`] refer to, after the changes of the previous command.
 fn prepare(recorder: &mut Recorder) {
     recorder.by = Some(Principal::Server);
+    recorder.ok(auth(AuthChange::Disable));
+    // Only a client can clear an alarm that a client has raised.
+    recorder.by = None;
     let raised: Vec<Alarm> = recorder.machine().alarms().collect();
     for alarm in raised {
         recorder.ok(Command::Alarm(AlarmAction::Clear(alarm)));
     }
-    recorder.ok(auth(AuthChange::Disable));
+    recorder.by = Some(Principal::Server);
     let tables = recorder.machine().auth().clone();
     for name in ["temporary", "new"] {
         if tables.user(name).is_some() {
@@ -268,6 +304,7 @@ fn prepare(recorder: &mut Recorder) {
     let client = "127.0.0.1:8".to_owned();
     recorder.ok(claimed("", 3, JoinKind::EnqueueFrom { enqueue: enqueue("n", 2), client }));
     recorder.ok(Command::Enqueue(enqueue("e", 1)));
+    later_commands::prepare(recorder);
     // Lease 4 has expired, and lease 5 expires soon.
     recorder.wait_ms(1_999);
 }
@@ -372,6 +409,7 @@ fn commands(machine: &Machine) -> Vec<Command> {
     }
     all.push(Command::Alarm(AlarmAction::BeginDigest));
     all.extend(auth_changes(machine.auth().revision()).into_iter().map(auth));
+    all.extend(later_commands::all(machine, [holder, waiter]));
     all
 }
 
@@ -383,7 +421,7 @@ fn without_fences(write: KvWrite) -> Command {
     }
 }
 
-fn writes() -> Vec<KvWrite> {
+pub fn writes() -> Vec<KvWrite> {
     let and_previous = |put: Put| Put { prev_kv: true, ..put };
     let puts = [
         put("k", "new"),

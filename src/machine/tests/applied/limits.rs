@@ -1,11 +1,13 @@
 //! Each limit: the last value that is accepted, and the first that is refused.
 
+use super::super::sessions::{self, READ, WRITE, enter, leave, open};
 use super::histories::{Recorder, add_role, add_user, claimed, enqueue, grant_role, join, permit};
 use super::*;
+use crate::types::Incarnation;
 
-pub fn all() -> Vec<History> {
+pub fn all(version: ClusterVersion) -> Vec<History> {
     type Record = fn(&mut Recorder);
-    let all: [(&str, Record); 9] = [
+    let all: [(&str, Record); 11] = [
         ("as many alarms as there may be", alarms),
         ("as many claims on a key as are told apart", claims),
         ("as many holds of a lock as there may be", holds),
@@ -15,9 +17,19 @@ pub fn all() -> Vec<History> {
         ("enabling and changing authentication", authentication),
         ("leases around their deadline", leases),
         ("values and transactions", values_and_transactions),
+        ("the first revision after a restore", skipped_revisions),
+        ("two places with one token", one_token),
     ];
-    let recorded = all.into_iter().map(|(name, record)| {
-        let mut recorder = Recorder::new(name);
+    let of_sessions: [(&str, Record); 5] = [
+        ("as many places and holders as there may be", places_and_holders),
+        ("as many past places of a lock as are kept", history_of_one_lock),
+        ("as many past places of all locks as are kept", history_of_all_locks),
+        ("busy queues of sessions", busy_queues),
+        ("tombstones at the compacted revision", tombstones),
+    ];
+    let of_sessions = of_sessions.into_iter().filter(|_| version.number >= SESSIONS_SINCE);
+    let recorded = all.into_iter().chain(of_sessions).map(|(name, record)| {
+        let mut recorder = Recorder::new(name, version);
         record(&mut recorder);
         recorder.finish()
     });
@@ -71,8 +83,9 @@ fn holds(recorder: &mut Recorder) {
 }
 
 fn forced_releases(recorder: &mut Recorder) {
+    recorder.ok(grant(1, 60));
     for _ in 0..1_002 {
-        recorder.ok(Command::Put(put("n/1", "")));
+        recorder.ok(Command::Put(put_on("n/1", "", 1)));
         let forced = Some(Force { by: "an operator".to_owned(), reason: String::new() });
         let token = token(recorder);
         recorder.ok(Command::Release(Release { name: key("n"), token, forced }));
@@ -182,4 +195,88 @@ fn values_and_transactions(recorder: &mut Recorder) {
     recorder.ok(read(current));
     recorder.rejected(read(current + 2));
     recorder.rejected(Command::Compact { revision: current + 2 });
+}
+
+fn one_token(recorder: &mut Recorder) {
+    let places = [("n/1", 1), ("n/2", 2)].map(|(place, lease)| {
+        recorder.ok(grant(lease, 60));
+        TxnOp::Put(put_on(place, "", lease))
+    });
+    recorder.ok(Command::Txn(txn(vec![], places.into(), vec![])));
+    let fences = vec![Fence { name: key("n"), token: token(recorder) }];
+    let write = Command::Fenced(Fenced { fences, write: KvWrite::Put(put("k", "v")) });
+    recorder.ok(write.clone());
+    recorder.ok(Command::Unlock { key: key("n/1") });
+    recorder.rejected(write);
+}
+
+fn compact_all(recorder: &mut Recorder) {
+    recorder.ok(Command::Compact { revision: recorder.machine().store().revision() });
+}
+
+fn skipped_revisions(recorder: &mut Recorder) {
+    for unix_ms in [1_700_000_000_000, 1_800_000_000_000] {
+        recorder.ok(Command::Put(put("k", "v")));
+        compact_all(recorder);
+        recorder.ok(Command::name_incarnation(Incarnation::new(unix_ms, 7)));
+    }
+}
+
+fn tombstones(recorder: &mut Recorder) {
+    for write in [Command::Put(put("k", "v")), Command::DeleteRange(delete(one("k")))] {
+        recorder.ok(write);
+        recorder.ok(Command::DropTombstones);
+        compact_all(recorder);
+        recorder.ok(Command::DropTombstones);
+    }
+}
+
+fn places_and_holders(recorder: &mut Recorder) {
+    recorder.ok(open(1));
+    for id in 1..=10_000 {
+        recorder.ok(enter(1, id, &[("n", READ)]));
+    }
+    recorder.rejected(enter(1, 10_001, &[("n", READ)]));
+    recorder.ok(open(2));
+    recorder.ok(enter(2, 1, &[("n", READ)]));
+    recorder.ok(leave(1, 7));
+}
+
+fn history_of_one_lock(recorder: &mut Recorder) {
+    recorder.ok(open(1));
+    for _ in 0..200 {
+        for command in
+            [enter(1, 1, &[("n", WRITE)]), enter(1, 2, &[("n", WRITE)]), leave(1, 2), leave(1, 1)]
+        {
+            recorder.ok(command);
+        }
+    }
+}
+
+/// Exceeds the number of rows with short owners, and then their size with long ones.
+fn history_of_all_locks(recorder: &mut Recorder) {
+    let names: Vec<String> = (0..250).map(|number| number.to_string()).collect();
+    let wants: Vec<_> = names.iter().map(|name| (name.as_str(), WRITE)).collect();
+    for (lease, owner_bytes, rounds) in [(1, 0, 82), (2, 1_000, 18)] {
+        let (owner, client) = ("x".repeat(owner_bytes), String::new());
+        recorder.ok(sessions::command(
+            lease,
+            1,
+            SessionAction::Open { ttl_seconds: 9, owner, client },
+        ));
+        for _ in 0..rounds {
+            recorder.ok(enter(lease, 1, &wants));
+            recorder.ok(leave(lease, 1));
+        }
+    }
+}
+
+/// Weights and limits at their edges, without the alarms and refusals of the random histories.
+fn busy_queues(recorder: &mut Recorder) {
+    let mut random = Random::new(0);
+    for id in 1..5_000 {
+        recorder.wait_ms(random.below(50));
+        // Rejections are recorded like all answers.
+        let _ = recorder.apply(sessions::random_command(&mut random, recorder.machine(), id));
+    }
 }

@@ -13,6 +13,7 @@
 
 mod coverage;
 mod histories;
+mod later_commands;
 mod limits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,9 +132,10 @@ While a cluster is upgraded, members of that release apply the same entry beside
 They would now differ, raise the alarm CORRUPT and refuse all writes. A changed rule of apply must ask the
 cluster version and keep the old rule for the versions before it: see src/machine/version.rs.";
 
-/// Applies `history` and returns the first step with another effect.
-fn replay(history: &History, seen: &mut BTreeSet<&'static str>) -> Result<(), String> {
-    let mut replica = Replica::new();
+/// Applies `history`. Returns the variants that occurred at cluster version `version`, or the first step with
+/// another effect.
+fn replay(history: &History, version: u32) -> Result<BTreeSet<&'static str>, String> {
+    let (mut replica, mut seen) = (Replica::new(), BTreeSet::new());
     for (at, step) in history.steps.iter().enumerate() {
         let place = format!("history \"{}\", step {at}", history.name);
         let applied = replica
@@ -149,8 +151,10 @@ fn replay(history: &History, seen: &mut BTreeSet<&'static str>) -> Result<(), St
                 described(&applied.changed),
             ));
         }
-        if let (Some(entry), Some(outcome)) = (&applied.entry, &applied.outcome) {
-            coverage::collect(entry, outcome, seen);
+        if let (Some(entry), Some(outcome)) = (&applied.entry, &applied.outcome)
+            && replica.machine.version().number == version
+        {
+            coverage::collect(entry, outcome, &mut seen);
         }
     }
     let end = (replica.machine.digest(), replica.machine.hash());
@@ -158,7 +162,7 @@ fn replay(history: &History, seen: &mut BTreeSet<&'static str>) -> Result<(), St
         let name = &history.name;
         return Err(format!("history \"{name}\" ends in another state.\n\n{ADVICE}"));
     }
-    Ok(())
+    Ok(seen)
 }
 
 fn described(changed: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> String {
@@ -184,13 +188,13 @@ fn directory() -> PathBuf {
 }
 
 fn read(path: &Path) -> Vec<History> {
-    let packed = std::fs::read(path).unwrap();
+    let packed = std::fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let bytes = zstd::decode_all(&packed[..]).unwrap();
     bincode::serde::decode_from_slice(&bytes, bincode::config::standard()).unwrap().0
 }
 
 fn record(path: &Path) {
-    let histories = histories::all();
+    let histories = histories::all(ClusterVersion::SUPPORTED);
     let bytes = bincode::serde::encode_to_vec(&histories, bincode::config::standard()).unwrap();
     std::fs::create_dir_all(directory()).unwrap();
     std::fs::write(path, zstd::encode_all(&bytes[..], 19).unwrap()).unwrap();
@@ -202,22 +206,22 @@ fn recorded_entries_have_the_effect_they_had_in_each_release() {
     if std::env::var("HOLDFAST_GOLDEN").is_ok_and(|value| value == "record") && !own.exists() {
         record(&own);
     }
-    let mut seen = BTreeSet::new();
-    let mut files = 0;
-    for file in std::fs::read_dir(directory()).unwrap() {
-        let path = file.unwrap().path();
-        for history in read(&path) {
-            if let Err(difference) = replay(&history, &mut seen) {
-                panic!("{}: {difference}", path.display());
-            }
+    std::thread::scope(|scope| {
+        for release in holdfast_harness::Release::all() {
+            scope.spawn(move || check(release.name, release.cluster_version));
         }
-        files += 1;
+    });
+}
+
+fn check(release: &str, version: u32) {
+    let mut seen = BTreeSet::new();
+    for history in read(&directory().join(format!("{release}.zst"))) {
+        seen.extend(replay(&history, version).unwrap_or_else(|found| panic!("{release}: {found}")));
     }
-    assert!(files > 0, "the releases have recorded files");
-    let missing = coverage::all().filter(|name| !seen.contains(name)).collect::<Vec<_>>();
+    let missing = coverage::all(version).filter(|name| !seen.contains(name)).collect::<Vec<_>>();
     assert!(
         missing.is_empty(),
-        "no recorded entry has {missing:?}. Add them to histories.rs. What no release has written yet \
-         belongs into coverage::UNRELEASED until the next release records its file."
+        "{release} has recorded no entry with {missing:?}. List a new variant in coverage::SINCE, and \
+         add it to later_commands.rs for the next release."
     );
 }

@@ -5,6 +5,7 @@
 use std::fmt::Write as _;
 
 use futures::StreamExt;
+use holdfast_harness::Release;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
@@ -18,8 +19,11 @@ use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::*;
+use crate::pb::holdfastpb::inspector_client::InspectorClient;
 use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::{GetRequest, ListRequest, Lock, Place as LockPlace};
+use crate::pb::holdfastpb::{
+    GetRequest, HistoryRequest, ListRequest, Lock, PastPlace, Place as LockPlace,
+};
 use crate::pb::mvccpb::{KeyValue, event::EventType};
 
 /// The password of `root` in the recorded clusters.
@@ -31,6 +35,13 @@ const MAX_VALUE_BYTES: usize = 40;
 /// Adds the token of a login to each call, if there is one.
 #[derive(Clone)]
 pub struct Login(Option<AsciiMetadataValue>);
+
+impl Login {
+    /// Empty without authentication.
+    pub fn token(&self) -> String {
+        self.0.as_ref().map_or("", |token| token.to_str().unwrap()).to_owned()
+    }
+}
 
 impl Interceptor for Login {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
@@ -51,14 +62,14 @@ pub async fn log_in(channel: &Channel) -> Login {
     }
 }
 
-/// The answers of the member behind `channel`.
-pub async fn read(channel: &Channel) -> String {
+/// The answers of the member behind `channel`, as far as `release` could give them.
+pub async fn read(channel: &Channel, release: Release) -> String {
     let login = log_in(channel).await;
     let mut text = String::new();
     let revision = keys(channel, &login, &mut text).await;
     history(channel, &login, revision, &mut text).await;
     leases(channel, &login, &mut text).await;
-    locks(channel, &login, &mut text).await;
+    locks(channel, &login, release, &mut text).await;
     users(channel, &login, &mut text).await;
     cluster(channel, &login, &mut text).await;
     text
@@ -148,7 +159,7 @@ async fn leases(channel: &Channel, login: &Login, text: &mut String) {
     }
 }
 
-async fn locks(channel: &Channel, login: &Login, text: &mut String) {
+async fn locks(channel: &Channel, login: &Login, release: Release, text: &mut String) {
     let mut client = LocksClient::with_interceptor(channel.clone(), login.clone());
     let list = client.list(ListRequest::default()).await.unwrap().into_inner();
     assert!(list.next.is_empty(), "all are in one answer");
@@ -157,7 +168,7 @@ async fn locks(channel: &Channel, login: &Login, text: &mut String) {
     for name in names {
         let ask = GetRequest { name: name.clone() };
         let lock = client.get(ask).await.unwrap().into_inner().lock.unwrap();
-        let Lock { holder, waiters, waiting, forced, .. } = lock;
+        let Lock { holder, holders, waiters, waiting, forced, .. } = lock;
         writeln!(text, "lock {}, {waiting} wait", name.escape_ascii()).unwrap();
         for place in holder.iter().chain(&waiters) {
             writeln!(text, "    {}", standing(place)).unwrap();
@@ -166,6 +177,30 @@ async fn locks(channel: &Channel, login: &Login, text: &mut String) {
             let (token, owner, by, reason) = (forced.token, forced.owner, forced.by, forced.reason);
             writeln!(text, "    taken from \"{owner}\" {token} by \"{by}\": {reason}").unwrap();
         }
+        if release.has_sessions() {
+            for LockPlace { token, weight, limit, slot, .. } in holders.iter().chain(&waiters) {
+                writeln!(text, "    token {token} takes {weight} of {limit}, slot {slot:?}")
+                    .unwrap();
+            }
+            past_places(channel, login, name, text).await;
+        }
+    }
+}
+
+async fn past_places(channel: &Channel, login: &Login, name: Bytes, text: &mut String) {
+    let mut client = InspectorClient::with_interceptor(channel.clone(), login.clone());
+    match client.history(HistoryRequest { name, limit: 0 }).await {
+        Ok(history) => {
+            for PastPlace { token, owner, held_ms, end, by, .. } in history.into_inner().places {
+                writeln!(
+                    text,
+                    "    past {token} \"{owner}\" held {held_ms} ms, end {end} by \"{by}\""
+                )
+                .unwrap();
+            }
+        }
+        // The imported cluster is held at an earlier version.
+        Err(status) => writeln!(text, "    no history: {:?}", status.code()).unwrap(),
     }
 }
 

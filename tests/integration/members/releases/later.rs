@@ -11,7 +11,7 @@ use crate::storage::{Batch, Sled, StateDir};
 /// A recorded data directory of a cluster of one.
 fn recorded() -> TempDir {
     let data = TempDir::new().unwrap();
-    files::unpack(&releases()[0].join("imported.m0"), data.path());
+    files::unpack(&directory(Release::named("0.1.0")).join("imported.m0"), data.path());
     data
 }
 

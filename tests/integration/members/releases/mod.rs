@@ -16,12 +16,14 @@ mod answers;
 mod files;
 mod later;
 mod record;
+mod sessions;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use ::http::Uri;
+use holdfast_harness::Release;
 
 use super::*;
 use crate::backup::new_cluster::NewMember;
@@ -41,16 +43,15 @@ fn peer_url(member: usize) -> String {
     format!("http://127.0.0.1:{}", 42_380 + member)
 }
 
-fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden/data")
+/// The folder with the files of `release`.
+fn directory(release: Release) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden/data").join(release.name)
 }
 
-/// The directory of each release.
-fn releases() -> Vec<PathBuf> {
-    let folders = std::fs::read_dir(directory()).unwrap();
-    let folders: Vec<PathBuf> = folders.map(|folder| folder.unwrap().path()).collect();
-    assert!(!folders.is_empty());
-    folders
+/// The revisions that the restore of a release's snapshot skips. From cluster version 1 on, a restored cluster also
+/// skips to a revision that follows from the time, unless it is already beyond that.
+fn bump_revision(release: Release) -> i64 {
+    10_i64.pow(if release.cluster_version == 0 { 9 } else { 18 })
 }
 
 /// Connects to members under the URLs with which they were recorded.
@@ -81,11 +82,14 @@ async fn open(members: usize, fill: impl Fn(usize, &Path)) -> Vec<Running> {
 }
 
 /// Compares the answers of each member with the recorded ones.
-async fn compare(members: &[Running], recorded: &Path) {
-    let expected = std::fs::read_to_string(recorded).unwrap();
+async fn compare(members: &[Running], release: Release, cluster: &str) {
+    let recorded = directory(release).join(format!("{cluster}.txt"));
+    let expected = std::fs::read_to_string(&recorded).unwrap();
     for member in members {
-        assert!(!member.node().store_size().compacts, "it keeps its history");
-        let found = answers::read(&member.connect().await).await;
+        // Only a cluster that was founded by 0.3.0 or later compacts by itself.
+        let compacts = release.cluster_version >= 2 && cluster != "imported";
+        assert_eq!(member.node().store_size().compacts, compacts, "{}", recorded.display());
+        let found = answers::read(&member.connect().await, release).await;
         let differs =
             expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
         assert_eq!(differs, None, "{}: expected, found", recorded.display());
@@ -109,12 +113,18 @@ async fn writes(member: &Running) {
 
 #[tokio::test]
 async fn members_start_with_the_data_of_each_release() {
-    for release in releases() {
+    for release in Release::all() {
         for (name, members) in CLUSTERS {
-            let packed = |member| release.join(format!("{name}.m{member}"));
+            let packed = |member| directory(release).join(format!("{name}.m{member}"));
             let running = open(members, |member, data| files::unpack(&packed(member), data)).await;
-            compare(&running, &release.join(format!("{name}.txt"))).await;
+            compare(&running, release, name).await;
             writes(&running[0]).await;
+            if name == "cluster" {
+                assert_eq!(running[0].node().cluster_version().number, release.cluster_version);
+                if release.has_sessions() {
+                    sessions::continues(&running[0]).await;
+                }
+            }
             futures::future::join_all(running.into_iter().map(Running::kill)).await;
         }
     }
@@ -122,8 +132,8 @@ async fn members_start_with_the_data_of_each_release() {
 
 #[tokio::test]
 async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
-    for release in releases() {
-        let file = release.join("saved.holdsnap");
+    for release in Release::all() {
+        let file = directory(release).join("saved.holdsnap");
         let members = open(1, |_, data| {
             let url = peer_url(0);
             let arguments = [
@@ -138,14 +148,14 @@ async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
             let Settings { data_dir, identity, initial_members: members, .. } = settings(&config);
             let new = NewMember { data_dir, identity, members };
             let rebase = RestoreRebase {
-                bump_revision: 1_000_000_000,
+                bump_revision: bump_revision(release),
                 mark_compacted: true,
                 forget_leases: false,
             };
             restore::restore(&file, true, rebase, &new, &mut |_| {}).unwrap();
         });
         let members = members.await;
-        compare(&members, &release.join("restored.txt")).await;
+        compare(&members, release, "restored").await;
         writes(&members[0]).await;
         futures::future::join_all(members.into_iter().map(Running::kill)).await;
     }

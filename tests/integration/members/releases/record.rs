@@ -1,7 +1,7 @@
 //! Records the files of a release with its binary.
 //!
 //! ```sh
-//! HOLDFAST_RELEASED=PATH cargo test --lib -- --ignored a_release_records_its_files
+//! HOLDFAST_RELEASED=PATH cargo test --lib --features integration -- --ignored a_release_records_its_files
 //! ```
 //!
 //! It writes `tests/formats/golden/data/VERSION`, which must not exist, because the files of a release never change.
@@ -9,6 +9,8 @@
 
 use std::process::Stdio;
 
+use holdfast_harness::addresses::Addresses;
+use holdfast_harness::wait;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -34,7 +36,7 @@ use crate::pb::v3lockpb::LockRequest;
 use crate::pb::v3lockpb::lock_client::LockClient;
 
 /// Longer than these files will be kept.
-const TTL_SECONDS: i64 = 1_000_000_000;
+pub const TTL_SECONDS: i64 = 1_000_000_000;
 
 fn client_url(member: usize) -> String {
     format!("http://127.0.0.1:{}", 42_360 + member)
@@ -81,6 +83,8 @@ impl Released {
                 // Allows a change of membership right after the start.
                 "--strict-reconfig-check=false".to_owned(),
             ]);
+            // The test restores the snapshot at a held version too.
+            command.env("HOLDFAST_HOLD_VERSION", (cluster != "cluster").to_string());
             let mut child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
             let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
             let mut log = String::new();
@@ -105,8 +109,8 @@ impl Released {
     }
 
     /// Records the answers of a cluster, kills it, and packs its data.
-    async fn keep(&self, cluster: &str, processes: Vec<Child>, into: &Path) {
-        let text = answers::read(&connect().await).await;
+    async fn keep(&self, cluster: &str, processes: Vec<Child>, release: Release) {
+        let (text, into) = (answers::read(&connect().await, release).await, directory(release));
         let members = processes.len();
         self.end(processes, Signal::KILL).await;
         std::fs::write(into.join(format!("{cluster}.txt")), text).unwrap();
@@ -122,27 +126,33 @@ async fn connect() -> Channel {
 }
 
 #[tokio::test]
-#[ignore = "writes the files of a release, which the other tests read"]
+#[ignore = "by hand: writes the files of a release, which the other tests read"]
 async fn a_release_records_its_files() {
     let binary = std::env::var_os("HOLDFAST_RELEASED").expect("the path of a released binary");
     let released = Released { binary: binary.into(), data: TempDir::new().unwrap() };
     let version = released.run(&["--version"]).await;
-    let version = version.split_whitespace().last().unwrap();
-    let into = directory().join(version);
-    std::fs::create_dir_all(directory()).unwrap();
+    let release = Release::named(version.split_whitespace().last().unwrap());
+    let into = directory(release);
     std::fs::create_dir(&into).expect("the files of this release do not exist");
 
     let processes = released.start("cluster", 3).await;
+    wait_for_version(release).await;
     write_and_compact(&connect().await).await;
+    let open_sessions = async |prefix| match release.has_sessions() {
+        true => sessions::open(&connect().await, prefix).await,
+        false => Vec::new(),
+    };
+    let _flushed = open_sessions("flushed").await;
     // All states are flushed when the members stop. Later changes are only in the log at first.
     released.end(processes, Signal::TERM).await;
     let processes = released.start("cluster", 3).await;
     let channel = connect().await;
     let waiting = lock_and_elect(&channel).await;
+    let _logged = open_sessions("logged").await;
     change_members(&channel).await;
     enable_authentication(&channel).await;
     save(&channel, &into.join("saved.holdsnap")).await;
-    released.keep("cluster", processes, &into).await;
+    released.keep("cluster", processes, release).await;
     drop(waiting);
 
     let etcd = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/data/etcd-3.5.snapshot");
@@ -150,13 +160,23 @@ async fn a_release_records_its_files() {
         [("restored", "restore", into.join("saved.holdsnap")), ("imported", "import", etcd)]
     {
         let identity = released.identity(cluster, 0, 1);
-        let arguments = [command, file.to_str().unwrap()];
+        let bump = format!("--bump-revision={}", bump_revision(release));
+        let arguments = [command, file.to_str().unwrap(), &bump];
         let arguments: Vec<&str> =
             arguments.into_iter().chain(identity.iter().map(String::as_str)).collect();
         released.run(&arguments).await;
         let processes = released.start(cluster, 1).await;
-        released.keep(cluster, processes, &into).await;
+        released.keep(cluster, processes, release).await;
     }
+}
+
+async fn wait_for_version(release: Release) {
+    let member = Addresses::new(vec![client_url(0)]);
+    wait::eventually(TEST_TIMEOUT, "the release's cluster version", || async {
+        let version = member.metric(0, "holdfast_cluster_version").await.unwrap_or(0.0);
+        (version == f64::from(release.cluster_version)).then_some(())
+    })
+    .await;
 }
 
 fn put(key: &str, value: &str, lease: i64) -> PutRequest {
@@ -170,6 +190,10 @@ async fn write_and_compact(channel: &Channel) {
         let key = format!("key/{:02}", number % 40);
         kv.put(put(&key, &format!("{number} ").repeat(20), 0)).await.unwrap();
     }
+    // Concurrent writes share entries of the log.
+    let puts =
+        (0..20).map(async |n| kv.clone().put(put(&format!("group/{n}"), "", 0)).await.unwrap());
+    futures::future::join_all(puts).await;
     // Larger than one block of the history.
     kv.put(put("large", &"large ".repeat(2_000), 0)).await.unwrap();
     for (key, range_end) in [("key/07", ""), ("key/1", "key/2")] {

@@ -1,0 +1,147 @@
+//! The commands of the cluster versions after the first, for the histories of `histories.rs`.
+
+use super::super::sessions::{self, READ, WRITE, attach, enter, leave, open, relax, request};
+use super::histories::{Recorder, user, writes};
+use super::*;
+
+/// The leases of three sessions: of the user `editor`, from before authentication, and one that has expired.
+const OWNED: i64 = 0x11;
+const UNOWNED: i64 = 0x12;
+const EXPIRED: i64 = 0x13;
+/// The lock that they share.
+const SHARED: &str = "n/s";
+
+/// Adds the sessions that [`all`] refers to: two readers hold a lock, and a writer waits.
+pub fn prepare(recorder: &mut Recorder) {
+    if recorder.machine().version().number < SESSIONS_SINCE {
+        return;
+    }
+    let by = recorder.by.replace(user("editor", u64::MAX));
+    recorder.ok(open(OWNED));
+    recorder.ok(enter(OWNED, 1, &[(SHARED, READ)]));
+    recorder.by = by;
+    let (owner, client) = Default::default();
+    recorder.ok(sessions::command(
+        EXPIRED,
+        1,
+        SessionAction::Open { ttl_seconds: 1, owner, client },
+    ));
+    recorder.ok(enter(EXPIRED, 1, &[(SHARED, READ)]));
+    recorder.ok(open(UNOWNED));
+    recorder.ok(enter(UNOWNED, 1, &[(SHARED, WRITE)]));
+}
+
+/// Each command that the machine's version allows, with one variant for each rule that applies to it. `tokens` are
+/// those of the holder and the waiter of the lock `n`.
+pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
+    let mut all = vec![
+        Command::RaiseVersion(ClusterVersion::FIRST),
+        Command::RaiseVersion(machine.version()),
+        alarms::raise(1, AlarmKind::Diverged),
+        alarms::clear(1, AlarmKind::Diverged),
+    ];
+    all.extend(writes().into_iter().map(|write| Command::WriteFrom(from(Vec::new(), write))));
+    for token in tokens {
+        let (fences, place) = (vec![Fence { name: key("n"), token }], put_on("n/3", "", 3));
+        all.push(Command::WriteFrom(from(fences, KvWrite::Put(place))));
+        let force = Force { by: "an operator".to_owned(), reason: "stuck".to_owned() };
+        for (lease, client, forced) in [
+            (1, "10.0.0.9:1", None),
+            (0, "127.0.0.1:7", None),
+            (0, "127.0.0.1:9", None),
+            (0, "10.0.0.9:1", None),
+            (0, "10.0.0.9:1", Some(force)),
+        ] {
+            let release = Release { name: key("n"), token, forced };
+            let (lease, client) = (LeaseId(lease), client.to_owned());
+            all.push(Command::ReleaseFrom(ReleaseFrom { release, lease, client }));
+        }
+    }
+    if machine.version().number >= SESSIONS_SINCE {
+        all.extend([open(1), open(0x14), leave(0x14, 1), Command::DropTombstones]);
+        all.extend([OWNED, UNOWNED].into_iter().flat_map(|lease| of_session(machine, lease)));
+        all.push(Command::ExpireRequests(
+            [OWNED, EXPIRED].map(|id| (expired(machine, id), 1)).into(),
+        ));
+        all.push(Command::LeaseExpire { term: 1, leases: vec![expired(machine, EXPIRED)] });
+    }
+    all
+}
+
+fn of_session(machine: &Machine, lease: i64) -> Vec<Command> {
+    let of = |action| sessions::command(lease, 1, action);
+    let (name, token) = (key(SHARED), machine.request(LeaseId(lease), 1).unwrap().token);
+    let fences = vec![Fence { name: name.clone(), token }];
+    let write = || KvWrite::Put(put("k", "new"));
+    let (by, reason) = ("bob".to_owned(), "maintenance".to_owned());
+    vec![
+        attach(lease, 1),
+        attach(lease, 2),
+        enter(lease, 1, &[("n", WRITE)]),
+        enter(lease, 2, &[(SHARED, READ)]),
+        enter(lease, 2, &[("n", WRITE), ("other", (2, 3))]),
+        of(SessionAction::Enter(Enter { only_if_free: true, ..request(2, &[("n", READ)]) })),
+        of(SessionAction::Enter(Enter { plain_keys: true, ..request(2, &[("n", WRITE)]) })),
+        leave(lease, 1),
+        leave(lease, 2),
+        relax(lease, 1, SHARED, (1, 3)),
+        of(SessionAction::Detach),
+        of(SessionAction::Close),
+        Command::LeaseRevoke { id: LeaseId(lease) },
+        Command::WriteFrom(from(fences.clone(), write())),
+        Command::FencedShared { shared: fences, write: from(Vec::new(), write()) },
+        Command::RequestRelease(RequestRelease { name, token, by, reason }),
+    ]
+}
+
+fn from(fences: Vec<Fence>, write: KvWrite) -> WriteFrom {
+    WriteFrom { client: "127.0.0.1:9".to_owned(), write: Fenced { fences, write } }
+}
+
+fn expired(machine: &Machine, id: i64) -> ExpiredLease {
+    let id = LeaseId(id);
+    ExpiredLease {
+        id,
+        renewed_at_index: machine.leases().get(id).map_or(0, |it| it.renewed_at_index),
+    }
+}
+
+/// Often replaces a random command of the first version by one that the machine's version also allows. `id` is
+/// that of a new request.
+pub fn vary(command: Command, random: &mut Random, machine: &Machine, id: u64) -> Command {
+    let lease = 1 + random.below(3) as i64;
+    let name = random.pick(&["a", "b", "n"]);
+    let (queue, _) = machine.queue(name.as_bytes(), 4);
+    let tokens = queue.iter().map(|place| place.record.create_revision());
+    let token = random.pick(&tokens.chain([0]).collect::<Vec<_>>());
+    let (by, reason) = ("bob".to_owned(), "maintenance".to_owned());
+    let varied = match random.below(32) {
+        // Lease 26 is named in hexadecimal or in decimal.
+        0 => grant(26, 5),
+        1 | 2 => {
+            let place = format!("{name}/{}", random.pick(&["1a", "26", "1a.1"]));
+            let place = put_on(&place, "", random.pick(&[26, 26, 0]));
+            let from = Command::WriteFrom(from(Vec::new(), KvWrite::Put(place.clone())));
+            random.pick(&[from, Command::Put(place)])
+        }
+        3 => {
+            let forced = random.one_in(3).then_some(Force { by, reason });
+            let client = random.pick(&["127.0.0.1:7", "10.0.0.1:5", ""]).to_owned();
+            let release = Release { name: key(name), token, forced };
+            Command::ReleaseFrom(ReleaseFrom { release, lease: LeaseId(lease - 1), client })
+        }
+        4 => Command::RequestRelease(RequestRelease { name: key(name), token, by, reason }),
+        5 => Command::FencedShared {
+            shared: vec![Fence { name: key(name), token }],
+            write: from(Vec::new(), KvWrite::Put(random_put(random))),
+        },
+        6 => {
+            let requests = machine.requests(LeaseId(lease)).take(2);
+            Command::ExpireRequests(requests.map(|it| (expired(machine, lease), it.id)).collect())
+        }
+        7..20 if machine.leases().get(LeaseId(lease)).is_none() => open(lease),
+        7..20 => sessions::random_command(random, machine, id),
+        _ => return command,
+    };
+    if varied.since() <= machine.version().number { varied } else { command }
+}
