@@ -1,4 +1,4 @@
-//! The public paths of the library of release 0.2.0. This file compiles only while all of them exist.
+//! The public paths of the library of each release. This file compiles only while all of them exist.
 
 #![allow(unused_imports, reason = "naming an item is the check")]
 
@@ -242,3 +242,325 @@ use holdfast::watch::{
     MAX_PROGRESS_REQUESTS as _, MAX_WATCHES_PER_STREAM as _, QUEUE_BYTES as _, WatchSpec as _,
     WatchStats as _, WatchStream as _,
 };
+
+// Since 0.3.0.
+
+use holdfast::api::ClientServices as _;
+use holdfast::api::etcd::auth::AuthService as _;
+use holdfast::api::etcd::cluster::ClusterService as _;
+use holdfast::api::etcd::convert::{
+    AlarmOperation as _, alarm as _, alarm_name as _, alarm_response as _, check_size as _,
+    delete_range as _, delete_range_response as _, is_serializable as _, key_value as _,
+    lease_time_to_live_response as _, lease_ttl_seconds as _, members as _, peer_urls as _,
+    put as _, put_response as _, range as _, range_response as _, range_stream as _,
+    range_stream_response as _, txn as _, txn_response as _,
+};
+use holdfast::api::etcd::election::ElectionService as _;
+use holdfast::api::etcd::fence::{from_metadata as _, guard as _};
+use holdfast::api::etcd::header::{at as _, current as _, inside_txn as _, without_revision as _};
+use holdfast::api::etcd::kv::KvService as _;
+use holdfast::api::etcd::lease::LeaseService as _;
+use holdfast::api::etcd::lock::LockService as _;
+use holdfast::api::etcd::maintenance::MaintenanceService as _;
+use holdfast::api::etcd::range_stream::{responses as _, sorted as _};
+use holdfast::api::etcd::watch::{
+    Authorize as _, Responses as _, WaitForToken as _, WatchService as _,
+};
+use holdfast::api::grpc::connection::{Connection as _, RoundTrip as _, Tracked as _};
+use holdfast::api::grpc::dispatch::{
+    Dispatch as _, GatedCall as _, ResponseBody as _, ResponseFuture as _, Services as _,
+};
+use holdfast::api::grpc::gate::{
+    CountedResponse as _, Gate as _, GateFuture as _, GateState as _, unknown as _,
+};
+use holdfast::api::grpc::grant_tracker::{GrantTracker as _, MARK_HEADER as _};
+use holdfast::api::grpc::health::HealthService as _;
+use holdfast::api::grpc::status::{
+    LockRefusal as _, Refusal as _, alarm_text as _, as_unknown as _, disk_error_text as _,
+    downgrade_not_enabled as _, from_enter_failure as _, from_stream_error as _,
+    from_watch_failure as _, holdfast_status as _, invalid_downgrade_target as _,
+    json_too_large as _, malformed_downgrade_target as _, malformed_fence as _,
+    malformed_json as _, malformed_timeout as _, mismatched_reply as _, only_post as _,
+    too_large_to_send as _, too_many_fences as _, translate_tonic_error as _, unknown_alarm as _,
+    unknown_alarm_action as _, unknown_downgrade_action as _, unknown_health_service as _,
+    unknown_json_path as _, unknown_lease as _, unknown_path as _,
+};
+use holdfast::api::holdfast::elections::ElectionsService as _;
+use holdfast::api::holdfast::locks::LocksService as _;
+use holdfast::api::holdfast::upgrade::UpgradeService as _;
+use holdfast::api::http::cors::{Origins as _, allow as _};
+use holdfast::api::http::routes::{metrics_route as _, probes as _, routes as _};
+use holdfast::api::metrics::calls::{
+    Call as _, CallMetrics as _, MessageCounts as _, MessageScanner as _, ReceiveCounter as _,
+    RpcKind as _, grpc_code as _, grpc_timeout as _, timeout as _,
+};
+use holdfast::api::metrics::page::page as _;
+use holdfast::cli::move_flags_behind_command as _;
+use holdfast::concurrency::QueueServices as _;
+use holdfast::concurrency::call::{
+    EnterFailure as _, GrantUndo as _, Granted as _, enter as _, proclaim as _, unlock as _,
+};
+use holdfast::concurrency::leader::{QueuedKey as _, WaitResult as _, wait as _};
+use holdfast::concurrency::request::{
+    ConnectionLifetime as _, IfTaken as _, JoinInfo as _, Kind as _, Request as _,
+    SESSION_TTL_SECONDS as _, Terms as _,
+};
+use holdfast::machine::schema::{
+    PAST_PREFIX as _, SESSION_PREFIX as _, past_key as _, past_number as _, session_key as _,
+    session_lease as _,
+};
+use holdfast::machine::{
+    Candidacy as _, CommandEntry as _, End as _, Enter as _, HISTORY_SINCE as _, HeldPlace as _,
+    KvWrite as _, MAX_SESSION_PLACES as _, PastPlace as _, PlaceRole as _, QueueSize as _,
+    Relax as _, RequestStanding as _, RequestState as _, RequestSummary as _, SESSIONS_SINCE as _,
+    Session as _, SessionAction as _, SessionCommand as _, SessionRejection as _, Share as _,
+    Taker as _, Want as _, names_request as _,
+};
+use holdfast::metrics::LOCK_BOUNDS_US as _;
+use holdfast::node::bootstrap::{
+    ENGINE_CACHE_BYTES as _, Faults as _, Member as _, Platform as _, Settings as _, Sizes as _,
+    StartError as _, start as _,
+};
+use holdfast::node::restore::{BuildError as _, DataDirBuilder as _};
+use holdfast::node::stopped_member::{StoppedMember as _, StoppedMemberError as _};
+use holdfast::node::{
+    CertificateExpiry as _, LockCounts as _, LockMeters as _, Survey as _, SurveyPosition as _,
+    SurveyQuery as _,
+};
+use holdfast::pb::authpb::permission::Type as _;
+use holdfast::pb::authpb::{Permission as _, Role as _, User as _, UserAddOptions as _};
+use holdfast::pb::etcdserverpb::alarm_request::AlarmAction as _;
+use holdfast::pb::etcdserverpb::auth_client::AuthClient as _;
+use holdfast::pb::etcdserverpb::auth_server::{Auth as _, AuthServer as _, SERVICE_NAME as _};
+use holdfast::pb::etcdserverpb::cluster_client::ClusterClient as _;
+use holdfast::pb::etcdserverpb::cluster_server::{
+    Cluster as _, ClusterServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::etcdserverpb::compare::{
+    CompareResult as _, CompareTarget as _, TargetUnion as _,
+};
+use holdfast::pb::etcdserverpb::downgrade_request::DowngradeAction as _;
+use holdfast::pb::etcdserverpb::kv_client::KvClient as _;
+use holdfast::pb::etcdserverpb::kv_server::{Kv as _, KvServer as _, SERVICE_NAME as _};
+use holdfast::pb::etcdserverpb::lease_client::LeaseClient as _;
+use holdfast::pb::etcdserverpb::lease_server::{Lease as _, LeaseServer as _, SERVICE_NAME as _};
+use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient as _;
+use holdfast::pb::etcdserverpb::maintenance_server::{
+    Maintenance as _, MaintenanceServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::etcdserverpb::range_request::{SortOrder as _, SortTarget as _};
+use holdfast::pb::etcdserverpb::request_op::Request as _;
+use holdfast::pb::etcdserverpb::response_op::Response as _;
+use holdfast::pb::etcdserverpb::watch_client::WatchClient as _;
+use holdfast::pb::etcdserverpb::watch_create_request::FilterType as _;
+use holdfast::pb::etcdserverpb::watch_request::RequestUnion as _;
+use holdfast::pb::etcdserverpb::watch_server::{SERVICE_NAME as _, Watch as _, WatchServer as _};
+use holdfast::pb::etcdserverpb::{
+    AlarmMember as _, AlarmRequest as _, AlarmResponse as _, AlarmType as _,
+    AuthDisableRequest as _, AuthDisableResponse as _, AuthEnableRequest as _,
+    AuthEnableResponse as _, AuthRoleAddRequest as _, AuthRoleAddResponse as _,
+    AuthRoleDeleteRequest as _, AuthRoleDeleteResponse as _, AuthRoleGetRequest as _,
+    AuthRoleGetResponse as _, AuthRoleGrantPermissionRequest as _,
+    AuthRoleGrantPermissionResponse as _, AuthRoleListRequest as _, AuthRoleListResponse as _,
+    AuthRoleRevokePermissionRequest as _, AuthRoleRevokePermissionResponse as _,
+    AuthStatusRequest as _, AuthStatusResponse as _, AuthUserAddRequest as _,
+    AuthUserAddResponse as _, AuthUserChangePasswordRequest as _,
+    AuthUserChangePasswordResponse as _, AuthUserDeleteRequest as _, AuthUserDeleteResponse as _,
+    AuthUserGetRequest as _, AuthUserGetResponse as _, AuthUserGrantRoleRequest as _,
+    AuthUserGrantRoleResponse as _, AuthUserListRequest as _, AuthUserListResponse as _,
+    AuthUserRevokeRoleRequest as _, AuthUserRevokeRoleResponse as _, AuthenticateRequest as _,
+    AuthenticateResponse as _, CompactionRequest as _, CompactionResponse as _, Compare as _,
+    DefragmentRequest as _, DefragmentResponse as _, DeleteRangeRequest as _,
+    DeleteRangeResponse as _, DowngradeInfo as _, DowngradeRequest as _, DowngradeResponse as _,
+    DowngradeVersionTestRequest as _, HashKvRequest as _, HashKvResponse as _, HashRequest as _,
+    HashResponse as _, LeaseCheckpoint as _, LeaseCheckpointRequest as _,
+    LeaseCheckpointResponse as _, LeaseGrantRequest as _, LeaseGrantResponse as _,
+    LeaseKeepAliveRequest as _, LeaseKeepAliveResponse as _, LeaseLeasesRequest as _,
+    LeaseLeasesResponse as _, LeaseRevokeRequest as _, LeaseRevokeResponse as _, LeaseStatus as _,
+    LeaseTimeToLiveRequest as _, LeaseTimeToLiveResponse as _, Member as _, MemberAddRequest as _,
+    MemberAddResponse as _, MemberListRequest as _, MemberListResponse as _,
+    MemberPromoteRequest as _, MemberPromoteResponse as _, MemberRemoveRequest as _,
+    MemberRemoveResponse as _, MemberUpdateRequest as _, MemberUpdateResponse as _,
+    MoveLeaderRequest as _, MoveLeaderResponse as _, PutRequest as _, PutResponse as _,
+    RangeRequest as _, RangeResponse as _, RangeStreamResponse as _, RequestOp as _,
+    ResponseHeader as _, ResponseOp as _, SnapshotRequest as _, SnapshotResponse as _,
+    StatusRequest as _, StatusResponse as _, TxnRequest as _, TxnResponse as _,
+    WatchCancelRequest as _, WatchCreateRequest as _, WatchProgressRequest as _, WatchRequest as _,
+    WatchResponse as _,
+};
+use holdfast::pb::holdfast::peer::v1::Frame as _;
+use holdfast::pb::holdfast::peer::v1::forward_client::ForwardClient as _;
+use holdfast::pb::holdfast::peer::v1::forward_server::{
+    Forward as _, ForwardServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::peer::v1::introduction_client::IntroductionClient as _;
+use holdfast::pb::holdfast::peer::v1::introduction_server::{
+    Introduction as _, IntroductionServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::peer::v1::membership_client::MembershipClient as _;
+use holdfast::pb::holdfast::peer::v1::membership_server::{
+    Membership as _, MembershipServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::peer::v1::queue_client::QueueClient as _;
+use holdfast::pb::holdfast::peer::v1::queue_server::{
+    Queue as _, QueueServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::peer::v1::raft_client::RaftClient as _;
+use holdfast::pb::holdfast::peer::v1::raft_server::{
+    Raft as _, RaftServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::peer::v1::reports_client::ReportsClient as _;
+use holdfast::pb::holdfast::peer::v1::reports_server::{
+    Reports as _, ReportsServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::peer::v1::sessions_client::SessionsClient as _;
+use holdfast::pb::holdfast::peer::v1::sessions_server::{
+    SERVICE_NAME as _, Sessions as _, SessionsServer as _,
+};
+use holdfast::pb::holdfast::v1::check_response::Standing as _;
+use holdfast::pb::holdfast::v1::elections_client::ElectionsClient as _;
+use holdfast::pb::holdfast::v1::elections_server::{
+    Elections as _, ElectionsServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::v1::hold_request::{GiveUp as _, Open as _, Ping as _, Request as _};
+use holdfast::pb::holdfast::v1::hold_response::lost::Cause as _;
+use holdfast::pb::holdfast::v1::hold_response::{
+    Granted as _, Lost as _, NotGranted as _, Queued as _, Released as _, Renewed as _,
+    Response as _, RevokeRequested as _, Uncertain as _,
+};
+use holdfast::pb::holdfast::v1::inspector_client::InspectorClient as _;
+use holdfast::pb::holdfast::v1::inspector_server::{
+    Inspector as _, InspectorServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::v1::locks_client::LocksClient as _;
+use holdfast::pb::holdfast::v1::locks_server::{Locks as _, LocksServer as _, SERVICE_NAME as _};
+use holdfast::pb::holdfast::v1::monitor_client::MonitorClient as _;
+use holdfast::pb::holdfast::v1::monitor_server::{
+    Monitor as _, MonitorServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::v1::observe_response::{Leader as _, Response as _, Vacant as _};
+use holdfast::pb::holdfast::v1::past_place::End as _;
+use holdfast::pb::holdfast::v1::session_request::{
+    Attach as _, Close as _, Enter as _, Leave as _, Open as _, Ping as _, Relax as _,
+    Request as _, Want as _,
+};
+use holdfast::pb::holdfast::v1::session_response::refused::Command as _;
+use holdfast::pb::holdfast::v1::session_response::{
+    Asked as _, Attached as _, Busy as _, Closed as _, Granted as _, Held as _, Left as _,
+    Lost as _, Queued as _, Refused as _, Relaxed as _, Renewed as _, Response as _,
+};
+use holdfast::pb::holdfast::v1::survey_request::Order as _;
+use holdfast::pb::holdfast::v1::survey_response::Totals as _;
+use holdfast::pb::holdfast::v1::upgrade_client::UpgradeClient as _;
+use holdfast::pb::holdfast::v1::upgrade_server::{
+    SERVICE_NAME as _, Upgrade as _, UpgradeServer as _,
+};
+use holdfast::pb::holdfast::v1::{
+    AcquireRequest as _, AcquireResponse as _, CampaignRequest as _, CampaignResponse as _,
+    Candidate as _, CandidatesRequest as _, CandidatesResponse as _, CertificateExpiry as _,
+    CheckRequest as _, CheckResponse as _, ForceReleaseRequest as _, ForceReleaseResponse as _,
+    Forced as _, GetRequest as _, GetResponse as _, Header as _, HealthRequest as _,
+    HealthResponse as _, HistoryRequest as _, HistoryResponse as _, HoldRequest as _,
+    HoldResponse as _, KeySpan as _, ListRequest as _, ListResponse as _, Lock as _,
+    MemberOverview as _, MemberReport as _, ObserveRequest as _, ObserveResponse as _,
+    OverviewRequest as _, OverviewResponse as _, PastPlace as _, Place as _, ProclaimRequest as _,
+    ProclaimResponse as _, RaisedAlarm as _, Reason as _, ReleaseRequest as _,
+    ReleaseResponse as _, ReleaseWish as _, RequestReleaseRequest as _,
+    RequestReleaseResponse as _, ResignRequest as _, ResignResponse as _, RightsRequest as _,
+    RightsResponse as _, SessionRequest as _, SessionResponse as _, SupportRequest as _,
+    SupportResponse as _, SurveyRequest as _, SurveyResponse as _, WatchRequest as _,
+    WatchResponse as _,
+};
+use holdfast::pb::holdfastpb::check_response::Standing as _;
+use holdfast::pb::holdfastpb::elections_client::ElectionsClient as _;
+use holdfast::pb::holdfastpb::elections_server::{
+    Elections as _, ElectionsServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfastpb::hold_request::{GiveUp as _, Open as _, Ping as _, Request as _};
+use holdfast::pb::holdfastpb::hold_response::lost::Cause as _;
+use holdfast::pb::holdfastpb::hold_response::{
+    Granted as _, Lost as _, NotGranted as _, Queued as _, Released as _, Renewed as _,
+    Response as _, RevokeRequested as _, Uncertain as _,
+};
+use holdfast::pb::holdfastpb::inspector_client::InspectorClient as _;
+use holdfast::pb::holdfastpb::inspector_server::{
+    Inspector as _, InspectorServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfastpb::locks_client::LocksClient as _;
+use holdfast::pb::holdfastpb::locks_server::{Locks as _, LocksServer as _, SERVICE_NAME as _};
+use holdfast::pb::holdfastpb::monitor_client::MonitorClient as _;
+use holdfast::pb::holdfastpb::monitor_server::{
+    Monitor as _, MonitorServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfastpb::observe_response::{Leader as _, Response as _, Vacant as _};
+use holdfast::pb::holdfastpb::past_place::End as _;
+use holdfast::pb::holdfastpb::session_request::{
+    Attach as _, Close as _, Enter as _, Leave as _, Open as _, Ping as _, Relax as _,
+    Request as _, Want as _,
+};
+use holdfast::pb::holdfastpb::session_response::refused::Command as _;
+use holdfast::pb::holdfastpb::session_response::{
+    Asked as _, Attached as _, Busy as _, Closed as _, Granted as _, Held as _, Left as _,
+    Lost as _, Queued as _, Refused as _, Relaxed as _, Renewed as _, Response as _,
+};
+use holdfast::pb::holdfastpb::survey_request::Order as _;
+use holdfast::pb::holdfastpb::survey_response::Totals as _;
+use holdfast::pb::holdfastpb::upgrade_client::UpgradeClient as _;
+use holdfast::pb::holdfastpb::upgrade_server::{
+    SERVICE_NAME as _, Upgrade as _, UpgradeServer as _,
+};
+use holdfast::pb::holdfastpb::{
+    AcquireRequest as _, AcquireResponse as _, CampaignRequest as _, CampaignResponse as _,
+    Candidate as _, CandidatesRequest as _, CandidatesResponse as _, CertificateExpiry as _,
+    CheckRequest as _, CheckResponse as _, ForceReleaseRequest as _, ForceReleaseResponse as _,
+    Forced as _, GetRequest as _, GetResponse as _, Header as _, HealthRequest as _,
+    HealthResponse as _, HistoryRequest as _, HistoryResponse as _, HoldRequest as _,
+    HoldResponse as _, KeySpan as _, ListRequest as _, ListResponse as _, Lock as _,
+    MemberOverview as _, MemberReport as _, ObserveRequest as _, ObserveResponse as _,
+    OverviewRequest as _, OverviewResponse as _, PastPlace as _, Place as _, ProclaimRequest as _,
+    ProclaimResponse as _, RaisedAlarm as _, Reason as _, ReleaseRequest as _,
+    ReleaseResponse as _, ReleaseWish as _, RequestReleaseRequest as _,
+    RequestReleaseResponse as _, ResignRequest as _, ResignResponse as _, RightsRequest as _,
+    RightsResponse as _, SessionRequest as _, SessionResponse as _, SupportRequest as _,
+    SupportResponse as _, SurveyRequest as _, SurveyResponse as _, WatchRequest as _,
+    WatchResponse as _,
+};
+use holdfast::pb::mvccpb::event::EventType as _;
+use holdfast::pb::mvccpb::{Event as _, KeyValue as _};
+use holdfast::pb::peer::Frame as _;
+use holdfast::pb::peer::forward_client::ForwardClient as _;
+use holdfast::pb::peer::forward_server::{Forward as _, ForwardServer as _, SERVICE_NAME as _};
+use holdfast::pb::peer::introduction_client::IntroductionClient as _;
+use holdfast::pb::peer::introduction_server::{
+    Introduction as _, IntroductionServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::peer::membership_client::MembershipClient as _;
+use holdfast::pb::peer::membership_server::{
+    Membership as _, MembershipServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::peer::queue_client::QueueClient as _;
+use holdfast::pb::peer::queue_server::{Queue as _, QueueServer as _, SERVICE_NAME as _};
+use holdfast::pb::peer::raft_client::RaftClient as _;
+use holdfast::pb::peer::raft_server::{Raft as _, RaftServer as _, SERVICE_NAME as _};
+use holdfast::pb::peer::reports_client::ReportsClient as _;
+use holdfast::pb::peer::reports_server::{Reports as _, ReportsServer as _, SERVICE_NAME as _};
+use holdfast::pb::peer::sessions_client::SessionsClient as _;
+use holdfast::pb::peer::sessions_server::{SERVICE_NAME as _, Sessions as _, SessionsServer as _};
+use holdfast::pb::v3electionpb::election_client::ElectionClient as _;
+use holdfast::pb::v3electionpb::election_server::{
+    Election as _, ElectionServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::v3electionpb::{
+    CampaignRequest as _, CampaignResponse as _, LeaderKey as _, LeaderRequest as _,
+    LeaderResponse as _, ProclaimRequest as _, ProclaimResponse as _, ResignRequest as _,
+    ResignResponse as _,
+};
+use holdfast::pb::v3lockpb::lock_client::LockClient as _;
+use holdfast::pb::v3lockpb::lock_server::{Lock as _, LockServer as _, SERVICE_NAME as _};
+use holdfast::pb::v3lockpb::{
+    LockRequest as _, LockResponse as _, UnlockRequest as _, UnlockResponse as _,
+};
+use holdfast::raft::applier::Observed as _;
+use holdfast::raft::fatal::{Fatal as _, entry_text as _, fatal_text as _};
+use holdfast::telemetry::{drain as _, flush_repeats as _};
+use holdfast::tls::{Expiry as _, speaks_tls as _};

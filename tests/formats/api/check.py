@@ -1,0 +1,83 @@
+"""Checks that the libraries still offer all that each release offered.
+
+    .ci/clients api                   compare
+    .ci/clients api record VERSION    at a release: record the present API
+
+An API is a set of lines, each with one fact that a program may rely on. A compatible change only
+adds lines. So where an addition would break programs, one line lists all: the variants of an
+exhaustive enum, the methods of an interface, the required parameters of a function.
+"""
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import python_api
+import rust_api
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+RECORDED = HERE.parent / "golden/api"
+WITHOUT_LIBRARIES = {"0.1.0", "0.2.0"}
+
+
+def go_api() -> list[str]:
+    command = ["go", "run", str(HERE / "list.go")]
+    return subprocess.check_output(command, cwd=ROOT / "clients/go", text=True).splitlines()
+
+
+LIBRARIES: dict[str, Callable[[], Iterable[str]]] = {
+    "go": go_api,
+    "python": lambda: python_api.facts(ROOT / "clients/python/src"),
+    "rust": lambda: rust_api.Crate("holdfast-client").facts(),
+}
+
+
+def compare() -> bool:
+    listed = (HERE.parent / "releases").read_text().splitlines()
+    releases = {line.split()[0] for line in listed if not line.startswith("#")}
+    is_kept = True
+    for language, facts in LIBRARIES.items():
+        present = set(facts())
+        for release in sorted(releases - WITHOUT_LIBRARIES):
+            recorded = (RECORDED / release / f"{language}.txt").read_text().splitlines()
+            lost = [fact for fact in recorded if fact not in present]
+            print(f"{language}: {len(lost)} of the {len(recorded)} facts of {release} are lost")
+            for fact in lost:
+                print(f"    {fact}")
+            is_kept &= bool(recorded) and not lost
+    return is_kept
+
+
+def record(release: str) -> None:
+    """Fails if the release is recorded already, because its API never changes."""
+    listings = {language: sorted(set(facts())) for language, facts in LIBRARIES.items()}
+    (RECORDED / release).mkdir(parents=True)
+    for language, lines in listings.items():
+        (RECORDED / release / f"{language}.txt").write_text("\n".join(lines) + "\n")
+    record_server_paths(release)
+
+
+def record_server_paths(release: str) -> None:
+    """Adds the new public paths of the server's crate to the test that names all of them."""
+    test = ROOT / "tests/tidy/released_paths.rs"
+    text = test.read_text()
+    known = rust_api.imported_paths(text)
+    modules: dict[str, list[str]] = {}
+    for path in sorted({path for path, _ in rust_api.Crate("holdfast").items()} - known):
+        module, _, name = path.rpartition("::")
+        modules.setdefault(module, []).append(f"{name} as _")
+    uses = (f"use {module}::{{{', '.join(names)}}};\n" for module, names in modules.items())
+    test.write_text(f"{text}\n// Since {release}.\n\n{''.join(uses)}")
+    subprocess.check_call(["rustfmt", "--edition=2024", test])
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case []:
+            sys.exit(0 if compare() else "Programs that were written for a release would break.")
+        case ["record", version]:
+            record(version)
+        case _:
+            sys.exit(__doc__)
