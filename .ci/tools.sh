@@ -1,0 +1,141 @@
+# The tools that stages and tests need. Sourced by .ci/run.
+#
+# `tool_NAME` installs a tool if it can, and returns whether the tool is there. A tool that this machine cannot install
+# makes its tests count as skipped. An installation that is tried and fails ends the stage as failed.
+# shellcheck shell=bash disable=SC2154 # .ci/run sets `run` and `stage`.
+
+tools=$CARGO_TARGET_DIR/tools
+
+# has WHAT TOOL...: whether all tools are there. If not, reports WHAT as left out.
+has() {
+    local tool
+    for tool in "${@:2}"; do
+        must declare -F "tool_$tool" > /dev/null
+        if [ -z "${found[$tool]:-}" ]; then
+            "tool_$tool" && found[$tool]=yes || found[$tool]=no
+        fi
+        if [ "${found[$tool]}" = no ]; then
+            echo "left out: $1, which needs $tool"
+            return 1
+        fi
+    done
+}
+declare -A found=()
+
+# needs TOOL...: ends the stage as skipped unless all tools are there.
+needs() {
+    has "the whole stage" "$@" && return
+    touch "$run/$stage.skipped"
+    exit 0
+}
+
+# must COMMAND...: fails the stage if the command fails. `set -e` has no effect inside a condition.
+must() {
+    "$@" && return
+    echo "failed: $*" >&2
+    exit 1
+}
+
+exists() { command -v "$1" > /dev/null; }
+
+is_debian() { grep -qsx ID=debian /etc/os-release; }
+
+# apt_get ARGUMENT...: stages that run at the same time take turns.
+apt_get() {
+    [ -e "$run/apt-updated" ] || must flock "$run" apt-get -q update
+    touch "$run/apt-updated"
+    must flock "$run" apt-get -q "$@"
+}
+
+# debian COMMAND PACKAGE...: installs the packages unless the command, or a file that matches this pattern, exists.
+debian() {
+    { exists "$1" || { [[ $1 == /* ]] && compgen -G "$1" > /dev/null; }; } && return
+    tool_root && is_debian || return 1
+    apt_get install -y --no-install-recommends "${@:2}"
+}
+
+# conda NAME PACKAGE...: installs packages of conda-forge in a folder of their own, and puts that on the path.
+conda() {
+    local prefix=$tools/$1
+    if [ "$(cat "$prefix/installed" 2> /dev/null)" != "$*" ]; then
+        tool_micromamba || return 1
+        rm -rf "$prefix"
+        must micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "${@:2}"
+        echo "$*" > "$prefix/installed"
+    fi
+    PATH=$prefix/bin:$PATH
+}
+
+# What the machine must offer.
+tool_root() { [ "$(id -u)" = 0 ]; }
+tool_micromamba() { exists micromamba; }
+tool_python() { python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null; }
+tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
+tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }
+tool_namespaces() { debian ip iproute2 && unshare --map-root-user --net --mount --pid --fork true 2> /dev/null; }
+tool_disks() { tool_root && debian mkfs.ext4 e2fsprogs && debian losetup mount && losetup --find > /dev/null 2>&1; }
+
+# Compilers and linters.
+tool_cc() { debian cc build-essential; }
+tool_rustfmt() { cargo fmt --version > /dev/null 2>&1 || must rustup component add rustfmt; }
+tool_clippy() { cargo clippy --version > /dev/null 2>&1 || must rustup component add clippy; }
+tool_cargo_deny() { exists cargo-deny || conda cargo-deny cargo-deny=0.19.0; }
+tool_nextest() { exists cargo-nextest || conda nextest cargo-nextest=0.9.132; }
+tool_shellcheck() { conda shell shellcheck=0.11 go-shfmt=3.13; }
+tool_libfuzzer() { debian '/usr/lib/llvm-*/lib/clang/*/lib/linux/libclang_rt.fuzzer_no_main-*' libclang-rt-dev; }
+# The etcd-client crate compiles .proto files, which import those of protobuf itself.
+tool_protoc() {
+    debian protoc protobuf-compiler && debian /usr/include/google/protobuf/descriptor.proto libprotobuf-dev && return
+    conda protoc libprotobuf
+}
+
+# Programs that tests run.
+tool_curl() { debian curl curl && debian jq jq; }
+tool_strace() { debian strace strace && strace -qq -e trace=sync true; }
+tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
+tool_nftables() { tool_root && debian ip iproute2 && debian nft nftables; }
+tool_faketime() { debian faketime faketime; }
+tool_debootstrap() { debian debootstrap debootstrap; }
+tool_chromium() { debian chromium chromium fonts-dejavu-core; }
+tool_kubernetes() { conda kubernetes kubernetes-helm=4.2 kubernetes-server=1.34 kubernetes-client=1.34; }
+
+# Unpacked instead of installed, which would start a service.
+tool_prometheus() {
+    PATH=$PATH:$tools/prometheus/usr/bin
+    exists prometheus && exists promtool && return
+    tool_root && is_debian || return 1
+    (cd "$run" && apt_get download prometheus) || exit 1
+    must dpkg --extract "$run"/prometheus_*.deb "$tools/prometheus"
+}
+
+# ETCD may name an etcd 3.5 that has etcdctl and etcdutl beside it.
+tool_etcd() {
+    if [ -z "${ETCD:-}" ]; then
+        is_debian || return 1
+        must .ci/etcd "$tools/etcd"
+        export ETCD=$tools/etcd/usr/bin/etcd
+    fi
+    export ETCDCTL=${ETCDCTL:-${ETCD%/*}/etcdctl}
+}
+
+tool_releases() {
+    debian xz xz-utils || return 1
+    .ci/released "$tools/releases"
+    case $? in
+        0) export HOLDFAST_RELEASES=$tools/releases ;;
+        3) return 1 ;;
+        *) exit 1 ;;
+    esac
+}
+
+# The optimized program. Clock jumps can be injected only into one that is linked dynamically.
+tool_optimized() {
+    export HOLDFAST_BIN=$PWD/target/static/holdfast HOLDFAST_DYNAMIC_BIN=$tools/holdfast-dynamic
+    [ ! -e "$run/optimized" ] || return 0
+    tool_cc || return 1
+    must env PROFILE=quick deploy/build-static
+    must cargo build --locked --profile quick --package holdfast --bin holdfast
+    # The build of the simulation replaces this file.
+    must cp --force "$CARGO_TARGET_DIR/quick/holdfast" "$HOLDFAST_DYNAMIC_BIN"
+    touch "$run/optimized"
+}
