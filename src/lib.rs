@@ -1,7 +1,7 @@
 //! Holdfast: locks, leader election and replicated configuration behind etcd's v3 API.
 //!
 //! This library is internal: it is the program `holdfast`, split off for the tests. Applications use the gRPC API in
-//! `proto/`. See `docs/architecture.md` for how the layers fit together.
+//! `proto/`. See `docs/internals/architecture.md` for how the layers fit together.
 
 pub mod api;
 pub mod backup;

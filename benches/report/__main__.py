@@ -1,4 +1,4 @@
-"""Measures Holdfast against etcd on this machine, and rewrites the tables of docs/performance.md.
+"""Measures Holdfast against etcd on this machine, and rewrites the tables of docs/reference/performance.md.
 
     cargo build --release && python3 benches/report --etcd /usr/bin/etcd
 
@@ -52,7 +52,7 @@ def main() -> None:
     parser.add_argument("--sessions", type=int, default=10_000, help="with 100 locks each")
     parser.add_argument("--ttl", type=int, default=10, help="of those sessions, in seconds")
     parser.add_argument("--only", nargs="+", choices=tables, default=tables, help="these tables")
-    parser.add_argument("--page", type=Path, default=ROOT / "docs/performance.md")
+    parser.add_argument("--page", type=Path, default=ROOT / "docs/reference/performance.md")
     options = parser.parse_args()
     etcdctl = options.etcd.with_name("etcdctl")
     generator = options.generator or options.holdfast

@@ -1,4 +1,4 @@
-//! Keeps `src/` as `docs/architecture.md` describes it: which module may name which, where a
+//! Keeps `src/` as `docs/internals/architecture.md` describes it: which module may name which, where a
 //! dependency may be named at all, and how a file opens and ends. Documents refer only to files and headings that exist.
 //!
 //! The checks read text. They look at code without its comments and strings, and most of them leave

@@ -288,7 +288,7 @@ fn lock(ctl: &RoundRobin) {
     assert_eq!(trace, "in\nout\n".repeat(6), "the holders overlapped");
 }
 
-/// Two defects of etcdctl that no server can prevent (docs/compatibility.md, "Lock"): the command under a lock runs on
+/// Two defects of etcdctl that no server can prevent (docs/reference/compatibility.md, "Lock"): the command under a lock runs on
 /// after the lease has ended, and `lease keep-alive` of such a lease reports success.
 fn lost_leases(ctl: &RoundRobin) {
     let gate = ctl.dir.join("lost-leases");

@@ -1,4 +1,4 @@
-//! Fencing in an external database: the SQL of `docs/locks.md`, run by PostgreSQL with the tokens
+//! Fencing in an external database: the SQL of `docs/guide/fencing.md`, run by PostgreSQL with the tokens
 //! of real locks.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use holdfast_e2e::{Cluster, eventually, target_is_etcd, within};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-const DOCUMENT: &str = include_str!("../../../docs/locks.md");
+const DOCUMENT: &str = include_str!("../../../docs/guide/fencing.md");
 
 /// Where Debian keeps PostgreSQL's programs, in a folder for each version.
 const VERSIONS: &str = "/usr/lib/postgresql";

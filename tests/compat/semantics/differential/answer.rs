@@ -9,7 +9,7 @@
 //!   time, which differs by how long a call took, and the second is not defined in etcd.
 //! - The remaining time of a lease lies below what was granted, by less than [`SLACK_SECONDS`].
 //! - The header of a watch response with events: Holdfast reports the revision of its last event,
-//!   etcd the current one while it sends history (docs/compatibility.md). In neither may it be
+//!   etcd the current one while it sends history (docs/reference/compatibility.md). In neither may it be
 //!   below an event of the response. Events may be batched in any way that [`super::watches`]
 //!   allows.
 //! - Holdfast removes a watch that was cancelled because its start is compacted. etcd keeps it

@@ -17,7 +17,7 @@ const MEMBER: &str = r#"holdfast "${flags[@]}""#;
 
 /// The definition of `flags`, which all runbooks use.
 fn flags() -> String {
-    Page::read("docs/operations.md").take("Start")
+    Page::read("docs/operate/deploy.md").take("Start")
 }
 
 #[track_caller]
@@ -84,7 +84,7 @@ fn the_lock_of_the_tutorial_outlives_the_leader_and_fences_a_late_write() {
     if target_is_etcd() {
         return;
     }
-    let mut page = Page::read("docs/tutorial.md");
+    let mut page = Page::read("docs/guide/tutorial.md");
     let site = Site::new(":".to_owned());
     let mut terminal = site.terminal(MACHINES[0]);
     let status = terminal.run(&page.take("Start three members"));
@@ -115,7 +115,7 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     if target_is_etcd() {
         return;
     }
-    let mut page = Page::read("docs/backup.md");
+    let mut page = Page::read("docs/operate/backup.md");
     let site = Site::new(flags());
     let members = site.start(&MACHINES, MEMBER);
     let mut operator = site.terminal(MACHINES[0]);
@@ -147,7 +147,7 @@ fn the_data_outlive_a_lost_member_and_a_lost_majority() {
     if target_is_etcd() {
         return;
     }
-    let (mut page, mut backup) = (Page::read("docs/recovery.md"), Page::read("docs/backup.md"));
+    let (mut page, mut backup) = (Page::read("docs/recovery.md"), Page::read("docs/operate/backup.md"));
     let site = Site::new(flags());
     let mut members = site.start(&MACHINES, MEMBER);
     let mut operator = site.terminal(MACHINES[0]);
@@ -192,7 +192,7 @@ fn revisions_continue_from_etcd_to_holdfast_and_back() {
     if target_is_etcd() {
         return;
     }
-    let mut page = Page::read("docs/migrate.md");
+    let mut page = Page::read("docs/operate/migrate.md");
     let site = Site::new(flags() + "\n" + &page.take("Move from etcd to Holdfast, and back"));
     let start_etcd = |data_dir: &str| {
         let member = format!(r#"etcd "${{flags[@]//10.0.0./10.0.1.}}" --data-dir {data_dir}"#);

@@ -1,4 +1,4 @@
-//! A database that is fenced as `docs/locks.md` describes, and the check of its answers.
+//! A database that is fenced as `docs/guide/fencing.md` describes, and the check of its answers.
 //!
 //! 1. A write is refused only after that of a client which was granted when the writer's place had ended.
 //! 2. A write is refused after that of a conflicting successor. In the row of a lock, two places conflict if one is
