@@ -99,6 +99,8 @@ impl Target {
                 match file.sync_all() {
                     // Pipes and most devices cannot be synced.
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                    // macOS reports that with several other errors.
+                    Err(_) if cfg!(target_os = "macos") && !file.metadata()?.is_file() => {}
                     synced => synced?,
                 }
             }

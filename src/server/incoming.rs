@@ -64,7 +64,7 @@ const KEEP_ALIVE: KeepAlive =
     KeepAlive { idle: Duration::from_secs(15), probe_interval: Duration::from_secs(5), probes: 3 };
 
 impl KeepAlive {
-    #[cfg(target_os = "linux")]
+    #[cfg(any(target_os = "linux", test))]
     fn total(self) -> Duration {
         self.idle + self.probes * self.probe_interval
     }

@@ -378,6 +378,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "only Linux has /dev/full")]
     fn a_line_for_a_full_disk_goes_to_the_fallback() {
         let (fallback, lines) = rendezvous();
         let file =

@@ -6,7 +6,7 @@ use holdfast_client::{Config, Error};
 use holdfast_harness::Cluster;
 use holdfast_harness::wait::{eventually, within};
 
-/// Only a test that hangs reaches this limit. No lease ends before it.
+/// The limit of all waits of the clients, which only a test that hangs reaches. No lease ends before it.
 const PATIENCE: Duration = Duration::from_secs(100);
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryFutureExt};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
@@ -75,7 +75,8 @@ impl Link {
         // If the application enables tonic's own TLS, that refuses an https endpoint that it has not configured.
         let endpoint = Endpoint::from_static("http://member").origin(url.clone());
         let dial = tower::service_fn(move |_| connector(url.clone()).map_ok(TokioIo::new));
-        let channel = endpoint.connect_with_connector(dial).await;
+        // Without the box, Rust 1.90 cannot prove that the callers' futures are `Send`.
+        let channel = endpoint.connect_with_connector(dial).boxed().await;
         Ok(Link { channel: channel.map_err(|it| Status::unavailable(root_cause(&it)))?, login })
     }
 

@@ -176,8 +176,8 @@ fn described(changed: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> String {
 
 fn shortened(mut text: String) -> String {
     const MAX_LENGTH: usize = 3_000;
-    if text.len() > MAX_LENGTH {
-        text.truncate(text.floor_char_boundary(MAX_LENGTH));
+    if let Some((end, _)) = text.char_indices().nth(MAX_LENGTH) {
+        text.truncate(end);
         text.push_str(" ...");
     }
     text
