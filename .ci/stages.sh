@@ -18,8 +18,8 @@ stage() {
 
 # ignored PATH...: the name and the reason of each Rust test there that has the attribute `ignore`.
 ignored() {
-    grep --recursive --no-filename --include '*.rs' --after-context 1 '^ *#\[ignore' "$@" |
-        awk -F '"' '/#\[ignore/ { reason = $2 } sub(/.*fn /, "") { sub(/\(.*/, ""); print $0, reason }'
+    grep --recursive --no-filename --include '*.rs' --after-context 3 '^ *#\[ignore' "$@" |
+        awk -F '"' '/#\[ignore/ { reason = $2 } reason && sub(/.*fn /, "") { sub(/\(.*/, ""); print $0, reason; reason = "" }'
 }
 
 # nextest FILTER ARGUMENT...: runs the Rust tests that nextest's filter selects, also ignored ones, but by their reason:
@@ -27,6 +27,7 @@ ignored() {
 #   needs TOOL...   only where the tools are
 #   slow: ...       only with SLOW=yes
 #   by hand: ...    never
+#   any other       always
 nextest() {
     local filter="($1)" name kind rest listed
     local -a arguments=(--locked --run-ignored all "${@:2}") wanted
@@ -36,7 +37,10 @@ nextest() {
         read -r -a wanted <<< "$rest"
         case $kind in
             needs) has "$name" "${wanted[@]}" && continue ;;
-            slow:) [ -z "${SLOW:-}" ] || continue ;;
+            slow:)
+                [ -z "${SLOW:-}" ] || continue
+                echo "left out: slow tests, which the stage slow runs if they are in tests/e2e"
+                ;;
             by) ;;
             *) continue ;;
         esac
@@ -50,6 +54,8 @@ nextest() {
 # With --workspace, the libraries have the features of the server's build and are not built again.
 e2e() { nextest "$1" --workspace --test e2e; }
 e2e_of_other_stages='test(/^(compose|operations)::/)'
+# This test takes minutes without the optimized program.
+differential='test(differential::random_operations)'
 
 asserting=(--locked --profile quick --config tests/assertions.toml)
 
@@ -110,7 +116,7 @@ stage_integration() {
     # With the feature `mutants`, the stage of that name shares this build.
     nextest 'test(/^server::tests::/) or not (package(=holdfast) or package(=holdfast-client))' \
         "${packages[@]}" --lib --features integration,mutants
-    nextest 'all()' --test commands --test deployments --test semantics
+    nextest "not $differential" --test commands --test deployments --test semantics
     ! has "the commands against etcd" etcd || HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
 }
 
@@ -120,9 +126,14 @@ stage_optimized() {
     ! tool_protoc || cargo build "${asserting[@]}" --workspace --bin faults
 }
 
-stage change faults "twelve workloads under real faults, and the known defects of etcd"
+stage change faults "twelve pairs of a workload and a real fault, and the known defects of etcd"
 stage_faults() {
-    local -a cells=(--turn 0 --least-operations 100000)
+    needs root
+    # In starting order. `watch` needs the most CPU time, so it runs beside the cell that needs the least.
+    local chosen="watch:snapshot lease:follower-survives lock:partition-leader election:kill@5 session:kill
+        register:power-cut-all command:pause lease:clock-jump session:partition-one-way member:partition-minority"
+    ! has "two cells" releases || chosen+=" txn:upgrade lock:io-error+mixed"
+    local -a cells=(--cells "$chosen" --least-operations 100000)
     [ -z "${FAULT_CELLS:-}" ] || cells=(--cells "$FAULT_CELLS")
     faults faults matrix --seconds 45 --at-once 2 "${cells[@]}"
     # The same checks must find that etcd elects candidates without a lease, and that its serializable reads are stale.
@@ -133,7 +144,8 @@ stage_faults() {
 stage change e2e "etcd's clients and the manual, while members are killed, upgraded or lose power"
 stage_e2e() {
     needs nextest protoc etcd curl optimized
-    nextest "not $e2e_of_other_stages" --workspace --test e2e --test program
+    nextest "not ($e2e_of_other_stages or binary(semantics)) or $differential" \
+        --workspace --test e2e --test program --test semantics
 }
 
 stage change clients "the libraries for Python, Go and Rust"
@@ -221,7 +233,7 @@ stage_slow() {
 
 stage release e2e-of-etcd "tests/e2e against etcd, which shows that these tests see the differences"
 stage_e2e_of_etcd() {
-    needs nextest protoc etcd curl
+    needs cc nextest protoc etcd curl
     HOLDFAST_BIN=$ETCD e2e "not $e2e_of_other_stages"
 }
 

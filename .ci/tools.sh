@@ -69,11 +69,18 @@ conda() {
 # What the machine must offer.
 tool_root() { [ "$(id -u)" = 0 ]; }
 tool_micromamba() { exists micromamba; }
-tool_python() { python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null; }
 tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }
 tool_namespaces() { debian ip iproute2 && unshare --map-root-user --net --mount --pid --fork true 2> /dev/null; }
-tool_disks() { tool_root && debian mkfs.ext4 e2fsprogs && debian losetup mount && losetup --find > /dev/null 2>&1; }
+tool_python() {
+    python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null || return 1
+    python3 -c 'import ensurepip' 2> /dev/null || debian '/usr/lib/python3*/ensurepip' python3-venv
+}
+tool_disks() {
+    tool_root && debian mkfs.ext4 e2fsprogs && debian mount mount || return 1
+    must mkfs.ext4 -q -F "$run/disk" 16M
+    unshare --mount mount -o loop "$run/disk" "$tools"
+}
 
 # Compilers and linters.
 tool_cc() { debian cc build-essential; }

@@ -2,7 +2,7 @@
 //!
 //! Each is an ext4 file system in a sparse file, mounted through a loop device. It commits its
 //! journal every five minutes only, so what a member did not sync is lost when the power goes. That
-//! takes root and loop mounts: where there are none, [`Disk::available`] says so and why.
+//! takes root and loop mounts.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};

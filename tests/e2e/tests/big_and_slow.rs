@@ -333,7 +333,7 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
             report(&format!("streamed in {:?}: {growth}", sent_at.elapsed()));
             Some(streamed)
         }
-        Err(status) if status.code() == Code::Unimplemented => {
+        Err(status) if status.code() == Code::Unimplemented && target_is_etcd() => {
             report(&format!("NOT TESTED: this server has no RangeStream: {}", status.message()));
             None
         }

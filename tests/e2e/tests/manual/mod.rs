@@ -48,7 +48,7 @@ fn revision_by_the_clock() -> u64 {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root namespaces"]
 fn the_readme_leads_to_a_lock() {
     if target_is_etcd() {
         return;
@@ -79,7 +79,7 @@ fn the_readme_leads_to_a_lock() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root namespaces"]
 fn the_lock_of_the_tutorial_outlives_the_leader_and_fences_a_late_write() {
     if target_is_etcd() {
         return;
@@ -110,7 +110,7 @@ fn the_lock_of_the_tutorial_outlives_the_leader_and_fences_a_late_write() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root namespaces"]
 fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     if target_is_etcd() {
         return;
@@ -142,12 +142,13 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root namespaces"]
 fn the_data_outlive_a_lost_member_and_a_lost_majority() {
     if target_is_etcd() {
         return;
     }
-    let (mut page, mut backup) = (Page::read("docs/recovery.md"), Page::read("docs/operate/backup.md"));
+    let (mut page, mut backup) =
+        (Page::read("docs/recovery.md"), Page::read("docs/operate/backup.md"));
     let site = Site::new(flags());
     let mut members = site.start(&MACHINES, MEMBER);
     let mut operator = site.terminal(MACHINES[0]);
@@ -187,7 +188,7 @@ fn the_data_outlive_a_lost_member_and_a_lost_majority() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root namespaces"]
 fn revisions_continue_from_etcd_to_holdfast_and_back() {
     if target_is_etcd() {
         return;

@@ -67,7 +67,9 @@ impl Port {
     }
 
     fn try_reserve(number: u16) -> Option<Port> {
-        let dir = std::env::temp_dir().join("holdfast-test-ports");
+        // Each user has a folder, because no other user could write to one that root has made.
+        let user = rustix::process::geteuid().as_raw();
+        let dir = std::env::temp_dir().join(format!("holdfast-test-ports-{user}"));
         std::fs::create_dir_all(&dir).expect("the temporary directory is writable");
         let held = File::create(dir.join(number.to_string())).expect("a lock file can be made");
         held.try_lock().ok()?;
