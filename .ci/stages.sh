@@ -22,6 +22,11 @@ ignored() {
         awk -F '"' '/#\[ignore/ { reason = $2 } reason && sub(/.*fn /, "") { sub(/\(.*/, ""); print $0, reason; reason = "" }'
 }
 
+# ignored_as WORD PATH: a filter for the tests there whose reason begins with this word.
+ignored_as() {
+    echo "test(/::($(ignored "$2" | awk -v word="$1" '$2 == word { print $1 }' | paste -s -d '|'))\$/)"
+}
+
 # nextest FILTER ARGUMENT...: runs the Rust tests that nextest's filter selects, also ignored ones, but by their reason:
 #
 #   needs TOOL...   only where the tools are
@@ -114,7 +119,7 @@ stage_integration() {
     local -a packages=(--package holdfast)
     ! has "the tests of tests/support and tests/faults" protoc || packages=(--workspace --bin faults)
     # With the feature `mutants`, the stage of that name shares this build.
-    nextest 'test(/^server::tests::/) or not (package(=holdfast) or package(=holdfast-client))' \
+    nextest "test(/^server::tests::/) or $(ignored_as needs src) or not package(/^holdfast(-client)?$/)" \
         "${packages[@]}" --lib --features integration,mutants
     nextest "not $differential" --test commands --test deployments --test semantics
     ! has "the commands against etcd" etcd || HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
@@ -197,7 +202,7 @@ stage_mutants() {
 
 stage release platforms "type checks for macOS, Windows and Linux on arm64, with the oldest supported Rust"
 stage_platforms() {
-    needs cc python micromamba
+    needs cc micromamba
     local rust
     rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
     conda rust "rust=$rust" rust-std-{aarch64-apple-darwin,aarch64-unknown-linux-gnu,x86_64-pc-windows-msvc}="$rust"
@@ -228,7 +233,7 @@ stage_fuzz() {
 stage release slow "the tests of tests/e2e that take much time, memory or disk"
 stage_slow() {
     needs nextest protoc etcd namespaces optimized
-    SLOW=yes e2e "test(/::($(ignored tests/e2e | awk '$2 == "slow:" { print $1 }' | paste -s -d '|'))\$/)"
+    SLOW=yes e2e "$(ignored_as slow: tests/e2e)"
 }
 
 stage release e2e-of-etcd "tests/e2e against etcd, which shows that these tests see the differences"

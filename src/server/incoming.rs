@@ -339,6 +339,7 @@ mod tests {
     /// The client's socket drops all incoming packets, as if its machine were down.
     #[cfg(target_os = "linux")]
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_dead_client_is_detected_with_or_without_unacknowledged_data() {
         let second = Duration::from_secs(1);
         let keep_alive = KeepAlive { idle: second, probe_interval: second, probes: 2 };
