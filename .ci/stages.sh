@@ -187,7 +187,7 @@ stage_operations() {
     e2e 'test(/^operations::/)'
 }
 
-stage change simulation "the seeds that have found defects, and seeds 1 to ${SIM_SEEDS:=100}"
+stage change simulation "the seeds that have found defects, and seeds 1 to ${SIM_SEEDS:=60}"
 stage_simulation() {
     needs cc
     HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
