@@ -67,7 +67,7 @@ asserting=(--locked --profile quick --config tests/assertions.toml)
 simulate() { cargo test "${asserting[@]}" --features mutants --test sim; }
 
 faults() {
-    needs nftables disks faketime protoc etcd optimized
+    needs root nftables disks faketime protoc etcd optimized
     has "clusters with members of a release" releases || true
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
     cargo build "${asserting[@]}" --workspace --bin faults

@@ -1,4 +1,4 @@
-"""Measures Holdfast against etcd on this machine, and rewrites the tables of docs/reference/performance.md.
+"""Measures Holdfast against etcd, and rewrites the tables of docs/reference/performance.md.
 
     cargo build --release && python3 benches/report --etcd /usr/bin/etcd
 
