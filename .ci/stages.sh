@@ -134,13 +134,16 @@ stage_optimized() {
 stage change faults "twelve pairs of a workload and a real fault, and the known defects of etcd"
 stage_faults() {
     needs root
-    # In starting order. `watch` needs the most CPU time, so it runs beside the cell that needs the least.
-    local chosen="watch:snapshot lease:follower-survives lock:partition-leader election:kill@5 session:kill
-        register:power-cut-all command:pause lease:clock-jump session:partition-one-way member:partition-minority"
-    ! has "two cells" releases || chosen+=" txn:upgrade lock:io-error+mixed"
-    local -a cells=(--cells "$chosen" --least-operations 100000)
-    [ -z "${FAULT_CELLS:-}" ] || cells=(--cells "$FAULT_CELLS")
-    faults faults matrix --seconds 45 --at-once 2 "${cells[@]}"
+    if [ -n "${FAULT_CELLS:-}" ]; then
+        faults faults matrix --seconds 45 --at-once 2 --cells "$FAULT_CELLS"
+        return
+    fi
+    local cells="lease:follower-survives lock:partition-leader election:kill@5 session:kill register:power-cut-all
+        command:pause lease:clock-jump session:partition-one-way member:partition-minority"
+    ! has "two cells" releases || cells+=" txn:upgrade lock:io-error+mixed"
+    faults faults matrix --seconds 45 --at-once 2 --cells "$cells" --least-operations 100000
+    # Beside another cell, this workload does not reach its load on two slow cores.
+    faults faults-of-watches matrix --seconds 45 --cells watch:snapshot
     # The same checks must find that etcd elects candidates without a lease, and that its serializable reads are stale.
     faults faults-of-etcd matrix --cells "election:none register:none" --seconds 15 --at-once 2 --binary "$ETCD" \
         --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"

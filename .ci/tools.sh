@@ -140,8 +140,11 @@ tool_optimized() {
     export HOLDFAST_BIN=$PWD/target/static/holdfast HOLDFAST_DYNAMIC_BIN=$tools/holdfast-dynamic
     [ ! -e "$run/optimized" ] || return 0
     tool_cc || return 1
-    must env PROFILE=quick deploy/build-static
-    must cargo build --locked --profile quick --package holdfast --bin holdfast
+    # The profile's many units only help an incremental build. Fewer make a faster program.
+    local -a units=()
+    [ "${CARGO_INCREMENTAL:-}" != 0 ] || units=(--config profile.quick.package.holdfast.codegen-units=16)
+    must env PROFILE=quick deploy/build-static "${units[@]}"
+    must cargo build --locked --profile quick --package holdfast --bin holdfast "${units[@]}"
     # The build of the simulation replaces this file.
     must cp --force "$CARGO_TARGET_DIR/quick/holdfast" "$HOLDFAST_DYNAMIC_BIN"
     touch "$run/optimized"
