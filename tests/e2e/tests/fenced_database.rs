@@ -107,7 +107,7 @@ fn command(programs: &Path, name: &str, dir: &Path) -> Command {
 
 /// The statements of the document, by their first word and the column that they set first.
 fn documented() -> BTreeMap<String, String> {
-    let (_, section) = DOCUMENT.split_once("### A database of your own").expect("the section");
+    let (_, section) = DOCUMENT.split_once("## A database of your own").expect("the section");
     let (_, block) = section.split_once("```sql\n").expect("SQL in the section");
     let (block, _) = block.split_once("```").expect("an end of the SQL");
     let code = block.lines().filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n");

@@ -23,9 +23,10 @@ impl Harness {
     fn start() -> Harness {
         // A folder of its own shows what it leaves. The reservations of ports are shared.
         let temporary = TempDir::new().unwrap();
-        let ports = std::env::temp_dir().join("holdfast-test-ports");
+        let name = format!("holdfast-test-ports-{}", rustix::process::geteuid().as_raw());
+        let ports = std::env::temp_dir().join(&name);
         std::fs::create_dir_all(&ports).unwrap();
-        std::os::unix::fs::symlink(ports, temporary.path().join("holdfast-test-ports")).unwrap();
+        std::os::unix::fs::symlink(ports, temporary.path().join(&name)).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
         command.env("TMPDIR", temporary.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
