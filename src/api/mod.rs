@@ -137,6 +137,7 @@ impl Api {
             let (node, services) = (self.node.clone(), services.clone());
             let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
             (http, own) = (http.merge(gateway.clone().etcd_routes()), gateway.own_routes());
+            own = own.merge(http::locks::routes(self.node.clone()));
             if self.options.ui {
                 (http, own) = (http.merge(ui::entrance()), own.merge(ui::routes()));
             }
@@ -195,6 +196,7 @@ macro_rules! client_services {
         /// The gRPC services on the client port, each with its gate.
         pub struct ClientServices {
             $($field: Gate<$server<$service>>,)*
+            node: Arc<Node>,
             reflection: Gate<Reflection<false>>,
             alpha_reflection: Gate<Reflection<true>>,
         }
@@ -211,7 +213,7 @@ macro_rules! client_services {
                 )*
                 let reflection = Gate::new(Reflection, state.clone());
                 let alpha_reflection = Gate::new(Reflection, state);
-                ClientServices { $($field,)* reflection, alpha_reflection }
+                ClientServices { $($field,)* node: api.node.clone(), reflection, alpha_reflection }
             }
         }
 
@@ -219,8 +221,12 @@ macro_rules! client_services {
             fn call(
                 &self,
                 name: &str,
-                request: Request<Body>,
+                mut request: Request<Body>,
             ) -> Result<GatedCall, Box<Request<Body>>> {
+                if let Some(refusal) = grpc::identity::refusal(&self.node, request.headers()) {
+                    return Ok(GatedCall::Refused(Some(refusal.into_http())));
+                }
+                grpc::heartbeat::Heartbeat::offer(&self.node, &mut request);
                 match name {
                     $(<$server<$service> as NamedService>::NAME => {
                         Ok(self.$field.clone().call(request))

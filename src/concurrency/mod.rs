@@ -14,6 +14,7 @@
 //! - [`locks`]: the operations of our own Locks API;
 //! - [`hold`]: a lease, a lock and its notifications in one stream;
 //! - [`session`]: all locks of a client in one stream, which the leader serves;
+//! - [`polled`]: a session with one request and no stream, for callers over plain HTTP;
 //! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
 //! - [`election`]: reads and observes the leader of an election.
 
@@ -23,6 +24,7 @@ pub mod hold;
 pub mod leader;
 pub mod locks;
 pub mod peer_service;
+pub(crate) mod polled;
 pub mod request;
 pub mod rules;
 pub(crate) mod session;

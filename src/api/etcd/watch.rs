@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::etcd::packed_events::PackedEvents;
 use crate::api::grpc::connection::call_memory;
+use crate::api::grpc::heartbeat::Heartbeat;
 use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::status;
 use crate::api::grpc::stopping::Stopping;
@@ -86,9 +87,11 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Responses>, Status> {
+        let heartbeat = Heartbeat::of(&request);
         let (metadata, extensions, requests) = request.into_parts();
         (self.wait_for_token)(&metadata).await;
-        Ok(Response::new(self.serve_packed(metadata, requests, call_memory(&extensions))))
+        let responses = self.serve_packed(metadata, requests, call_memory(&extensions));
+        Ok(Response::new(heartbeat.add_to(responses)))
     }
 }
 

@@ -7,6 +7,7 @@
 //! | [`connection`], [`callers`] | where a call comes from, and its user |
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
+//! | [`identity`], [`heartbeat`] | a client notices another cluster, and a silent member |
 //! | [`status`] | codes and texts of all errors |
 //! | [`health`], [`reflection`] | gRPC's standard services |
 
@@ -18,6 +19,8 @@ pub mod dispatch;
 pub mod gate;
 pub mod grant_tracker;
 pub mod health;
+pub(crate) mod heartbeat;
+pub(crate) mod identity;
 pub(crate) mod large;
 pub(crate) mod poll_on_wake;
 pub(crate) mod reflection;

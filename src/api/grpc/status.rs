@@ -20,7 +20,7 @@ use crate::types::LeaseId;
 use crate::api::etcd::convert;
 
 pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
-pub(crate) use own::{reason_of, session_status, with_reason};
+pub(crate) use own::{misread_json, reason_of, session_status, with_reason};
 
 /// Errors that are found before a proposal or a read, and errors that only the lock and election services use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

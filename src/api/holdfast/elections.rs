@@ -24,6 +24,7 @@ use super::locks::{
 };
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::connection::call_memory;
+use crate::api::grpc::heartbeat::Heartbeat;
 use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
@@ -136,6 +137,7 @@ impl Elections for ElectionsService {
         &self,
         request: Request<pb::ObserveRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
+        let heartbeat = Heartbeat::of(&request);
         let charge = call_memory(request.extensions()).charge();
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let name = checked_name(request.name)?;
@@ -149,7 +151,8 @@ impl Elections for ElectionsService {
             Ok(state) => Ok(response(&node, &name, state)),
             Err(failure) => Err(status::holdfast_status(failure)),
         });
-        Ok(Response::new(PollOnWake::new(until_leaderless(&self.queues.node, stream)).boxed()))
+        let stream = heartbeat.add_to(until_leaderless(&self.queues.node, stream));
+        Ok(Response::new(PollOnWake::new(stream).boxed()))
     }
 }
 

@@ -34,6 +34,7 @@ use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::deadline;
+use crate::api::grpc::heartbeat::Heartbeat;
 use crate::api::grpc::large::{AnswerSize, BlockingPool};
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
@@ -41,7 +42,7 @@ use crate::api::grpc::stopping::until_leaderless;
 use super::convert::{self, ResponseBuilder, header};
 
 /// The maximum length of a label and of other texts that a client stores.
-const MAX_TEXT_BYTES: usize = 256;
+pub(crate) const MAX_TEXT_BYTES: usize = 256;
 /// The maximum TTL of any lease.
 const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// The default number of locks in one response of List.
@@ -384,6 +385,7 @@ impl Locks for LocksService {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let permit = self.stream()?;
+        let heartbeat = Heartbeat::of(&request);
         let charge = call_memory(request.extensions()).charge();
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let scope = match request.prefix {
@@ -423,7 +425,7 @@ impl Locks for LocksService {
                 Some((message, watch_state))
             }
         });
-        Ok(Response::new(until_leaderless(&self.queues.node, outgoing)))
+        Ok(Response::new(heartbeat.add_to(until_leaderless(&self.queues.node, outgoing))))
     }
 
     async fn request_release(

@@ -1,6 +1,6 @@
 //! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
-mod convert;
+pub(crate) mod convert;
 pub mod elections;
 pub(crate) mod inspector;
 pub mod locks;

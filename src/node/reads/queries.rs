@@ -137,6 +137,11 @@ impl Node {
         self.machine().session(lease).map(|session| session.epoch)
     }
 
+    /// `None` if the lease has no session.
+    pub(crate) fn session_user(&self, lease: LeaseId) -> Option<String> {
+        self.machine().session(lease).map(|session| session.user.clone())
+    }
+
     pub(crate) fn requests(&self, lease: LeaseId) -> Vec<RequestSummary> {
         self.machine().requests(lease).collect()
     }

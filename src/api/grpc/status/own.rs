@@ -25,6 +25,10 @@ fn own_status(code: Code, reason: Reason, text: impl std::fmt::Display) -> Statu
     with_reason(Status::new(code, format!("holdfast: {text}")), reason)
 }
 
+pub(crate) fn misread_json(text: String) -> Status {
+    own_status(Code::InvalidArgument, Reason::BadRequest, text)
+}
+
 /// Errors of Holdfast's own services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockRefusal {

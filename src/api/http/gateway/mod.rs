@@ -16,6 +16,7 @@
 
 mod documents;
 mod messages;
+mod misread;
 mod paths;
 mod read;
 mod request;
@@ -30,7 +31,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use http::header::{ALLOW, CONTENT_TYPE};
+use http::header::ALLOW;
 use http::{Method, Request, StatusCode};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -41,6 +42,7 @@ use crate::api::grpc::grant_tracker::GrantTracker;
 use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::request_head::is_grpc;
 use crate::api::grpc::{gate, status};
+use crate::api::http::origin;
 use crate::node::{Failure, Node};
 
 use self::messages::Messages;
@@ -122,10 +124,7 @@ impl Gateway {
             let allow = [(ALLOW, "POST")];
             return Ok((StatusCode::METHOD_NOT_ALLOWED, allow, refusal()).into_response());
         }
-        // No form of another site can have this type, even in a browser that sends no origin.
-        let content_type = request.headers().get(CONTENT_TYPE).and_then(|it| it.to_str().ok());
-        let media_type = content_type.and_then(|it| it.split(';').next()).unwrap_or_default();
-        if !media_type.trim().eq_ignore_ascii_case("application/json") {
+        if !origin::is_json(request.headers()) {
             return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, refusal()).into_response());
         }
         self.call_until(method, request, deadline).await
