@@ -58,6 +58,12 @@ enum Command {
     Server(Box<ServerArgs>),
     #[command(flatten)]
     Client(cli::Command),
+    /// Run a member without files until standard input ends; the libraries start it for your tests
+    #[command(
+        after_help = "It prints its endpoint, and reads the lines `take NAME_IN_HEX`, `interrupt` and `resume`.\n\n\
+        Example:\n  holdfast test-member"
+    )]
+    TestMember,
     /// Print a script that completes commands and flags in a shell
     #[command(
         after_help = "Example:\n  holdfast completion bash > /etc/bash_completion.d/holdfast"
@@ -182,6 +188,7 @@ fn main() -> ExitCode {
             return cli::run(command);
         }
         Some(Command::Completion { shell }) => return complete(shell),
+        Some(Command::TestMember) => return test_member(),
         Some(Command::Server(server)) => *server,
         None => {
             if words.len() == 1 && io::stderr().is_terminal() {
@@ -196,6 +203,17 @@ fn main() -> ExitCode {
         Ok(config) => serve(config),
         Err(error) => exit_with_error(error),
     }
+}
+
+fn test_member() -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let ended = runtime.map_err(Into::into).and_then(|runtime| {
+        let ended = runtime.block_on(server::run_test_member());
+        // Dropping it would wait for the next line of input.
+        std::mem::forget(runtime);
+        ended
+    });
+    ended.map_or_else(exit_with_error, |()| ExitCode::SUCCESS)
 }
 
 fn exit_with_error(reason: impl std::fmt::Display) -> ExitCode {

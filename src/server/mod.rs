@@ -6,6 +6,7 @@
 //! | [`prepare`], [`discovery`], [`srv`], [`wal_dir`] | what some flags require before the start |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
 //! | [`metered`] | what connections occupy of the client budget |
+//! | [`test_member`] | a member without files, for the tests of applications |
 //! | [`certificates`] | when the certificates in use expire |
 //! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
@@ -23,6 +24,7 @@ mod prepare;
 mod service_manager;
 mod settings;
 mod srv;
+mod test_member;
 mod transport;
 mod wal_dir;
 
@@ -39,6 +41,8 @@ pub(crate) use self::incoming::raise_file_limit;
 pub use self::lifecycle::{Ports, Server};
 pub(crate) use self::prepare::discover_members;
 pub use self::settings::settings;
+#[doc(hidden)]
+pub use self::test_member::run_test_member;
 pub use self::transport::Incoming;
 
 use self::certificates::Certificates;
