@@ -27,6 +27,7 @@ class Member:
         self.server = grpc.server(pool)
         locks: dict[str, Any] = {
             "Session": grpc.stream_stream_rpc_method_handler(self._session),
+            "Get": grpc.unary_unary_rpc_method_handler(self._name_cluster),
             "Watch": grpc.unary_stream_rpc_method_handler(self._watch),
         }
         keys: dict[str, Any] = {"Put": grpc.unary_unary_rpc_method_handler(self._put)}
@@ -80,6 +81,10 @@ class Member:
         holders = tuple(pb.Place(value=member) for member in self.members)
         # The stream ends, so the client asks again and again.
         yield _codec.encode(pb.WatchResponse(pb.Lock(holders=holders)))
+
+    def _name_cluster(self, request: bytes, context: Any) -> None:
+        context.set_trailing_metadata([("holdfast-cluster", "1-1")])
+        context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster")
 
     def _put(self, request: bytes, context: Any) -> None:
         self.received.put(dict(context.invocation_metadata()))

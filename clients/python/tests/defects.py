@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from holdfast_client import _clock, _engine, _machine, _transport
+from holdfast_client import _clock, _engine, _login, _machine
 
 Machine: Any = _machine.Machine
 _real_now = _clock.now
@@ -34,7 +34,7 @@ def install(defect: str) -> None:
         "leave-before-return": (Machine, "_lose", lose_and_leave),
         "cancel-without-leave": (Machine, "_release", release_only_holds),
         "ignore-silence": (Machine, "_silent_at", lambda _: math.inf),
-        "keep-refused-token": (_transport.Login, "forget", lambda _: None),
+        "keep-refused-token": (_login.Login, "forget", lambda _: None),
         "inherit-guards": (_engine.Engine, "is_inherited", lambda _: False),
         "ignore-watchdog": (Machine, "_stalled_at", lambda _: math.inf),
     }

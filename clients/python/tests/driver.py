@@ -2,12 +2,13 @@
 
 import asyncio
 import json
+import logging
 import os
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,8 @@ ERRORS: dict[type[BaseException], str] = {
     holdfast.PermissionDenied: "denied",
     holdfast.Unauthenticated: "unauthenticated",
     holdfast.InvalidArgument: "invalid",
+    holdfast.OutcomeUnknown: "unknown",
+    holdfast.StillHeld: "held",
     holdfast.Unavailable: "unavailable",
     holdfast.Closed: "closed",
 }
@@ -75,6 +78,8 @@ class Call:
         places = [{"name": n, "slot": p.slot, "floor": p.floor} for n, p in guard.places.items()]
         self.guard = guard
         self.wakers.add(wake)
+        if self.command.get("abort"):
+            guard.on_lost(self.abort)
         self.emit("granted", token=guard.token, places=places, **shard)
         try:
             yield shard
@@ -90,6 +95,25 @@ class Call:
     def report_leader(self, leader: holdfast.Leader | None) -> None:
         value, token = (leader.value.decode(), leader.token) if leader else (None, None)
         self.emit("leader", value=value, token=token)
+
+    def abort(self) -> None:
+        self.emit("aborted")
+        threading.Event().wait()
+
+    def report_update(self, update: holdfast.Update) -> float:
+        shown = (
+            {}
+            if self.command.get("quiet")
+            else {"values": texts(update.values), "changes": texts(update.changes)}
+        )
+        self.emit(
+            "update",
+            count=len(update.values),
+            revision=update.revision,
+            stale=update.stale,
+            **shown,
+        )
+        return float(self.command.pop("seconds", 0))
 
     def cancelled_by(self, target: Any) -> Any:
         self.cancel = target.cancel
@@ -131,7 +155,18 @@ class Driver:
 
     def now_connect(self, command: Command) -> None:
         options = {name: command.get(name) for name in ("ttl", "grace", "owner", "watchdog")}
-        self.client = self.client_type(timeout=TIMEOUT_SECONDS, **options)
+        self.client = self.client_type(timeout=command.get("timeout", TIMEOUT_SECONDS), **options)
+        logging.getLogger("holdfast_client").setLevel(logging.DEBUG)
+        logging.getLogger("holdfast_client").addHandler(Log(command.get("blocks", False)))
+
+    def now_status(self, command: Command) -> Result:
+        return {"result": self.client.status().connected}
+
+    def now_set_endpoints(self, command: Command) -> None:
+        self.client.set_endpoints(command["value"])
+
+    def now_set_login(self, command: Command) -> None:
+        self.client.set_login(command["name"], command["value"])
 
     def now_valid(self, command: Command) -> Result:
         return {"valid": self.calls[command["hold"]].guard.valid}
@@ -150,9 +185,12 @@ class Driver:
 
         return self.client.all(*map(one, command["wants"]), wait=command.get("wait"))
 
-    def guard_call(self, command: Command) -> Any:
-        arguments = [command[name] for name in ("key", "value") if name in command]
-        return getattr(self.calls[command["hold"]].guard, command["do"])(*arguments)
+    def simple_call(self, command: Command) -> Any:
+        target = self.calls[command["hold"]].guard if "hold" in command else self.client
+        names = ("name", "key", "expected", "value", "changes")
+        arguments = [command[name] for name in names if name in command]
+        options = {"expect": command["expect"]} if "expect" in command else {}
+        return getattr(target, command["do"])(*arguments, **options)
 
     def fork(self, command: Command, child: Callable[[Call, str], int]) -> Result:
         parent = self.calls[command["hold"]]
@@ -171,8 +209,30 @@ class Driver:
 
 
 def value_result(command: Command, answer: Any) -> Result:
-    is_get = command["do"] == "get"
-    return {"value": None if answer is None else answer.decode()} if is_get else None
+    match command["do"]:
+        case "get":
+            return {"value": None if answer is None else answer.decode()}
+        case "list":
+            return {"count": len(answer), "values": None if command.get("quiet") else texts(answer)}
+        case "queue":
+            return {
+                kind: [it.owner for it in getattr(answer, kind)] for kind in ("holders", "waiters")
+            }
+    return {"result": answer}
+
+
+def texts(values: Mapping[str, bytes | None]) -> dict[str, str | None]:
+    return {key: None if value is None else value.decode() for key, value in values.items()}
+
+
+class Log(logging.Handler):
+    def __init__(self, blocks: bool) -> None:
+        super().__init__()
+        self.blocks, self.lock = blocks, None
+
+    def handle(self, record: Any) -> bool:
+        Call({"id": "log"}).emit(record.holdfast_event, text=record.getMessage())
+        return self.blocks and threading.Event().wait()
 
 
 class Threads(Driver):
@@ -209,6 +269,9 @@ class Threads(Driver):
                 with client.group(command["name"], member=command["member"]) as group:
                     for members in call.cancelled_by(group):
                         call.emit("members", members=members)
+            case "watch":
+                for update in call.cancelled_by(client.watch(command["key"])):
+                    time.sleep(call.report_update(update))
             case "observe":
                 for leader in call.cancelled_by(client.observe(command["name"])):
                     call.report_leader(leader)
@@ -219,7 +282,7 @@ class Threads(Driver):
             case "close":
                 client.close()
             case _:
-                return value_result(command, self.guard_call(command))
+                return value_result(command, self.simple_call(command))
         return None
 
     def work(self, call: Call, guard: holdfast.Held) -> bool:
@@ -291,6 +354,9 @@ class Asyncio(Driver):
                 async with client.group(command["name"], member=command["member"]) as group:
                     async for members in group:
                         call.emit("members", members=members)
+            case "watch":
+                async for update in client.watch(command["key"]):
+                    await asyncio.sleep(call.report_update(update))
             case "observe":
                 async for leader in client.observe(command["name"]):
                     call.report_leader(leader)
@@ -303,7 +369,7 @@ class Asyncio(Driver):
             case "close":
                 await client.close()
             case _:
-                return value_result(command, await self.guard_call(command))
+                return value_result(command, await self.simple_call(command))
         return None
 
     async def work(self, call: Call, guard: aio.Held) -> None:
@@ -318,8 +384,9 @@ class Asyncio(Driver):
                     await released.wait()
             except asyncio.CancelledError:
                 call.emit("cancelled", **shard)
-                if call.command.get("linger"):
-                    await released.wait()
+                while call.command.get("linger") and not released.is_set():
+                    with suppress(asyncio.CancelledError):
+                        await released.wait()
                 raise
             finally:
                 watcher.cancel()

@@ -1,6 +1,7 @@
 """Cancellation under asyncio."""
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -166,3 +167,47 @@ async def test_shards_follow_the_members_until_one_fails(member: Member, hf: aio
     await asyncio.wait([sharing])
     assert isinstance(sharing.exception(), KeyError | ExceptionGroup)
     assert stopped.qsize() == 8 - len(moving)
+
+
+@connected
+async def test_a_swallowed_cancellation_is_repeated(member: Member, _: aio.Client) -> None:
+    async with aio.Client(member.endpoint, ttl=600, grace=0) as hf:
+        with pytest.raises(holdfast.LockLost):
+            async with hf.lock("a") as held:
+                member.send(pb.Lost(held.token))
+                for _round in range(3):
+                    with pytest.raises(asyncio.CancelledError):
+                        await for_ever()
+                await for_ever()
+
+
+@connected
+async def test_a_thread_keeps_the_lock_of_its_cancelled_task(
+    member: Member, hf: aio.Client
+) -> None:
+    finish = threading.Event()
+
+    def work() -> None:
+        member.send(pb.Lost(held.token))
+        finish.wait(PATIENCE)
+
+    with pytest.raises(holdfast.LockLost):
+        async with hf.lock("a") as held:
+            await held.to_thread(work)
+    assert await hf.lock("busy").try_acquire() is None
+    assert pb.Leave(held.token) not in member.rest()
+    finish.set()
+    await held.wait_released()
+    assert pb.Leave(held.token) in member.rest()
+
+
+@connected
+async def test_only_its_own_task_cannot_wait_for_a_block(member: Member, hf: aio.Client) -> None:
+    @hf.locked("{name}")
+    async def token(name: str) -> int:
+        return hf.current().token
+
+    async with hf.lock("a") as held:
+        with pytest.raises(RuntimeError, match="reentrant"):
+            await token("a")
+        assert await asyncio.create_task(token("a")) > held.token

@@ -16,7 +16,8 @@ GOLDEN = {name: bytes.fromhex(data) for name, data in LINES}
 LEASE, TOKEN, ID = -2, 1 << 40, 300
 WANTS = (pb.Want(b"a", 1, SHARED, b"v"), pb.Want(b"b", 2, 3))
 PLACES = (pb.Held(b"a", b"a/1.2", 1, SHARED, 0, TOKEN), pb.Held(b"b", b"b/1.2", 2, 3, 1, 5))
-HOLDERS = (pb.Place(TOKEN, "zoë", b"m1"), pb.Place(TOKEN, "zoë", b"m2"))
+QUEUE = tuple(pb.Place(TOKEN, "zoë", value, 1, SHARED) for value in (b"m1", b"m2", b"m3"))
+HEADER = pb.Header(9)
 
 SESSION_REQUESTS: dict[str, pb.Request] = {
     "open": pb.Open("zoë", 10),
@@ -33,7 +34,7 @@ SESSION_RESPONSES: dict[str, pb.Response] = {
     "renewed": pb.Renewed(7),
     "queued": pb.Queued(ID, TOKEN),
     "granted": pb.Granted(ID, TOKEN, TOKEN + 1, PLACES),
-    "busy": pb.Busy(ID, b"a", pb.Place(TOKEN, "zoë"), 4),
+    "busy": pb.Busy(ID, b"a", pb.Place(TOKEN, "zoë", b"", 1, SHARED), 4),
     "refused": pb.Refused(ID, pb.Command.ENTER, pb.Reason.PERMISSION_DENIED, "denied"),
     "relaxed": pb.Relaxed(ID, b"a", 1, SHARED),
     "asked": pb.Asked(ID, "ops", "deploy"),
@@ -51,13 +52,15 @@ REQUESTS: dict[str, object] = {
     "authenticate_request": pb.AuthenticateRequest("zoë", "secret"),
 }
 RESPONSES: dict[str, object] = {
-    "watch_lock": pb.WatchResponse(pb.Lock(b"a", HOLDERS)),
+    "watch_lock": pb.WatchResponse(pb.Lock(b"a", QUEUE[:2], QUEUE[0], QUEUE[2:], 1, 2)),
     "watch_synced": pb.WatchResponse(synced=True),
-    "observe_leader": pb.ObserveResponse(pb.Header(9), leader=pb.Leader(b"v", TOKEN, "zoë")),
-    "observe_updated": pb.ObserveResponse(pb.Header(9), updated=pb.Leader(b"w", TOKEN, "zoë")),
-    "observe_vacant": pb.ObserveResponse(pb.Header(9), vacant=pb.Empty()),
-    "get_found": pb.TxnResponse((pb.ResponseOp(pb.RangeResponse((pb.KeyValue(b"v"),))),)),
-    "get_missing": pb.TxnResponse((pb.ResponseOp(pb.RangeResponse()),)),
+    "observe_leader": pb.ObserveResponse(pb.Header(9, -1), leader=pb.Leader(b"v", TOKEN, "zoë")),
+    "observe_updated": pb.ObserveResponse(pb.Header(9, -1), updated=pb.Leader(b"w", TOKEN, "zoë")),
+    "observe_vacant": pb.ObserveResponse(pb.Header(9, -1), vacant=pb.Empty()),
+    "get_found": pb.TxnResponse(
+        (pb.ResponseOp(pb.RangeResponse((pb.KeyValue(b"v", b"k", 8),), HEADER)),), HEADER, True
+    ),
+    "get_missing": pb.TxnResponse((pb.ResponseOp(pb.RangeResponse((), HEADER)),), HEADER, True),
     "put_response": pb.Empty(),
     "delete_response": pb.DeleteRangeResponse(1),
     "authenticate_response": pb.AuthenticateResponse("t.1"),

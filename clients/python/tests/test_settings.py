@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import holdfast_client as holdfast
+from holdfast_client._dial import names_host
 from holdfast_client._settings import Endpoint, resolve
 
 
@@ -63,9 +64,27 @@ def test_a_bad_setting_is_named(endpoints: Any, options: Any, hint: str) -> None
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("host", "kind", "name", "matches"),
+    [
+        ("A.example.", "DNS", "a.Example", True),
+        ("pod.service", "DNS", "*.service", True),
+        ("a.pod.service", "DNS", "*.service", False),
+        ("service", "DNS", "*.service", False),
+        ("common", "DNS", "other", False),
+        ("::1", "IP Address", "0:0:0:0:0:0:0:1", True),
+        ("10.0.0.1", "DNS", "*.0.0.1", False),
+        ("10.0.0.1", "IP Address", "10.0.0.2", False),
+    ],
+)
+def test_a_certificate_is_valid_only_for_its_names(
+    host: str, kind: str, name: str, matches: bool
+) -> None:
+    certificate = {"subjectAltName": [(kind, name)], "subject": [[("commonName", "common")]]}
+    assert names_host(certificate, host) == matches
+
+
 def test_settings_that_would_be_ignored_are_refused() -> None:
-    with pytest.raises(holdfast.InvalidArgument, match="ETCDCTL_CACERT"):
-        resolve("a:1", {}, {"ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true"})
     options: Any = {"tll": 5}
     with pytest.raises(TypeError, match="tll"):
         resolve("a:1", options, {})

@@ -1,12 +1,15 @@
 """What is particular to threads and processes: signals, exit, collection and fork."""
 
 import os
+import pickle
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from contextvars import copy_context
 from pathlib import Path
 
 import pytest
@@ -167,3 +170,69 @@ if os.fork() == 0:
     os._exit(0)
 assert os.wait()[1] == 0"""
     assert run(member, program) == [pb.Open, pb.Enter, pb.Leave]
+
+
+def test_a_wait_for_an_enclosing_block_is_refused(hf: holdfast.Client) -> None:
+    with hf.lock("a") as held, hf.semaphore("s", 2), hf.semaphore("s", 2):
+        for inner in (hf.lock("a"), hf.read("a"), hf.all("b", "a"), hf.semaphore("s", 2)):
+            with pytest.raises(RuntimeError, match="reentrant"), inner:
+                pass
+        held.downgrade()
+        with hf.read("a"), ThreadPoolExecutor() as pool:
+            pool.submit(copy_context().run, hf.lock("a").acquire).result().release()
+    hf.lock("a").acquire().release()
+
+
+def test_a_generator_releases_its_own_hold_on_any_thread(hf: holdfast.Client) -> None:
+    permits = hf.semaphore("s", 2)
+
+    def dependency() -> Iterator[holdfast.Held]:
+        with ExitStack() as stack:
+            yield stack.enter_context(permits)
+
+    requests = [dependency(), dependency()]
+    guards = [copy_context().run(request.__next__) for request in requests]
+    with ThreadPoolExecutor() as pool:
+        pool.submit(list, requests[0]).result()
+    assert [guard.valid for guard in guards] == [False, True]
+    assert not list(requests[1])
+
+
+def test_an_exit_that_a_signal_cuts_short_still_releases(
+    member: Member, hf: holdfast.Client
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    shared = hf.lock("a")
+    with suppress(KeyboardInterrupt), shared as held:
+        # As a signal can, this raises before the first line of the next function.
+        sys.settrace(interrupt)
+    assert member.expect(pb.Leave).id == held.token
+    with shared as again:
+        assert again.valid
+
+
+def test_a_decorated_function_runs_under_the_lock_of_its_arguments(hf: holdfast.Client) -> None:
+    @hf.locked("invoice/{year}/{number}")
+    def bill(number: int, year: int = 2030) -> holdfast.Held:
+        assert hf.current().valid
+        return hf.current()
+
+    assert (bill(7).name, bill(number=8).valid) == ("invoice/2030/7", False)
+    with pytest.raises(RuntimeError, match="no lock"):
+        hf.current()
+    with pytest.raises(TypeError, match="generator"):
+        hf.locked("a")(lambda: (yield))
+
+
+def test_a_thread_that_cannot_start_fails_one_call(member: Member) -> None:
+    with holdfast.Client(member.endpoint, ttl=600) as hf:
+        threading.stack_size(1 << 60)
+        try:
+            with pytest.raises(holdfast.Unavailable, match="cannot start"):
+                hf.lock("a").acquire()
+        finally:
+            threading.stack_size(0)
+        hf.lock("a").acquire().release()
+        assert repr(pickle.loads(pickle.dumps(hf))) == repr(hf)

@@ -1,18 +1,19 @@
-"""Locks, semaphores, elections and shards on a Holdfast cluster.
+"""Locks, semaphores, elections, shards and configuration on a Holdfast cluster.
 
     hf = holdfast_client.connect()
     with hf.lock("invoice/42", wait=30) as held:
         bill(held.token)
 
 This is the client for threads; `holdfast_client.aio` is for asyncio. Start at `connect`, `Client`
-and `Held`. The logger `holdfast_client` reports the loss and return of connections.
+and `Held`. The logger `holdfast_client` reports lost locks and connections.
 
-A process that is paused can lose its lock without noticing in time, and so can one in which a
-call keeps the GIL for most of the TTL. Only a fence keeps its late writes out: pass `held.token`
-to the database, or write with `held.put`.
+A process that is paused can lose its lock without noticing in time, and so can one whose calls
+keep the GIL for more than a tenth of the TTL each. Only a fence keeps its late writes out: pass
+`held.token` to the database, or write with `held.put`.
 """
 
 from . import aio
+from ._base import Status
 from ._errors import (
     Busy,
     Cancelled,
@@ -21,18 +22,33 @@ from ._errors import (
     HoldfastError,
     InvalidArgument,
     LockLost,
+    OutcomeUnknown,
     PermissionDenied,
     Refused,
     StaleToken,
+    StillHeld,
     Unauthenticated,
     Unavailable,
     Unsupported,
 )
 from ._groups import shard_owner
 from ._holds import Ask, Place
-from ._jobs import Leader
+from ._jobs import Contender, Leader, Queue
 from ._settings import Options
-from ._threads import Campaign, Client, Group, Held, Lock, Observer, Shard, Shards, Term, connect
+from ._threads import (
+    Campaign,
+    Client,
+    Group,
+    Held,
+    Lock,
+    Observer,
+    Shard,
+    Shards,
+    Term,
+    Watch,
+    connect,
+)
+from ._watch import Update
 
 __version__ = "0.4.0"
 
@@ -44,6 +60,7 @@ __all__ = [
     "Cause",
     "Client",
     "Closed",
+    "Contender",
     "Group",
     "Held",
     "HoldfastError",
@@ -53,16 +70,22 @@ __all__ = [
     "LockLost",
     "Observer",
     "Options",
+    "OutcomeUnknown",
     "PermissionDenied",
     "Place",
+    "Queue",
     "Refused",
     "Shard",
     "Shards",
     "StaleToken",
+    "Status",
+    "StillHeld",
     "Term",
     "Unauthenticated",
     "Unavailable",
     "Unsupported",
+    "Update",
+    "Watch",
     "aio",
     "connect",
     "shard_owner",

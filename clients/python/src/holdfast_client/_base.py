@@ -1,23 +1,44 @@
 """What the clients of threads and of asyncio have in common: requests, fork, close and exit."""
 
 import atexit
+import inspect
+import multiprocessing.util
 import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
-from math import inf
-from queue import Empty, SimpleQueue
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import Any, Generic, TypeVar, Unpack
 
-from ._engine import Changes, Engine, engines
-from ._holds import SHARED, Spec, Ticket, spec, want
-from ._machine import CLOSE_SECONDS, Role
-from ._settings import Options, resolve
+from . import _clock, _jobs
+from ._engine import Engine, Job, engines
+from ._errors import StillHeld
+from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
+from ._keys import Fences, Keys
+from ._loop import Routine
+from ._machine import CLOSE_SECONDS, Role, describe
+from ._settings import Options, resolve, to_bytes, to_name
+from ._waiting import block
 
-#: CPython handles a signal that arrives just before a thread blocks only when it wakes.
-_LONGEST_WAIT_SECONDS = 1.0
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Status:
+    """The state of a client's session.
+
+    Attributes:
+        connected: Whether a member has confirmed the session in time, so locks can be held.
+        endpoint: The endpoint that is used or tried.
+        cluster: The id and the incarnation of the client's cluster, once a member has answered.
+        trouble: Why the client is not connected, or None.
+    """
+
+    connected: bool
+    endpoint: str
+    cluster: str | None
+    trouble: str | None
 
 
 class BaseLock:
@@ -29,7 +50,7 @@ class BaseLock:
 L = TypeVar("L", bound=BaseLock)
 
 
-class BaseClient(Generic[L]):
+class BaseClient(KeyJobs, Generic[L]):
     _lock_type: type[L]
 
     def __init__(
@@ -47,13 +68,47 @@ class BaseClient(Generic[L]):
         addresses = ",".join(endpoint.address for endpoint in self._settings.endpoints)
         return f"<{type(self).__name__} {addresses}>"
 
+    def __getstate__(self) -> dict[str, Any]:
+        # A copy has the settings, and opens a session of its own.
+        return self.__dict__ | {"_engines": {}}
+
+    def status(self) -> Status:
+        """Returns the state of the session at once, for a readiness probe.
+
+        A client that has no session begins to open one.
+        """
+        engine = self._engine()
+        session, trouble = engine.session, engine.session.trouble
+        if engine.finished.is_done:
+            trouble = "the client is closed"
+        elif trouble:
+            engine.post(session.keep)
+            engine.start()
+        elif _clock.now() >= session.usable_until:
+            trouble = "no member has confirmed the session in time"
+        return Status(not trouble, session.endpoint.address, engine.calls.route.home, trouble)
+
+    def set_endpoints(self, endpoints: str | Sequence[str]) -> None:
+        """Replaces the endpoints for all later connections. The session and its holds continue."""
+        self._settings = self._settings.with_endpoints(endpoints)
+        self._engine().reconfigure(self._settings)
+
+    def set_login(self, user: str, password: str) -> None:
+        """Replaces the credentials for the next login. Call it before the old ones stop working.
+
+        A session stays with the user who has opened it, for as long as that user can log in.
+        """
+        to_name("user", user), to_name("password", password)
+        self._settings = replace(self._settings, user=user, password=password)
+        self._engine().reconfigure(self._settings)
+
     def lock(self, name: str, *, wait: float | None = None, value: str | bytes = b"") -> L:
         """Returns the exclusive lock `name`, to be used in a `with` statement.
 
         Requests are granted in the order of their arrival. `wait` is the limit in seconds, after
         which acquiring raises `Busy`: 0 only tries, and None waits for ever, through any outage.
-        `value` is what observers see. Locks are not reentrant: each acquisition excludes the
-        others, also within one thread or task.
+        `value` is what observers see. Locks are not reentrant: a wait without a limit for an
+        enclosing block of the same thread or task raises `RuntimeError`.
         """
         return self._lock_type(self, spec(wait, want(name, value=value)))
 
@@ -83,7 +138,28 @@ class BaseClient(Generic[L]):
     def _engine(self) -> Engine:
         """Returns this process's engine. A forked child gets a new one."""
         pid = os.getpid()
-        return self._engines.get(pid) or self._engines.setdefault(pid, Engine(self._settings))
+        if pid not in self._engines:
+            self._engines.setdefault(pid, Engine(self._settings))
+            _close_at_end_of_child(pid)
+        return self._engines[pid]
+
+    def _job(self, call: Callable[[Keys, Fences], Routine[T]]) -> Job[T]:
+        engine = self._engine()
+        return Job(engine, partial(call, engine.keys, tuple))
+
+    def _list(self, prefix: str | bytes) -> Job[tuple[int, dict[str, bytes]]]:
+        start = to_bytes("prefix", prefix)
+        return self._job(lambda keys, _: keys.list(start))
+
+    def _publish(self, key: str | bytes, value: str | bytes) -> Job[None]:
+        name, data = to_name("key", key), to_bytes("value", value)
+        return self._job(lambda keys, _: keys.publish(name, data))
+
+    def _queue(self, name: str) -> Job[_jobs.Queue]:
+        return Job(self._engine(), partial(_jobs.queue, self._engine(), to_name("name", name)))
+
+    def _connect(self) -> Job[int]:
+        return Job(self._engine(), self._engine().session.attached)
 
     def _begin_close(self, caller: object) -> tuple[Engine, float]:
         """Returns the engine, and how long to wait for its end."""
@@ -99,20 +175,26 @@ def candidacy(name: str, value: str | bytes) -> Spec:
     return Spec((want(name, value=value),), role=Role.LEADER)
 
 
-def block(changes: Changes, is_ready: Callable[[], bool], timeout: float = inf) -> None:
-    """Blocks the thread until `is_ready()`, or for `timeout` seconds."""
-    deadline = time.monotonic() + timeout
-    wakes: SimpleQueue[None] = SimpleQueue()
-    listener = partial(wakes.put, None)
-    try:
-        changes.listeners.add(listener)
-        while not is_ready() and (left := deadline - time.monotonic()) > 0:
-            with suppress(Empty):
-                wakes.get(timeout=min(left, _LONGEST_WAIT_SECONDS))
-            while not wakes.empty():
-                wakes.get()
-    finally:
-        changes.listeners.discard(listener)
+def namer(template: str, function: Callable[..., object]) -> Callable[..., str]:
+    """Returns what fills the name of a lock in with the arguments of a call of `function`."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError("a generator runs after its call has returned: use `with` inside it")
+    signature = inspect.signature(function)
+
+    def name(*args: object, **kwargs: object) -> str:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return template.format_map(bound.arguments)
+
+    return name
+
+
+def check_closed(engine: Engine) -> None:
+    """Raises if work keeps the session open."""
+    held = [it for it in _tickets(engine) if it.token and not it.has_left()]
+    if held and not engine.finished.is_done:
+        names = describe(held[0].spec.wants)
+        raise StillHeld(f"the work under {names} has not returned, and keeps its lock until then")
 
 
 def _tickets(engine: Engine) -> list[Ticket]:
@@ -124,19 +206,32 @@ def _close_if_unused(engine: Engine) -> None:
         engine.shut_down()
 
 
+@cache
+def _close_at_end_of_child(pid: int) -> None:
+    """A forked child of `multiprocessing` runs no exit handlers."""
+
+    def close() -> None:
+        # Its finalizers can run before its other threads have ended.
+        if all(it.daemon or it is threading.current_thread() for it in threading.enumerate()):
+            _close_at_exit()
+
+    if multiprocessing.parent_process():
+        multiprocessing.util.Finalize(None, close, exitpriority=0)
+
+
 @atexit.register
 def _close_at_exit() -> None:
     """Frees the locks at once. Only those of daemon threads that still run are left to expire."""
-    closing = []
-    for engine in engines.copy():
-        if engine.is_inherited():
-            continue
+    closing, running = [], engines.copy()
+    for engine in running:
         for ticket in _tickets(engine):
             if ticket.thread is threading.current_thread() or not ticket.thread.is_alive():
                 ticket.release()
         engine.shut_down()
-        if all(ticket.is_released or not ticket.token for ticket in _tickets(engine)):
+        if all(ticket.has_left() or not ticket.token for ticket in _tickets(engine)):
             closing.append(engine.finished)
     deadline = time.monotonic() + CLOSE_SECONDS
     for finished in closing:
         block(finished.changes, finished.is_settled, deadline - time.monotonic())
+    for engine in running:
+        engine.events.flush()

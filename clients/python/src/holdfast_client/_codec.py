@@ -1,7 +1,7 @@
 """The protobuf wire format, as far as our messages use it.
 
 A message is a dataclass whose fields are `Annotated[TYPE, NUMBER]`. The types are `int` (any
-varint, read as int64), `bool`, `str`, `bytes`, `MESSAGE | None` and `tuple[MESSAGE, ...]`.
+varint, read as int64), `bool`, `str`, `bytes`, `TYPE | None` and `tuple[MESSAGE, ...]`.
 Unknown fields are skipped. The `protobuf` package is not used, because its generated code works
 only with some versions of it, and the application may need another.
 """
@@ -10,13 +10,15 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
+from ._errors import Unavailable
+
 M = TypeVar("M")
 
 _VARINT, _FIXED64, _SIZED, _FIXED32 = 0, 1, 2, 5
 _MASK = 2**64 - 1
 
 
-class DecodeError(ValueError):
+class DecodeError(Unavailable):
     """The bytes are not a message of the expected type."""
 
 
@@ -24,6 +26,8 @@ class _Field(NamedTuple):
     name: str
     kind: type
     repeated: bool
+    #: Whether only None is left out, and not 0 or the empty text.
+    optional: bool
 
 
 def encode(message: object) -> bytes:
@@ -32,7 +36,7 @@ def encode(message: object) -> bytes:
     kind: type = type(message)
     for number, field in _fields(kind).items():
         value = getattr(message, field.name)
-        if not value:
+        if value is None or not (value or field.optional):
             continue
         if isinstance(value, int):
             out += _varint(number << 3 | _VARINT) + _varint(value & _MASK)
@@ -103,7 +107,9 @@ def _fields(kind: type) -> dict[int, _Field]:
     for name, hint in get_type_hints(kind, include_extras=True).items():
         outer, number = get_args(hint)
         inner = get_args(outer)[0] if get_origin(outer) else outer
-        fields[number] = _Field(name, inner, get_origin(outer) is tuple)
+        fields[number] = _Field(
+            name, inner, get_origin(outer) is tuple, type(None) in get_args(outer)
+        )
     return dict(sorted(fields.items()))
 
 
@@ -117,6 +123,8 @@ def _varint(value: int) -> bytes:
 
 
 def _read_varint(data: bytes, start: int) -> tuple[int, int]:
+    if start < len(data) and data[start] < 0x80:
+        return data[start], start + 1
     value = 0
     for index, byte in enumerate(data[start : start + 10]):
         value |= (byte & 0x7F) << 7 * index

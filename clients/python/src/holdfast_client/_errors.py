@@ -54,7 +54,15 @@ class Closed(HoldfastError):
 
 
 class Unavailable(HoldfastError):
-    """No member answered in time. A write may or may not take effect."""
+    """No member answered in time. A write has had no effect, unless this is `OutcomeUnknown`."""
+
+
+class OutcomeUnknown(Unavailable):
+    """A write was sent and not answered. It may have taken effect, or may still do so."""
+
+
+class StillHeld(HoldfastError):
+    """`close()` has waited in vain for work. Its locks stay held until it returns."""
 
 
 class Unauthenticated(HoldfastError):
@@ -87,3 +95,35 @@ class TokenRefused(NotApplied):
 
 class SessionEnded(Unavailable):
     """Internal: the session is gone, with all its places."""
+
+
+class Overloaded(NotApplied):
+    """Internal: the member sheds load."""
+
+
+class Spent(NotApplied):
+    """Internal: the member is healthy, but the call needs a new connection."""
+
+
+class OtherCluster(NotApplied):
+    """Internal: the member belongs to `cluster`, for which the call was not meant."""
+
+    def __init__(self, message: str, cluster: str = "") -> None:
+        super().__init__(message)
+        self.cluster = cluster
+
+
+class Silent(Unavailable):
+    """Internal: nothing has arrived in time."""
+
+
+class Passing(Refused):
+    """Internal: an alarm or overload, which loops outlast."""
+
+
+class Compacted(Refused):
+    """Internal: the cluster does not have this revision."""
+
+
+class TooLarge(Refused):
+    """Internal: the request or its answer exceeds a limit."""

@@ -3,21 +3,23 @@
 A member holds `GROUP/members` as a read lock with its id as the value, and watches that name.
 A shard belongs to the id with the greatest SHA-256 of the id, a zero byte and the shard's decimal
 number. Its owner locks `GROUP/shard-N`, so differing views can delay a move but never give a
-shard two owners.
+shard two owners. The weight of a membership is its number of shards plus 1.
 """
 
 import hashlib
+import logging
 import os
 import secrets
 import socket
 from collections.abc import Iterable
 
-from . import _jobs
-from ._engine import Changes, Engine
+from . import _clock, _jobs
+from ._engine import Engine
 from ._errors import Cause, InvalidArgument, LockLost, Unavailable
 from ._holds import SHARED, Spec, Ticket, want
 from ._machine import Role
 from ._settings import to_bytes, to_name, to_text
+from ._waiting import Changes
 
 _LONGEST_MEMBER_BYTES = 1024
 #: A session has at most 10,000 places, and the membership takes one.
@@ -38,31 +40,41 @@ def shard_owner(members: Iterable[str], shard: int) -> str | None:
 class Membership:
     """A place in a group, which is taken again after each loss, and the view of the group."""
 
-    def __init__(self, engine: Engine, group: str, member: str | None) -> None:
+    def __init__(self, engine: Engine, group: str, member: str | None, count: int = 0) -> None:
         if member is None:
             member = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         if len(value := to_name("member", member)) > _LONGEST_MEMBER_BYTES:
             raise InvalidArgument(f"member must have at most {_LONGEST_MEMBER_BYTES} bytes")
         self.group, self.member = to_text(to_name("group", group)), to_text(value)
-        self.changes = Changes()
-        place = want(f"{self.group}/members", SHARED, value=value)
+        self.count, self.changes = count, Changes()
+        place = want(f"{self.group}/members", SHARED, count + 1, value)
         self.ticket = Ticket(engine, Spec((place,), role=Role.MEMBER), self.changes)
         self.view = _jobs.Members(engine, place.name, self.changes)
 
     def join(self) -> None:
         self.ticket.enter()
-        _jobs.start(self.view)
+        self.view.start()
+
+    def stay_out(self, is_out: bool) -> None:
+        """Leaves the group while the view continues, or joins it again."""
+        if is_out:
+            self.ticket.release()
+        elif self.ticket.is_released:
+            self.ticket = Ticket(self.ticket.engine, self.ticket.spec, self.changes)
+            self.ticket.enter()
 
     def leave(self) -> None:
         self.ticket.release()
+        self.view.resolve(self.ticket.error)
         self.view.engine.withdraw(self.view)
 
     def has_ended(self) -> bool:
-        return self.ticket.error is not None or self.view.error is not None
+        return bool(self.view.error or (self.ticket.error and not self.ticket.is_released))
 
     def check(self) -> None:
-        self.ticket.raise_error()
         self.view.raise_error()
+        if not self.ticket.is_released:
+            self.ticket.raise_error()
 
     def is_answered(self) -> bool:
         return self.has_ended() or self.member in self.view.members
@@ -70,7 +82,7 @@ class Membership:
     def check_joined(self) -> None:
         self.check()
         if self.member not in self.view.members:
-            why = self.view.engine.trouble or self.view.trouble or "the member is not listed"
+            why = self.view.engine.session.trouble or "the member is not listed"
             raise Unavailable(f"cannot join the group {self.group!r} in time: {why}")
 
     def has_news(self, seen: tuple[str, ...] | None) -> bool:
@@ -80,8 +92,9 @@ class Membership:
 class Sharing:
     """The locks of one member's shards. A worker releases each ticket that `take` returns."""
 
-    def __init__(self, membership: Membership, count: int) -> None:
-        self.membership, self._count = membership, count
+    def __init__(self, membership: Membership) -> None:
+        self.membership, self._count = membership, membership.count
+        self._hung: set[int] = set()
         self._members: tuple[str, ...] = ()
         self._owned: set[int] = set()
         self._waiting: dict[int, Ticket] = {}
@@ -91,22 +104,32 @@ class Sharing:
         return (
             self.membership.has_news(self._members)
             or any(ticket.is_answered() for ticket in self._waiting.values())
-            or any(ticket.is_released for ticket in self.working.values())
+            or any(ticket.has_left() for ticket in self.working.values())
         )
 
     def take(self) -> dict[int, Ticket]:
-        """Follows the view, and returns the newly granted shards. Raises what ends the member."""
+        """Follows the view, and returns the newly granted shards. Raises what ends the member.
+
+        Call this after news, and at least every `RESTART_SECONDS`.
+        """
         membership = self.membership
         membership.check()
-        if membership.view.members != self._members:
-            self._members = members = membership.view.members
+        members, senior = membership.view.members, membership.view.senior
+        if senior and senior.weight - 1 != self._count:
+            raise InvalidArgument(
+                f"the member {to_text(senior.value)!r} of the group {membership.group!r} has "
+                f"{senior.weight - 1} shards, not {self._count}: stop all members to change that"
+            )
+        if members != self._members:
+            self._members = members
             numbers = range(self._count)
             self._owned = {n for n in numbers if shard_owner(members, n) == membership.member}
         for number, ticket in list(self.working.items()):
-            if ticket.is_released:
+            if ticket.has_left():
                 del self.working[number]
             elif number not in self._owned:
                 ticket.end(Cause.MOVED)
+        self._stay_out_while_hung()
         granted = {}
         for number, ticket in list(self._waiting.items()):
             if number not in self._owned or isinstance(ticket.error, LockLost):
@@ -118,10 +141,27 @@ class Sharing:
             else:
                 ticket.raise_error()
         for number in sorted(self._owned - self._waiting.keys() - self.working.keys()):
-            spec = Spec((want(f"{membership.group}/shard-{number}"),))
+            spec = Spec((want(f"{membership.group}/shard-{number}"),), role=Role.SHARD)
             self._waiting[number] = Ticket(membership.view.engine, spec, membership.changes)
             self._waiting[number].enter()
         return granted
+
+    def _stay_out_while_hung(self) -> None:
+        """Work that outlasts its lock keeps this member from its shard, so others must take it."""
+        engine = self.membership.view.engine
+        overdue = _clock.now() - max(engine.settings.grace, RESTART_SECONDS)
+        self._hung &= self.working.keys()
+        for number in self._owned & self.working.keys() - self._hung:
+            ticket = self.working[number]
+            has_moved = getattr(ticket.error, "cause", None) is Cause.MOVED
+            if ticket.ended_at <= overdue and not (
+                has_moved and ticket.lease == engine.session.lease
+            ):
+                self._hung.add(number)
+                name = f"{self.membership.group}/shard-{number}"
+                text = f"the work of {name!r} outlasts its lock: leaving the group until it returns"
+                engine.events.emit(logging.ERROR, "hung", text, lock=name)
+        self.membership.stay_out(bool(self._hung))
 
     def stop(self) -> None:
         """Tells all work to stop, and leaves the group."""

@@ -1,21 +1,27 @@
 """Requests and guards, without the waiting, which differs between threads and asyncio."""
 
+import logging
 import threading
-from collections.abc import Mapping
+from base64 import b64encode
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from . import _clock
 from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
-from ._engine import Changes, Engine, Pending
+from ._engine import Engine, Job, Pending
 from ._errors import Cause, HoldfastError, InvalidArgument
-from ._jobs import Unary
+from ._events import log
+from ._http2 import Metadata
+from ._keys import Fences, Keys, Values, transaction
+from ._loop import Routine
 from ._machine import Role
 from ._settings import seconds, to_bytes, to_name, to_text, whole
-from ._transport import Metadata
+from ._waiting import Changes, block
 
 T = TypeVar("T")
 
@@ -24,6 +30,8 @@ SHARED = 2**32 - 1
 _MOST_NAMES = 16
 #: A message that the member cannot read would end the stream that all holds share.
 _LARGEST_REQUEST_BYTES = 1 << 20
+#: Even a shorter wait lasts this long if the cluster has not said yet whether the lock is busy.
+_LEAST_ANSWER_SECONDS = 1.0
 #: After these the places are kept until the work returns, so it can still save its state.
 _ORDERLY = (Cause.ASKED, Cause.MOVED, Cause.CLOSED)
 
@@ -82,13 +90,23 @@ class Ticket(Pending):
         self.thread = threading.current_thread()
         #: The thread or task that has the guard outside a `with` block.
         self.keeper: object = None
-        self._was_queued = False
+        #: A weak reference that dies when its `with` statement has ended, if that is known.
+        self.statement: Callable[[], object] | None = None
+        #: The threads of `to_thread` that work under it. The release waits for them.
+        self.pins: set[object] = set()
+        #: The session and the cluster of its grant, and when its work was told to stop.
+        self.lease = self.generation = 0
+        self.ended_at = inf
+        self._logs_all = log.isEnabledFor(logging.DEBUG)
+        self._was_queued = self._is_withdrawn = False
         self._is_progress_posted = False
 
-    @property
-    def patience(self) -> float:
-        """How long to wait for `is_answered`."""
-        return self.spec.wait or self.engine.settings.timeout
+    def waits(self) -> Iterator[tuple[Callable[[], bool], float]]:
+        """Yields what to wait for after `enter`, and for how long."""
+        yield self.is_answered, self.spec.wait or self.engine.settings.timeout
+        if 0 < self.spec.wait < _LEAST_ANSWER_SECONDS and not self.is_answered():
+            left = _LEAST_ANSWER_SECONDS - self.spec.wait
+            yield lambda: self._was_queued or self.is_answered(), left
 
     def enter(self) -> None:
         event = machine.Acquire(self.handle, self.spec.wants, self.spec.wait == 0, self.spec.role)
@@ -98,7 +116,8 @@ class Ticket(Pending):
         match message:
             case pb.Queued():
                 self._was_queued = True
-                return
+                if self.spec.wait >= _LEAST_ANSWER_SECONDS:
+                    return
             case pb.Asked(_, by, reason):
                 self.asked = Ask(by, reason)
             case pb.Granted(_, token, _, places):
@@ -106,7 +125,10 @@ class Ticket(Pending):
                     to_text(held.name): Place(held.slot, held.floor, held.weight, held.limit)
                     for held in places
                 }
-                self.token = token
+                self.lease = self.engine.session.lease
+                self.generation, self.token = self.engine.calls.route.generation, token
+                if self._logs_all:
+                    self._emit(logging.DEBUG, "granted")
         self.changes.notify()
 
     def is_answered(self) -> bool:
@@ -117,18 +139,30 @@ class Ticket(Pending):
         if self.token or self.error:
             self.check()
             return
-        names, trouble = machine.describe(self.spec.wants), self.engine.trouble
-        if self.spec.wait == 0 or (trouble and not self._was_queued):
-            why = trouble or "the request is still in progress"
-            raise errors.Unavailable(f"no answer for {names} within {self.patience} s: {why}")
-        raise errors.Busy(f"{names} was not granted within {self.patience} s")
+        names, trouble = machine.describe(self.spec.wants), self.engine.session.trouble
+        if trouble or not self._was_queued:
+            why = trouble or "the member has not answered"
+            raise errors.Unavailable(f"no answer for {names} in time: {why}")
+        raise errors.Busy(f"{names} was not granted within {self.spec.wait} s")
+
+    def resolve(self, error: HoldfastError | None) -> None:
+        if self.error is None and self.token and isinstance(error, errors.LockLost):
+            self.error, self.ended_at = error, _clock.now()
+            if error.cause not in (*_ORDERLY, Cause.RELEASED, Cause.FORKED):
+                self._emit(logging.ERROR, "lost", str(error))
+        super().resolve(error)
+
+    def _emit(self, level: int, event: str, text: str = "") -> None:
+        name = to_text(self.spec.wants[0].name)
+        text = text or f"{event} {machine.describe(self.spec.wants)} with token {self.token}"
+        self.engine.events.emit(level, event, text, lock=name, token=self.token)
 
     def has_ended(self) -> bool:
         """Reads the clock, so the answer is right even if the engine's thread has not run."""
         if self.error is None and self.token:
             if self.engine.is_inherited():
                 self.end(Cause.FORKED)
-            elif _clock.now() >= self.engine.usable_until:
+            elif _clock.now() >= self.engine.session.usable_until:
                 self.end(Cause.UNCONFIRMED)
         return self.error is not None
 
@@ -144,11 +178,31 @@ class Ticket(Pending):
         """Leaves the queues. Returns whether the hold had ended before this first release."""
         try:
             was_lost = self.has_ended() and not self.is_released
-            self.is_released = True
-            self.end(Cause.RELEASED)
         finally:
-            self.engine.withdraw(self)
+            self.is_released = True
+            self.sweep()
         return was_lost
+
+    def has_left(self) -> bool:
+        """Whether all its work has returned, and the engine was told to leave."""
+        return self._is_withdrawn
+
+    def is_over(self) -> bool:
+        return self.is_released or (self.statement is not None and self.statement() is None)
+
+    def sweep(self) -> None:
+        """Completes a release that a thread has delayed, or a signal has interrupted."""
+        if self._is_withdrawn or not self.is_over():
+            return
+        self.is_released = True
+        if self.error is None:
+            self.end(Cause.RELEASED)
+        if not self.pins:
+            self.engine.withdraw(self)
+            self._is_withdrawn = True
+            self.changes.notify()
+            if self._logs_all and self.token:
+                self._emit(logging.DEBUG, "released")
 
     def progress(self) -> None:
         if self.engine.settings.watchdog < inf and not self._is_progress_posted:
@@ -157,7 +211,7 @@ class Ticket(Pending):
 
     def _report_progress(self) -> None:
         self._is_progress_posted = False
-        self.engine.step(machine.Progress(self.handle))
+        self.engine.session.step(machine.Progress(self.handle))
 
     def only_reports_end(self, error: BaseException | None) -> bool:
         """Whether `error` is no more than the work's reaction to the end of this hold."""
@@ -170,26 +224,30 @@ class Ticket(Pending):
         return is_report and self.has_ended() and not was_released
 
 
-class Blocks(Generic[T]):
-    """The open `with` blocks of one lock object, which threads or tasks may share."""
+class KeyJobs:
+    """The calls on keys that clients and guards have in common. A guard fences them."""
 
-    def __init__(self) -> None:
-        self.by_user: dict[object, T] = {}
+    def _job(self, call: Callable[[Keys, Fences], Routine[T]]) -> Job[T]:
+        raise NotImplementedError
 
-    def check_free(self, user: object) -> None:
-        if user in self.by_user:
-            raise RuntimeError("locks are not reentrant: pass the guard to the inner code")
+    def _get(self, key: str | bytes) -> Job[bytes | None]:
+        name = to_name("key", key)
+        return self._job(lambda keys, fences: keys.get(name, fences))
 
-    def pop(self, user: object) -> T:
-        """Returns the block of `user`, or the only block, which a framework may end elsewhere."""
-        if user not in self.by_user:
-            if len(self.by_user) != 1:
-                raise RuntimeError("a shared lock object must be left where it was entered")
-            (user,) = self.by_user
-        return self.by_user.pop(user)
+    def _put(self, key: str | bytes, value: str | bytes) -> Job[None]:
+        name, data = to_name("key", key), to_bytes("value", value)
+        return self._job(lambda keys, fences: keys.put(name, data, fences))
+
+    def _delete(self, key: str | bytes) -> Job[bool]:
+        name = to_name("key", key)
+        return self._job(lambda keys, fences: keys.delete(name, fences))
+
+    def _transact(self, changes: Values, expect: Values | None) -> Job[bool]:
+        request = transaction(changes, expect)
+        return self._job(lambda keys, fences: keys.transact(request, fences))
 
 
-class Guard:
+class Guard(KeyJobs):
     """What the guards of threads and of asyncio have in common."""
 
     def __init__(self, ticket: Ticket, client: object) -> None:
@@ -247,6 +305,20 @@ class Guard:
         """Reports to the client's `watchdog` that the work is alive."""
         self._ticket.progress()
 
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Calls `callback` on a thread of its own if the hold ends before it is released.
+
+        Use it to abort what cannot check the guard: `held.on_lost(process.kill)`.
+        """
+        ticket = self._ticket
+
+        def watch() -> None:
+            block(ticket.changes, ticket.has_ended)
+            if getattr(ticket.error, "cause", None) not in (Cause.RELEASED, Cause.FORKED):
+                callback()
+
+        threading.Thread(target=watch, name="holdfast-on-lost", daemon=True).start()
+
     def release(self) -> None:
         """Releases the hold without waiting for the cluster. Later calls do nothing.
 
@@ -258,13 +330,18 @@ class Guard:
     def _release(self) -> bool:
         return self._ticket.release()
 
-    def _fences(self) -> Metadata:
-        ticket = self._ticket
+    def _fences(self, places: Mapping[str, Place]) -> Metadata:
+        ticket, engine = self._ticket, self._ticket.engine
         cause = None
-        if ticket.engine.is_inherited():
+        if engine.is_inherited():
             cause = Cause.FORKED
         elif ticket.is_released:
             cause = Cause.RELEASED
+        elif (ticket.lease, ticket.generation) != (
+            engine.session.lease,
+            engine.calls.route.generation,
+        ):
+            cause = Cause.SESSION_ENDED
         elif ticket.has_ended() and isinstance(ticket.error, errors.LockLost):
             cause = ticket.error.cause
         if cause and cause not in _ORDERLY:
@@ -272,37 +349,47 @@ class Guard:
         return tuple(
             (
                 "holdfast-fence-bin" if place.limit == 1 else "holdfast-fence-shared-bin",
-                b"%s=%d" % (to_bytes("name", name), ticket.token),
+                b64encode(b"%s=%d" % (to_bytes("name", name), ticket.token)).decode(),
             )
-            for name, place in ticket.places.items()
+            for name, place in places.items()
         )
 
-    def _note_refusal(self, error: HoldfastError | None, places: Mapping[str, Place]) -> None:
-        # A downgrade makes the exclusive fence of a call in flight stale, but not the hold.
-        if isinstance(error, errors.StaleToken) and places is self._ticket.places:
-            self._ticket.end(Cause.REMOVED)
+    def _job(self, call: Callable[[Keys, Fences], Routine[T]]) -> Job[T]:
+        ticket, places = self._ticket, self.places
+        self._fences(places)
 
-    def _get(self, key: str | bytes) -> Unary[pb.TxnResponse]:
-        request = pb.TxnRequest((pb.RequestOp(pb.RangeRequest(to_name("key", key))),))
-        method = "/etcdserverpb.KV/Txn"
-        return Unary(self._ticket.engine, method, request, pb.TxnResponse, self._fences())
+        async def run() -> T:
+            try:
+                return await call(ticket.engine.keys, partial(self._fences, places))
+            except errors.StaleToken:
+                # A downgrade makes the exclusive fence of a call in flight stale, but not the hold.
+                if places is ticket.places:
+                    ticket.end(Cause.REMOVED)
+                raise
 
-    def _put(self, key: str | bytes, value: str | bytes) -> Unary[pb.Empty]:
-        request = pb.PutRequest(to_name("key", key), to_bytes("value", value))
-        return Unary(self._ticket.engine, "/etcdserverpb.KV/Put", request, pb.Empty, self._fences())
+        return Job(ticket.engine, run)
 
-    def _delete(self, key: str | bytes) -> Unary[pb.DeleteRangeResponse]:
-        request = pb.DeleteRangeRequest(to_name("key", key))
-        method = "/etcdserverpb.KV/DeleteRange"
-        return Unary(self._ticket.engine, method, request, pb.DeleteRangeResponse, self._fences())
-
-    def _proclaim(self, value: str | bytes) -> Unary[pb.Empty]:
-        self._fences()
+    def _proclaim(self, value: str | bytes) -> Job[pb.Empty]:
         if self.places[self.name].limit > 1:
             raise InvalidArgument(f"only an exclusive holder of {self.name!r} can proclaim")
-        name = self._ticket.spec.wants[0].name
+        name, calls = self._ticket.spec.wants[0].name, self._ticket.engine.calls
         request = pb.ProclaimRequest(name, self.token, to_bytes("value", value))
-        return Unary(self._ticket.engine, "/holdfast.v1.Elections/Proclaim", request, pb.Empty)
+        call = partial(calls.unary, "/holdfast.v1.Elections/Proclaim", request, pb.Empty)
+        # The term in the request is its fence.
+        return self._job(lambda _, fences: call(writes=True, fences=lambda: fences()[:0]))
+
+    def _receipt(self) -> Pending:
+        """Returns what is resolved when the cluster has released the hold. Withdraw it then."""
+        if not self._ticket.has_left():
+            raise RuntimeError("the lock is not released yet: leave its block first")
+        receipt = Pending(self._ticket.engine)
+        receipt.engine.submit(receipt, machine.Receipt(self._ticket.handle, receipt.handle))
+        return receipt
+
+    def _check_released(self, receipt: Pending) -> None:
+        if not receipt.is_done:
+            receipt.raise_error()
+            raise errors.Unavailable("the release is not confirmed yet; the client keeps trying")
 
     def _relax(self, receipt: Pending, name: str | None, limit: int, weight: int) -> None:
         self.check()
@@ -326,12 +413,6 @@ class Guard:
 
     def _has_ask_or_ended(self) -> bool:
         return self.asked is not None or not self.valid
-
-
-def value_of(answer: pb.TxnResponse) -> bytes | None:
-    """Returns the value in the answer to a fenced get."""
-    found = answer.responses[0].response_range if answer.responses else None
-    return found.kvs[0].value if found and found.kvs else None
 
 
 def spec(wait: float | None, *wants: pb.Want) -> Spec:

@@ -1,17 +1,14 @@
-"""The calls outside the Session stream: fenced keys, proclamations, and what is followed."""
+"""What a client can see of locks without joining them: queues, leaders and members."""
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
-from . import _machine as machine
+from . import _codec
 from . import _messages as pb
-from ._engine import Changes, Engine, Job
-from ._errors import Unavailable
+from ._engine import Engine, Job
 from ._settings import to_text
-from ._transport import Call, Metadata
-
-M = TypeVar("M")
+from ._waiting import Changes
 
 #: An observer that falls further behind misses the oldest changes.
 _MOST_UNREAD_LEADERS = 1024
@@ -26,88 +23,103 @@ class Leader:
     owner: str
 
 
-def start(job: Job) -> None:
-    """Runs the job whenever a session is attached, until it ends or is withdrawn."""
-    job.engine.submit(job, machine.Use(job.handle))
+@dataclass(frozen=True)
+class Contender:
+    """A holder or a waiter. `value` is empty if it has more than 1,024 bytes."""
+
+    owner: str
+    token: int
+    value: bytes
+    weight: int
+    limit: int
 
 
-def check_answered(job: Job) -> None:
-    """Raises the error of a job whose time is over, unless it has succeeded."""
-    if job.is_done:
-        return
-    job.raise_error()
-    why = job.engine.trouble or job.trouble or "the call is still in progress"
-    effect = "" if job.is_repeatable else ", and the write may or may not apply"
-    raise Unavailable(f"no answer within {job.engine.settings.timeout} s{effect}: {why}")
+@dataclass(frozen=True)
+class Queue:
+    """The first 1,000 places of a lock, in order. `holding` and `waiting` count all of them."""
+
+    holders: tuple[Contender, ...]
+    waiters: tuple[Contender, ...]
+    holding: int
+    waiting: int
 
 
-class Unary(Job, Generic[M]):
-    """One call. A write is not repeated after doubt: the first attempt could apply later."""
+async def queue(engine: Engine, name: bytes) -> Queue:
+    def contenders(places: Iterable[pb.Place]) -> tuple[Contender, ...]:
+        return tuple(Contender(it.owner, it.token, it.value, it.weight, it.limit) for it in places)
 
-    answer: M
-
-    def __init__(
-        self, engine: Engine, method: str, request: object, kind: type[M], fences: Metadata = ()
-    ) -> None:
-        super().__init__(engine)
-        self._method, self._request, self._kind, self._fences = method, request, kind, fences
-        self.is_repeatable = isinstance(request, pb.TxnRequest)
-
-    def run(self, call: Call, lease: int) -> None:
-        self.answer = call.unary(self._method, self._request, self._kind, self._fences)
+    answer = await engine.calls.unary("/holdfast.v1.Locks/Get", pb.GetRequest(name), pb.GetResponse)
+    lock = answer.lock or pb.Lock()
+    holders = lock.holders or filter(None, [lock.holder])
+    return Queue(contenders(holders), contenders(lock.waiters), lock.holding, lock.waiting)
 
 
-class Leaders(Job):
+def member_ids(holders: Iterable[pb.Place | Contender]) -> tuple[str, ...]:
+    return tuple(map(to_text, sorted({place.value for place in holders if place.value})))
+
+
+class Leaders(Job[None]):
     """Follows the leader of an election, and appends each change to `unread`."""
 
     is_endless = True
 
     def __init__(self, engine: Engine, name: bytes) -> None:
-        super().__init__(engine)
+        super().__init__(engine, lambda: engine.calls.for_ever(self._follow))
         self.unread: deque[Leader | None] = deque(maxlen=_MOST_UNREAD_LEADERS)
         self._name = name
-        self._lease = self._revision = 0
+        self._generation = self._revision = 0
         self._last: tuple[int, bytes] | None = None
 
     def has_news(self) -> bool:
         return bool(self.unread) or self.is_settled()
 
-    def run(self, call: Call, lease: int) -> None:
-        if lease != self._lease:
-            # A restore ends all sessions, and may lower the revision.
-            self._lease, self._revision = lease, 0
+    def take(self) -> Leader | None:
+        self.raise_error()
+        return self.unread.popleft()
+
+    async def _follow(self) -> None:
+        calls = self.engine.calls
+        if self._generation != calls.route.generation:
+            self._generation, self._revision = calls.route.generation, 0
         request = pb.ObserveRequest(self._name, self._revision)
-        for answer in call.follow("/holdfast.v1.Elections/Observe", request, pb.ObserveResponse):
-            self.pause = 0
-            leader = answer.leader or answer.updated
-            if leader is None and answer.vacant is None:
-                continue
-            self._revision = answer.header.revision if answer.header else 0
-            state = (leader.term, leader.value) if leader else (0, b"")
-            if state != self._last:
-                self._last = state
-                news = Leader(leader.value, leader.term, leader.owner) if leader else None
-                self.unread.append(news)
-                self.changes.notify()
+        await calls.stream("/holdfast.v1.Elections/Observe", request, self._receive)
+
+    async def _receive(self, data: bytes) -> None:
+        answer = _codec.decode(pb.ObserveResponse, data)
+        leader = answer.leader or answer.updated
+        if leader is None and answer.vacant is None:
+            return
+        self._revision = answer.header.revision if answer.header else 0
+        state = (leader.term, leader.value) if leader else (0, b"")
+        if state != self._last:
+            self._last = state
+            self.unread.append(Leader(leader.value, leader.term, leader.owner) if leader else None)
+            self.changes.notify()
 
 
-class Members(Job):
+class Members(Job[None]):
     """Follows the holders of a read lock, and keeps their sorted values in `members`."""
 
     is_endless = True
 
     def __init__(self, engine: Engine, name: bytes, changes: Changes) -> None:
-        super().__init__(engine, changes)
+        super().__init__(engine, lambda: engine.calls.for_ever(self._follow), changes)
         self.members: tuple[str, ...] = ()
+        #: The oldest member that has announced its number of shards.
+        self.senior: pb.Place | None = None
         self._name = name
 
-    def run(self, call: Call, lease: int) -> None:
-        request, holders = pb.WatchRequest(self._name), set()
-        for answer in call.follow("/holdfast.v1.Locks/Watch", request, pb.WatchResponse):
-            self.pause = 0
-            if answer.lock:
-                holders = {place.value for place in answer.lock.holders if place.value}
-            members = tuple(map(to_text, sorted(holders)))
-            if members != self.members:
-                self.members = members
+    async def _follow(self) -> None:
+        holders: tuple[pb.Place, ...] = ()
+
+        async def receive(data: bytes) -> None:
+            nonlocal holders
+            answer = _codec.decode(pb.WatchResponse, data)
+            if answer.lock or answer.synced:
+                holders = answer.lock.holders if answer.lock else holders
+                self.senior = next((place for place in holders if place.weight > 1), None)
+                self.members = member_ids(holders)
                 self.changes.notify()
+
+        request = pb.WatchRequest(self._name)
+        await self.engine.calls.stream("/holdfast.v1.Locks/Watch", request, receive)

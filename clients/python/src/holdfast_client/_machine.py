@@ -15,7 +15,6 @@ whenever it has to enter its queues again. Invariants:
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from itertools import chain
 from math import inf
 
 from . import _errors as errors
@@ -37,6 +36,12 @@ _MOST_DOUBLINGS = 2
 _CROWDED_SECONDS = 4.0
 #: The same with waiters, which are removed if their client stays away for 3 s.
 _CROWDED_WITH_WAITERS_SECONDS = 2.5
+#: While the application waits, a long TTL is renewed as often as the default one.
+_WAITING_PING_SECONDS = 10 / 3
+#: The pause before a loop enters again after a refusal that passes.
+_REENTER_SECONDS = 0.5
+#: A thread that was kept from running renews earlier, by this multiple of that time.
+_HURRY = 4
 #: How long a closed client tries to revoke its lease.
 CLOSE_SECONDS = 2.0
 
@@ -48,6 +53,8 @@ class Role(Enum):
     LEADER = auto()
     #: Protects no work, so it is never granted, and enters again after any loss.
     MEMBER = auto()
+    #: A lock that outlasts alarms and overload, as the two before it do.
+    SHARD = auto()
 
 
 @dataclass(frozen=True)
@@ -60,7 +67,7 @@ class Acquire:
 
 @dataclass(frozen=True)
 class Use:
-    """Keeps a session attached for calls outside the stream, until `Release`."""
+    """Keeps a session attached even without requests, until `Release`."""
 
     handle: int
 
@@ -74,7 +81,7 @@ class Release:
 
 @dataclass(frozen=True)
 class Receipt:
-    """Asks to resolve `receipt` when no answer to the Leave of `handle` is outstanding."""
+    """Asks to resolve `receipt` when the places of the released `handle` are gone."""
 
     handle: int
     receipt: int
@@ -109,8 +116,27 @@ class Shutdown:
     """Ends all waits and holds, and revokes the lease after the last `Release`."""
 
 
+@dataclass(frozen=True)
+class Reconfigure:
+    """The endpoints or the login have changed."""
+
+    settings: Settings
+
+
 #: None only lets time pass.
-Event = Acquire | Use | Release | Receipt | Relax | Progress | Received | Failed | Shutdown | None
+Event = (
+    Acquire
+    | Use
+    | Release
+    | Receipt
+    | Relax
+    | Progress
+    | Received
+    | Failed
+    | Shutdown
+    | Reconfigure
+    | None
+)
 
 
 @dataclass(frozen=True)
@@ -191,13 +217,12 @@ class _Stream:
     close_sent: bool = False
     #: The ids that were reported before Attached.
     named: set[int] = field(default_factory=set)
-    #: By id: grants that wait for a confirmed session, commands, and the handles that leave.
+    #: By id: grants that wait for a confirmed session, and commands.
     grants: dict[int, pb.Granted] = field(default_factory=dict)
     unsent: OrderedDict[int, list[pb.Request]] = field(default_factory=OrderedDict)
-    leaving: dict[int, int] = field(default_factory=dict)
     unanswered: set[int] = field(default_factory=set)
-    #: For each handle in `leaving`, the receipts that wait for the answer.
-    receipts: dict[int, list[int]] = field(default_factory=dict)
+    #: For how long this thread was kept from running since the last renewal was sent.
+    starved: float = 0
 
 
 class Machine:
@@ -221,12 +246,22 @@ class Machine:
         self._stream = _Stream(0, None)
         self._endpoint = self._failures = self._silences = 0
         self._retry_at = -inf
+        self._reenter_at = inf
+        #: Since when the application has been waiting without any message from the member.
+        self._expecting_since = inf
+        #: By id, the released handles that may still have places; and by handle, their receipts.
+        self._leaving: dict[int, int] = {}
+        self._receipts: dict[int, list[int]] = {}
         self._closing = False
         self._close_by = inf
 
-    def step(self, now: float, event: Event) -> list[Action]:
-        """Applies an event at the time `now`, and returns what to do, in order."""
+    def step(self, now: float, event: Event, starved: float = 0) -> list[Action]:
+        """Applies an event at the time `now`, and returns what to do, in order.
+
+        `starved` is how long the caller was kept from reading since its last step.
+        """
         self._now, self._actions = now, []
+        self._stream.starved += starved
         self._expire()
         match event:
             case Acquire() | Use():
@@ -241,9 +276,14 @@ class Machine:
                 self._progress[handle] = now
                 self._progress.move_to_end(handle)
             case Received(stream, message) if self._is_current(stream):
+                self._expecting_since = inf
                 self._receive(message)
             case Failed(stream, error) if self._is_current(stream):
                 self._fail(error)
+            case Reconfigure(settings):
+                self._settings = settings
+                self._endpoint %= len(settings.endpoints)
+                self.phase = Phase.PAUSED if self.phase is Phase.IDLE else self.phase
             case Shutdown():
                 self._closing = True
                 self._fail_waiters(errors.Closed("the client is closed"))
@@ -251,9 +291,12 @@ class Machine:
         self._advance()
         return self._actions
 
+    def has_holds(self) -> bool:
+        return bool(self._holding)
+
     def deadline(self) -> float:
         """Returns when `step` is due even without an event."""
-        times = [self._close_by, self._silent_at()]
+        times = [self._close_by, self._silent_at(), self._reenter_at]
         if self._holding:
             times.append(self._usable_until())
         if self._lease:
@@ -274,14 +317,23 @@ class Machine:
         return self._until() - min(self._settings.grace, self._ttl / 2)
 
     def _ping_at(self) -> float:
-        return self._renewed_at + self._ttl / 3
+        usual = self._renewed_at + self._ttl / 3 - _HURRY * self._stream.starved
+        quiet_at = self._expecting_since + self._settings.patience / 2
+        return min(usual, max(self._renewed_at + _WAITING_PING_SECONDS, quiet_at))
 
     def _silent_at(self) -> float:
-        if self._stream.sent_at is None:
+        if (sent_at := self._stream.sent_at) is None:
             return inf
-        patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
         rounds = self._silences // len(self._settings.endpoints)
-        usual = self._stream.sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
+        due = self._overdue_at(sent_at, rounds)
+        if self._ttl / 6 > (patience := self._settings.patience):
+            # A long TTL must not keep a caller at a silent member.
+            due = min(due, max(sent_at, self._expecting_since) + patience * (1 << min(rounds, 8)))
+        return due + self._stream.starved
+
+    def _overdue_at(self, sent_at: float, rounds: int) -> float:
+        patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
+        usual = sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
         if self.phase is not Phase.ATTACHING or self._silences or self._closing:
             return usual
         # After an error, all clients of a lost member attach at once. If they gave up early, their
@@ -289,7 +341,7 @@ class Machine:
         latest = self._usable_until() - patience * max(len(self._settings.endpoints) // 2, 1)
         has_waiters = len(self._requests) > len(self._holding)
         longest = _CROWDED_WITH_WAITERS_SECONDS if has_waiters else _CROWDED_SECONDS
-        return max(usual, min(self._stream.sent_at + longest, latest))
+        return max(usual, min(sent_at + longest, latest))
 
     def _stalled_at(self) -> float:
         return next(iter(self._progress.values()), inf) + self._settings.watchdog
@@ -305,10 +357,17 @@ class Machine:
     def _advance(self) -> None:
         if self._now >= self._silent_at():
             self._silences += 1
-            self._fail(errors.Unavailable("no answer in time"))
+            self._fail(errors.Silent("no answer in time"))
+        if self._now >= self._reenter_at:
+            self._reenter_at = inf
+            for request in self._waiters():
+                if not request.id:
+                    self._enter(request)
         if self.phase is Phase.ATTACHED:
             self._deliver_grants()
             self._send_commands()
+        if len(self._requests) > len(self._holding) or self._leaving or not self._lease:
+            self._expecting_since = min(self._expecting_since, self._now)
         if self._closing:
             self._close()
         if self._now >= self._stalled_at():
@@ -321,7 +380,7 @@ class Machine:
     def _ping(self) -> None:
         if self._now >= self._ping_at():
             self._last_ping += 1
-            self._stream.sent_at = self._now
+            self._stream.sent_at, self._stream.starved = self._now, 0
             self._actions.append(Send(pb.Ping(self._last_ping)))
 
     def _confirm(self, sent_at: float) -> None:
@@ -361,7 +420,6 @@ class Machine:
     def _disconnect(self, error: HoldfastError) -> None:
         if self._is_current(self._stream.number):
             self._actions.append(Disconnect(error))
-            self._actions += map(Resolve, chain(*self._stream.receipts.values()))
             self._stream = _Stream(self._stream.number, None)
 
     def _fail(self, error: HoldfastError) -> None:
@@ -389,6 +447,7 @@ class Machine:
         for request in self._by_id.values():
             request.id = 0
         self._by_id.clear()
+        self._have_left(*self._leaving)
         self._progress.clear()
         self._lease, self._renewed_at = 0, -inf
 
@@ -399,6 +458,7 @@ class Machine:
         self.phase, self._stream.attached_at = Phase.ATTACHED, self._now
         self._lease, self._ttl = message.lease, message.ttl_seconds
         self._epoch = max(self._epoch, message.epoch)
+        self._have_left(*(self._leaving.keys() - self._stream.named))
         for unwanted in sorted(self._stream.named - self._by_id.keys()):
             self._queue(pb.Leave(unwanted))
         for request in self._requests.values():
@@ -440,15 +500,16 @@ class Machine:
             )
 
     def _leave(self, request: _Request) -> bool:
-        """Returns whether an answer is due. Without a stream, the next Attach finds the places."""
+        """Returns whether it may have places. Without a stream, the next Attach finds them."""
         left, request.id = request.id, 0
         self._stream.grants.pop(left, None)
-        if self._by_id.pop(left, None) is None or self.phase is not Phase.ATTACHED:
+        if self._by_id.pop(left, None) is None:
             return False
         unsent = self._stream.unsent.pop(left, None)
         if unsent and isinstance(unsent[0], pb.Enter):
             return False
-        self._queue(pb.Leave(left))
+        if self.phase is Phase.ATTACHED:
+            self._queue(pb.Leave(left))
         return True
 
     def _release(self, handle: int) -> None:
@@ -458,12 +519,16 @@ class Machine:
             self._end_hold(request, errors.LockLost("the hold was released", Cause.RELEASED))
             left = request.id
             if self._leave(request):
-                self._stream.leaving[left] = handle
-                self._stream.receipts[handle] = []
+                self._leaving[left] = handle
+                self._receipts[handle] = []
+
+    def _have_left(self, *ids: int) -> None:
+        for left in ids:
+            self._actions += map(Resolve, self._receipts.pop(self._leaving.pop(left, 0), ()))
 
     def _await_leave(self, handle: int, receipt: int) -> None:
-        if handle in self._stream.receipts:
-            self._stream.receipts[handle].append(receipt)
+        if handle in self._receipts:
+            self._receipts[handle].append(receipt)
         else:
             self._actions.append(Resolve(receipt))
 
@@ -513,8 +578,7 @@ class Machine:
                 if request := self._by_id.get(message.id):
                     self._answer(request, message)
                 elif isinstance(message, pb.Left | pb.Refused):
-                    handle = self._stream.leaving.pop(message.id, 0)
-                    self._actions += map(Resolve, self._stream.receipts.pop(handle, ()))
+                    self._have_left(message.id)
 
     def _answer(self, request: _Request, message: pb.Answer) -> None:
         if request.token:
@@ -575,8 +639,11 @@ class Machine:
         return [request for request in self._requests.values() if not request.token]
 
     def _fail_waiter(self, request: _Request, error: HoldfastError) -> None:
-        del self._requests[request.handle]
         self._leave(request)
+        if isinstance(error, errors.Passing) and request.asked_for.role is not Role.LOCK:
+            self._reenter_at = min(self._reenter_at, self._now + _REENTER_SECONDS)
+            return
+        del self._requests[request.handle]
         self._actions.append(Resolve(request.handle, error))
 
     def _fail_waiters(self, error: HoldfastError) -> None:
@@ -625,6 +692,9 @@ def _refusal(message: pb.Refused) -> HoldfastError:
         pb.Reason.BAD_REQUEST: errors.InvalidArgument,
         pb.Reason.PERMISSION_DENIED: errors.PermissionDenied,
         pb.Reason.CLUSTER_VERSION: errors.Unsupported,
+        pb.Reason.NO_SPACE: errors.Passing,
+        pb.Reason.CORRUPT: errors.Passing,
+        pb.Reason.TOO_MANY_REQUESTS: errors.Passing,
     }
     return kinds.get(message.reason, errors.Refused)(message.message)
 

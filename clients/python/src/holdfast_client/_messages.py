@@ -6,6 +6,10 @@ from typing import Annotated, get_args
 
 from . import _codec
 
+TXN, PUT = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
+#: A result of `Compare`.
+NOT_EQUAL = 3
+
 
 class Reason(IntEnum):
     """The reasons that this client distinguishes."""
@@ -20,6 +24,8 @@ class Reason(IntEnum):
     NO_LEADER = 13
     STOPPING = 14
     OUTCOME_UNKNOWN = 15
+    NO_SPACE = 16
+    CORRUPT = 17
     UNAUTHENTICATED = 18
     PERMISSION_DENIED = 19
     CLUSTER_VERSION = 20
@@ -130,6 +136,8 @@ class Place:
     token: Annotated[int, 3] = 0
     owner: Annotated[str, 7] = ""
     value: Annotated[bytes, 19] = b""
+    weight: Annotated[int, 16] = 0
+    limit: Annotated[int, 17] = 0
 
 
 @dataclass(frozen=True)
@@ -193,12 +201,26 @@ class WatchRequest:
 class Lock:
     name: Annotated[bytes, 1] = b""
     holders: Annotated[tuple[Place, ...], 6] = ()
+    holder: Annotated[Place | None, 2] = None
+    waiters: Annotated[tuple[Place, ...], 3] = ()
+    waiting: Annotated[int, 4] = 0
+    holding: Annotated[int, 7] = 0
 
 
 @dataclass(frozen=True)
 class WatchResponse:
     lock: Annotated[Lock | None, 2] = None
     synced: Annotated[bool, 3] = False
+
+
+@dataclass(frozen=True)
+class GetRequest:
+    name: Annotated[bytes, 1] = b""
+
+
+@dataclass(frozen=True)
+class GetResponse:
+    lock: Annotated[Lock | None, 2] = None
 
 
 @dataclass(frozen=True)
@@ -217,6 +239,7 @@ class ObserveRequest:
 @dataclass(frozen=True)
 class Header:
     revision: Annotated[int, 3] = 0
+    cluster_id: Annotated[int, 1] = 0
 
 
 @dataclass(frozen=True)
@@ -257,6 +280,7 @@ class AuthenticateResponse:
 class PutRequest:
     key: Annotated[bytes, 1] = b""
     value: Annotated[bytes, 2] = b""
+    lease: Annotated[int, 3] = 0
 
 
 @dataclass(frozen=True)
@@ -272,21 +296,31 @@ class DeleteRangeResponse:
 @dataclass(frozen=True)
 class RangeRequest:
     key: Annotated[bytes, 1] = b""
+    range_end: Annotated[bytes, 2] = b""
+    limit: Annotated[int, 3] = 0
+    revision: Annotated[int, 4] = 0
+    count_only: Annotated[bool, 9] = False
 
 
 @dataclass(frozen=True)
 class KeyValue:
     value: Annotated[bytes, 5] = b""
+    key: Annotated[bytes, 1] = b""
+    mod_revision: Annotated[int, 3] = 0
 
 
 @dataclass(frozen=True)
 class RangeResponse:
     kvs: Annotated[tuple[KeyValue, ...], 2] = ()
+    header: Annotated[Header | None, 1] = None
+    more: Annotated[bool, 3] = False
 
 
 @dataclass(frozen=True)
 class RequestOp:
     request_range: Annotated[RangeRequest | None, 1] = None
+    request_put: Annotated[PutRequest | None, 2] = None
+    request_delete_range: Annotated[DeleteRangeRequest | None, 3] = None
 
 
 @dataclass(frozen=True)
@@ -294,14 +328,58 @@ class ResponseOp:
     response_range: Annotated[RangeResponse | None, 1] = None
 
 
+class Target(IntEnum):
+    CREATE = 1
+    VALUE = 3
+    LEASE = 4
+
+
+@dataclass(frozen=True)
+class Compare:
+    key: Annotated[bytes, 3] = b""
+    target: Annotated[int, 2] = 0
+    result: Annotated[int, 1] = 0
+    create_revision: Annotated[int | None, 5] = None
+    value: Annotated[bytes | None, 7] = None
+    lease: Annotated[int | None, 8] = None
+
+
 @dataclass(frozen=True)
 class TxnRequest:
     success: Annotated[tuple[RequestOp, ...], 2] = ()
+    compare: Annotated[tuple[Compare, ...], 1] = ()
 
 
 @dataclass(frozen=True)
 class TxnResponse:
     responses: Annotated[tuple[ResponseOp, ...], 3] = ()
+    header: Annotated[Header | None, 1] = None
+    succeeded: Annotated[bool, 2] = False
+
+
+@dataclass(frozen=True)
+class WatchCreateRequest:
+    key: Annotated[bytes, 1] = b""
+    range_end: Annotated[bytes, 2] = b""
+    start_revision: Annotated[int, 3] = 0
+
+
+@dataclass(frozen=True)
+class KeyWatchRequest:
+    create_request: Annotated[WatchCreateRequest | None, 1] = None
+
+
+@dataclass(frozen=True)
+class Event:
+    is_delete: Annotated[bool, 1] = False
+    kv: Annotated[KeyValue | None, 2] = None
+
+
+@dataclass(frozen=True)
+class KeyWatchResponse:
+    canceled: Annotated[bool, 4] = False
+    compact_revision: Annotated[int, 5] = 0
+    events: Annotated[tuple[Event, ...], 11] = ()
 
 
 # The members of the two oneofs, in the order of their field numbers.

@@ -4,13 +4,14 @@ import math
 import os
 import ssl
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple, TypedDict
 from urllib.parse import urlsplit
 
 from ._errors import InvalidArgument
 
+_LEAST_PATIENCE_SECONDS = 2.0
 _LONGEST_OWNER_BYTES = 256
 _LONGEST_TTL_SECONDS = 9_000_000_000
 
@@ -23,7 +24,7 @@ class Options(TypedDict, total=False):
             raises it to its minimum.
         grace: How long before the session can expire the work is told to stop. Default a fifth
             of `ttl`, at most half of it.
-        timeout: The limit for connecting, for a try, and for each call of a guard. Default 5.
+        timeout: The limit for connecting, for a try, and for each read or write. Default 5.
         watchdog: If set, the client stops renewing while any hold has not called `progress()`
             for this long. All its holds are then lost, so that hung work cannot keep a lock.
         owner: The name that others see, at most 256 bytes. Default `HOST:PID`.
@@ -51,6 +52,14 @@ class Endpoint(NamedTuple):
     address: str
     tls: bool
 
+    @property
+    def host(self) -> str:
+        return self.address.rpartition(":")[0].strip("[]")
+
+    @property
+    def port(self) -> int:
+        return int(self.address.rpartition(":")[2])
+
 
 @dataclass(frozen=True)
 class Settings:
@@ -65,11 +74,49 @@ class Settings:
     cacert: Path | None
     cert: Path | None
     key: Path | None
+    #: Whether endpoints without a scheme use TLS, and whether certificates are verified.
+    prefers_tls: bool = False
+    verifies: bool = True
 
-    def read_tls_files(self) -> list[bytes | None]:
-        """Returns the authorities, the key and the certificate, or raises `OSError`."""
-        cacert = self.cacert or ssl.get_default_verify_paths().cafile
-        return [Path(path).read_bytes() if path else None for path in (cacert, self.key, self.cert)]
+    @property
+    def patience(self) -> float:
+        """How long one member may take, so that a call has time to try another."""
+        return max(0.4 * self.timeout, _LEAST_PATIENCE_SECONDS)
+
+    def with_endpoints(self, endpoints: str | Sequence[str]) -> "Settings":
+        texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        parsed = tuple(_endpoint(text.strip(), self.prefers_tls) for text in texts if text.strip())
+        if not parsed:
+            raise InvalidArgument("give at least one endpoint, such as 127.0.0.1:2379")
+        if any(endpoint.tls for endpoint in parsed):
+            self.tls_context()
+        return replace(self, endpoints=parsed)
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Reads the files, or raises `InvalidArgument`."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.set_alpn_protocols(["h2"])
+        # Any certificate in the file is trusted, whatever has signed it.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        # OpenSSL refuses names such as `*.service`, so the dialer compares the names.
+        context.check_hostname = False
+        try:
+            if not self.verifies:
+                context.verify_mode = ssl.CERT_NONE
+            elif self.cacert:
+                context.load_verify_locations(self.cacert)
+            else:
+                context.load_default_certs()
+        except OSError as error:
+            text = f"cacert {self.cacert} is not a readable PEM file: {error}"
+            raise InvalidArgument(text) from None
+        try:
+            if self.cert:
+                context.load_cert_chain(self.cert, self.key, password="")
+        except OSError as error:
+            text = f"cert {self.cert} and key {self.key} are not a readable, unencrypted PEM pair"
+            raise InvalidArgument(f"{text}: {error}") from None
+        return context
 
 
 def resolve(
@@ -117,22 +164,12 @@ def resolve(
     cert, key = path("cert", options.get("cert")), path("key", options.get("key"))
     if bool(cert) != bool(key):
         raise InvalidArgument("give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither")
-    if variable("insecure_skip_tls_verify").lower() not in ("", "0", "f", "false"):
-        raise InvalidArgument(
-            "grpcio always verifies certificates: "
-            "unset ETCDCTL_INSECURE_SKIP_TLS_VERIFY, and set ETCDCTL_CACERT"
-        )
+    verifies = variable("insecure_skip_tls_verify").lower() not in ("1", "t", "true")
     tls = bool(cacert or cert) or variable("insecure_transport").lower() in ("0", "f", "false")
     if endpoints is None:
         endpoints = variable("endpoints") or "127.0.0.1:2379"
-    texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-    parsed = tuple(_endpoint(text.strip(), tls) for text in texts if text.strip())
-    if not parsed:
-        raise InvalidArgument("give at least one endpoint, such as 127.0.0.1:2379")
-    if any(endpoint.tls for endpoint in parsed):
-        _check_tls_files(cacert, cert, key)
     return Settings(
-        endpoints=parsed,
+        endpoints=(),
         ttl=int(ttl),
         grace=grace,
         timeout=duration("timeout", options.get("timeout"), 5),
@@ -143,7 +180,9 @@ def resolve(
         cacert=cacert,
         cert=cert,
         key=key,
-    )
+        prefers_tls=tls or not verifies,
+        verifies=verifies,
+    ).with_endpoints(endpoints)
 
 
 def seconds(what: str, value: float | None) -> float:
@@ -192,25 +231,8 @@ def _endpoint(text: str, tls: bool) -> Endpoint:
     try:
         url = urlsplit(text if "://" in text else f"{'https' if tls else 'http'}://{text}")
         if url.scheme in ("http", "https") and url.hostname and url.path in ("", "/"):
-            address = url.netloc if url.port is not None else f"{url.netloc}:2379"
+            address = url.netloc if url.port is not None else f"{url.netloc.rstrip(':')}:2379"
             return Endpoint(address, url.scheme == "https")
     except ValueError:
         pass
     raise InvalidArgument(f"endpoint {text!r} must be HOST:PORT, or that after http:// or https://")
-
-
-def _check_tls_files(cacert: Path | None, cert: Path | None, key: Path | None) -> None:
-    """grpcio reports a bad file only as a failed connection, so `ssl` loads the files first."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    try:
-        if cacert:
-            context.load_verify_locations(cacert)
-    except OSError as error:
-        raise InvalidArgument(f"cacert {cacert} is not a readable PEM file: {error}") from None
-    try:
-        if cert:
-            context.load_cert_chain(cert, key, password="")
-    except OSError as error:
-        raise InvalidArgument(
-            f"cert {cert} and key {key} are not a readable, unencrypted PEM pair: {error}"
-        ) from None

@@ -1,32 +1,72 @@
 """The client for threads. A thread cannot be cancelled, so its work checks the guard."""
 
+import inspect
+import logging
 import multiprocessing
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from types import TracebackType
-from typing import Self, TypeVar, Unpack
+from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
-from . import _jobs
+from . import _blocks, _jobs
 from . import _machine as machine
-from ._base import BaseClient, BaseLock, block, candidacy
+from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
+from ._blocks import Blocks
 from ._engine import Job, Pending
-from ._errors import Busy, Cancelled, LockLost
+from ._errors import Busy, Cancelled, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
-from ._holds import SHARED, Ask, Blocks, Guard, Spec, Ticket, value_of
-from ._jobs import Leader, Unary
-from ._settings import Options, seconds, to_name, whole
+from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
+from ._jobs import Leader, Queue
+from ._keys import Values
+from ._settings import Options, seconds, to_bytes, to_name, whole
+from ._waiting import block
+from ._watch import Follower, Update
 
-M = TypeVar("M")
+P = ParamSpec("P")
+T = TypeVar("T")
 H = TypeVar("H", bound="Held")
 
 _IMPORTING_PID = os.getpid()
 
 
-class Held(Guard):
+class _Keys(KeyJobs):
+    """Keys in Holdfast. A guard's calls take effect only while it holds, or raise `StaleToken`.
+
+    The holder of a read lock or a semaphore passes too. A write is never repeated: after
+    `OutcomeUnknown`, or an interruption of the caller, it may still apply.
+    """
+
+    def get(self, key: str | bytes) -> bytes | None:
+        """Returns the value of a key, or None."""
+        return _run(self._get(key))
+
+    def put(self, key: str | bytes, value: str | bytes) -> None:
+        """Writes a key."""
+        _run(self._put(key, value))
+
+    def delete(self, key: str | bytes) -> bool:
+        """Deletes a key, and returns whether it existed."""
+        return _run(self._delete(key))
+
+    def compare_and_swap(
+        self, key: str, expected: str | bytes | None, value: str | bytes | None
+    ) -> bool:
+        """Writes a key if it has the `expected` value, and returns whether. None is no key."""
+        return self.transact({key: value}, expect={key: expected})
+
+    def transact(self, changes: Values, *, expect: Values | None = None) -> bool:
+        """Makes all `changes` at once if all keys are as in `expect`, and returns whether.
+
+        Both map keys to values. None deletes a key, or expects that it does not exist.
+        """
+        return _run(self._transact(changes, expect))
+
+
+class Held(Guard, _Keys):
     """The guard of a hold. Any thread may use it.
 
     Long work calls `check()` or `sleep()` between its steps. After a loss it has the client's
@@ -35,9 +75,12 @@ class Held(Guard):
     """
 
     def __enter__(self) -> Self:
-        self._ticket.keeper = None
+        ticket = self._ticket
+        ticket.keeper, ticket.statement = None, _blocks.take_statement(self) or ticket.statement
+        _blocks.note_entered(threading.current_thread(), ticket)
         return self
 
+    @_blocks.watched
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -57,25 +100,21 @@ class Held(Guard):
         block(self._ticket.changes, self._has_ask_or_ended, seconds("timeout", timeout))
         return self.asked
 
-    def get(self, key: str | bytes) -> bytes | None:
-        """Returns the value of a key in Holdfast, or None. Fenced like `put`."""
-        return value_of(self._call(partial(self._get, key)))
+    def wait_released(self) -> None:
+        """After the release, waits until other processes can find the lock free.
 
-    def put(self, key: str | bytes, value: str | bytes) -> None:
-        """Writes a key in Holdfast, only if this guard still holds when the write applies.
-
-        Raises `StaleToken` otherwise. After `Unavailable` the write may still apply, until the
-        hold ends. The holder of a read lock or a semaphore passes too, beside the other holders.
+        Raises `Unavailable` after the client's `timeout`.
         """
-        self._call(partial(self._put, key, value))
-
-    def delete(self, key: str | bytes) -> bool:
-        """Deletes a key in Holdfast, and returns whether it existed. Fenced like `put`."""
-        return self._call(partial(self._delete, key)).deleted > 0
+        receipt = self._receipt()
+        try:
+            block(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
+            self._check_released(receipt)
+        finally:
+            receipt.engine.withdraw(receipt)
 
     def proclaim(self, value: str | bytes) -> None:
         """Changes the value that observers see. Only an exclusive holder can. Fenced like `put`."""
-        self._call(partial(self._proclaim, value))
+        _run(self._proclaim(value))
 
     def downgrade(self, name: str | None = None) -> None:
         """Turns the lock into a read lock with the same token. Finish all writes before.
@@ -94,23 +133,14 @@ class Held(Guard):
         finally:
             receipt.engine.withdraw(receipt)
 
-    def _call(self, prepare: Callable[[], Unary[M]]) -> M:
-        places, job = self.places, prepare()
-        try:
-            _run(job)
-        finally:
-            self._note_refusal(job.error, places)
-        return job.answer
-
     def _release(self) -> bool:
         was_lost = super()._release()
         engine = self._ticket.engine
         is_child = os.getpid() != _IMPORTING_PID or multiprocessing.parent_process() is not None
         if is_child and not engine.is_inherited():
             # Such a process often ends without exit handlers, which would leave the lock held.
-            receipt = Pending(engine)
+            receipt = self._receipt()
             try:
-                engine.submit(receipt, machine.Receipt(self._ticket.handle, receipt.handle))
                 block(receipt.changes, receipt.is_settled, machine.CLOSE_SECONDS)
             finally:
                 engine.withdraw(receipt)
@@ -157,13 +187,35 @@ class _Cancellable:
         if self._is_cancelled:
             self.cancel()
 
-    def _acquire(self, client: "Client", request: Spec, kind: type[H]) -> H:
+    def _follow(self, job: _jobs.Leaders | Follower) -> Iterator[Any]:
+        try:
+            self._track(job)
+            job.start()
+            while True:
+                block(job.changes, job.has_news)
+                yield job.take()
+        except Cancelled:
+            return
+        finally:
+            self._active.discard(job)
+            job.engine.withdraw(job)
+
+    def _acquire(
+        self,
+        client: "Client",
+        request: Spec,
+        kind: type[H],
+        statement: Callable[[], object] | None = None,
+    ) -> H:
         ticket = Ticket(client._engine(), request)
+        ticket.statement = statement
+        _blocks.refuse_deadlock(ticket.thread, ticket.engine, request)
         try:
             self._track(ticket)
             ticket.raise_error()
             ticket.enter()
-            block(ticket.changes, ticket.is_answered, ticket.patience)
+            for is_ready, timeout in ticket.waits():
+                block(ticket.changes, is_ready, timeout)
             ticket.check_granted()
             ticket.keeper = ticket.thread
             return kind(ticket, client)
@@ -186,17 +238,17 @@ class Lock(BaseLock, _Cancellable):
         self._blocks: Blocks[Held] = Blocks()
 
     def __enter__(self) -> Held:
-        thread = threading.current_thread()
-        self._blocks.check_free(thread)
-        held = self.acquire()
+        thread, statement = threading.current_thread(), _blocks.take_statement(self)
+        self._blocks.check_free(thread, self._spec)
+        held = self._acquire(self._client, self._spec, Held, statement)
         try:
-            self._blocks.by_user[thread] = held
+            self._blocks.push(thread, held)
             return held.__enter__()
         except BaseException:
-            self._blocks.by_user.pop(thread, None)
             held._release()
             raise
 
+    @_blocks.watched
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -250,19 +302,18 @@ class Observer(_Cancellable):
         self._client, self._name = client, name
 
     def __iter__(self) -> Iterator[Leader | None]:
-        job = _jobs.Leaders(self._client._engine(), self._name)
-        try:
-            self._track(job)
-            _jobs.start(job)
-            while True:
-                block(job.changes, job.has_news)
-                job.raise_error()
-                yield job.unread.popleft()
-        except Cancelled:
-            return
-        finally:
-            self._active.discard(job)
-            job.engine.withdraw(job)
+        return self._follow(_jobs.Leaders(self._client._engine(), self._name))
+
+
+class Watch(_Cancellable):
+    """The states of the keys with a prefix; see `Client.watch`. The loop ends after `cancel()`."""
+
+    def __init__(self, client: "Client", prefix: bytes) -> None:
+        super().__init__()
+        self._client, self._prefix = client, prefix
+
+    def __iter__(self) -> Iterator[Update]:
+        return self._follow(Follower(self._client._engine(), self._prefix))
 
 
 class Group:
@@ -286,7 +337,7 @@ class Group:
 
     def cancel(self) -> None:
         """Ends the iteration, from another thread or a signal handler."""
-        self._membership.ticket.resolve(Cancelled("cancel() was called"))
+        self._membership.view.resolve(Cancelled("cancel() was called"))
 
     def __iter__(self) -> Iterator[tuple[str, ...]]:
         membership, seen = self._membership, None
@@ -314,8 +365,8 @@ class Shards(_Cancellable):
         Work that returns earlier runs again after a second. An exception of the work stops all
         shards, and is raised here. This returns only after all work has.
         """
-        membership = Membership(self._client._engine(), self._group, self._member)
-        sharing = Sharing(membership, self._count)
+        membership = Membership(self._client._engine(), self._group, self._member, self._count)
+        sharing = Sharing(membership)
         workers: dict[int, threading.Thread] = {}
         failures: list[BaseException] = []
 
@@ -329,17 +380,23 @@ class Shards(_Cancellable):
                     shard.sleep(RESTART_SECONDS)
             except BaseException as error:
                 failures.append(error)
-                membership.ticket.resolve(Cancelled("the work of a shard has failed"))
+                membership.view.resolve(Cancelled("the work of a shard has failed"))
 
         try:
-            self._track(membership.ticket)
+            self._track(membership.view)
             membership.join()
             while True:
-                block(membership.changes, sharing.has_news)
+                block(membership.changes, sharing.has_news, RESTART_SECONDS)
                 for number, ticket in sharing.take().items():
                     name = f"{self._group}/shard-{number}"
                     workers[number] = threading.Thread(None, serve, name, (number, ticket))
-                    workers[number].start()
+                    try:
+                        workers[number].start()
+                    except RuntimeError as error:
+                        text = f"cannot start the work of {name!r} yet: {error}"
+                        ticket.engine.events.emit(logging.WARNING, "no_thread", text, lock=name)
+                        ticket.release()
+                        block(membership.changes, membership.has_ended, RESTART_SECONDS)
         except Cancelled:
             pass
         finally:
@@ -353,15 +410,13 @@ class Shards(_Cancellable):
             raise failures[0]
 
 
-class Client(BaseClient[Lock]):
+class Client(BaseClient[Lock], _Keys):
     """A client for all threads of a process, with one session for all their locks.
 
     The arguments are those of `connect`, but `Client(...)` connects only on first use. A thread
     of the client renews the session and changes to another member when one fails.
 
     In a forked child the parent's guards are invalid, and the client opens a session of its own.
-    grpcio may print a notice at the fork, and fails in the child if `GRPC_ENABLE_FORK_SUPPORT` is
-    0. The start method "spawn", or a fork before the first use, avoids both.
     """
 
     _lock_type = Lock
@@ -370,7 +425,64 @@ class Client(BaseClient[Lock]):
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self.close()
+        try:
+            self.close()
+        except StillHeld:
+            if not any(exception):
+                raise
+
+    def list(self, prefix: str | bytes) -> dict[str, bytes]:
+        """Returns all keys with this prefix in order, with their values at one revision."""
+        return _run(self._list(prefix))[1]
+
+    def publish(self, key: str | bytes, value: str | bytes) -> None:
+        """Writes a key that lives as long as this client, such as the address of a service.
+
+        The key ends with the session, and is written again in the next. Deleting or overwriting
+        it through this client ends that.
+        """
+        _run(self._publish(key, value))
+
+    def queue(self, name: str) -> Queue:
+        """Returns who holds a lock, a semaphore or an election, and who waits."""
+        return _run(self._queue(name))
+
+    def members(self, group: str) -> tuple[str, ...]:
+        """Returns the sorted ids of a group's members, without joining it."""
+        return _jobs.member_ids(self.queue(f"{group}/members").holders)
+
+    def current(self) -> Held:
+        """Returns a guard of the innermost block or decorated function around the caller."""
+        return Held(_blocks.innermost(self._engine()), self)
+
+    def locked(
+        self, name: str, *, wait: float | None = None
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]:
+        """Returns a decorator that runs each call of a function under an exclusive lock.
+
+        `name` may refer to its arguments, as in "invoice/{number}". `current()` gives the guard.
+        """
+
+        def decorate(function: Callable[P, T]) -> Callable[P, T]:
+            if inspect.iscoroutinefunction(function):
+                raise TypeError("an async function needs the client in holdfast_client.aio")
+            name_for = namer(name, function)
+
+            @wraps(function)
+            def run(*args: P.args, **kwargs: P.kwargs) -> T:
+                with self.lock(name_for(*args, **kwargs), wait=wait):
+                    return function(*args, **kwargs)
+
+            return run
+
+        return decorate
+
+    def watch(self, prefix: str | bytes) -> Watch:
+        """Yields an `Update` with the keys that have this prefix, now and after each change.
+
+        It continues through outages, compactions and restores.
+        """
+        return Watch(self, to_bytes("prefix", prefix))
 
     def lead(self, name: str, *, value: str | bytes = b"") -> Campaign:
         """Campaigns in an election, and yields each term that this process wins.
@@ -393,7 +505,8 @@ class Client(BaseClient[Lock]):
     def group(self, name: str, *, member: str | None = None) -> Iterator[Group]:
         """Joins a group for a `with` block, and joins again after each loss of the session.
 
-        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique.
+        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique. A member
+        is given shards, so use `members` to look at a group that has them.
         """
         membership = Membership(self._engine(), name, member)
         try:
@@ -418,11 +531,12 @@ class Client(BaseClient[Lock]):
         """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
 
         It releases what this thread has from `acquire()`. Other holds stay until their work has
-        returned, for which this waits `grace` and two seconds; the rest happens in the background.
-        The end of the interpreter closes a client too.
+        returned, for which this waits `grace` and two seconds. Then it raises `StillHeld`, and
+        the rest happens in the background. The end of the interpreter closes a client too.
         """
         engine, timeout = self._begin_close(threading.current_thread())
         block(engine.finished.changes, engine.finished.is_settled, timeout)
+        check_closed(engine)
 
 
 def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Client:
@@ -435,17 +549,19 @@ def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Opti
     """
     client = Client(endpoints, **options)
     try:
-        _run(Job(client._engine()))
+        _run(client._connect())
     except BaseException:
         client._engine().shut_down()
         raise
     return client
 
 
-def _run(job: Job) -> None:
+def _run(job: Job[T]) -> T:
     try:
-        _jobs.start(job)
-        block(job.changes, job.is_settled, job.engine.settings.timeout)
-        _jobs.check_answered(job)
+        job.start()
+        block(job.changes, job.is_settled)
+        if not job.is_done:
+            job.raise_error()
+        return job.result
     finally:
         job.engine.withdraw(job)

@@ -5,47 +5,97 @@
             await bill(held.token)
 
 The session is renewed on a thread of its own, so a blocked event loop keeps its locks. Code that
-does not await cannot be cancelled: it calls `held.check()`. So does work in `asyncio.to_thread`,
-which continues after its task was cancelled and has released the lock.
+does not await cannot be cancelled: it calls `held.check()`. Run blocking work with
+`held.to_thread`: that of `asyncio.to_thread` would continue after the lock is released.
 
 Errors, `Options` and the other plain types are those of `holdfast_client`.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Sequence,
+)
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from math import inf
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
-from . import _jobs
-from ._base import BaseClient, BaseLock, candidacy
-from ._engine import Changes, Job, Pending
-from ._errors import Busy, LockLost
+from . import _blocks, _jobs
+from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
+from ._blocks import Blocks
+from ._engine import Job, Pending
+from ._errors import Busy, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
-from ._holds import SHARED, Ask, Blocks, Guard, Spec, Ticket, value_of
-from ._jobs import Leader, Unary
-from ._settings import Options, seconds, to_name, whole
+from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
+from ._jobs import Leader, Queue
+from ._keys import Values
+from ._settings import Options, seconds, to_bytes, to_name, whole
+from ._waiting import Changes
+from ._watch import Follower, Update
 
 __all__ = ["Client", "Connecting", "Group", "Held", "Lock", "Shard", "connect"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
+#: Even without a grace, cancelled work has this long to clean up before it is cancelled again.
+_LEAST_GRACE_SECONDS = 0.1
 
-class Held(Guard):
-    """The guard of a hold. Any task may use it.
 
-    When the hold ends, the task in its `async with` block is cancelled. The lock is released when
-    the block is left, which then raises `LockLost`. Another exception, or a cancellation from
-    elsewhere such as `asyncio.timeout`, takes precedence. Entering and leaving do not suspend.
+class _Keys(KeyJobs):
+    """Keys in Holdfast. A guard's calls take effect only while it holds, or raise `StaleToken`.
+
+    The holder of a read lock or a semaphore passes too. A write is never repeated: after
+    `OutcomeUnknown`, or an interruption of the caller, it may still apply.
     """
 
-    #: The task in the block, its `cancelling()` at the start, and whether we have cancelled it.
+    async def get(self, key: str | bytes) -> bytes | None:
+        """Returns the value of a key, or None."""
+        return await _run(self._get(key))
+
+    async def put(self, key: str | bytes, value: str | bytes) -> None:
+        """Writes a key."""
+        await _run(self._put(key, value))
+
+    async def delete(self, key: str | bytes) -> bool:
+        """Deletes a key, and returns whether it existed."""
+        return await _run(self._delete(key))
+
+    async def compare_and_swap(
+        self, key: str, expected: str | bytes | None, value: str | bytes | None
+    ) -> bool:
+        """Writes a key if it has the `expected` value, and returns whether. None is no key."""
+        return await self.transact({key: value}, expect={key: expected})
+
+    async def transact(self, changes: Values, *, expect: Values | None = None) -> bool:
+        """Makes all `changes` at once if all keys are as in `expect`, and returns whether.
+
+        Both map keys to values. None deletes a key, or expects that it does not exist.
+        """
+        return await _run(self._transact(changes, expect))
+
+
+class Held(Guard, _Keys):
+    """The guard of a hold. Any task may use it.
+
+    When the hold ends, the task in its `async with` block is cancelled, and again after each
+    `grace` for which it continues. The lock is released when the block is left, which then raises
+    `LockLost`. Another exception, or a cancellation from elsewhere such as `asyncio.timeout`, takes
+    precedence. Entering and leaving do not suspend.
+    """
+
+    #: The task in the block, its `cancelling()` at the start, and how often we have cancelled it.
     _task: asyncio.Task[Any] | None = None
-    _cancelling = 0
-    _has_cancelled = False
+    _cancelling = _cancellations = 0
+    _repetition: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
         if self._task is not None:
@@ -54,6 +104,7 @@ class Held(Guard):
         self._cancelling = task.cancelling()
         self._listener = partial(self._wake_if_ended, task.get_loop())
         self._ticket.keeper = None
+        _blocks.note_entered(task, self._ticket)
         self._ticket.changes.listeners.add(self._listener)
         if not self.valid:
             await self.__aexit__(None, None, None)
@@ -69,18 +120,29 @@ class Held(Guard):
         task, self._task = self._task, None
         self._ticket.changes.listeners.discard(self._listener)
         was_lost = self._release()
-        is_ours = task is not None and self._has_cancelled and task.uncancel() <= self._cancelling
+        if self._repetition:
+            self._repetition.cancel()
+        is_ours = False
+        while task and self._cancellations:
+            self._cancellations -= 1
+            is_ours = task.uncancel() <= self._cancelling
         if (was_lost and error is None) or (is_ours and isinstance(error, asyncio.CancelledError)):
             self._ticket.raise_error()
 
     def _wake_if_ended(self, loop: asyncio.AbstractEventLoop) -> None:
         # All shards of a member share their changes, and waking the loop takes a system call.
-        if self._ticket.error and not self._has_cancelled:
+        if self._ticket.error and not self._cancellations:
             _call_soon(loop, self._cancel_if_ended)
 
     def _cancel_if_ended(self) -> None:
-        if self._task and self._ticket.error and not self._ticket.is_released:
-            self._has_cancelled = self._has_cancelled or self._task.cancel()
+        if not self._cancellations:
+            self._cancel()
+
+    def _cancel(self) -> None:
+        if self._task and not self._ticket.is_released and self._task.cancel(self._ticket.error):
+            self._cancellations += 1
+            grace = max(self._ticket.engine.settings.grace, _LEAST_GRACE_SECONDS)
+            self._repetition = self._task.get_loop().call_later(grace, self._cancel)
 
     async def lost(self) -> None:
         """Returns when the hold has ended. For a guard from `acquire()`, which cancels nothing."""
@@ -91,25 +153,41 @@ class Held(Guard):
         await _wait(self._ticket.changes, self._has_ask_or_ended, seconds("timeout", timeout))
         return self.asked
 
-    async def get(self, key: str | bytes) -> bytes | None:
-        """Returns the value of a key in Holdfast, or None. Fenced like `put`."""
-        return value_of(await self._call(partial(self._get, key)))
+    async def wait_released(self) -> None:
+        """After the release, waits until other processes can find the lock free.
 
-    async def put(self, key: str | bytes, value: str | bytes) -> None:
-        """Writes a key in Holdfast, only if this guard still holds when the write applies.
-
-        Raises `StaleToken` otherwise. After `Unavailable` or a cancellation the write may still
-        apply, until the hold ends. The holder of a read lock or a semaphore passes too.
+        Raises `Unavailable` after the client's `timeout`.
         """
-        await self._call(partial(self._put, key, value))
+        if self._ticket.is_released:
+            await _wait(self._ticket.changes, self._ticket.has_left)
+        receipt = self._receipt()
+        try:
+            await _wait(receipt.changes, receipt.is_settled, receipt.engine.settings.timeout)
+            self._check_released(receipt)
+        finally:
+            receipt.engine.withdraw(receipt)
 
-    async def delete(self, key: str | bytes) -> bool:
-        """Deletes a key in Holdfast, and returns whether it existed. Fenced like `put`."""
-        return (await self._call(partial(self._delete, key))).deleted > 0
+    async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `asyncio.to_thread`, but the lock is not released before `function` has returned.
+
+        A thread cannot be cancelled, so long work calls `check()` between its steps.
+        """
+        ticket = self._ticket
+
+        def run() -> T:
+            ticket.pins.add(run)
+            try:
+                ticket.check()
+                return function(*args, **kwargs)
+            finally:
+                ticket.pins.discard(run)
+                ticket.sweep()
+
+        return await asyncio.to_thread(run)
 
     async def proclaim(self, value: str | bytes) -> None:
         """Changes the value that observers see. Only an exclusive holder can. Fenced like `put`."""
-        await self._call(partial(self._proclaim, value))
+        await _run(self._proclaim(value))
 
     async def downgrade(self, name: str | None = None) -> None:
         """Turns the lock into a read lock with the same token. Finish all writes before.
@@ -127,14 +205,6 @@ class Held(Guard):
             self._check_relaxed(receipt)
         finally:
             receipt.engine.withdraw(receipt)
-
-    async def _call(self, prepare: Callable[[], Unary[T]]) -> T:
-        places, job = self.places, prepare()
-        try:
-            await _run(job)
-        finally:
-            self._note_refusal(job.error, places)
-        return job.answer
 
 
 class Shard(Held):
@@ -157,8 +227,9 @@ class Lock(BaseLock):
 
     async def __aenter__(self) -> Held:
         task = _current_task()
-        self._blocks.check_free(task)
-        held = self._blocks.by_user[task] = await (await self.acquire()).__aenter__()
+        self._blocks.check_free(task, self._spec)
+        held = await (await self.acquire()).__aenter__()
+        self._blocks.push(task, held)
         return held
 
     async def __aexit__(
@@ -219,7 +290,7 @@ class Group:
                 yield (seen := members)
 
 
-class Client(BaseClient[Lock]):
+class Client(BaseClient[Lock], _Keys):
     """A client for all tasks and event loops of a process, with one session for all their locks.
 
     The arguments are those of `holdfast_client.connect`, but `Client(...)` connects only on first
@@ -232,7 +303,69 @@ class Client(BaseClient[Lock]):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self.close()
+        try:
+            await self.close()
+        except StillHeld:
+            if not any(exception):
+                raise
+
+    async def list(self, prefix: str | bytes) -> dict[str, bytes]:
+        """Returns all keys with this prefix in order, with their values at one revision."""
+        return (await _run(self._list(prefix)))[1]
+
+    async def publish(self, key: str | bytes, value: str | bytes) -> None:
+        """Writes a key that lives as long as this client, such as the address of a service.
+
+        The key ends with the session, and is written again in the next. Deleting or overwriting
+        it through this client ends that.
+        """
+        await _run(self._publish(key, value))
+
+    async def queue(self, name: str) -> Queue:
+        """Returns who holds a lock, a semaphore or an election, and who waits."""
+        return await _run(self._queue(name))
+
+    async def members(self, group: str) -> tuple[str, ...]:
+        """Returns the sorted ids of a group's members, without joining it."""
+        return _jobs.member_ids((await self.queue(f"{group}/members")).holders)
+
+    def current(self) -> Held:
+        """Returns a guard of the innermost block or decorated function around the caller."""
+        return Held(_blocks.innermost(self._engine()), self)
+
+    def locked(
+        self, name: str, *, wait: float | None = None
+    ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Coroutine[Any, Any, T]]]:
+        """Returns a decorator that runs each call of an async function under an exclusive lock.
+
+        `name` may refer to its arguments, as in "invoice/{number}". `current()` gives the guard.
+        """
+
+        def decorate(function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+            name_for = namer(name, function)
+
+            @wraps(function)
+            async def run(*args: P.args, **kwargs: P.kwargs) -> T:
+                async with self.lock(name_for(*args, **kwargs), wait=wait):
+                    return await function(*args, **kwargs)
+
+            return run
+
+        return decorate
+
+    async def watch(self, prefix: str | bytes) -> AsyncGenerator[Update, None]:
+        """Yields an `Update` with the keys that have this prefix, now and after each change.
+
+        It continues through outages, compactions and restores.
+        """
+        job = Follower(self._engine(), to_bytes("prefix", prefix))
+        try:
+            job.start()
+            while True:
+                await _wait(job.changes, job.has_news)
+                yield job.take()
+        finally:
+            job.engine.withdraw(job)
 
     async def lead(
         self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""
@@ -256,11 +389,10 @@ class Client(BaseClient[Lock]):
         """Yields the `Leader` of an election, or None, now and after each change."""
         job = _jobs.Leaders(self._engine(), to_name("name", name))
         try:
-            _jobs.start(job)
+            job.start()
             while True:
                 await _wait(job.changes, job.has_news)
-                job.raise_error()
-                yield job.unread.popleft()
+                yield job.take()
         finally:
             job.engine.withdraw(job)
 
@@ -268,7 +400,8 @@ class Client(BaseClient[Lock]):
     async def group(self, name: str, *, member: str | None = None) -> AsyncIterator[Group]:
         """Joins a group for an `async with` block, and joins again after each loss of the session.
 
-        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique.
+        `member` is the id that others see, of 1 to 1,024 bytes. The default is unique. A member
+        is given shards, so use `members` to look at a group that has them.
         """
         membership = Membership(self._engine(), name, member)
         try:
@@ -296,8 +429,8 @@ class Client(BaseClient[Lock]):
         A shard has one owner at a time, and few move when a member comes or goes. All members
         must give the same `count`. With a stable `member`, a restarted process gets its shards.
         """
-        membership = Membership(self._engine(), group, member)
-        sharing = Sharing(membership, whole("count", count, MOST_SHARDS))
+        membership = Membership(self._engine(), group, member, whole("count", count, MOST_SHARDS))
+        sharing = Sharing(membership)
 
         async def work_and_pause(shard: Shard) -> None:
             await work(shard)
@@ -307,7 +440,7 @@ class Client(BaseClient[Lock]):
             async with asyncio.TaskGroup() as workers:
                 membership.join()
                 while True:
-                    await _wait(membership.changes, sharing.has_news)
+                    await _wait(membership.changes, sharing.has_news, RESTART_SECONDS)
                     for number, ticket in sharing.take().items():
                         shard = Shard(ticket, self)
                         shard.number = number
@@ -326,11 +459,12 @@ class Client(BaseClient[Lock]):
         """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
 
         It releases what this task has from `acquire()`. Other holds stay until their work has
-        returned, for which this waits `grace` and two seconds; the rest happens in the background,
-        also if this is cancelled. The end of the interpreter closes a client too.
+        returned, for which this waits `grace` and two seconds. Then it raises `StillHeld`, and
+        the rest happens in the background, as it does if this is cancelled.
         """
         engine, timeout = self._begin_close(_current_task())
         await _wait(engine.finished.changes, engine.finished.is_settled, timeout)
+        check_closed(engine)
 
 
 class Connecting:
@@ -344,14 +478,14 @@ class Connecting:
 
     async def __aenter__(self) -> Client:
         try:
-            await _run(Job(self._client._engine()))
+            await _run(self._client._connect())
         except BaseException:
             self._client._engine().shut_down()
             raise
         return self._client
 
     async def __aexit__(self, *exception: object) -> None:
-        await self._client.close()
+        await self._client.__aexit__(*exception)
 
 
 def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Connecting:
@@ -361,9 +495,11 @@ def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Opti
 
 async def _acquire(client: Client, request: Spec) -> Held:
     ticket = Ticket(client._engine(), request)
+    _blocks.refuse_deadlock(asyncio.current_task(), ticket.engine, request)
     try:
         ticket.enter()
-        await _wait(ticket.changes, ticket.is_answered, ticket.patience)
+        for is_ready, timeout in ticket.waits():
+            await _wait(ticket.changes, is_ready, timeout)
         ticket.check_granted()
         ticket.keeper = asyncio.current_task()
         return Held(ticket, client)
@@ -383,11 +519,13 @@ async def _serve(held: Held, work: Callable[[], Awaitable[T]]) -> list[T]:
         return []
 
 
-async def _run(job: Job) -> None:
+async def _run(job: Job[T]) -> T:
     try:
-        _jobs.start(job)
-        await _wait(job.changes, job.is_settled, job.engine.settings.timeout)
-        _jobs.check_answered(job)
+        job.start()
+        await _wait(job.changes, job.is_settled)
+        if not job.is_done:
+            job.raise_error()
+        return job.result
     finally:
         job.engine.withdraw(job)
 

@@ -1,0 +1,175 @@
+"""From an endpoint to a connected socket: its addresses in turn, and TLS."""
+
+import errno
+import os
+import socket
+import ssl
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+from math import inf
+from typing import Any, TypeVar
+
+from ._errors import NotApplied
+from ._loop import Loop, Task
+from ._settings import Endpoint, Settings
+from ._waiting import Changes, native
+
+T = TypeVar("T")
+#: The family and the address of a socket.
+Address = tuple[socket.AddressFamily, tuple[Any, ...]]
+
+#: If DNS or the files for TLS take longer, their previous answer is used.
+_REFRESH_SECONDS = 0.25
+#: The head start of each address over the next.
+_STAGGER_SECONDS = 0.25
+_MOST_REMEMBERED_ADDRESSES = 1024
+
+
+class Dialer:
+    def __init__(self, loop: Loop, settings: Settings) -> None:
+        self._loop, self._settings = loop, settings
+        self._known: dict[Hashable, Any] = {}
+        self._refreshes: dict[Hashable, Task[None]] = {}
+        self._failed_at: dict[Address, float] = {}
+
+    def avoid(self, address: Address) -> None:
+        """Makes this address the last of its name."""
+        self._failed_at[address] = self._loop.time()
+        if len(self._failed_at) > _MOST_REMEMBERED_ADDRESSES:
+            del self._failed_at[next(iter(self._failed_at))]
+
+    async def addresses(self, endpoint: Endpoint) -> list[Address]:
+        """Returns the addresses of an endpoint, from the one that has not failed for longest."""
+        for family in (socket.AF_INET, socket.AF_INET6):
+            with suppress(OSError):
+                socket.inet_pton(family, endpoint.host)
+                return [(family, (endpoint.host, endpoint.port))]
+        look_up = partial(native("socket", "getaddrinfo"), endpoint.host, endpoint.port)
+        found = await self._refreshed(endpoint, partial(look_up, type=socket.SOCK_STREAM))
+        distinct = dict.fromkeys((entry[0], entry[4]) for entry in found)
+        return sorted(distinct, key=lambda address: self._failed_at.get(address, -inf))
+
+    async def _refreshed(self, key: Hashable, read: Callable[[], T]) -> T:
+        async def refresh() -> None:
+            self._known[key] = await self._loop.elsewhere(read)
+
+        if (task := self._refreshes.get(key)) is None or task.is_done():
+            task = self._refreshes[key] = Task(self._loop, refresh())
+        timeout = _REFRESH_SECONDS if key in self._known else inf
+        await self._loop.until(task.ended, task.is_done, timeout)
+        if key not in self._known:
+            try:
+                task.result()
+            except OSError as error:
+                raise NotApplied(str(error)) from None
+        known: T = self._known[key]
+        return known
+
+    async def dial(
+        self, endpoint: Endpoint, addresses: list[Address]
+    ) -> tuple[socket.socket, Address]:
+        """Returns a socket of the loop that is connected to one of the addresses."""
+        tls = await self._refreshed("tls", self._settings.tls_context) if endpoint.tls else None
+        opened: dict[socket.socket, Address] = {}
+        try:
+            chosen = await self._race(addresses, opened)
+            if tls:
+                self._forget(chosen)
+                address = opened.pop(chosen)
+                with chosen:
+                    chosen = tls.wrap_socket(
+                        chosen, server_hostname=endpoint.host, do_handshake_on_connect=False
+                    )
+                opened[chosen] = address
+                await self._handshake(chosen)
+                if self._settings.verifies and not names_host(chosen.getpeercert(), endpoint.host):
+                    raise OSError(f"the certificate is not valid for {endpoint.host!r}")
+            self._loop.writing.discard(chosen)
+            return chosen, opened.pop(chosen)
+        except (OSError, ValueError) as error:
+            raise NotApplied(str(error)) from None
+        finally:
+            self._discard(opened, *opened)
+
+    async def _race(
+        self, addresses: list[Address], opened: dict[socket.socket, Address]
+    ) -> socket.socket:
+        untried, changes, code = addresses[::-1], Changes(), errno.EHOSTUNREACH
+        ready: dict[socket.socket, None] = {}
+
+        def note(one: socket.socket) -> None:
+            ready[one] = None
+            changes.notify()
+
+        while untried or opened:
+            if untried:
+                family, target = address = untried.pop()
+                try:
+                    one: socket.socket = native("socket", "socket")(family, socket.SOCK_STREAM)
+                except OSError as error:
+                    code = error.errno or code
+                    continue
+                opened[one], self._loop.sockets[one] = address, partial(note, one)
+                one.setblocking(False)
+                one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if (code := one.connect_ex(target)) not in (
+                    0,
+                    errno.EINPROGRESS,
+                    errno.EWOULDBLOCK,
+                ):
+                    self._discard(opened, one)
+                    continue
+                self._loop.writing.add(one)
+            await self._loop.until(changes, ready.__len__, _STAGGER_SECONDS if untried else inf)
+            while ready:
+                one, _ = ready.popitem()
+                if not (code := one.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+                    self._discard(opened, *(opened.keys() - {one}))
+                    return one
+                self._discard(opened, one)
+        raise OSError(os.strerror(code))
+
+    async def _handshake(self, secure: ssl.SSLSocket) -> None:
+        def is_complete() -> bool:
+            self._loop.writing.discard(secure)
+            try:
+                secure.do_handshake()
+                return True
+            except ssl.SSLWantWriteError:
+                self._loop.writing.add(secure)
+            except ssl.SSLWantReadError:
+                pass
+            return False
+
+        changes = Changes()
+        secure.setblocking(False)
+        self._loop.sockets[secure] = changes.notify
+        await self._loop.until(changes, is_complete)
+
+    def _discard(self, opened: dict[socket.socket, Address], *failed: socket.socket) -> None:
+        for one in failed:
+            self.avoid(opened.pop(one))
+            self._forget(one)
+            one.close()
+
+    def _forget(self, one: socket.socket) -> None:
+        self._loop.sockets.pop(one, None)
+        self._loop.writing.discard(one)
+
+
+def names_host(certificate: Any, host: str) -> bool:
+    """Whether a verified certificate is for this host. A wildcard stands for the first label."""
+    names = certificate.get("subjectAltName", ())
+    try:
+        address = ip_address(host)
+    except ValueError:
+        wanted = host.encode("idna").decode().lower().rstrip(".")
+    else:
+        return any(kind == "IP Address" and ip_address(it.strip()) == address for kind, it in names)
+    # The common name counts only in a certificate without other names.
+    fields = names or [field for part in certificate.get("subject", ()) for field in part]
+    given = {name.lower() for kind, name in fields if kind in ("DNS", "commonName")}
+    parent = wanted.partition(".")[2]
+    return wanted in given or (bool(parent) and f"*.{parent}" in given)

@@ -1,0 +1,65 @@
+"""Passes events to the logger `holdfast_client`, on a thread that nothing waits for."""
+
+import logging
+import os
+import threading
+from collections import deque
+from contextlib import suppress
+
+from ._waiting import Changes, block
+
+#: While a handler is blocked, further events replace the oldest.
+_MOST_UNLOGGED = 16_384
+_FLUSH_SECONDS = 0.5
+
+log = logging.getLogger("holdfast_client")
+log.addHandler(logging.NullHandler())
+
+
+class Events:
+    def __init__(self) -> None:
+        self._unlogged: deque[tuple[int, str, dict[str, object]]] = deque(maxlen=_MOST_UNLOGGED)
+        self._changes = Changes()
+        self._thread: threading.Thread | None = None
+        self._is_closed = False
+
+    def emit(self, level: int, event: str, text: str, **fields: object) -> None:
+        """Never blocks. `event` and `fields` become attributes of the record, after `holdfast_`."""
+        extra = {f"holdfast_{name}": value for name, value in {"event": event, **fields}.items()}
+        self._unlogged.append((level, text, extra))
+        self._changes.notify()
+
+    def start(self) -> None:
+        """For a thread of the application: under gevent, handlers must run in a greenlet."""
+        if self._thread is None:
+            thread = threading.Thread(None, self._run, "holdfast-log", (os.getpid(),), daemon=True)
+            # The next call of the application tries again.
+            with suppress(RuntimeError):
+                thread.start()
+                self._thread = thread
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._changes.notify()
+
+    def flush(self) -> None:
+        """Gives the handlers a moment before the process ends."""
+        self.close()
+        if self._thread:
+            self._thread.join(_FLUSH_SECONDS)
+
+    def _run(self, pid: int) -> None:
+        # A greenlet continues in a forked child.
+        while os.getpid() == pid:
+            try:
+                level, text, extra = self._unlogged.popleft()
+            except IndexError:
+                if self._is_closed:
+                    return
+                block(self._changes, lambda: bool(self._unlogged) or self._is_closed)
+                continue
+            try:
+                log.log(level, "%s", text, extra=extra)
+            except Exception:
+                self._thread = None
+                raise
