@@ -1,11 +1,13 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/rpc"
@@ -13,10 +15,14 @@ import (
 
 // A Client has one session with a cluster. It is safe for concurrent use.
 type Client struct {
-	config  Config
-	cluster *rpc.Cluster
-	session *session
-	close   func() error
+	config    Config
+	cluster   *rpc.Cluster
+	session   *session
+	close     func() error
+	published publications
+	// closing ends with the call of Close.
+	closing    context.Context
+	endStreams context.CancelFunc
 }
 
 // Connect opens a session. ctx limits only this call.
@@ -28,18 +34,13 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	if err != nil {
 		return nil, invalid("%w", err)
 	}
-	cluster, err := rpc.New(rpc.Options{
-		Endpoints:   config.Endpoints,
-		TLS:         rpc.TLS{Base: config.TLS, CACert: config.CACert, Cert: config.Cert, Key: config.Key},
-		User:        config.User,
-		Password:    config.Password,
-		DialTimeout: config.DialTimeout,
-		Timeout:     config.Timeout,
-	})
+	s, err := startSession(config)
 	if err != nil {
 		return nil, invalid("%w", err)
 	}
-	c := &Client{config: config, cluster: cluster, session: startSession(config, cluster)}
+	c := &Client{config: config, cluster: s.cluster, session: s}
+	c.published.turn, c.published.byKey = make(chan struct{}, 1), map[string]publication{}
+	c.closing, c.endStreams = context.WithCancel(context.Background())
 	c.close = sync.OnceValue(c.shutDown)
 	select {
 	case err = <-c.session.opened:
@@ -53,18 +54,39 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	return c, nil
 }
 
+// SetEndpoints replaces the endpoints for all later connections. The session and its holds continue.
+func (c *Client) SetEndpoints(endpoints ...string) error {
+	if err := c.cluster.SetEndpoints(endpoints); err != nil {
+		return invalid("%w", err)
+	}
+	c.session.keep()
+	return nil
+}
+
+// SetLogin replaces the credentials for the next login. Call it before the old ones stop working. A session stays with
+// the user who has opened it, for as long as that user can log in.
+func (c *Client) SetLogin(user, password string) error {
+	if user == "" || password == "" || !utf8.ValidString(user) || !utf8.ValidString(password) {
+		return invalid("the user and the password must be UTF-8, and not empty")
+	}
+	c.cluster.SetLogin(user, password)
+	c.session.keep()
+	return nil
+}
+
 // Close ends all waits and the contexts of all holds with [ErrClosed]. When all work has returned and every [Held]
 // is released, it revokes the lease. Call it before the process exits, so that no lock stays taken for a TTL.
 //
-// It waits for at most [Config.Grace] plus [Config.Timeout]. After an error, the client is closed as well, and the
-// remaining locks are freed when the lease expires. Further calls return the same result.
+// It waits for at most [Config.Grace] plus [Config.Timeout]. If work still runs then, it returns [ErrStillHeld],
+// and the client keeps that lock until the work returns. Further calls return the same result.
 func (c *Client) Close() error {
 	return c.close()
 }
 
 func (c *Client) shutDown() error {
 	s := c.session
-	defer s.halt()
+	defer s.events.flush()
+	c.endStreams()
 	s.mu.Lock()
 	s.closed = true
 	for _, held := range s.holds {
@@ -77,16 +99,41 @@ func (c *Client) shutDown() error {
 	s.step(protocol.Close{})
 	s.mu.Unlock()
 
+	ended := make(chan error, 1)
+	go func() {
+		ctx := context.Background()
+		err := cmp.Or(
+			s.await(ctx, forever, func() bool { return len(s.holds) == 0 }),
+			s.await(ctx, c.config.Timeout, func() bool { return s.halted }),
+		)
+		s.halt()
+		ended <- cmp.Or(s.stopErr, err)
+	}()
+	var err error
 	select {
-	case err := <-s.stopped:
-		return err
+	case err = <-ended:
 	case <-time.After(c.config.Grace + c.config.Timeout):
+		err = cmp.Or(s.outage(), ErrUnavailable)
 	}
-	outage := s.outage()
+	if err == nil {
+		return nil
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, held := range s.holds {
-		return fmt.Errorf("holdfast: %q was not released, and stays taken until the lease expires", held.name())
+		return fmt.Errorf("%w: %q stays taken until its work returns", ErrStillHeld, held.name())
 	}
-	return errors.Join(errors.New("holdfast: the lease was not revoked, and expires by itself"), outage)
+	return errors.Join(errors.New("holdfast: the lease was not revoked, and expires by itself"), err)
+}
+
+// follow runs once again and again, until ctx ends, the client is closed, or an error does not pass.
+func (c *Client) follow(ctx context.Context, once func(ctx context.Context, generation int) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(c.closing, cancel)()
+	err := c.cluster.Repeat(ctx, func(generation int) error { return once(ctx, generation) })
+	if err == context.Canceled && c.closing.Err() != nil {
+		return ErrClosed
+	}
+	return fromCall(err)
 }

@@ -51,6 +51,11 @@ func startMember(t *testing.T, others http.HandlerFunc) *member {
 
 func (m *member) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/grpc")
+	if r.Header.Get("Holdfast-Cluster") == "?" {
+		w.Header().Set("Holdfast-Cluster", "1-1")
+		w.Header().Set("Grpc-Status", "9")
+		return
+	}
 	if r.URL.Path != wire.SessionMethod {
 		m.others(w, r)
 		return

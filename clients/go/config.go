@@ -52,7 +52,8 @@ type Config struct {
 	// Timeout is how long calls that do not wait for a lock keep trying members. The default is 5 s.
 	Timeout time.Duration
 
-	// Logger, if set, gets a warning for each failure of the session's stream.
+	// Logger gets the client's events, each with its name in the attribute "event". Without one, lost locks and
+	// mistakes such as a stray endpoint go to [slog.Default], and the rest nowhere.
 	Logger *slog.Logger `json:"-"`
 
 	// err is what FromEnv could not parse.
@@ -128,11 +129,15 @@ func (c Config) completed() (Config, error) {
 	c.Grace = cmp.Or(c.Grace, c.TTL/5)
 	c.DialTimeout = cmp.Or(c.DialTimeout, 2*time.Second)
 	c.Timeout = cmp.Or(c.Timeout, 5*time.Second)
-	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	if c.Grace > c.TTL/2 {
 		return c, fmt.Errorf("a grace of %v needs a TTL of at least twice as much, not %v", c.Grace, c.TTL)
 	}
 	return c, nil
+}
+
+// patience is how long one member may take, so that a call has time to try another.
+func (c Config) patience() time.Duration {
+	return max(c.Timeout/5*2, 2*time.Second)
 }
 
 func defaultOwner() string {

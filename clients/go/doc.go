@@ -1,4 +1,4 @@
-// Package holdfast takes locks, semaphores and leaderships in a Holdfast cluster.
+// Package holdfast takes locks, semaphores and leaderships in a Holdfast cluster, and keeps configuration there.
 //
 //	hf, err := holdfast.Connect(ctx, holdfast.FromEnv())
 //	if err != nil {

@@ -1,7 +1,6 @@
 package holdfast
 
 import (
-	"cmp"
 	"context"
 	"iter"
 
@@ -26,7 +25,7 @@ func (c *Client) Election(name, value string) Election {
 // its cause. When work has returned, Lead discards its result and campaigns again, behind the other candidates.
 //
 // If work returns for any other reason, Lead resigns and returns its result. Lead also returns when ctx ends, when
-// the client is closed, and when the cluster refuses the candidacy. It outlasts outages.
+// the client is closed, and when the cluster refuses the candidacy. It outlasts outages and alarms.
 func (e Election) Lead(ctx context.Context, work Work) error {
 	return e.lock.repeat(ctx, work)
 }
@@ -47,23 +46,30 @@ type Leader struct {
 //	for leader, err := range hf.Observe(ctx, "scheduler") {
 func (c *Client) Observe(ctx context.Context, name string) iter.Seq2[Leader, error] {
 	return func(yield func(Leader, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
 		var revision int64
-		var malformed error
-		last := Leader{Term: -1}
-		request := func() []byte { return wire.EncodeObserve(name, revision) }
-		err := c.cluster.Follow(ctx, wire.ObserveMethod, request, func(message []byte) bool {
-			observed, known, err := wire.DecodeObserve(message)
-			if malformed = err; err != nil || !known {
+		last, known, wanted := Leader{Term: -1}, 0, true
+		receive := func(message []byte) bool {
+			observed, isState, err := wire.DecodeObserve(message)
+			if err != nil || !isState {
 				return err == nil
 			}
-			revision = max(revision, observed.Revision)
-			if observed.Term == last.Term && observed.Value == last.Value {
-				return true
+			if revision = observed.Revision; observed.Term != last.Term || observed.Value != last.Value {
+				last = Leader{Term: observed.Term, Value: observed.Value, Owner: observed.Owner}
+				if wanted = yield(last, nil); !wanted {
+					cancel()
+				}
 			}
-			last = Leader{Term: observed.Term, Value: observed.Value, Owner: observed.Owner}
-			return yield(last, nil)
+			return wanted
+		}
+		err := c.follow(ctx, func(ctx context.Context, generation int) error {
+			if generation != known {
+				revision, known = 0, generation
+			}
+			return c.cluster.Stream(ctx, generation, wire.ObserveMethod, wire.EncodeObserve(name, revision), receive)
 		})
-		if err := cmp.Or(malformed, fromCall(err)); err != nil {
+		if wanted {
 			yield(Leader{}, err)
 		}
 	}

@@ -21,8 +21,12 @@ var (
 	ErrReleased = errors.New("holdfast: the lock is released")
 	// ErrStale means that a fenced call has changed nothing, because the lock is not held any more.
 	ErrStale = errors.New("holdfast: stale fencing token")
-	// ErrUnavailable means that no member has completed a call in time. A write may still take effect.
+	// ErrUnavailable means that no member has completed a call in time.
 	ErrUnavailable = errors.New("holdfast: the cluster is unavailable")
+	// ErrOutcomeUnknown is the [ErrUnavailable] of a write that was sent: it may have taken effect, or may still do so.
+	ErrOutcomeUnknown = fmt.Errorf("%w: the write may or may not take effect", ErrUnavailable)
+	// ErrStillHeld means that [Client.Close] has waited in vain for work, which keeps its lock until it returns.
+	ErrStillHeld = errors.New("holdfast: a lock was not released")
 	// ErrUnauthenticated means that a login is missing or wrong.
 	ErrUnauthenticated = errors.New("holdfast: not logged in")
 	// ErrDenied means that the user lacks a permission. A lock needs read and write on the prefix NAME/.
@@ -36,6 +40,9 @@ var (
 	// ErrClosed means that [Client.Close] was called.
 	ErrClosed = errors.New("holdfast: the client is closed")
 )
+
+// errAlarm is an ErrRefused that loops outlast.
+var errAlarm = fmt.Errorf("%w", ErrRefused)
 
 // A BusyError is an [ErrBusy] with details.
 type BusyError struct {
@@ -95,6 +102,8 @@ func fromRefusal(name string, refused wire.Refused) error {
 		kind = ErrInvalid
 	case wire.ReasonTooManyRequests:
 		kind = ErrUnavailable
+	case wire.ReasonNoSpace, wire.ReasonCorrupt:
+		kind = errAlarm
 	case wire.ReasonUnauthenticated:
 		kind = ErrUnauthenticated
 	case wire.ReasonPermissionDenied:
@@ -114,6 +123,8 @@ func fromCall(err error) error {
 	}
 	kind := ErrRefused
 	switch {
+	case failure.InDoubt:
+		kind = ErrOutcomeUnknown
 	case failure.Transient():
 		kind = ErrUnavailable
 	case failure.Code == rpc.Unauthenticated:
@@ -127,5 +138,5 @@ func fromCall(err error) error {
 	case failure.Stale():
 		kind = ErrStale
 	}
-	return fmt.Errorf("%w: %v", kind, failure)
+	return fmt.Errorf("%w: %w", kind, failure)
 }

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/rpc"
@@ -16,30 +17,26 @@ import (
 
 // Get reads a key if the lock is still held at that moment, and fails with [ErrStale] otherwise.
 func (h *Held) Get(ctx context.Context, key string) (value string, found bool, err error) {
-	response, err := h.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(key), ReadOnly: true})
-	if err != nil {
-		return "", false, err
-	}
-	return wire.DecodeGet(response)
+	return get(ctx, h.fenced, key)
 }
 
 // Put writes a key if the lock is still held when the cluster applies the write, and fails with [ErrStale] otherwise.
 // Any holder passes, also of a read lock or a semaphore.
 //
-// A write whose outcome is unknown is not repeated, and fails with [ErrUnavailable]. Cancelled work can still save its
+// A write whose outcome is unknown is not repeated, and fails with [ErrOutcomeUnknown]. Cancelled work can still save its
 // state during [Config.Grace], with a context from [context.WithoutCancel].
 func (h *Held) Put(ctx context.Context, key, value string) error {
-	_, err := h.fenced(ctx, rpc.Call{Method: wire.PutMethod, Request: wire.EncodePut(key, value)})
-	return err
+	return h.lock.client.put(ctx, h.fenced, key, value)
 }
 
 // Delete deletes a key as [Held.Put] writes one, and reports whether it existed.
 func (h *Held) Delete(ctx context.Context, key string) (existed bool, err error) {
-	response, err := h.fenced(ctx, rpc.Call{Method: wire.DeleteMethod, Request: wire.EncodeDelete(key)})
-	if err != nil {
-		return false, err
-	}
-	return wire.DecodeDelete(response)
+	return h.lock.client.delete(ctx, h.fenced, key)
+}
+
+// Transact is [Client.Transact], fenced like [Held.Put].
+func (h *Held) Transact(ctx context.Context, txn Txn) (applied bool, err error) {
+	return h.lock.client.transact(ctx, h.fenced, txn)
 }
 
 // Proclaim changes the value that observers see of this leader, until the end of its term. It fails like [Held.Put].
@@ -85,11 +82,19 @@ func fence(name string, token int64, shared bool) (key, value string) {
 // call makes a call that depends on the token. A refusal proves the loss, which the stream may not have reported yet.
 func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, error) {
 	s := h.lock.client.session
-	s.mu.Lock()
-	released := h.released
-	s.mu.Unlock()
-	if released {
-		return nil, nil, fmt.Errorf("%w: %q is released", ErrStale, h.name())
+	call.Check = func() error {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.step(protocol.Tick{})
+		// Another cluster may have given the same token to another holder.
+		_, generation := s.cluster.Home()
+		if h.released || generation != h.generation || !h.writesUntil.IsZero() && time.Until(h.writesUntil) <= 0 {
+			return fmt.Errorf("%w: %q is released or lost", ErrStale, h.name())
+		}
+		return nil
+	}
+	if err := call.Check(); err != nil {
+		return nil, nil, err
 	}
 	response, metadata, err := s.cluster.Call(ctx, call)
 	if err = fromCall(err); errors.Is(err, ErrStale) {

@@ -5,10 +5,13 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"iter"
+	"log/slog"
 	"slices"
 	"strconv"
 	"sync"
+	"time"
 
 	"holdfast.invalid/holdfast/internal/wire"
 )
@@ -18,6 +21,8 @@ const (
 	// maxShards leaves one of a session's 10,000 places for the membership.
 	maxShards = 9999
 )
+
+var errHung = errors.New("the work of a shard outlasts its lock: leaving the group until it returns")
 
 // A Group describes the membership of this process in a group. Members in other languages can be in the same one.
 // A group has at most 1,000 members.
@@ -39,6 +44,7 @@ func (c *Client) Group(name, member string) Group {
 
 // Join is a member for as long as the loop runs, and joins again after a loss. It yields the sorted ids of all
 // members, and then each change. An error is the last item: that of ctx, [ErrClosed], or a refusal.
+// A member is given shards, so use [Client.Members] to look at a group that has them.
 //
 //	for members, err := range hf.Group("crawlers", host).Join(ctx) {
 func (g Group) Join(ctx context.Context) iter.Seq2[[]string, error] {
@@ -65,20 +71,34 @@ func (g Group) Join(ctx context.Context) iter.Seq2[[]string, error] {
 	}
 }
 
-// watch reports the members until changed returns false.
+// watch reports the members until ctx ends, which it must have when changed returns false.
 func (g Group) watch(ctx context.Context, changed func(members []string) bool) error {
-	var malformed error
-	request := func() []byte { return wire.EncodeWatch(g.membership.wants[0].Name) }
-	err := g.membership.client.cluster.Follow(ctx, wire.WatchMethod, request, func(message []byte) bool {
-		values, hasLock, err := wire.DecodeWatch(message)
-		if malformed = err; err != nil || !hasLock {
-			return err == nil
-		}
-		values = slices.DeleteFunc(values, func(value string) bool { return value == "" })
-		slices.Sort(values)
-		return changed(slices.Compact(values))
+	c, own := g.membership.client, g.membership.wants[0]
+	return c.follow(ctx, func(ctx context.Context, generation int) (mismatch error) {
+		err := c.cluster.Stream(ctx, generation, wire.WatchMethod, wire.EncodeWatch(own.Name), func(message []byte) bool {
+			lock, hasLock, err := wire.DecodeLock(message)
+			if err != nil || !hasLock {
+				return err == nil
+			}
+			at := slices.IndexFunc(lock.Holders, func(place wire.Place) bool { return place.Weight > 1 })
+			if own.Weight > 1 && at >= 0 && lock.Holders[at].Weight != own.Weight {
+				const text = "the member %q of the group %q has %d shards, not %d: stop all members to change that"
+				mismatch = invalid(text, lock.Holders[at].Value, g.name, lock.Holders[at].Weight-1, own.Weight-1)
+			}
+			return mismatch == nil && changed(memberIDs(lock.Holders))
+		})
+		return cmp.Or(mismatch, err)
 	})
-	return cmp.Or(malformed, fromCall(err))
+}
+
+func memberIDs(holders []wire.Place) (ids []string) {
+	for _, holder := range holders {
+		if holder.Value != "" {
+			ids = append(ids, holder.Value)
+		}
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }
 
 // Shards joins the group, and shares the shards 0 to count - 1 with its other members, which must use the same count.
@@ -89,10 +109,23 @@ func (g Group) watch(ctx context.Context, changed func(members []string) bool) e
 // In both cases its result is discarded. If it returns nil by itself, the shard rests until it moves.
 //
 // Shards returns, after all work has, when ctx ends, when work fails, when the client is closed, or after a refusal.
+// It returns [ErrInvalid] if an older member has another count.
 func (g Group) Shards(ctx context.Context, count int, work func(ctx context.Context, shard int, h *Held) error) error {
 	if count < 1 || count > maxShards {
 		return invalid("there are %d shards, but there must be 1 to %d", count, maxShards)
 	}
+	// The weight of a membership announces its count.
+	g.membership = g.membership.Weight(count + 1)
+	for {
+		if err := g.share(ctx, count, work); err != errHung {
+			return err
+		}
+	}
+}
+
+// share is one membership of Shards. Work that outlasts its lock ends it, so that other members take the shards.
+func (g Group) share(ctx context.Context, count int, work func(ctx context.Context, shard int, h *Held) error) error {
+	c := g.membership.client
 	var running sync.WaitGroup
 	defer running.Wait()
 	ctx, stop := context.WithCancel(ctx)
@@ -103,8 +136,22 @@ func (g Group) Shards(ctx context.Context, count int, work func(ctx context.Cont
 		running.Add(1)
 		go func() {
 			defer running.Done()
-			lock := g.membership.client.Lock(g.name + "/shard-" + strconv.Itoa(shard))
-			err := lock.repeat(ctx, func(ctx context.Context, h *Held) error { return work(ctx, shard, h) })
+			lock := c.Lock(g.name + "/shard-" + strconv.Itoa(shard))
+			err := lock.repeat(ctx, func(working context.Context, h *Held) error {
+				returned := make(chan struct{})
+				defer close(returned)
+				h.OnLost(func(error) {
+					select {
+					case <-returned:
+					case <-ctx.Done():
+					case <-time.After(max(c.config.Grace, time.Second)):
+						c.session.events.report(slog.LevelError, "hung", errHung.Error(), "lock", h.name())
+						offer(failed, errHung)
+						stop()
+					}
+				})
+				return work(working, shard, h)
+			})
 			if err != nil && ctx.Err() == nil {
 				offer(failed, err)
 				stop()

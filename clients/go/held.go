@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/wire"
@@ -39,6 +40,10 @@ type Held struct {
 	granted, released, yielded bool
 	// err is why the wait has failed or the hold has ended, other than by its release.
 	err error
+	// generation is that of the cluster at the grant. writesUntil is set at a loss.
+	generation  int
+	writesUntil time.Time
+	onLost      []func(error)
 	// downgrade is closed when a downgrade has ended, with downgradeErr.
 	downgrade    chan struct{}
 	downgradeErr error
@@ -115,6 +120,26 @@ func (h *Held) Release() error {
 		s.release(h)
 	}
 	return h.err
+}
+
+// WaitReleased waits until the cluster has carried out the release, so that other processes can find the lock free.
+// Call it after [Held.Release] or [Lock.Do]. It fails with [ErrUnavailable] after [Config.Timeout].
+func (h *Held) WaitReleased(ctx context.Context) error {
+	s := h.lock.client.session
+	return s.await(ctx, s.config.Timeout, func() bool { return !s.machine.Placed(h.handle) })
+}
+
+// OnLost calls abort in a goroutine of its own, with the result of [Held.Err], if the hold ends before its release.
+// Use it for work that takes no context.
+func (h *Held) OnLost(abort func(error)) {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if h.err != nil {
+		go abort(h.err)
+	} else {
+		h.onLost = append(h.onLost, abort)
+	}
 }
 
 // Asked delivers other clients' requests to release the lock. The holder decides. While one request is unread,
@@ -221,6 +246,9 @@ func (h *Held) end(err error) {
 	if h.err == nil && !h.released {
 		h.err = err
 		h.cancel(err)
+		for _, abort := range h.onLost {
+			go abort(err)
+		}
 		h.endDowngrade(err)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -17,9 +16,11 @@ const (
 	maxNames = 16
 	// maxRequestBytes bounds the names and values of one request, below the size at which a member ends the stream.
 	maxRequestBytes = 1 << 20
-	// overloadPause is how long a loop waits after a member has refused it for overload.
+	// overloadPause is how long a loop waits after a member has refused it for overload or an alarm.
 	overloadPause = 250 * time.Millisecond
-	forever       = time.Duration(math.MaxInt64)
+	// Even a shorter wait lasts for minAnswer if the cluster has not said yet whether the lock is busy.
+	minAnswer = time.Second
+	forever   = time.Duration(math.MaxInt64)
 )
 
 // Work runs under a lock. It must return soon after ctx ends.
@@ -146,7 +147,7 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 	select {
 	case <-held.settled:
 	case <-timeout:
-		why = cmp.Or(s.outage(), l.timedOut())
+		why = l.timedOut(ctx, held)
 	case <-ctx.Done():
 	}
 	cancelled := ctx.Err()
@@ -165,11 +166,12 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 	return held, nil
 }
 
-func (l Lock) timedOut() error {
-	if l.wait == 0 {
-		return fmt.Errorf("%w: the try for %q was not answered in time", ErrUnavailable, l.wants[0].Name)
-	}
-	return &BusyError{Name: l.wants[0].Name}
+// timedOut returns the error of a wait whose time is over. A lock is busy only if the cluster has said so.
+func (l Lock) timedOut(ctx context.Context, held *Held) error {
+	s := l.client.session
+	answered := func() bool { return s.machine.Queued(held.handle) || held.granted || held.err != nil }
+	err := s.await(ctx, minAnswer-cmp.Or(l.wait, minAnswer), answered)
+	return cmp.Or[error](s.outage(), err, &BusyError{Name: held.name()})
 }
 
 func (l Lock) check() error {
@@ -203,7 +205,7 @@ func (l Lock) repeat(ctx context.Context, work Work) error {
 			if err := held.run(work); !held.interrupted() {
 				return err
 			}
-		case errors.Is(err, ErrUnavailable):
+		case errors.Is(err, ErrUnavailable), errors.Is(err, errAlarm):
 			select {
 			case <-time.After(overloadPause):
 			case <-ctx.Done():

@@ -1,9 +1,13 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -15,17 +19,17 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-var errSilent = errors.New("no answer in time")
-
 // A session connects the protocol's machine to the clock, the network and the callers. Each of them steps the machine
 // itself, under mu. No action blocks or runs code of the application.
 type session struct {
 	config  Config
 	cluster *rpc.Cluster
-	// opened gets the result of Connect, and stopped that of Close.
-	opened, stopped chan error
-	started         time.Time
-	streams         sync.WaitGroup
+	events  events
+	logsAll bool
+	// opened gets the result of Connect.
+	opened  chan error
+	started time.Time
+	streams sync.WaitGroup
 
 	mu      sync.Mutex
 	machine *protocol.Machine
@@ -33,14 +37,21 @@ type session struct {
 	holds      map[protocol.Handle]*Held
 	lastHandle protocol.Handle
 	// stream is nil between two streams. It is, or the next one will be, a stream to member.
-	stream *stream
-	member int
+	stream   *stream
+	member   int
+	endpoint string
 	// failures has each member's latest failure since a stream was last attached.
-	failures []*rpc.Error
+	failures map[string]*rpc.Error
 	timer    *time.Timer
 	tickAt   time.Duration
 	// closed refuses new acquisitions, and halted all steps.
 	closed, halted bool
+	// stopErr is why the machine has stopped without revoking the lease.
+	stopErr error
+	// stepped, if set, is closed after the next step.
+	stepped chan struct{}
+	// highest is the greatest token so far, and highestBefore that of the earlier sessions.
+	highest, highestBefore int64
 }
 
 type stream struct {
@@ -48,20 +59,34 @@ type stream struct {
 	cancel context.CancelCauseFunc
 }
 
-func startSession(config Config, cluster *rpc.Cluster) *session {
-	settings := protocol.Settings{
-		Owner: config.Owner, TTL: config.TTL, Grace: config.Grace, Watchdog: config.Watchdog,
-		Endpoints: len(config.Endpoints),
-	}
+func startSession(config Config) (*session, error) {
 	s := &session{
 		config:   config,
-		cluster:  cluster,
+		events:   events{logger: config.Logger},
 		opened:   make(chan error, 1),
-		stopped:  make(chan error, 1),
 		started:  time.Now(),
-		machine:  protocol.New(settings),
 		holds:    map[protocol.Handle]*Held{},
-		failures: make([]*rpc.Error, cluster.Size()),
+		failures: map[string]*rpc.Error{},
+	}
+	s.logsAll = config.Logger != nil && config.Logger.Enabled(context.Background(), slog.LevelDebug)
+	s.machine = protocol.New(protocol.Settings{
+		Owner: config.Owner, TTL: config.TTL, Grace: config.Grace, Watchdog: config.Watchdog,
+		Endpoints: len(config.Endpoints), Patience: config.patience(), Jitter: rand.Float64(),
+	})
+	var err error
+	s.cluster, err = rpc.New(rpc.Options{
+		Endpoints:   config.Endpoints,
+		TLS:         rpc.TLS{Base: config.TLS, CACert: config.CACert, Cert: config.Cert, Key: config.Key},
+		User:        config.User,
+		Password:    config.Password,
+		DialTimeout: config.DialTimeout,
+		Timeout:     config.Timeout,
+		Patience:    config.patience(),
+		HasHolds:    s.hasHolds,
+		Warn:        s.events.warn,
+	})
+	if err != nil {
+		return nil, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -71,7 +96,58 @@ func startSession(config Config, cluster *rpc.Cluster) *session {
 		s.tickAt = 0
 		s.step(protocol.Tick{})
 	})
-	return s
+	return s, nil
+}
+
+func (s *session) hasHolds() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, held := range s.holds {
+		if held.granted && held.err == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// keep opens a session, and another whenever it ends.
+func (s *session) keep() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.step(protocol.Keep{Endpoints: s.cluster.Size()})
+}
+
+// await waits for a condition, which it tests with mu after each step. It fails with the error of ctx, with ErrClosed,
+// or with ErrUnavailable after the limit.
+func (s *session) await(ctx context.Context, limit time.Duration, condition func() bool) error {
+	for timeout := time.After(limit); ; {
+		s.mu.Lock()
+		if s.stepped == nil {
+			s.stepped = make(chan struct{})
+		}
+		met, halted, stepped := condition(), s.halted, s.stepped
+		s.mu.Unlock()
+		if met {
+			return nil
+		} else if halted {
+			return ErrClosed
+		}
+		select {
+		case <-stepped:
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-timeout:
+			return cmp.Or(s.outage(), fmt.Errorf("%w: %w", ErrUnavailable, rpc.ErrSilent))
+		}
+	}
+}
+
+// wakeAwaiting needs mu.
+func (s *session) wakeAwaiting() {
+	if s.stepped != nil {
+		close(s.stepped)
+		s.stepped = nil
+	}
 }
 
 // step needs mu.
@@ -83,6 +159,7 @@ func (s *session) step(event protocol.Event) {
 	for _, action := range s.machine.Step(now, event) {
 		s.perform(action)
 	}
+	s.wakeAwaiting()
 	if next := s.machine.NextTick(); !s.halted && (s.tickAt == 0 || next < s.tickAt) {
 		s.tickAt = next
 		s.timer.Reset(next - now)
@@ -94,16 +171,20 @@ func (s *session) perform(action protocol.Action) {
 	case protocol.Dial:
 		ctx, cancel := context.WithCancelCause(context.Background())
 		s.stream = &stream{rpc.NewOutbox(action.First.Encode()), cancel}
+		_, opens := action.First.(wire.Open)
+		if s.endpoint = s.cluster.Endpoint(s.member); opens {
+			s.highestBefore = s.highest
+		}
 		s.streams.Add(1)
-		go s.run(ctx, s.stream, s.member)
+		go s.run(ctx, s.stream, s.member, opens)
 	case protocol.Hangup:
 		if action.Silent {
-			s.stream.cancel(errSilent)
+			s.stream.cancel(rpc.ErrSilent)
 			s.failed(&rpc.Error{
-				Endpoint: s.cluster.Endpoint(s.member),
+				Endpoint: s.endpoint,
 				Code:     rpc.Unavailable,
-				Message:  errSilent.Error(),
-				Cause:    errSilent,
+				Message:  rpc.ErrSilent.Error(),
+				Cause:    rpc.ErrSilent,
 			})
 		}
 		s.stream.cancel(nil)
@@ -112,29 +193,33 @@ func (s *session) perform(action protocol.Action) {
 		s.stream.outbox.Send(action.Request.Encode())
 	case protocol.Ready:
 		clear(s.failures)
+		s.events.note(slog.LevelInfo, "connected", "the session is attached", "endpoint", s.endpoint)
 		offer(s.opened, nil)
 	case protocol.Grant:
-		s.holds[action.Handle].grant(action.Granted)
+		s.granted(s.holds[action.Handle], action.Granted)
 	case protocol.Fail:
 		s.holds[action.Handle].fail(action.Why)
 		delete(s.holds, action.Handle)
 	case protocol.Lose:
 		held := s.holds[action.Handle]
 		held.end(fromLost(held.name(), action.Lost))
+		if held.writesUntil = time.Now(); action.Lost.Cause == wire.CauseUnconfirmed {
+			held.writesUntil = held.writesUntil.Add(s.config.Grace)
+		}
+		s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
 	case protocol.Ask:
 		s.holds[action.Handle].ask(Ask{By: action.Asked.By, Reason: action.Asked.Reason})
 	case protocol.Downgraded:
 		s.holds[action.Handle].downgraded(action.Refused)
 	case protocol.Stop:
-		s.halted = true
-		s.stopped <- action.Err
+		s.halted, s.stopErr = true, action.Err
 	}
 }
 
 // run is the goroutine of one stream.
-func (s *session) run(ctx context.Context, own *stream, member int) {
+func (s *session) run(ctx context.Context, own *stream, member int, opens bool) {
 	defer s.streams.Done()
-	failure := s.cluster.Session(ctx, member, own.outbox, func(message []byte) error {
+	failure := s.cluster.Session(ctx, member, opens, own.outbox, func(message []byte) error {
 		response, err := wire.DecodeResponse(message)
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -143,28 +228,33 @@ func (s *session) run(ctx context.Context, own *stream, member int) {
 		}
 		return err
 	})
-	var cause error
 	s.mu.Lock()
+	defer s.mu.Unlock()
 	if s.stream == own {
-		cause = errors.New(failure.Message)
 		s.step(s.failed(failure))
-	} else if context.Cause(ctx) == errSilent {
-		cause = errSilent
 	}
-	s.mu.Unlock()
-	if cause != nil {
-		s.config.Logger.Warn("holdfast: the session's stream has failed", "endpoint", failure.Endpoint, "error", cause)
+}
+
+// granted starts the work of a hold, and warns if its token is not above those of earlier sessions.
+func (s *session) granted(held *Held, granted wire.Granted) {
+	if granted.Token <= s.highestBefore {
+		const text = "tokens have gone back from %d to %d: reset the fences outside Holdfast, which would refuse the new holders"
+		s.events.report(slog.LevelError, "tokens_went_back", fmt.Sprintf(text, s.highestBefore, granted.Token))
+		s.highest, s.highestBefore = 0, 0
+	}
+	s.highest = max(s.highest, granted.Token)
+	_, held.generation = s.cluster.Home()
+	if held.grant(granted); s.logsAll {
+		s.events.note(slog.LevelDebug, "granted", "a lock is granted", "lock", held.name(), "token", held.Token)
 	}
 }
 
 // failed records the failure of the current stream, chooses the next member, and returns the event for the machine.
 func (s *session) failed(failure *rpc.Error) protocol.Broken {
 	broken := protocol.Broken{Err: fromCall(failure)}
-	repeated := s.failures[s.member] != nil
-	s.failures[s.member] = failure
-	if failure.Cause != nil {
-		s.cluster.Avoid(s.member)
-	}
+	repeated := s.failures[s.endpoint] != nil
+	s.failures[s.endpoint] = failure
+	s.events.note(slog.LevelWarn, "disconnected", "the session's stream has failed", "endpoint", s.endpoint, "error", failure.Message)
 	switch {
 	case failure.Reason == "SESSION_ENDED":
 		broken.Fault = protocol.SessionEnded
@@ -172,11 +262,11 @@ func (s *session) failed(failure *rpc.Error) protocol.Broken {
 		broken.Fault = protocol.Rejected
 		offer(s.opened, broken.Err)
 	case !failure.Relogin || repeated:
-		s.member = (s.member + 1) % len(s.failures)
+		s.member++
 	}
 	mayRecover := func(failure *rpc.Error) bool { return !failure.Misconfigured() }
-	if !slices.Contains(s.failures, nil) &&
-		(time.Since(s.started) >= s.config.Timeout || !slices.ContainsFunc(s.failures, mayRecover)) {
+	if s.member >= s.cluster.Size() &&
+		(time.Since(s.started) >= s.config.Timeout || !slices.ContainsFunc(slices.Collect(maps.Values(s.failures)), mayRecover)) {
 		offer(s.opened, s.describeOutage())
 	}
 	return broken
@@ -194,10 +284,8 @@ func (s *session) outage() error {
 
 func (s *session) describeOutage() error {
 	var errs []error
-	for _, failure := range s.failures {
-		if failure != nil {
-			errs = append(errs, fromCall(failure))
-		}
+	for _, endpoint := range slices.Sorted(maps.Keys(s.failures)) {
+		errs = append(errs, fromCall(s.failures[endpoint]))
 	}
 	if errs == nil {
 		return fmt.Errorf("%w: %s has not answered", ErrUnavailable, s.cluster.Endpoint(s.member))
@@ -215,6 +303,9 @@ func (s *session) abandon(held *Held, why error) {
 func (s *session) release(held *Held) {
 	s.step(protocol.Release{Handle: held.handle})
 	delete(s.holds, held.handle)
+	if s.logsAll && held.granted {
+		s.events.note(slog.LevelDebug, "released", "a lock is released", "lock", held.name(), "token", held.Token)
+	}
 }
 
 // halt ends the timer, the stream and the connections.
@@ -222,6 +313,7 @@ func (s *session) halt() {
 	s.mu.Lock()
 	s.halted = true
 	s.timer.Stop()
+	s.wakeAwaiting()
 	if s.stream != nil {
 		s.stream.cancel(nil)
 		s.stream = nil

@@ -4,13 +4,16 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"log"
+	"log/slog"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -27,7 +30,10 @@ type command struct {
 	Name, Member, Owner, Key, Value string
 	TTL, Grace, Watchdog, Seconds   float64
 	Wait                            *float64
-	Linger                          bool
+	Timeout                         float64
+	Expected                        string
+	Expect, Changes                 map[string]*string
+	Linger, Quiet, Abort, Blocks    bool
 	Count                           int
 	Wants                           []struct {
 		Name, Kind string
@@ -98,11 +104,16 @@ func (d *driver) start(next command) {
 
 func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *holdfast.Held, done event) (err error) {
 	work := func(ctx context.Context, h *holdfast.Held) error { return d.work(ctx, c, nil, h) }
+	var keys keyCalls = hf
+	if held != nil {
+		keys = held
+	}
 	switch c.Do {
 	case "connect":
 		config := holdfast.FromEnv()
 		config.TTL, config.Grace, config.Watchdog = seconds(c.TTL), seconds(c.Grace), seconds(c.Watchdog)
-		config.Owner, config.Timeout = c.Owner, timeout
+		config.Owner, config.Timeout = c.Owner, cmp.Or(seconds(c.Timeout), timeout)
+		config.Logger = slog.New(logPrinter{slog.DiscardHandler, d, c.Blocks})
 		hf, err = holdfast.Connect(ctx, config)
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -134,15 +145,55 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 		}
 	case "valid":
 		done["valid"] = held.Valid()
+	case "watch":
+		for update, err := range hf.Watch(ctx, c.Key) {
+			if err != nil {
+				return err
+			}
+			d.print(c, "update", describe(update, c.Quiet))
+			time.Sleep(seconds(c.Seconds))
+			c.Seconds = 0
+		}
 	case "get":
 		var found bool
-		if done["value"], found, err = held.Get(ctx, c.Key); !found {
+		if done["value"], found, err = keys.Get(ctx, c.Key); !found {
 			done["value"] = nil
 		}
 	case "put":
-		err = held.Put(ctx, c.Key, c.Value)
+		err = keys.Put(ctx, c.Key, c.Value)
 	case "delete":
-		_, err = held.Delete(ctx, c.Key)
+		done["result"], err = keys.Delete(ctx, c.Key)
+	case "transact":
+		var txn holdfast.Txn
+		txn.Expect, txn.Absent = split(c.Expect)
+		txn.Put, txn.Delete = split(c.Changes)
+		done["result"], err = keys.Transact(ctx, txn)
+	case "compare_and_swap":
+		done["result"], err = hf.CompareAndSwap(ctx, c.Key, c.Expected, c.Value)
+	case "list":
+		values, err := hf.List(ctx, c.Key)
+		if done["count"] = len(values); !c.Quiet {
+			done["values"] = values
+		}
+		return err
+	case "publish":
+		err = hf.Publish(ctx, c.Key, c.Value)
+	case "queue":
+		queue, err := hf.Queue(ctx, c.Name)
+		done["holders"], done["waiters"] = owners(queue.Holders), owners(queue.Waiters)
+		return err
+	case "members":
+		members, err := hf.Members(ctx, c.Name)
+		done["result"] = append([]string{}, members...)
+		return err
+	case "status":
+		done["result"] = hf.Status().Connected
+	case "set_endpoints":
+		err = hf.SetEndpoints(strings.Split(c.Value, ",")...)
+	case "set_login":
+		err = hf.SetLogin(c.Name, c.Value)
+	case "wait_released":
+		err = held.WaitReleased(ctx)
 	case "proclaim":
 		err = held.Proclaim(ctx, c.Value)
 	case "downgrade":
@@ -159,6 +210,66 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 		err = fmt.Errorf("unknown command %q", c.Do)
 	}
 	return err
+}
+
+type keyCalls interface {
+	Get(context.Context, string) (string, bool, error)
+	Put(context.Context, string, string) error
+	Delete(context.Context, string) (bool, error)
+	Transact(context.Context, holdfast.Txn) (bool, error)
+}
+
+type logPrinter struct {
+	slog.Handler
+	driver *driver
+	blocks bool
+}
+
+func (logPrinter) Enabled(context.Context, slog.Level) bool { return true }
+
+func (p logPrinter) Handle(_ context.Context, record slog.Record) error {
+	name, text := "", record.Message
+	for attribute := range record.Attrs {
+		name, text = cmp.Or(name, attribute.Value.String()), text+" "+attribute.String()
+	}
+	if p.driver.print(&call{command: command{ID: "log"}}, name, event{"text": text}); p.blocks {
+		select {}
+	}
+	return nil
+}
+
+func split(values map[string]*string) (present map[string]string, absent []string) {
+	present = map[string]string{}
+	for key, value := range values {
+		if value == nil {
+			absent = append(absent, key)
+		} else {
+			present[key] = *value
+		}
+	}
+	return present, absent
+}
+
+func owners(contenders []holdfast.Contender) []string {
+	names := []string{}
+	for _, contender := range contenders {
+		names = append(names, contender.Owner)
+	}
+	return names
+}
+
+func describe(update holdfast.Update, quiet bool) event {
+	fields := event{"count": len(update.Values), "revision": update.Revision, "stale": update.Stale}
+	if !quiet {
+		changes := event{}
+		for _, change := range update.Changes {
+			if changes[change.Key] = change.Value; change.Deleted {
+				changes[change.Key] = nil
+			}
+		}
+		fields["values"], fields["changes"] = update.Values, changes
+	}
+	return fields
 }
 
 func lock(hf *holdfast.Client, c command) holdfast.Lock {
@@ -186,6 +297,9 @@ func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held)
 	d.mu.Lock()
 	c.held = h
 	d.mu.Unlock()
+	if c.Abort {
+		h.OnLost(func(error) { d.print(c, "aborted", event{}); select {} })
+	}
 	var places []event
 	for _, place := range h.Places {
 		places = append(places, event{"name": place.Name, "slot": place.Slot, "floor": place.Floor})
@@ -232,6 +346,8 @@ func kind(err error) string {
 		{"denied", holdfast.ErrDenied},
 		{"unauthenticated", holdfast.ErrUnauthenticated},
 		{"invalid", holdfast.ErrInvalid},
+		{"unknown", holdfast.ErrOutcomeUnknown},
+		{"held", holdfast.ErrStillHeld},
 		{"unavailable", holdfast.ErrUnavailable},
 	}
 	for _, kind := range kinds {

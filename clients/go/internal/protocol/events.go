@@ -38,6 +38,8 @@ type (
 		Fault Fault
 		Err   error
 	}
+	// Keep opens a session, and another whenever it ends. It also has the present number of endpoints.
+	Keep struct{ Endpoints int }
 	// Close ends the session as soon as all holds are released. It is answered by Stop.
 	Close struct{}
 )
@@ -106,6 +108,7 @@ func (Progress) event()  {}
 func (Stale) event()     {}
 func (Received) event()  {}
 func (Broken) event()    {}
+func (Keep) event()      {}
 func (Close) event()     {}
 
 func (Dial) action()       {}

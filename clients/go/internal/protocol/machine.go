@@ -28,11 +28,13 @@ const (
 	maxCrowdedWithWaiters = 2500 * time.Millisecond
 	// The time for an answer doubles after each round of silent members, at most maxDoublings times.
 	maxDoublings = 2
+	// While the application waits, a long TTL is renewed as often as the default one.
+	waitingPing = 10 * time.Second / 3
 	// maxSleep bounds the time until a suspension is noticed, because timers do not count it.
 	maxSleep = 250 * time.Millisecond
 )
 
-// Settings are fixed for the life of a machine.
+// Settings describe a session.
 type Settings struct {
 	Owner string
 	// TTL is a whole number of seconds.
@@ -41,6 +43,10 @@ type Settings struct {
 	Watchdog time.Duration
 	// Endpoints is the number of members that streams go to in turn.
 	Endpoints int
+	// Patience, if set, is how long a member may be silent while the application waits, however long the TTL is.
+	Patience time.Duration
+	// Jitter, from 0 to 1, spreads the attempts of different clients.
+	Jitter float64
 }
 
 type link int
@@ -87,7 +93,15 @@ type Machine struct {
 	// expired means that the time has ended all holds, and grants wait for a renewal.
 	expired bool
 
-	closing, closeSent bool
+	// leaving has the ids of the released requests that may still have places.
+	leaving map[uint64]Handle
+	// started counts the requests whose work has started.
+	started int
+	// expecting means that the application has been waiting since expectingSince, without any message.
+	expecting      bool
+	expectingSince time.Duration
+
+	kept, closing, closeSent bool
 }
 
 // New returns a machine that opens a session at its first step.
@@ -98,6 +112,7 @@ func New(settings Settings) *Machine {
 		link:     down,
 		requests: map[Handle]*request{},
 		byID:     map[uint64]*request{},
+		leaving:  map[uint64]Handle{},
 		expired:  true,
 	}
 }
@@ -126,12 +141,20 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 			m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "the cluster has refused its fencing token"})
 		}
 	case Received:
+		m.expecting = false
 		m.receive(event.Response)
 	case Broken:
 		m.broken(event)
+	case Keep:
+		m.kept, m.settings.Endpoints = true, event.Endpoints
+		m.wake()
 	case Close:
 		m.closing = true
 		m.wake()
+	}
+	waits := len(m.requests) > m.started || len(m.leaving) > 0 || m.lease == 0 || m.closing
+	if waits && !m.expecting && m.settings.Patience > 0 {
+		m.expecting, m.expectingSince = true, now
 	}
 	m.finishClosing()
 	m.keepAlive()
@@ -141,7 +164,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
 	next := m.now + maxSleep
-	for _, at := range [...]time.Duration{m.retryAt, m.silentAt(), m.renewalAt + m.ttl/3, m.cancelAt()} {
+	for _, at := range [...]time.Duration{m.retryAt, m.silentAt(), m.pingAt(), m.cancelAt()} {
 		if at > m.now {
 			next = min(next, at)
 		}
@@ -154,6 +177,14 @@ func (m *Machine) Attached() bool {
 	return m.link == up
 }
 
+// Lease returns that of the session while it is attached and confirmed, and otherwise 0.
+func (m *Machine) Lease() int64 {
+	if m.link != up || m.expired {
+		return 0
+	}
+	return m.lease
+}
+
 func (m *Machine) emit(action Action) {
 	m.actions = append(m.actions, action)
 }
@@ -162,10 +193,27 @@ func (m *Machine) cancelAt() time.Duration {
 	return m.until - min(m.settings.Grace, m.ttl/2)
 }
 
-// silentAt returns when the latest renewal is overdue. After an error, all clients of a lost member attach at once, and
+func (m *Machine) pingAt() time.Duration {
+	usual := m.renewalAt + m.ttl/3
+	if !m.expecting {
+		return usual
+	}
+	return min(usual, max(m.renewalAt+waitingPing, m.expectingSince+m.settings.Patience/2))
+}
+
+// silentAt returns when the member is given up. A long TTL must not keep a caller at a silent one.
+func (m *Machine) silentAt() time.Duration {
+	if !m.expecting || m.ttl/6 <= m.settings.Patience {
+		return m.overdueAt()
+	}
+	rounds := min(m.silences/max(m.settings.Endpoints, 1), 8)
+	return min(m.overdueAt(), max(m.renewalAt, m.expectingSince)+m.settings.Patience<<rounds)
+}
+
+// overdueAt returns when the latest renewal is overdue. After an error, all clients of a lost member attach at once, and
 // if they gave up early, their next attempts would keep the cluster overloaded. So such an Attach gets longer, as long
 // as enough time remains to pass a silent minority.
-func (m *Machine) silentAt() time.Duration {
+func (m *Machine) overdueAt() time.Duration {
 	usual := m.renewalAt + m.ttl/6
 	if m.expired {
 		// No hold is at risk, and a cluster that is always slower must still be reached.
@@ -205,7 +253,7 @@ func (m *Machine) keepAlive() {
 		m.silences++
 		m.retry(Hangup{Silent: true})
 	}
-	pingDue := m.link == up && !m.unanswered && m.now >= m.renewalAt+m.ttl/3
+	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
 	dialDue := m.link == down && m.now >= m.retryAt
 	if !pingDue && !dialDue {
 		return
@@ -304,7 +352,8 @@ func (m *Machine) retry(hangup Hangup) {
 	}
 	m.link, m.unanswered, m.retryAt = down, false, m.now
 	if m.failures > 0 {
-		m.retryAt += min(minBackoff<<min(m.failures-1, 10), maxBackoff, m.ttl/10)
+		pause := min(minBackoff<<min(m.failures-1, 10), maxBackoff, m.ttl/10)
+		m.retryAt += pause - time.Duration(float64(pause/2)*m.settings.Jitter)
 	}
 	m.failures++
 }
@@ -313,6 +362,10 @@ func (m *Machine) retry(hangup Hangup) {
 func (m *Machine) endSession() {
 	m.retry(Hangup{})
 	m.lease, m.link, m.expired = 0, idle, true
+	clear(m.leaving)
+	if m.kept {
+		m.wake()
+	}
 	for _, r := range m.inOrder() {
 		m.forgetID(r)
 		m.lose(r, wire.Lost{Cause: wire.CauseLeaseEnded, Reason: "its lease has expired or was revoked"})

@@ -28,6 +28,7 @@ type request struct {
 	// granted is the server's latest grant for id. A waiter has one while the lease is in doubt.
 	granted    *wire.Granted
 	progressAt time.Duration
+	queued     bool
 	// relaxing has the names whose downgrade is not confirmed yet.
 	relaxing []string
 }
@@ -36,6 +37,21 @@ type request struct {
 func (m *Machine) inOrder() []*request {
 	byAge := func(a, b *request) int { return cmp.Compare(a.Handle, b.Handle) }
 	return slices.SortedFunc(maps.Values(m.requests), byAge)
+}
+
+// Queued reports whether the cluster has said that an acquisition must wait.
+func (m *Machine) Queued(handle Handle) bool {
+	return m.requests[handle] != nil && m.requests[handle].queued
+}
+
+// Placed reports whether an acquisition may still have places.
+func (m *Machine) Placed(handle Handle) bool {
+	for _, leaving := range m.leaving {
+		if leaving == handle {
+			return true
+		}
+	}
+	return m.requests[handle] != nil && m.requests[handle].id != 0
 }
 
 func (m *Machine) acquire(acquire Acquire) {
@@ -77,6 +93,12 @@ func (m *Machine) release(handle Handle) {
 	if defect.On(defect.CancelWithoutLeave) && r.state == waiting {
 		m.forgetID(r)
 	}
+	if r.state != waiting {
+		m.started--
+	}
+	if r.id != 0 {
+		m.leaving[r.id] = handle
+	}
 	m.leave(r)
 	delete(m.requests, handle)
 }
@@ -91,6 +113,7 @@ func (m *Machine) fail(r *request, why any) {
 func (m *Machine) deliver(r *request) {
 	if r.state == waiting && r.granted != nil && m.link == up && !m.expired {
 		r.state, r.progressAt = holding, m.now
+		m.started++
 		m.emit(Grant{r.Handle, *r.granted})
 	}
 }
@@ -156,6 +179,7 @@ func (m *Machine) reconcile() {
 			m.enter(r)
 		}
 	}
+	maps.DeleteFunc(m.leaving, func(id uint64, _ Handle) bool { return !m.named[id] })
 	m.named = nil
 }
 
@@ -178,7 +202,11 @@ func (m *Machine) receive(response wire.Response) {
 			m.renewed()
 		}
 	case wire.Queued:
-		m.find(response.ID)
+		if r := m.find(response.ID); r != nil {
+			r.queued = true
+		}
+	case wire.Left:
+		delete(m.leaving, response.ID)
 	case wire.Granted:
 		if r := m.find(response.ID); r != nil {
 			m.granted(r, response)
@@ -227,6 +255,8 @@ func (m *Machine) refused(refused wire.Refused) {
 	case refused.Command == wire.CommandLeave && refused.Reason != wire.ReasonUnknownID:
 		// The place would block its queue for as long as the session lives. The next Attach names it.
 		m.retry(Hangup{})
+	case refused.Command == wire.CommandLeave:
+		delete(m.leaving, refused.ID)
 	case r == nil:
 	case refused.Command == wire.CommandEnter && r.state == waiting:
 		m.fail(r, refused)

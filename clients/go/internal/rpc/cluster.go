@@ -4,10 +4,10 @@
 package rpc
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"errors"
-	"net/http"
+	"net/netip"
 	"net/url"
 	"sync"
 	"time"
@@ -15,11 +15,8 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-// The pause between attempts doubles from minPause to maxPause.
-const (
-	minPause = 10 * time.Millisecond
-	maxPause = 500 * time.Millisecond
-)
+// ErrSilent is the cause with which a silent member is given up, also by the caller of Session.
+var ErrSilent = errors.New("no answer in time")
 
 var errStreamEnded = errors.New("the member has ended the stream")
 
@@ -28,193 +25,140 @@ type Options struct {
 	Endpoints      []string
 	TLS            TLS
 	User, Password string
-	// DialTimeout limits a connection and its handshake, Timeout a Call with all its attempts.
-	DialTimeout, Timeout time.Duration
+	// DialTimeout limits a connection and its handshake, Timeout a Call, and Patience one attempt of a read.
+	DialTimeout, Timeout, Patience time.Duration
+	// HasHolds reports whether work runs under a lock, which keeps the client from following a new cluster.
+	HasHolds func() bool
+	// Warn reports an event, and does not block.
+	Warn func(event, text string, attributes ...any)
 }
 
 // A Cluster is safe for concurrent use.
 type Cluster struct {
 	options Options
-	members []*url.URL
 	closed  context.Context
 	// Close ends all calls and connections.
 	Close context.CancelFunc
 
-	mu sync.Mutex
-	// shared is the connection to the member current.
-	shared  *conn
-	current int
-	// login is nil until one has succeeded, and after its token was refused.
-	login *login
-	// logins has the running ones, by member.
-	logins map[int]*login
+	mu      sync.Mutex
+	members []*url.URL
+	// A session stays with the login that has opened it.
+	login, sessionLogin *login
+
+	// shared is the connection of the calls, or nil. The next one goes to the member current.
+	shared     *conn
+	connecting *flight[*conn]
+	current    int
+
+	// resolved has the latest addresses of each host, and failed those that have failed, the latest last.
+	resolved map[string][]netip.AddrPort
+	failed   []netip.AddrPort
+
+	home       string
+	generation int
+	census     *flight[struct{}]
+	// absent has the members that have not answered at the start, and strays the reported clusters by host.
+	absent map[*url.URL]*Error
+	strays map[string]string
 }
 
 // New checks the endpoints and the TLS files. It does not connect.
 func New(options Options) (*Cluster, error) {
-	c := &Cluster{options: options, logins: map[int]*login{}}
-	for _, endpoint := range options.Endpoints {
-		member, err := parseEndpoint(endpoint, options.TLS)
-		if err == nil && member.Scheme == "https" {
-			_, err = options.TLS.config(member.Hostname())
-		}
-		if err != nil {
-			return nil, err
-		}
-		c.members = append(c.members, member)
+	c := &Cluster{options: options, resolved: map[string][]netip.AddrPort{}, strays: map[string]string{}}
+	if err := c.SetEndpoints(options.Endpoints); err != nil {
+		return nil, err
 	}
+	c.login = &login{user: options.User, password: options.Password}
+	c.sessionLogin = c.login
 	c.closed, c.Close = context.WithCancel(context.Background())
-	c.shared = c.newConn(0)
 	return c, nil
 }
 
-// Size returns the number of members.
-func (c *Cluster) Size() int { return len(c.members) }
-
-// Endpoint returns the URL of a member.
-func (c *Cluster) Endpoint(member int) string { return c.members[member].String() }
-
-// Session runs a Session stream until it fails, ctx ends or receive returns an error. It never returns nil.
-func (c *Cluster) Session(ctx context.Context, member int, outbox *Outbox, receive func([]byte) error) *Error {
-	conn := c.newConn(member)
-	defer conn.close()
-	defer outbox.Close()
-	// The transport does not notice the end of ctx while it waits for the outbox.
-	defer context.AfterFunc(ctx, conn.close)()
-	var err error
-	call := exchange{method: wire.SessionMethod, body: outbox, receive: func(message []byte) bool {
-		err = receive(message)
-		return err == nil
-	}}
-	if _, failure := c.authorized(ctx, member, conn, call); failure != nil {
-		return failure
+// SetEndpoints replaces the members for later connections.
+func (c *Cluster) SetEndpoints(endpoints []string) error {
+	if len(endpoints) == 0 {
+		return errors.New("give at least one endpoint")
 	}
-	if err == nil {
-		err = errStreamEnded
-	}
-	return broken(c.Endpoint(member), err)
-}
-
-// A Call is a request with one response.
-type Call struct {
-	Method   string
-	Metadata http.Header
-	Request  []byte
-	// ReadOnly calls are repeated after any transient failure. Others are repeated only if they had no effect,
-	// because an attempt that takes effect late could undo the caller's next write.
-	ReadOnly bool
-}
-
-// Call returns a response and its metadata. Its error is that of ctx, ErrClosed or an *Error.
-func (c *Cluster) Call(ctx context.Context, call Call) (response []byte, metadata http.Header, err error) {
-	limited, cancel := context.WithTimeout(ctx, c.options.Timeout)
-	defer cancel()
-	patience := c.options.Timeout
-	if call.ReadOnly {
-		patience /= 2
-	}
-	request := appendFrame(nil, call.Request)
-	keep := func(message []byte) bool { response = message; return true }
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
-		member, conn := c.connection()
-		attempt, cancel := context.WithTimeout(limited, patience)
-		once := exchange{call.Method, call.Metadata, bytes.NewReader(request), keep}
-		metadata, failure := c.authorized(attempt, member, conn, once)
-		cancel()
-		if failure == nil {
-			return response, metadata, nil
+	var members []*url.URL
+	for _, endpoint := range endpoints {
+		member, err := parseEndpoint(endpoint, c.options.TLS)
+		if err == nil && member.Scheme == "https" {
+			_, err = c.options.TLS.config(member.Hostname())
 		}
-		if err := c.giveUp(ctx, conn, failure); err != nil {
-			return nil, nil, err
-		}
-		if !call.ReadOnly && !failure.NoEffect {
-			failure.Message += "; the write may or may not take effect"
-			return nil, nil, failure
-		}
-		if !sleep(limited, pause) {
-			if err := ctx.Err(); err != nil {
-				return nil, nil, err
-			}
-			return nil, nil, failure
-		}
-	}
-}
-
-// Follow runs a stream of responses until receive returns false, and starts it again after transient failures,
-// each time with a new request. Its error is that of ctx, ErrClosed or an *Error.
-func (c *Cluster) Follow(ctx context.Context, method string, request func() []byte, receive func([]byte) bool) error {
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
-		member, conn := c.connection()
-		started, wanted := time.Now(), true
-		body := bytes.NewReader(appendFrame(nil, request()))
-		_, failure := c.authorized(ctx, member, conn, exchange{method, nil, body, func(message []byte) bool {
-			wanted = receive(message)
-			return wanted
-		}})
-		if !wanted {
-			return nil
-		}
-		if failure == nil {
-			failure = broken(c.Endpoint(member), errStreamEnded)
-		}
-		if err := c.giveUp(ctx, conn, failure); err != nil {
+		if err != nil {
 			return err
 		}
-		if time.Since(started) > maxPause {
-			pause = minPause
-		}
-		if !sleep(ctx, pause) {
-			return ctx.Err()
-		}
-	}
-}
-
-// giveUp returns the error that ends a call after a failure. If there is none, it prepares the next attempt.
-func (c *Cluster) giveUp(ctx context.Context, used *conn, failure *Error) error {
-	switch {
-	case ctx.Err() != nil:
-		return ctx.Err()
-	case c.closed.Err() != nil:
-		return ErrClosed
-	case !failure.Transient():
-		return failure
+		members = append(members, member)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	// A member that only sheds load keeps the connection, on which other calls are running.
-	if c.shared == used && !failure.Relogin && failure.Code != ResourceExhausted {
-		c.rotate()
+	if c.members = members; c.shared != nil {
+		c.shared.retire()
 	}
 	return nil
 }
 
-// Avoid moves the calls away from a member that does not answer.
-func (c *Cluster) Avoid(member int) {
+// SetLogin replaces the credentials for later logins.
+func (c *Cluster) SetLogin(user, password string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.current == member {
-		c.rotate()
+	if c.login.user != user {
+		c.login = &login{user: user}
 	}
+	c.login.mu.Lock()
+	defer c.login.mu.Unlock()
+	c.login.password = password
 }
 
-func (c *Cluster) rotate() {
-	c.shared.close()
-	c.current = (c.current + 1) % len(c.members)
-	c.shared = c.newConn(c.current)
-}
-
-func (c *Cluster) connection() (int, *conn) {
+// Size returns the number of members.
+func (c *Cluster) Size() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.current, c.shared
+	return len(c.members)
 }
 
-// sleep reports whether the pause has passed before ctx ended.
-func sleep(ctx context.Context, pause time.Duration) bool {
-	select {
-	case <-time.After(pause):
-		return true
-	case <-ctx.Done():
-		return false
+// Endpoint returns the URL of a member. Their numbers wrap around.
+func (c *Cluster) Endpoint(member int) string { return c.member(member).String() }
+
+func (c *Cluster) member(number int) *url.URL {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.members[number%len(c.members)]
+}
+
+// Session runs a Session stream until it fails, ctx ends or receive returns an error. It never returns nil.
+func (c *Cluster) Session(ctx context.Context, member int, opens bool, outbox *Outbox, receive func([]byte) error) *Error {
+	defer outbox.Close()
+	conn, failure := c.connect(ctx, c.member(member))
+	if failure != nil {
+		return failure
 	}
+	defer conn.retire()
+	// Now, because the next stream may start before this one has ended.
+	c.avoid(conn.address)
+	c.mu.Lock()
+	if opens || c.sessionLogin.user == "" {
+		c.sessionLogin = c.login
+	}
+	login := c.sessionLogin
+	c.current = member
+	c.mu.Unlock()
+
+	var err error
+	_, failure = login.run(ctx, conn, exchange{method: wire.SessionMethod, body: outbox, receive: func(message []byte) bool {
+		err = receive(message)
+		return err == nil
+	}})
+	failure = cmp.Or(failure, broken(conn.url.String(), cmp.Or(err, errStreamEnded)))
+	c.mu.Lock()
+	shared, isFormer := c.shared, login != c.login
+	c.mu.Unlock()
+	if context.Cause(ctx) == ErrSilent && shared != nil && shared.address == conn.address {
+		c.leave(shared)
+		shared.abandon()
+	}
+	if isFormer && (failure.Code == Unauthenticated || failure.Code == PermissionDenied) {
+		failure.Reason = "SESSION_ENDED"
+	}
+	return failure
 }

@@ -1,93 +1,113 @@
 package rpc
 
 import (
+	"bytes"
+	"cmp"
 	"context"
-	"crypto/tls"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"net"
 	"net/http"
-	"net/http/httptrace"
+	"net/netip"
 	"net/url"
 	"strings"
+	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // maxResponseBytes bounds one message from a member.
 const maxResponseBytes = 64 << 20
 
-// A conn is an HTTP/2 connection to one member. It is dialed on first use.
+// Proxies and firewalls drop idle connections, which would leave the next write in doubt.
+const maxIdle = 30 * time.Second
+
+var (
+	errSpent    = errors.New("the connection takes no more calls")
+	errTooLarge = fmt.Errorf("a response has more than %d bytes", maxResponseBytes)
+)
+
+// A conn is one HTTP/2 connection to one member. It never dials again, because another member might answer.
 type conn struct {
 	url       *url.URL
-	options   *Options
+	address   netip.AddrPort
 	transport *http.Transport
-	// close ends the sockets at once. The transport itself can close only idle ones.
-	close  context.CancelFunc
-	closed context.Context
+	// cluster is what its calls are meant for, and generation is that of the Cluster at its start.
+	cluster    string
+	generation int
+	// abandon ends its reads and streams, and close its socket.
+	abandon, close context.CancelFunc
+	abandoned      context.Context
+
+	mu      sync.Mutex
+	calls   int
+	retired bool
+	heardAt time.Time
 }
 
-func (c *Cluster) newConn(member int) *conn {
-	conn := &conn{url: c.members[member], options: &c.options}
-	conn.closed, conn.close = context.WithCancel(c.closed)
+// open returns a connection that the caller must retire.
+func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.options.DialTimeout)
+	defer cancel()
+	plain, address, err := c.dial(ctx, addresses)
+	if err != nil {
+		return nil, err
+	}
+	socket, err := c.handshake(ctx, member, plain)
+	if err != nil {
+		plain.Close()
+		c.avoid(address)
+		return nil, err
+	}
+	var used atomic.Bool
+	once := func(context.Context, string, string) (net.Conn, error) {
+		if used.Swap(true) {
+			return nil, errSpent
+		}
+		return socket, nil
+	}
 	var protocols http.Protocols
 	protocols.SetHTTP2(true)
 	protocols.SetUnencryptedHTTP2(true)
+	closed, close := context.WithCancel(c.closed)
+	context.AfterFunc(closed, func() { plain.Close() })
+	conn := &conn{url: member, address: address, cluster: "?", close: close, heardAt: time.Now()}
+	conn.abandoned, conn.abandon = context.WithCancel(closed)
 	conn.transport = &http.Transport{
-		Protocols:          &protocols,
-		DialContext:        conn.dial,
-		DialTLSContext:     conn.dial,
-		DisableCompression: true,
-		HTTP2:              &http.HTTP2Config{SendPingTimeout: c.options.Timeout, PingTimeout: c.options.Timeout},
+		Protocols: &protocols, DialContext: once, DialTLSContext: once, DisableCompression: true,
 	}
-	return conn
+	return conn, nil
 }
 
-func (c *conn) dial(_ context.Context, network, address string) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(c.closed, c.options.DialTimeout)
-	defer cancel()
-	raw, err := new(net.Dialer).DialContext(ctx, network, address)
-	if err != nil {
-		return nil, err
-	}
-	plain := socket{raw, context.AfterFunc(c.closed, func() { raw.Close() })}
-	if c.url.Scheme == "http" {
-		return plain, nil
-	}
-	secure, err := c.handshake(ctx, plain)
-	if err != nil {
-		plain.Close()
-		return nil, err
-	}
-	return secure, nil
+// retire closes the connection after its last call.
+func (c *conn) retire() {
+	c.update(func() { c.retired = true })
 }
 
-func (c *conn) handshake(ctx context.Context, plain net.Conn) (*tls.Conn, error) {
-	config, err := c.options.TLS.config(c.url.Hostname())
-	if err != nil {
-		return nil, err
+func (c *conn) update(change func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if change(); c.retired && c.calls == 0 {
+		c.close()
 	}
-	secure := tls.Client(plain, config)
-	if err := secure.HandshakeContext(ctx); err != nil {
-		return nil, fmt.Errorf("TLS handshake: %w", err)
-	}
-	if secure.ConnectionState().NegotiatedProtocol != "h2" {
-		return nil, errors.New("the server does not offer HTTP/2")
-	}
-	return secure, nil
 }
 
-// A socket is closed with its conn at the latest.
-type socket struct {
-	net.Conn
-	detach func() bool
+// usable reports whether the connection should take further calls.
+func (c *conn) usable() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return !c.retired && time.Since(c.heardAt) < maxIdle
 }
 
-func (s socket) Close() error {
-	s.detach()
-	return s.Conn.Close()
+// unary makes a call without a login.
+func (c *conn) unary(ctx context.Context, method string, request []byte) (response []byte, failure *Error) {
+	keep := func(message []byte) bool { response = message; return true }
+	_, failure = c.run(ctx, exchange{method: method, body: framed(request), receive: keep}, "")
+	return response, failure
 }
 
 // An exchange is one gRPC call.
@@ -98,14 +118,36 @@ type exchange struct {
 	body io.Reader
 	// receive gets each response, and returns whether the call continues.
 	receive func(message []byte) bool
+	// patience, if set, ends the call when no byte arrives for so long.
+	patience time.Duration
+}
+
+// A timedReader runs its timer only while it waits, so a slow consumer is not taken for a silent member.
+type timedReader struct {
+	io.Reader
+	timer *time.Timer
+	limit time.Duration
+}
+
+func (r timedReader) Read(into []byte) (int, error) {
+	r.timer.Reset(r.limit)
+	defer r.timer.Stop()
+	return r.Reader.Read(into)
 }
 
 // run performs a call, and returns the metadata of the response.
 func (c *conn) run(ctx context.Context, call exchange, token string) (http.Header, *Error) {
 	endpoint := c.url.String()
-	var connected atomic.Bool
-	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
-	ctx = httptrace.WithClientTrace(ctx, trace)
+	var retired bool
+	c.update(func() { c.calls, retired = c.calls+1, c.retired })
+	defer c.update(func() { c.calls-- })
+	if retired {
+		return nil, unsent(endpoint, errSpent)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	silence := time.AfterFunc(cmp.Or(call.patience, math.MaxInt64), func() { cancel(ErrSilent) })
+	defer silence.Stop()
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, endpoint+call.method, call.body)
 	if err != nil {
 		return nil, broken(endpoint, err)
@@ -114,35 +156,48 @@ func (c *conn) run(ctx context.Context, call exchange, token string) (http.Heade
 	request.Header.Set("Content-Type", "application/grpc")
 	request.Header.Set("Te", "trailers")
 	request.Header.Set("User-Agent", "holdfast-go")
-	// A member without a leader then refuses the call, so that another one is tried.
-	request.Header.Set("Hasleader", "true")
+	request.Header.Set("Holdfast-Cluster", c.cluster)
 	if token != "" {
 		request.Header.Set("Token", token)
 	}
 	response, err := c.transport.RoundTrip(request)
-	if err != nil {
-		failure := broken(endpoint, err)
-		failure.NoEffect = !connected.Load()
-		return nil, failure
+	if errors.Is(err, errSpent) {
+		c.retire()
+		return nil, unsent(endpoint, errSpent)
+	} else if err != nil {
+		return nil, broken(endpoint, cmp.Or(context.Cause(ctx), err))
 	}
 	defer response.Body.Close()
 	if response.Header.Get("Grpc-Status") != "" {
 		return response.Header, status(endpoint, response.Header)
 	}
 	if !strings.HasPrefix(response.Header.Get("Content-Type"), "application/grpc") {
-		return nil, broken(endpoint, fmt.Errorf("the response is not gRPC, but HTTP status %d", response.StatusCode))
+		return nil, notGRPC(endpoint, response.StatusCode)
+	}
+	// The transport does not notice the end of ctx while it waits for an outbox.
+	defer context.AfterFunc(ctx, func() { response.Body.Close() })()
+	var body io.Reader = response.Body
+	if call.patience > 0 {
+		body = timedReader{body, silence, call.patience}
 	}
 	for {
-		message, err := readFrame(response.Body)
+		c.update(func() { c.heardAt = time.Now() })
+		message, err := readFrame(body)
 		switch {
 		case err == io.EOF:
 			return response.Header, status(endpoint, response.Trailer)
+		case err == errTooLarge:
+			return nil, &Error{Endpoint: endpoint, Code: ResourceExhausted, Message: err.Error()}
 		case err != nil:
-			return nil, broken(endpoint, err)
+			return response.Header, broken(endpoint, cmp.Or(context.Cause(ctx), err))
 		case !call.receive(message):
 			return response.Header, nil
 		}
 	}
+}
+
+func framed(message []byte) io.Reader {
+	return bytes.NewReader(appendFrame(nil, message))
 }
 
 func appendFrame(frames, message []byte) []byte {
@@ -156,8 +211,10 @@ func readFrame(stream io.Reader) ([]byte, error) {
 		return nil, err
 	}
 	size := binary.BigEndian.Uint32(head[1:])
-	if head[0] != 0 || size > maxResponseBytes {
-		return nil, fmt.Errorf("a response is compressed or has more than %d bytes", maxResponseBytes)
+	if head[0] != 0 {
+		return nil, errors.New("a response is compressed")
+	} else if size > maxResponseBytes {
+		return nil, errTooLarge
 	}
 	message := make([]byte, size)
 	if _, err := io.ReadFull(stream, message); err != nil {

@@ -1,8 +1,10 @@
 package rpc
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/url"
 	"slices"
@@ -16,14 +18,18 @@ type Code int
 // The codes that the client distinguishes.
 const (
 	Cancelled          Code = 1
+	Unknown            Code = 2
 	InvalidArgument    Code = 3
 	DeadlineExceeded   Code = 4
 	PermissionDenied   Code = 7
 	ResourceExhausted  Code = 8
 	FailedPrecondition Code = 9
+	Aborted            Code = 10
 	OutOfRange         Code = 11
 	Unimplemented      Code = 12
+	Internal           Code = 13
 	Unavailable        Code = 14
+	DataLoss           Code = 15
 	Unauthenticated    Code = 16
 )
 
@@ -37,20 +43,38 @@ type Error struct {
 	// Reason is the trailer holdfast-reason.
 	Reason  string
 	Message string
-	// Cause is set if the member has sent no status. The code is then Unavailable.
+	// Cause is set if the member has sent no status.
 	Cause error
 	// NoEffect means that the call has certainly changed nothing.
 	NoEffect bool
 	// Relogin means that only the token was refused, and that the next call logs in again.
 	Relogin bool
+	// InDoubt means that a write was sent and not answered.
+	InDoubt bool
+	// Cluster is that of a member for which the call was not meant.
+	Cluster string
 }
 
 func (e *Error) Error() string { return e.Endpoint + ": " + e.Message }
 
+// Unwrap returns the cause, unless that is a time limit of this package, which must not look like the caller's.
+func (e *Error) Unwrap() error {
+	if errors.Is(e.Cause, context.DeadlineExceeded) || errors.Is(e.Cause, context.Canceled) {
+		return nil
+	}
+	return e.Cause
+}
+
+// Compacted reports whether the cluster does not have the revision of a read.
+func (e *Error) Compacted() bool { return e.says("has been compacted", "is a future revision") }
+
+// TooLarge reports whether a read has failed for the size of its response.
+func (e *Error) TooLarge() bool { return e.Code == ResourceExhausted && !e.Transient() }
+
 // Transient reports whether another attempt, perhaps at another member, may succeed.
 func (e *Error) Transient() bool {
 	switch e.Code {
-	case Unavailable, DeadlineExceeded, Cancelled:
+	case Unavailable, DeadlineExceeded, Cancelled, Unknown, Aborted, Internal:
 		return true
 	case ResourceExhausted:
 		return e.Reason == "TOO_MANY_REQUESTS" || e.says("too many requests")
@@ -76,7 +100,7 @@ func (e *Error) says(texts ...string) bool {
 }
 
 func (e *Error) refusesToken() bool {
-	return e.Code == Unauthenticated || e.Reason == "UNAUTHENTICATED" ||
+	return e.Code == Unauthenticated && e.Cause == nil || e.Reason == "UNAUTHENTICATED" ||
 		e.says("revision of auth store is old", "revision in header is old", "user name is empty")
 }
 
@@ -100,7 +124,33 @@ func status(endpoint string, trailers http.Header) *Error {
 		Message:  strings.TrimPrefix(message, "holdfast: "),
 	}
 	failure.NoEffect = failure.Code == ResourceExhausted || failure.Reason == "NO_LEADER" || failure.says("no leader")
+	failure.Cluster = trailers.Get("Holdfast-Cluster")
+	if failure.Cluster != "" || failure.says("not supported for learner") {
+		failure.Code, failure.NoEffect = Unavailable, true
+	}
 	return failure
+}
+
+// notGRPC returns the error for the answer of a proxy.
+func notGRPC(endpoint string, status int) *Error {
+	failure := broken(endpoint, fmt.Errorf("the response is not gRPC, but HTTP status %d", status))
+	switch status {
+	case http.StatusUnauthorized:
+		failure.Code = Unauthenticated
+	case http.StatusForbidden:
+		failure.Code = PermissionDenied
+	}
+	return failure
+}
+
+func unsent(endpoint string, cause error) *Error {
+	return broken(endpoint, cause).before()
+}
+
+// before returns a copy, as the error of a call that was not sent because this step before it has failed.
+func (e Error) before() *Error {
+	e.NoEffect = true
+	return &e
 }
 
 func broken(endpoint string, cause error) *Error {

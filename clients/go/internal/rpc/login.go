@@ -1,111 +1,109 @@
 package rpc
 
 import (
-	"bytes"
 	"context"
+	"maps"
 	"net/http"
+	"sync"
+	"time"
 
 	"holdfast.invalid/holdfast/internal/defect"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-// A login is one Authenticate call, shared by all calls to its member that need a token meanwhile.
+const (
+	loginTimeout = 10 * time.Second
+	// A login on another connection is awaited only until it is this old, because its member may hang.
+	sharedLogin = time.Second
+)
+
+// A login is a user, and the token that all its calls share.
 type login struct {
-	done chan struct{}
-	// token is empty if the cluster does not use authentication.
-	token   string
-	failure *Error
+	user string
+
+	mu       sync.Mutex
+	password string
+	// token is nil until a login has succeeded, and empty if the cluster does not use authentication.
+	token *string
+	// latest has begun on the connection on.
+	latest  *flight[*string]
+	on      *conn
+	beganAt time.Time
 }
 
-// authorized runs a call with the user's token, and forgets the token if the member refuses it.
-func (c *Cluster) authorized(ctx context.Context, member int, conn *conn, call exchange) (http.Header, *Error) {
-	used := c.loggedIn(ctx, member)
-	if used.failure != nil {
-		return nil, used.failure
+// run makes a call with the user's token, and forgets the token if the member refuses it.
+func (l *login) run(ctx context.Context, conn *conn, call exchange) (http.Header, *Error) {
+	used, failure := l.loggedIn(ctx, conn)
+	if failure != nil {
+		return nil, failure
 	}
-	metadata, failure := conn.run(ctx, call, used.token)
+	// A member without a leader then refuses the call, so that another one is tried.
+	metadata := http.Header{"Hasleader": {"true"}}
+	maps.Copy(metadata, call.metadata)
+	call.metadata = metadata
+	metadata, failure = conn.run(ctx, call, *used)
 	switch {
 	case failure == nil || !failure.refusesToken():
-	case c.options.User == "":
+	case l.user == "":
 		failure.Code = Unauthenticated
 		failure.Message = "the cluster requires a login: set ETCDCTL_USER, or User and Password in the Config"
 	default:
 		failure.Code, failure.NoEffect, failure.Relogin = Unavailable, true, true
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.login == used && !defect.On(defect.KeepRefusedToken) {
-			c.login = nil
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if l.token == used && !defect.On(defect.KeepRefusedToken) {
+			l.token = nil
 		}
 	}
 	return metadata, failure
 }
 
-// loggedIn returns the current login, or the outcome of a new one.
-func (c *Cluster) loggedIn(ctx context.Context, member int) *login {
-	if c.options.User == "" {
-		return &login{}
+func (l *login) loggedIn(ctx context.Context, conn *conn) (*string, *Error) {
+	if l.user == "" {
+		return new(string), nil
 	}
-	attempt := c.startLogin(member)
-	select {
-	case <-attempt.done:
-		return attempt
-	case <-ctx.Done():
-		failure := broken(c.Endpoint(member), ctx.Err())
-		failure.NoEffect = true
-		return &login{failure: failure}
+	l.mu.Lock()
+	if other := l.latest; l.token == nil && other != nil && l.on != conn {
+		briefly, cancel := context.WithDeadline(ctx, l.beganAt.Add(sharedLogin))
+		defer cancel()
+		l.mu.Unlock()
+		other.wait(briefly, "")
+		l.mu.Lock()
 	}
-}
-
-func (c *Cluster) startLogin(member int) *login {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.login != nil {
-		return c.login
+	if token := l.token; token != nil {
+		l.mu.Unlock()
+		return token, nil
 	}
-	if running := c.logins[member]; running != nil {
-		return running
+	if l.on != conn {
+		l.latest = nil
 	}
-	attempt := &login{done: make(chan struct{})}
-	c.logins[member] = attempt
 	// Hashing a password can take longer than a caller waits. The next caller then finds the token.
-	go func() {
-		attempt.token, attempt.failure = c.authenticate(member)
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		delete(c.logins, member)
-		if attempt.failure == nil {
-			c.login = attempt
-		}
-		close(attempt.done)
-	}()
-	return attempt
+	request := wire.EncodeAuthenticate(l.user, l.password)
+	running := l.latest.orStart(func() (*string, *Error) { return l.authenticate(conn, request) })
+	if running != l.latest {
+		l.latest, l.on, l.beganAt = running, conn, time.Now()
+	}
+	l.mu.Unlock()
+	return running.wait(ctx, conn.url.String())
 }
 
-func (c *Cluster) authenticate(member int) (string, *Error) {
-	conn := c.newConn(member)
-	defer conn.close()
-	ctx, cancel := context.WithTimeout(c.closed, c.options.Timeout)
+func (l *login) authenticate(conn *conn, request []byte) (*string, *Error) {
+	ctx, cancel := context.WithTimeoutCause(context.Background(), loginTimeout, ErrSilent)
 	defer cancel()
-	var response []byte
-	_, failure := conn.run(ctx, exchange{
-		method:  wire.AuthenticateMethod,
-		body:    bytes.NewReader(appendFrame(nil, wire.EncodeAuthenticate(c.options.User, c.options.Password))),
-		receive: func(message []byte) bool { response = message; return true },
-	}, "")
+	response, failure := conn.unary(ctx, wire.AuthenticateMethod, request)
+	token, err := wire.DecodeAuthenticate(response)
 	switch {
-	case failure == nil:
-		token, err := wire.DecodeAuthenticate(response)
-		if err == nil {
-			return token, nil
-		}
-		failure = broken(c.Endpoint(member), err)
-	case failure.says("authentication is not enabled"):
-		return "", nil
+	case err != nil:
+		failure = broken(conn.url.String(), err)
+	case failure == nil || failure.says("authentication is not enabled"):
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.token = &token
+		return l.token, nil
 	case failure.says("revision of auth store is old"):
 		failure.Code = Unavailable
 	case failure.Code == InvalidArgument || failure.says("no password user"):
 		failure.Code = Unauthenticated
 	}
-	failure.NoEffect = true
-	return "", failure
+	return nil, failure
 }

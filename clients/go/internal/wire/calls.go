@@ -3,26 +3,54 @@ package wire
 // The paths of the calls other than Session.
 const (
 	WatchMethod        = "/holdfast.v1.Locks/Watch"
+	GetLockMethod      = "/holdfast.v1.Locks/Get"
 	ProclaimMethod     = "/holdfast.v1.Elections/Proclaim"
 	ObserveMethod      = "/holdfast.v1.Elections/Observe"
 	TxnMethod          = "/etcdserverpb.KV/Txn"
+	RangeMethod        = "/etcdserverpb.KV/Range"
+	WatchKeysMethod    = "/etcdserverpb.Watch/Watch"
 	PutMethod          = "/etcdserverpb.KV/Put"
 	DeleteMethod       = "/etcdserverpb.KV/DeleteRange"
 	AuthenticateMethod = "/etcdserverpb.Auth/Authenticate"
 )
 
-// EncodeWatch returns the WatchRequest for one lock.
+// EncodeWatch returns the WatchRequest or GetRequest for one lock.
 func EncodeWatch(name string) []byte {
 	return encoder{}.string(1, name)
 }
 
-// DecodeWatch returns the values of the shared holders in a WatchResponse, and whether it has a lock.
-func DecodeWatch(data []byte) (values []string, hasLock bool, err error) {
+// A Place is a holder or a waiter.
+type Place struct {
+	Owner, Value  string
+	Token         int64
+	Weight, Limit uint32
+}
+
+// A Lock is the queue of a name.
+type Lock struct {
+	Holders, Waiters []Place
+	Holding, Waiting int
+}
+
+// DecodeLock returns the lock in a WatchResponse or a GetResponse, and whether it has one.
+func DecodeLock(data []byte) (lock Lock, hasLock bool, err error) {
 	response := decode(data)
-	for _, holder := range response.message(2).repeated(6) {
-		values = append(values, holder.string(19))
+	fields := response.message(2)
+	places := func(number uint64) (places []Place) {
+		for _, p := range fields.repeated(number) {
+			places = append(places, Place{p.string(7), p.string(19), p.int(3), p.uint32(16), p.uint32(17)})
+		}
+		return places
 	}
-	return values, response.has(2), *response.err
+	if lock = (Lock{places(6), places(3), int(fields.int(7)), int(fields.int(4))}); lock.Holders == nil {
+		lock.Holders = places(2)
+	}
+	return lock, response.has(2), *response.err
+}
+
+// DecodeClusterID returns the id in the header of a response.
+func DecodeClusterID(data []byte) uint64 {
+	return decode(data).message(1).uint(1)
 }
 
 // EncodeProclaim returns a ProclaimRequest.
@@ -55,35 +83,6 @@ func DecodeObserve(data []byte) (observed Observed, known bool, err error) {
 		Owner:    leader.string(5),
 	}
 	return observed, response.has(2) || response.has(3) || response.has(4), *response.err
-}
-
-// EncodeGet returns a TxnRequest that reads one key. A plain Range cannot be fenced.
-func EncodeGet(key string) []byte {
-	return encoder{}.message(2, encoder{}.message(1, encoder{}.string(1, key)))
-}
-
-// DecodeGet decodes the response to EncodeGet.
-func DecodeGet(data []byte) (value string, found bool, err error) {
-	response := decode(data)
-	pairs := response.message(3).message(1)
-	value = pairs.message(2).string(5)
-	return value, pairs.has(2), *response.err
-}
-
-// EncodePut returns a PutRequest.
-func EncodePut(key, value string) []byte {
-	return encoder{}.string(1, key).string(2, value)
-}
-
-// EncodeDelete returns the DeleteRangeRequest for one key.
-func EncodeDelete(key string) []byte {
-	return encoder{}.string(1, key)
-}
-
-// DecodeDelete returns whether a DeleteRangeResponse reports a deleted key.
-func DecodeDelete(data []byte) (bool, error) {
-	response := decode(data)
-	return response.int(2) > 0, *response.err
 }
 
 // EncodeAuthenticate returns an AuthenticateRequest.

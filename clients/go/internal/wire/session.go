@@ -143,6 +143,8 @@ const (
 	ReasonSessionEnded     Reason = 2
 	ReasonUnknownID        Reason = 4
 	ReasonTooManyRequests  Reason = 7
+	ReasonNoSpace          Reason = 16
+	ReasonCorrupt          Reason = 17
 	ReasonUnauthenticated  Reason = 18
 	ReasonPermissionDenied Reason = 19
 )

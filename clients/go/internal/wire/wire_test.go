@@ -87,10 +87,18 @@ func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 
 func TestOtherResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 	all := func(results ...any) []any { return results }
+	holders := func(data []byte) []any {
+		var values []string
+		lock, hasLock, err := DecodeLock(data)
+		for _, holder := range lock.Holders {
+			values = append(values, holder.Value)
+		}
+		return all(values, hasLock, err)
+	}
 	m := golden(t)
 	for _, pair := range [][2][]any{
-		{all(DecodeWatch(m["watch_lock"])), {[]string{"m1", "m2"}, true, nil}},
-		{all(DecodeWatch(m["watch_synced"])), {[]string(nil), false, nil}},
+		{holders(m["watch_lock"]), {[]string{"m1", "m2"}, true, nil}},
+		{holders(m["watch_synced"]), {[]string(nil), false, nil}},
 		{all(DecodeObserve(m["observe_leader"])), {Observed{9, token, "v", "zoë"}, true, nil}},
 		{all(DecodeObserve(m["observe_updated"])), {Observed{9, token, "w", "zoë"}, true, nil}},
 		{all(DecodeObserve(m["observe_vacant"])), {Observed{Revision: 9}, true, nil}},
@@ -112,7 +120,9 @@ func FuzzNoBytesMakeADecoderPanic(f *testing.F) {
 	f.Add([]byte("\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"))
 	f.Fuzz(func(_ *testing.T, data []byte) {
 		DecodeResponse(data)
-		DecodeWatch(data)
+		DecodeLock(data)
+		DecodeRange(data)
+		DecodeEvents(data)
 		DecodeObserve(data)
 		DecodeGet(data)
 	})

@@ -1,0 +1,92 @@
+// Package holdfasttest starts a real, temporary member for the tests of your program.
+//
+//	member := holdfasttest.Start(t)
+//	hf := member.Connect(holdfast.Config{})
+package holdfasttest
+
+import (
+	"bufio"
+	"cmp"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"sync"
+	"testing"
+
+	"holdfast.invalid/holdfast"
+)
+
+const cure = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN"
+
+// A Member is a cluster of one. It has no files, and ends with its test, or with this process at the latest.
+// If a method fails, so does the test.
+type Member struct {
+	// Endpoint is its URL.
+	Endpoint string
+
+	t        testing.TB
+	mu       sync.Mutex
+	commands io.Writer
+	answers  *bufio.Scanner
+}
+
+// Start runs the program in HOLDFAST_BIN, or else holdfast on the path.
+func Start(t testing.TB) *Member {
+	t.Helper()
+	process := exec.Command(cmp.Or(os.Getenv("HOLDFAST_BIN"), "holdfast"), "test-member")
+	process.Stderr = os.Stderr
+	commands, inErr := process.StdinPipe()
+	answers, outErr := process.StdoutPipe()
+	if err := cmp.Or(inErr, outErr, process.Start()); err != nil {
+		t.Fatalf("holdfasttest: %v: %s", err, cure)
+	}
+	t.Cleanup(func() {
+		if err := cmp.Or(commands.Close(), process.Wait()); err != nil {
+			t.Errorf("holdfasttest: the member has failed: %v", err)
+		}
+	})
+	m := &Member{t: t, commands: commands, answers: bufio.NewScanner(answers)}
+	if !m.answers.Scan() {
+		t.Fatalf("holdfasttest: %s has not started a member: %s", process.Path, cure)
+	}
+	m.Endpoint = m.answers.Text()
+	return m
+}
+
+// Connect returns a client of this member, which is closed when the test ends.
+func (m *Member) Connect(config holdfast.Config) *holdfast.Client {
+	m.t.Helper()
+	config.Endpoints = []string{m.Endpoint}
+	hf, err := holdfast.Connect(m.t.Context(), config)
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	m.t.Cleanup(func() {
+		m.Resume()
+		if err := hf.Close(); err != nil {
+			m.t.Error(err)
+		}
+	})
+	return hf
+}
+
+// TakeAway takes a lock from its holders, as an operator can.
+func (m *Member) TakeAway(name string) { m.t.Helper(); m.command(fmt.Sprintf("take %x", name)) }
+
+// Interrupt closes all connections, and each new one until [Member.Resume]. Leases continue to expire.
+func (m *Member) Interrupt() { m.t.Helper(); m.command("interrupt") }
+
+// Resume ends an interruption.
+func (m *Member) Resume() { m.t.Helper(); m.command("resume") }
+
+func (m *Member) command(line string) {
+	m.t.Helper()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if _, err := fmt.Fprintln(m.commands, line); err != nil || !m.answers.Scan() {
+		m.t.Error("holdfasttest: the member has ended")
+	} else if answer := m.answers.Text(); answer != "ok" {
+		m.t.Errorf("holdfasttest: %s", answer)
+	}
+}

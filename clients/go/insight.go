@@ -1,0 +1,77 @@
+package holdfast
+
+import (
+	"context"
+
+	"holdfast.invalid/holdfast/internal/rpc"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+// A Status is the state of a client's session.
+type Status struct {
+	// Connected means that a member has confirmed the session in time, so that locks can be held.
+	Connected bool
+	// Endpoint is the one that is used or tried.
+	Endpoint string
+	// Cluster is the id and the incarnation of the client's cluster.
+	Cluster string
+	// Err is why the client is not connected.
+	Err error
+}
+
+// Status returns at once, for a readiness probe. A client that has no session begins to open one.
+func (c *Client) Status() Status {
+	s := c.session
+	s.keep()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	status := Status{Connected: !s.closed && s.machine.Lease() != 0, Endpoint: s.endpoint}
+	if status.Cluster, _ = c.cluster.Home(); s.closed {
+		status.Err = ErrClosed
+	} else if !status.Connected {
+		status.Err = s.describeOutage()
+	}
+	return status
+}
+
+// A Contender is a holder or a waiter.
+type Contender struct {
+	// Value is empty if it has more than 1,024 bytes.
+	Owner, Value  string
+	Token         int64
+	Weight, Limit uint32
+}
+
+// A Queue has the first 1,000 places of a lock, in order.
+type Queue struct {
+	Holders, Waiters []Contender
+	// Holding and Waiting count all of them.
+	Holding, Waiting int
+}
+
+// Queue returns who holds a lock, a semaphore or an election, and who waits.
+func (c *Client) Queue(ctx context.Context, name string) (Queue, error) {
+	lock, err := c.readLock(ctx, name)
+	convert := func(places []wire.Place) (contenders []Contender) {
+		for _, place := range places {
+			contenders = append(contenders, Contender(place))
+		}
+		return contenders
+	}
+	return Queue{convert(lock.Holders), convert(lock.Waiters), lock.Holding, lock.Waiting}, err
+}
+
+// Members returns the sorted ids of a group's members, without joining it.
+func (c *Client) Members(ctx context.Context, group string) ([]string, error) {
+	lock, err := c.readLock(ctx, group+"/members")
+	return memberIDs(lock.Holders), err
+}
+
+func (c *Client) readLock(ctx context.Context, name string) (wire.Lock, error) {
+	response, err := c.call(ctx, rpc.Call{Method: wire.GetLockMethod, Request: wire.EncodeWatch(name), ReadOnly: true})
+	if err != nil {
+		return wire.Lock{}, err
+	}
+	lock, _, err := wire.DecodeLock(response)
+	return lock, err
+}

@@ -1,0 +1,177 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"time"
+)
+
+const (
+	// The pause between attempts doubles from minPause to maxPause.
+	minPause = 10 * time.Millisecond
+	maxPause = 500 * time.Millisecond
+	// A member sends a heartbeat after 2 s.
+	maxSilence = 5 * time.Second
+)
+
+// A Call is a request with one response.
+type Call struct {
+	Method   string
+	Metadata http.Header
+	Request  []byte
+	// ReadOnly calls are repeated after any transient failure. Others are repeated only if they had no effect,
+	// because an attempt that takes effect late could undo the caller's next write.
+	ReadOnly bool
+	// Check, if set, can end the call before each attempt.
+	Check func() error
+}
+
+// Call returns a response and its metadata. Its error is that of ctx or Check, ErrClosed or an *Error.
+func (c *Cluster) Call(ctx context.Context, call Call) (response []byte, metadata http.Header, err error) {
+	limited, cancel := context.WithTimeoutCause(ctx, c.options.Timeout, ErrSilent)
+	defer cancel()
+	once := exchange{method: call.Method, metadata: call.Metadata}
+	once.receive = func(message []byte) bool { response = message; return true }
+	if call.ReadOnly {
+		once.patience = c.options.Patience
+	}
+	for pause := minPause; ; pause = min(2*pause, maxPause) {
+		conn, failure := c.connection(limited)
+		if call.Check != nil {
+			if err := call.Check(); err != nil {
+				return nil, nil, err
+			}
+		}
+		if once.body = framed(call.Request); failure == nil {
+			if metadata, failure = c.attempt(limited, conn, once); failure == nil {
+				return response, metadata, nil
+			}
+		}
+		if err := c.giveUp(ctx, conn, failure); err != nil {
+			return nil, nil, err
+		}
+		if failure.InDoubt = !call.ReadOnly && !failure.NoEffect; failure.InDoubt || !sleep(limited, pause) {
+			return nil, nil, cmp.Or[error](ctx.Err(), failure)
+		}
+	}
+}
+
+// Stream passes the responses of one stream to receive, with the empty heartbeats, until that returns false. It also
+// returns nil if the stream should be opened again, as when the cluster is no longer that of this generation.
+func (c *Cluster) Stream(ctx context.Context, generation int, method string, request []byte, receive func([]byte) bool) error {
+	conn, failure := c.connection(ctx)
+	if failure == nil && conn.generation == generation {
+		var metadata http.Header
+		heartbeat := http.Header{"Holdfast-Heartbeat": {"true"}}
+		metadata, failure = c.attempt(ctx, conn, exchange{method, heartbeat, framed(request), func(message []byte) bool {
+			_, present := c.Home()
+			return present == generation && receive(message)
+		}, maxSilence})
+		// Before release 0.4.0, a member has no incarnation to show, and no heartbeats.
+		if failure != nil && failure.Cause == ErrSilent && metadata != nil && !strings.Contains(conn.cluster, "-") {
+			return nil
+		}
+	}
+	if failure == nil {
+		return nil
+	}
+	return c.giveUp(ctx, conn, failure)
+}
+
+// Repeat runs once again and again, until ctx ends or once returns an error that does not pass.
+func (c *Cluster) Repeat(ctx context.Context, once func(generation int) error) error {
+	for pause := minPause; ; pause = min(2*pause, maxPause) {
+		started := time.Now()
+		_, generation := c.Home()
+		var failure *Error
+		if err := once(generation); err != nil && !(errors.As(err, &failure) && (failure.Transient() || failure.Code == DataLoss)) {
+			return err
+		}
+		if time.Since(started) > maxPause {
+			pause = minPause
+		}
+		if !sleep(ctx, pause) {
+			return ctx.Err()
+		}
+	}
+}
+
+func (c *Cluster) attempt(ctx context.Context, conn *conn, call exchange) (http.Header, *Error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// Only reads and streams have a patience.
+	if call.patience > 0 {
+		defer context.AfterFunc(conn.abandoned, cancel)()
+	}
+	c.mu.Lock()
+	login := c.login
+	c.mu.Unlock()
+	return login.run(ctx, conn, call)
+}
+
+// giveUp returns the error that ends a call after a failure. If there is none, it prepares the next attempt.
+func (c *Cluster) giveUp(ctx context.Context, used *conn, failure *Error) error {
+	switch {
+	case ctx.Err() != nil:
+		return ctx.Err()
+	case c.closed.Err() != nil:
+		return ErrClosed
+	case !failure.Transient():
+		return failure
+	case used != nil && !failure.Relogin && failure.Code != ResourceExhausted && failure.Cause != errSpent:
+		c.leave(used)
+	}
+	return nil
+}
+
+// leave sends later calls to the next member. Those that run are not disturbed.
+func (c *Cluster) leave(used *conn) {
+	c.avoid(used.address)
+	used.retire()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.shared == used {
+		if c.shared = nil; c.members[c.current%len(c.members)] == used.url {
+			c.current++
+		}
+	}
+}
+
+func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
+	c.mu.Lock()
+	if shared := c.shared; shared != nil && shared.usable() && shared.generation == c.generation {
+		c.mu.Unlock()
+		return shared, nil
+	} else if shared != nil {
+		shared.retire()
+	}
+	member := c.members[c.current%len(c.members)]
+	c.connecting = c.connecting.orStart(func() (*conn, *Error) {
+		ctx, cancel := context.WithTimeoutCause(c.closed, max(c.options.Patience, c.options.DialTimeout), ErrSilent)
+		defer cancel()
+		conn, failure := c.connect(ctx, member)
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.shared = conn; failure != nil {
+			c.current++
+		}
+		return conn, failure
+	})
+	running := c.connecting
+	c.mu.Unlock()
+	return running.wait(ctx, member.String())
+}
+
+// sleep reports whether a random part of the pause, at least half, has passed before ctx ended.
+func sleep(ctx context.Context, pause time.Duration) bool {
+	select {
+	case <-time.After(pause - rand.N(pause/2)):
+		return ctx.Err() == nil
+	case <-ctx.Done():
+		return false
+	}
+}
