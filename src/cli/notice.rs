@@ -30,6 +30,28 @@ pub fn print(text: impl Display) {
     _ = WRITER.get_or_init(start_writer).try_send(Task::Write(line));
 }
 
+/// Prints what the client library finds out about other clusters. The commands report its other events themselves.
+pub fn print_library_warnings() {
+    struct Printer;
+    impl log::Log for Printer {
+        fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+            let event = metadata.target().strip_prefix("holdfast_client::");
+            matches!(event, Some("stray_endpoint" | "cluster_changed" | "tokens_went_back"))
+        }
+
+        fn log(&self, record: &log::Record<'_>) {
+            if self.enabled(record.metadata()) {
+                print(record.args());
+            }
+        }
+
+        fn flush(&self) {}
+    }
+    if log::set_logger(&Printer).is_ok() {
+        log::set_max_level(log::LevelFilter::Warn);
+    }
+}
+
 /// Waits until all messages are written, at most for [`FLUSH_TIMEOUT`].
 pub fn flush() {
     let Some(writer) = WRITER.get() else { return };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -19,7 +20,7 @@ use tower::{Service, ServiceExt};
 use super::login::{Channel, Login};
 use super::tls::TlsOptions;
 use super::{ClientError, RETRY_PAUSE};
-use crate::dial::Dial;
+use crate::dial::{Dial, Stream};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::tls::{Dialer, speaks_tls};
@@ -80,7 +81,11 @@ impl Endpoints {
             };
             let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| malformed(&error))?;
             let (uri, dialer) = (endpoint.uri().clone(), dialer.clone());
-            let connector = move |url: Uri| dialer.dial(&url).map_ok(TokioIo::new);
+            let attempts = Arc::new(AtomicUsize::new(0));
+            let connector = move |url: Uri| {
+                let attempt = attempts.fetch_add(1, Ordering::Relaxed);
+                dial_in_turn(dialer.clone(), url, attempt).map_ok(TokioIo::new)
+            };
             let endpoint = endpoint
                 .connect_timeout(dial_timeout)
                 .http2_keep_alive_interval(KEEP_ALIVE)
@@ -125,12 +130,12 @@ impl Endpoints {
     /// The settings for a session at these endpoints, with the same TLS and login.
     pub fn session_config(&self) -> holdfast_client::Config {
         let (dialer, limit) = (self.dialer.clone(), self.dial_timeout);
-        let dial = move |url: Uri| {
-            tokio::time::timeout(limit, dialer.dial(&url))
+        let dial = move |url: Uri, address| {
+            tokio::time::timeout(limit, dialer.dial_at(&url, Some(address)))
                 .map(|dialed| dialed.map_err(std::io::Error::from)?)
         };
         let urls = self.members.iter().map(Member::endpoint);
-        let config = holdfast_client::Config::default().endpoints(urls).connector(dial);
+        let config = holdfast_client::Config::default().endpoints(urls).address_connector(dial);
         self.login.iter().fold(config, |config, login| login.apply_to(config))
     }
 
@@ -329,6 +334,24 @@ impl Member {
         let health = tokio::time::timeout(DIAGNOSIS_TIMEOUT, probe).await.ok().flatten();
         Some(health?["reason"].as_str()?.to_owned())
     }
+}
+
+/// Each attempt begins at another address of the host, because a member that hangs still accepts connections.
+async fn dial_in_turn(
+    dialer: Arc<Dialer>,
+    url: Uri,
+    attempt: usize,
+) -> std::io::Result<Box<dyn Stream>> {
+    if let (1.., Some(port)) = (attempt, url.port_u16()) {
+        let found =
+            Vec::from_iter(tokio::net::lookup_host((crate::dial::host(&url)?, port)).await?);
+        if found.len() > 1
+            && let Ok(stream) = dialer.dial_at(&url, Some(found[attempt % found.len()])).await
+        {
+            return Ok(stream);
+        }
+    }
+    dialer.dial(&url).await
 }
 
 /// A request that a member without a leader refuses, instead of waiting for one.

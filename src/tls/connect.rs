@@ -1,6 +1,7 @@
 //! Outgoing TLS connections, to other members and from the client commands.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,8 +71,12 @@ impl Connector {
     /// Errors of the network; `InvalidData` if the server's certificate is not valid for `url`, or the server
     /// refuses this client.
     pub async fn connect(&self, url: &Uri) -> io::Result<TlsStream<TcpStream>> {
+        self.connect_via(url, url).await
+    }
+
+    async fn connect_via(&self, url: &Uri, via: &Uri) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(host(url)?.to_owned()).map_err(io::Error::other)?;
-        let stream = Tcp::connect(url).await?;
+        let stream = Tcp::connect(via).await?;
         let connected = TlsConnector::from(self.config.get().await).connect(name, stream).await;
         let stream = connected.map_err(trust::with_remedy)?;
         let peer_cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -179,8 +184,18 @@ pub struct Dialer(pub Option<Arc<Connector>>);
 
 impl Dial for Dialer {
     fn dial(&self, url: &Uri) -> DialFuture {
+        self.dial_at(url, None)
+    }
+}
+
+impl Dialer {
+    /// Connects to one `address` of the host in `url`, or to the first that accepts.
+    pub(crate) fn dial_at(&self, url: &Uri, address: Option<SocketAddr>) -> DialFuture {
+        let via = address
+            .and_then(|it| format!("http://{it}").parse().ok())
+            .unwrap_or_else(|| url.clone());
         if !is_secure(url) {
-            return Tcp.dial(url);
+            return Tcp.dial(&via);
         }
         let (connector, url) = (self.0.clone(), url.clone());
         async move {
@@ -190,7 +205,7 @@ impl Dial for Dialer {
                     format!("{url} requires TLS, which is not configured"),
                 )
             })?;
-            Ok(Box::new(connector.connect(&url).await?) as Box<dyn Stream>)
+            Ok(Box::new(connector.connect_via(&url, &via).await?) as Box<dyn Stream>)
         }
         .boxed()
     }

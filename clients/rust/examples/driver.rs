@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use holdfast_client::{Client, Config, Error, Grant, Held, Request};
+use holdfast_client::{Client, Config, Error, Grant, Held, Request, Txn};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -35,6 +35,13 @@ struct Command {
     hold: String,
     key: String,
     seconds: f64,
+    timeout: Option<f64>,
+    expected: String,
+    expect: BTreeMap<String, Option<String>>,
+    changes: BTreeMap<String, Option<String>>,
+    quiet: bool,
+    abort: bool,
+    blocks: bool,
 }
 
 #[derive(Deserialize)]
@@ -91,6 +98,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
     let Command { name, key, value, .. } = &call.command;
     let (command, seconds) = (&call.command, Duration::from_secs_f64);
     let hf = || CLIENT.get().expect("connect comes first");
+    let is_fenced = grant.is_some();
     let grant = || grant.as_ref().expect("`hold` names a call that was granted");
     match command.r#do.as_str() {
         "connect" => {
@@ -98,11 +106,14 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
                 .ttl(seconds(command.ttl))
                 .grace(seconds(command.grace))
                 .owner(&command.owner)
-                .timeout(Duration::from_secs(60))
+                .timeout(seconds(command.timeout.unwrap_or(60.0)))
                 .clock(|| boot_time() + Duration::from_millis(JUMPED_MS.load(Ordering::SeqCst)));
             if let Some(watchdog) = command.watchdog {
                 config = config.watchdog(seconds(watchdog));
             }
+            log::set_logger(Box::leak(Box::new(Log { blocks: command.blocks })))
+                .expect("connect comes once");
+            log::set_max_level(log::LevelFilter::Debug);
             CLIENT.set(config.build()?).expect("connect comes once");
         }
         "acquire" => {
@@ -138,9 +149,48 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             }
         }
         "valid" => return Ok(json!({"valid": grant().valid()})),
-        "get" => return Ok(json!({"value": grant().get(key).await?.map(|it| text(&it))})),
-        "put" => _ = grant().put(key, value).await?,
-        "delete" => _ = grant().delete(key).await?,
+        "watch" => {
+            let (mut watch, mut pause) = (hf().watch(key)?, seconds(command.seconds));
+            loop {
+                let update = watch.next().await?;
+                let mut fields = listing(watch.values(), command.quiet);
+                let changes = update.changes.iter().filter(|_| !command.quiet);
+                fields["changes"] =
+                    changes.map(|(key, it)| (text(key), it.as_deref().map(text))).collect();
+                (fields["revision"], fields["stale"]) =
+                    (update.revision.into(), update.is_stale.into());
+                call.print("update", fields);
+                tokio::time::sleep(std::mem::take(&mut pause)).await;
+            }
+        }
+        "get" if is_fenced => {
+            return Ok(json!({"value": grant().get(key).await?.map(|it| text(&it))}));
+        }
+        "get" => return Ok(json!({"value": hf().get(key).await?.map(|it| text(&it))})),
+        "put" if is_fenced => _ = grant().put(key, value).await?,
+        "put" => _ = hf().put(key, value).await?,
+        "delete" if is_fenced => return grant().delete(key).await.map(result),
+        "delete" => return hf().delete(key).await.map(result),
+        "transact" if is_fenced => return grant().transact(txn(command)).await.map(result),
+        "transact" => return hf().transact(txn(command)).await.map(result),
+        "compare_and_swap" => {
+            return hf().compare_and_swap(key, &command.expected, value).await.map(result);
+        }
+        "list" => return Ok(listing(&hf().list(key).await?, command.quiet)),
+        "publish" => hf().publish(key, value).await?,
+        "queue" => {
+            let lock = hf().queue(name).await?;
+            let [holders, waiters] = [lock.holders, lock.waiters]
+                .map(|it| Vec::from_iter(it.into_iter().map(|it| it.owner)));
+            return Ok(json!({"holders": holders, "waiters": waiters}));
+        }
+        "members" => {
+            return Ok(result(Vec::from_iter(hf().members(name).await?.iter().map(|id| text(id)))));
+        }
+        "status" => return Ok(result(hf().is_connected())),
+        "set_endpoints" => hf().set_endpoints(value.split(','))?,
+        "set_login" => hf().set_login(name, value)?,
+        "wait_released" => grant().released().await?,
         "proclaim" => grant().proclaim(value).await?,
         "downgrade" => grant().downgrade().await?,
         "progress" => grant().progress(),
@@ -150,6 +200,48 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         other => panic!("unknown command {other:?}"),
     }
     Ok(json!({}))
+}
+
+fn result(value: impl Into<Value>) -> Value {
+    json!({"result": value.into()})
+}
+
+fn listing(values: &BTreeMap<Vec<u8>, Vec<u8>>, is_quiet: bool) -> Value {
+    let shown =
+        values.iter().take_while(|_| !is_quiet).map(|(key, value)| (text(key), text(value)));
+    json!({"count": values.len(), "values": Value::from_iter(shown)})
+}
+
+fn txn(command: &Command) -> Txn {
+    let txn = command.expect.iter().fold(Txn::default(), |txn, (key, value)| match value {
+        Some(value) => txn.expect(key, value),
+        None => txn.expect_absent(key),
+    });
+    command.changes.iter().fold(txn, |txn, (key, value)| match value {
+        Some(value) => txn.put(key, value),
+        None => txn.delete(key),
+    })
+}
+
+struct Log {
+    blocks: bool,
+}
+
+impl log::Log for Log {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if let Some(event) = record.target().strip_prefix("holdfast_client::") {
+            println!("{}", json!({"id": "log", "event": event, "text": record.args().to_string()}));
+            if self.blocks {
+                std::thread::sleep(Duration::MAX);
+            }
+        }
+    }
+
+    fn flush(&self) {}
 }
 
 fn request(hf: &Client, want: &Want) -> Request {
@@ -163,6 +255,13 @@ fn request(hf: &Client, want: &Want) -> Request {
 /// Work that lingers runs in a task of its own, which the library cannot drop.
 async fn work(call: Arc<Call>, held: Held, shard: Option<u32>) {
     *call.grant.lock().unwrap() = Some(held.grant());
+    if call.command.abort {
+        let call = call.clone();
+        held.on_lost(move |_| {
+            call.print("aborted", json!({}));
+            std::thread::sleep(Duration::MAX);
+        });
+    }
     let places = held.places().into_iter();
     let places =
         places.map(|it| json!({"name": text(&it.name), "slot": it.slot, "floor": it.floor}));
@@ -228,6 +327,8 @@ fn failure(error: Error) -> Value {
         Error::Denied(_) => "denied",
         Error::Unauthenticated(_) => "unauthenticated",
         Error::Invalid(_) => "invalid",
+        _ if error.is_outcome_unknown() => "unknown",
+        Error::StillHeld => "held",
         Error::Unavailable(_) => "unavailable",
         Error::Closed => "closed",
         _ => "other",

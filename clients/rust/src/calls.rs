@@ -1,26 +1,31 @@
-//! Calls beside the session's stream. They use its connection, and so move to another member when it does.
+//! The calls beside the session: their connection, time limits and retries.
 //!
-//! Each runs on the session's runtime, so that callers need none.
+//! They share a connection of their own, so that no large value or unread stream delays a renewal.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryFutureExt};
 use prost::Message;
-use tokio::sync::broadcast::{self, error::RecvError};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
-use tonic::Response;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataMap;
+use tonic::{Response, Status};
 
-use crate::error::Error;
-use crate::link::Link;
-use crate::machine::Event;
+use crate::error::{CLUSTER, Error};
+use crate::flight::{Flight, locked};
+use crate::held::Grant;
+use crate::link::{Connection, Link, is_spent};
+use crate::pb::holdfast::Reason;
+use crate::route::silent;
 use crate::session::Session;
 
-/// The pause before a call is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// A member sends a heartbeat after 2 s.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
+/// Proxies and firewalls drop idle connections, which would leave the next write in doubt.
+const MAX_IDLE: Duration = Duration::from_secs(30);
 
 /// Whether a call may be repeated after an unknown outcome.
 #[derive(Clone, Copy, PartialEq)]
@@ -30,179 +35,234 @@ pub(crate) enum Effect {
     Writes,
 }
 
-/// A task that ends when this is dropped.
-#[derive(Debug)]
-pub(crate) struct Task<T>(JoinHandle<T>);
+#[derive(Default)]
+pub(crate) struct Calls {
+    /// With the time of its last use.
+    pub shared: Option<(Arc<Connection>, Instant)>,
+    /// The index of the endpoint for the next connection.
+    pub endpoint: usize,
+    connecting: Flight<Result<Arc<Connection>, Error>>,
+}
 
-impl<T> Drop for Task<T> {
-    fn drop(&mut self) {
-        self.0.abort();
+/// Pauses that double, and start again after an attempt that has lasted.
+#[derive(Default)]
+pub(crate) struct Backoff(Option<(Duration, Instant)>);
+
+impl Backoff {
+    pub async fn pause(&mut self) {
+        let last = self.0.filter(|(_, ended)| ended.elapsed() < MAX_PAUSE);
+        let pause = last.map_or(FIRST_PAUSE, |(last, _)| MAX_PAUSE.min(2 * last));
+        sleep(pause).await;
+        self.0 = Some((pause, Instant::now()));
     }
 }
 
 impl Session {
-    pub fn spawn<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Task<T> {
-        Task(self.runtime.spawn(work))
-    }
-
-    /// Runs `work` within the client's time limit.
-    pub async fn within<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T, Error>> + Send + 'static,
-    ) -> Result<T, Error> {
-        let limit = self.setup.settings.timeout;
-        match (&mut self.spawn(async move { timeout(limit, work).await }).0).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(self.status.borrow().unavailable()),
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => Err(Error::Closed),
-        }
-    }
-
-    /// Waits until the session is attached. The receiver changes when it leaves that connection.
-    pub async fn attached(&self) -> Result<(Link, watch::Receiver<Option<Link>>), Error> {
-        self.handle(Event::Start);
-        let (mut links, mut status) = (self.link.subscribe(), self.status.subscribe());
-        loop {
-            let link = links.borrow_and_update().clone();
-            if let Some(link) = link {
-                return Ok((link, links));
-            }
-            let (is_closed, refusal) = {
-                let status = status.borrow_and_update();
-                (status.closed.is_some(), status.refusal.clone())
-            };
-            if let Some(error) = is_closed.then_some(Error::Closed).or(refusal) {
-                return Err(error);
-            }
-            tokio::select! {
-                biased;
-                _ = links.changed() => {}
-                _ = status.changed() => {}
-            }
-        }
-    }
-
+    /// Makes a call within the client's time limit. With a `holder`, each attempt needs that to be valid.
     pub async fn call<Q, A>(
         self: &Arc<Self>,
         path: &'static str,
         effect: Effect,
         message: Q,
-        metadata: MetadataMap,
+        holder: Option<(Grant, MetadataMap)>,
     ) -> Result<Response<A>, Error>
     where
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        let session = self.clone();
-        self.within(async move {
-            loop {
-                let (link, mut links) = session.attached().await?;
-                let error = tokio::select! {
-                    biased;
-                    answer = link.unary(path, message.clone(), metadata.clone()) => match answer {
-                        Ok(answer) => return Ok(answer),
-                        Err(status) => Error::from_status(&status),
-                    },
-                    _ = links.changed(), if effect == Effect::Reads => continue,
-                };
-                let is_unknown = matches!(error, Error::Unavailable(_));
-                if !(error.is_transient() || is_unknown && effect == Effect::Reads) {
-                    return Err(error);
+        let (session, (grant, metadata)) = (self.clone(), holder.unzip());
+        let call = async move {
+            let (mut trouble, mut backoff) = (silent().message().to_owned(), Backoff::default());
+            // The connection on which a write is in doubt.
+            let mut written = None;
+            let attempts = async {
+                loop {
+                    let attempt = async {
+                        let link = session.logged_in().await?;
+                        grant.as_ref().map_or(Ok(()), Grant::check)?;
+                        let call =
+                            link.unary(path, message.clone(), metadata.clone().unwrap_or_default());
+                        written = (effect == Effect::Writes).then(|| link.connection.clone());
+                        let answer = match effect {
+                            Effect::Reads => {
+                                read(&link, session.setup.settings.patience(), call).await
+                            }
+                            Effect::Writes => call.await,
+                        };
+                        answer.map_err(|status| {
+                            written.take_if(|_| !is_in_doubt(&status));
+                            session.failed(&link.connection, &status)
+                        })
+                    };
+                    match attempt.await {
+                        Err(error) if written.is_some() => {
+                            return Err(Error::in_doubt(&error.detail()));
+                        }
+                        Err(error) if error.may_pass() => trouble = error.detail(),
+                        answer => return answer,
+                    }
+                    backoff.pause().await;
                 }
-                sleep(RETRY_PAUSE).await;
-            }
-        })
-        .await
+            };
+            let answer = timeout(session.setup.settings.timeout, attempts).await;
+            answer.unwrap_or_else(|_| match written {
+                Some(on) => Err(Error::in_doubt(&session.failed(&on, &silent()).detail())),
+                None => Err(Error::Unavailable(trouble)),
+            })
+        };
+        self.spawn(call).join().await?
+    }
+
+    /// Opens a stream whose messages include the empty heartbeats. It ends if it should simply be opened again, as
+    /// when the client has left the cluster of this `generation`.
+    pub fn answers<Q, A>(
+        self: &Arc<Self>,
+        generation: u64,
+        path: &'static str,
+        request: Q,
+    ) -> BoxStream<'static, Result<A, Error>>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let session = self.clone();
+        let open = async move {
+            let link = session.logged_in().await?;
+            let answers =
+                read(&link, MAX_SILENCE, link.streaming(path, stream::iter([request]))).await;
+            let answers = answers.map_err(|status| session.failed(&link.connection, &status))?;
+            Ok(stream::unfold(
+                (session, link, answers),
+                move |(session, link, mut answers)| async move {
+                    let answer =
+                        match read(&link, MAX_SILENCE, async { Ok(answers.next().await) }).await {
+                            _ if session.route.generation() != generation => return None,
+                            Err(_) if !link.connection.has_heartbeats() => return None,
+                            Err(silence) => Err(silence),
+                            Ok(answer) => answer?,
+                        };
+                    let answer = answer.map_err(|status| session.failed(&link.connection, &status));
+                    Some((answer, (session, link, answers)))
+                },
+            ))
+        };
+        open.try_flatten_stream().take_until(self.closing()).boxed()
     }
 
     /// Passes the answers of a streaming call to `receive`, and repeats the call after every outage with the request
     /// as `receive` has left it. Returns the error that trying again does not cure.
     pub async fn follow<Q, A>(
-        &self,
+        self: &Arc<Self>,
         path: &'static str,
-        mut request: Q,
+        first: Q,
         mut receive: impl FnMut(&mut Q, A),
     ) -> Error
     where
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        loop {
-            let (link, mut links) = match self.attached().await {
-                Ok(attached) => attached,
-                Err(error) if error.is_alarm() => {
-                    sleep(RETRY_PAUSE).await;
-                    continue;
-                }
-                Err(error) => return error,
-            };
-            let ended = async {
-                let mut answers = link.streaming(path, stream::iter([request.clone()])).await?;
-                while let Some(answer) = answers.next().await {
-                    receive(&mut request, answer?);
-                }
-                Ok(())
-            };
-            let ended = tokio::select! {
-                biased;
-                _ = links.changed() => continue,
-                ended = ended => ended.map_err(|status| Error::from_status(&status)),
-            };
-            match ended {
-                Ok(()) | Err(Error::Unavailable(_)) => {}
-                Err(error) if error.is_transient() || error.is_alarm() => {}
-                Err(error) => return error,
+        let (mut request, mut generation, mut backoff) = (first.clone(), 0, Backoff::default());
+        while !self.is_closing() {
+            if std::mem::replace(&mut generation, self.route.generation()) != generation {
+                request = first.clone();
             }
-            sleep(RETRY_PAUSE).await;
+            let mut answers = self.answers(generation, path, request.clone());
+            while let Some(answer) = answers.next().await {
+                match answer {
+                    Ok(answer) => receive(&mut request, answer),
+                    Err(error) if error.may_pass() || error.is_alarm() => break,
+                    Err(error) => return error,
+                }
+            }
+            backoff.pause().await;
+        }
+        Error::Closed
+    }
+
+    /// Moves reads and streams away from the member that the session has given up.
+    pub fn abandon(&self, silent_one: &Connection) {
+        let shared = locked(&self.calls).shared.clone();
+        if let Some((own, _)) =
+            shared.filter(|(it, _)| (&it.url, it.address) == (&silent_one.url, silent_one.address))
+        {
+            self.failed(&own, &silent());
+            own.abandoned.send_replace(true);
         }
     }
-}
 
-/// The changes that a task reports, until its error.
-///
-/// The task never waits for the reader: unread answers would stall the connection, and with it the renewals. A reader
-/// that falls behind skips the oldest changes.
-#[derive(Debug)]
-pub(crate) struct Changes<T> {
-    receiver: broadcast::Receiver<T>,
-    task: Task<Error>,
-    error: Option<Error>,
-}
+    /// Translates the failure of a call. Later calls go to the next member, if that may help.
+    fn failed(&self, used: &Arc<Connection>, status: &Status) -> Error {
+        let (error, urls) = (Error::from_status(status), self.urls());
+        if !error.may_pass() || error.reason() == Reason::TooManyRequests {
+            return error;
+        }
+        let mut calls = locked(&self.calls);
+        if calls.shared.take_if(|(shared, _)| Arc::ptr_eq(shared, used)).is_some()
+            && !is_spent(status)
+        {
+            self.route.addresses.avoid(used.address);
+            calls.endpoint += usize::from(urls[calls.endpoint % urls.len()] == used.url);
+        }
+        Error::Unavailable(format!("{}: {}", used.url, error.detail()))
+    }
 
-impl<T: Clone + PartialEq + Send + 'static> Changes<T> {
-    /// Starts `work` with the function that reports a value. One that equals the last is no change.
-    pub fn spawn<F>(
-        session: &Session,
-        capacity: usize,
-        work: impl FnOnce(Box<dyn FnMut(T) + Send>) -> F,
-    ) -> Changes<T>
-    where
-        F: Future<Output = Error> + Send + 'static,
-    {
-        let ((sender, receiver), mut last) = (broadcast::channel(capacity), None);
-        let report = move |value: T| {
-            if last.replace(value.clone()).as_ref() != Some(&value) {
-                // Without a reader, the task is about to end.
-                _ = sender.send(value);
+    async fn logged_in(self: &Arc<Self>) -> Result<Link, Error> {
+        if self.status.borrow().closed.is_some() {
+            return Err(Error::Closed);
+        }
+        let link = Link { connection: self.shared().await?, login: self.login() };
+        let token = read(&link, self.setup.settings.patience(), link.token()).await;
+        token.map_err(|status| self.failed(&link.connection, &status))?;
+        Ok(link)
+    }
+
+    async fn shared(self: &Arc<Self>) -> Result<Arc<Connection>, Error> {
+        let connecting = {
+            let mut calls = locked(&self.calls);
+            calls
+                .shared
+                .take_if(|(it, used_at)| used_at.elapsed() > MAX_IDLE || !self.route.is_home(it));
+            if let Some((shared, used_at)) = &mut calls.shared {
+                *used_at = Instant::now();
+                return Ok(shared.clone());
             }
+            calls.connecting.or_start(self.clone().connect_shared())
         };
-        Changes { receiver, task: session.spawn(work(Box::new(report))), error: None }
+        connecting.await
     }
 
-    pub async fn next(&mut self) -> Result<T, Error> {
-        loop {
-            match (self.receiver.recv().await, &self.error) {
-                (Ok(value), _) => return Ok(value),
-                (Err(RecvError::Lagged(_)), _) => {}
-                (Err(RecvError::Closed), Some(error)) => return Err(error.clone()),
-                (Err(RecvError::Closed), None) => {
-                    self.error = Some((&mut self.task.0).await.unwrap_or(Error::Closed));
-                }
-            }
-        }
+    async fn connect_shared(self: Arc<Self>) -> Result<Arc<Connection>, Error> {
+        let urls = self.urls();
+        let url = &urls[locked(&self.calls).endpoint % urls.len()];
+        let connected = timeout(self.setup.settings.patience(), self.connect(url)).await;
+        let connected = connected.unwrap_or_else(|_| Err(silent()));
+        let mut calls = locked(&self.calls);
+        calls.endpoint += usize::from(connected.is_err());
+        calls.shared = connected.clone().ok().map(|it| (it, Instant::now()));
+        connected.map_err(|status| match Error::from_status(&status) {
+            Error::Unavailable(text) => Error::Unavailable(format!("{url}: {text}")),
+            other => other,
+        })
     }
+}
+
+/// Waits for what can be asked again, until its member counts as silent.
+async fn read<T>(
+    link: &Link,
+    limit: Duration,
+    answer: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let mut abandoned = link.connection.abandoned.subscribe();
+    tokio::select! {
+        biased;
+        answer = answer => answer,
+        _ = abandoned.wait_for(|it| *it) => Err(silent()),
+        () = sleep(limit) => Err(silent()),
+    }
+}
+
+fn is_in_doubt(status: &Status) -> bool {
+    let error = Error::from_status(status);
+    let is_unknown = matches!(error, Error::Unavailable(_)) || error.reason() == Reason::Stopping;
+    is_unknown && !is_spent(status) && !status.metadata().contains_key(CLUSTER)
 }

@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::calls::Effect;
 use crate::config::Config;
 use crate::error::Error;
-use crate::link::Login;
 use crate::machine::{Closed, Event, Status};
+use crate::pb::holdfast::{GetRequest, GetResponse, Lock};
 use crate::request::Request;
 use crate::session::{Session, Setup};
 
 /// How long dropping the last handle waits for the session to close. Without that, a program that ends would keep its
 /// locks until their lease expires.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long closing waits for guards after their grace.
+const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session with a cluster, which carries all locks of a process. Clones share it.
 ///
@@ -109,17 +112,82 @@ impl Client {
         (self.session.setup.clock)()
     }
 
-    /// Ends all waits, cancels all work, and releases all locks. Guards get [`Config::grace`] to be dropped first.
+    /// Whether a member has confirmed the session in time, for a readiness probe. A client that has no session begins
+    /// to open one.
+    pub fn is_connected(&self) -> bool {
+        self.session().is_ok_and(|session| {
+            session.handle(Event::Start);
+            let (now, status) =
+                (self.now() + session.setup.settings.grace, session.status.borrow());
+            status.endpoint.is_some() && status.lease.is_some_and(|lease| now < lease.until())
+        })
+    }
+
+    /// Who holds a lock, a semaphore or an election, and who waits: the first 1,000 places, and the number of all.
+    /// `holders` includes an exclusive holder too.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if no member answers within 5 s. The locks then end with their lease.
+    /// [`Error::Unavailable`] after [`Config::timeout`]; a refusal of the cluster.
+    pub async fn queue(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
+        let request = GetRequest { name: name.as_ref().to_vec().into() };
+        let answer = self.session()?.call("/holdfast.v1.Locks/Get", Effect::Reads, request, None);
+        let GetResponse { lock } = answer.await?.into_inner();
+        let mut lock = lock.unwrap_or_default();
+        if lock.holders.is_empty() {
+            lock.holders.extend(lock.holder.clone());
+        }
+        Ok(lock)
+    }
+
+    /// Replaces the endpoints for all later connections. The session and its holds continue.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for a malformed endpoint, or none.
+    pub fn set_endpoints(
+        &self,
+        endpoints: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<(), Error> {
+        let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
+        let urls = crate::config::urls(&endpoints, self.session.setup.scheme)?;
+        self.session().map(|session| session.set_endpoints(endpoints, urls))
+    }
+
+    /// Replaces the credentials for the next login. Call it before the old ones stop working. A session stays with the
+    /// user who has opened it, for as long as that user can log in.
+    ///
+    /// # Errors
+    ///
+    /// Only in a forked child that cannot start its session.
+    pub fn set_login(
+        &self,
+        user: impl Into<String>,
+        password: impl Into<String>,
+    ) -> Result<(), Error> {
+        self.session().map(|session| session.set_login(user.into(), password.into()))
+    }
+
+    /// Ends all waits and cancels all work. When all guards are dropped, it ends the session.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::StillHeld`] if a guard lives for [`Config::grace`] and five more seconds. [`Error::Unavailable`] if no
+    /// member answers within 5 s; the locks then end with their lease.
     pub async fn close(&self) -> Result<Closed, Error> {
         let session = self.session()?;
-        session.handle(Event::Close);
-        let mut status = session.status.subscribe();
-        let closed = status.wait_for(|status| status.closed.is_some()).await;
-        closed.ok().and_then(|status| status.closed.clone()).expect("the session has the sender")
+        session.close();
+        let (mut status, limit) =
+            (session.status.subscribe(), session.setup.settings.grace + GUARD_TIMEOUT);
+        let mut patience = session.spawn(async move { tokio::time::sleep(limit).await });
+        let is_still_held = async { patience.join().await.is_ok() && session.has_places() };
+        tokio::select! {
+            biased;
+            closed = status.wait_for(|status| status.closed.is_some()) => {
+                closed.ok().and_then(|status| status.closed.clone()).expect("the session has the sender")
+            }
+            true = is_still_held => Err(Error::StillHeld),
+        }
     }
 
     /// The session of this process.
@@ -133,10 +201,7 @@ impl Client {
                 let text = "this client runs on its parent process's runtime: create a new one";
                 return Err(Error::Invalid(text.to_owned()));
             }
-            Client::start(Setup {
-                login: setup.login.as_ref().map(Login::unshared),
-                ..setup.clone()
-            })
+            Client::start(self.session.inherited_setup())
         });
         successor.as_ref().map_err(Error::clone)?.session()
     }
@@ -160,12 +225,13 @@ impl Drop for Owner {
             // Its channel may have been in use by a thread that this process does not have.
             return std::mem::forget(self.finished.take());
         }
-        self.session.handle(Event::Close);
+        self.session.close();
         if let Some(finished) = &mut self.finished {
             _ = finished
                 .get_mut()
                 .unwrap_or_else(PoisonError::into_inner)
                 .recv_timeout(DROP_TIMEOUT);
+            self.session.events.flush();
         }
     }
 }

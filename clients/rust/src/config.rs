@@ -2,19 +2,18 @@
 
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 
 use crate::client::Client;
-use crate::dial::{Connector, Io, Tls};
+use crate::dial::{Connector, Tls};
 use crate::error::Error;
-use crate::link::Login;
 use crate::machine::Settings;
 use crate::session::{Clock, Setup};
 use crate::system::{boot_time, host_name};
@@ -219,9 +218,21 @@ impl Config {
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        self.connector = Some(Arc::new(move |url| {
-            connect(url).map(|stream| Ok(Box::new(stream?) as Box<dyn Io>)).boxed()
-        }));
+        let connector = Connector::new(move |url, _| connect(url));
+        self.connector = Some(Connector { takes_address: false, ..connector });
+        self
+    }
+
+    /// As [`Config::connector`], but the client looks the host up, and passes each of its addresses in turn.
+    pub fn address_connector<F, S>(
+        mut self,
+        connect: impl Fn(Uri, SocketAddr) -> F + Send + Sync + 'static,
+    ) -> Config
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        self.connector = Some(Connector::new(connect));
         self
     }
 
@@ -232,7 +243,8 @@ impl Config {
     }
 
     /// Runs the session on this runtime instead of a thread of its own. A program that blocks the runtime then loses
-    /// its locks, and a forked child needs a new client.
+    /// its locks, and a forked child needs a new client. Call [`Client::close`] before the runtime ends, or the locks
+    /// stay taken for a TTL.
     pub fn runtime(mut self, runtime: Handle) -> Config {
         self.runtime = Some(runtime);
         self
@@ -260,11 +272,9 @@ impl Config {
         settings.grace = grace.unwrap_or(settings.ttl / 5);
         check(&settings)?;
         let scheme = if requires_tls || tls != Tls::default() { "https" } else { "http" };
-        let urls = settings.endpoints.iter().map(|endpoint| url(endpoint, scheme));
-        let urls: Vec<Uri> = urls.collect::<Result<_, _>>()?;
+        let urls = urls(&settings.endpoints, scheme)?;
         let connector = connector.map_or_else(|| tls.connector(&urls), Ok)?;
-        let login = login.map(|(user, password)| Login::new(user, password));
-        Client::start(Setup { settings, urls, connector, login, clock, runtime })
+        Client::start(Setup { settings, urls, scheme, connector, login, clock, runtime })
     }
 }
 
@@ -301,11 +311,16 @@ fn check(settings: &Settings) -> Result<(), Error> {
         )))
     } else if settings.owner.len() > MAX_OWNER_BYTES {
         Err(invalid(format!("owner must have at most {MAX_OWNER_BYTES} bytes")))
-    } else if settings.endpoints.is_empty() {
-        Err(invalid("give at least one endpoint"))
     } else {
         Ok(())
     }
+}
+
+pub(crate) fn urls(endpoints: &[String], default_scheme: &str) -> Result<Vec<Uri>, Error> {
+    if endpoints.is_empty() {
+        return Err(invalid("give at least one endpoint"));
+    }
+    endpoints.iter().map(|endpoint| url(endpoint, default_scheme)).collect()
 }
 
 fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {

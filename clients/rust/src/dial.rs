@@ -2,34 +2,47 @@
 
 use std::fmt::Display;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms, aws_lc_rs};
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{
-    self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
-use tower::ServiceExt;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::error::Error;
+use crate::trust::Trust;
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 
-pub(crate) type Connector =
-    Arc<dyn Fn(Uri) -> BoxFuture<'static, io::Result<Box<dyn Io>>> + Send + Sync>;
+type Dial = dyn Fn(Uri, SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> + Send + Sync;
+
+#[derive(Clone)]
+pub(crate) struct Connector {
+    pub dial: Arc<Dial>,
+    /// Whether `dial` needs an address. If not, it finds the host itself.
+    pub takes_address: bool,
+}
+
+impl Connector {
+    pub fn new<F, S>(dial: impl Fn(Uri, SocketAddr) -> F + Send + Sync + 'static) -> Connector
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: Io + 'static,
+    {
+        let dial = move |url, at| dial(url, at).map(|it| Ok(Box::new(it?) as Box<dyn Io>)).boxed();
+        Connector { dial: Arc::new(dial), takes_address: true }
+    }
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tls {
@@ -45,15 +58,12 @@ impl Tls {
         if urls.iter().any(is_secure) {
             self.load().map_err(Error::Invalid)?;
         }
-        Ok(Arc::new(move |url| self.clone().dial(url).boxed()))
+        Ok(Connector::new(move |url, address| self.clone().dial(url, address)))
     }
 
-    async fn dial(self, url: Uri) -> io::Result<Box<dyn Io>> {
-        // This connector tries all addresses of a name.
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        let stream = tcp.oneshot(url.clone()).await.map_err(io::Error::other)?.into_inner();
+    async fn dial(self, url: Uri, address: SocketAddr) -> io::Result<Box<dyn Io>> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
         if !is_secure(&url) {
             return Ok(Box::new(stream));
         }
@@ -65,15 +75,12 @@ impl Tls {
 
     fn load(&self) -> Result<ClientConfig, String> {
         let provider = aws_lc_rs::default_provider();
-        let any = AnyCertificate(provider.signature_verification_algorithms);
+        let listed = (!self.skip_verify).then(|| self.authorities()).transpose()?;
+        let trust = Trust { listed, algorithms: provider.signature_verification_algorithms };
         let builder = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions");
-        let builder = if self.skip_verify {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(any))
-        } else {
-            builder.with_root_certificates(self.authorities()?)
-        };
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trust));
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => {
@@ -86,23 +93,25 @@ impl Tls {
         Ok(config)
     }
 
-    fn authorities(&self) -> Result<RootCertStore, String> {
+    fn authorities(&self) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), String> {
         let mut store = RootCertStore::empty();
         let Some(path) = &self.cacert else {
-            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            let listed = rustls_native_certs::load_native_certs().certs;
+            store.add_parsable_certificates(listed.clone());
             if store.is_empty() {
                 return Err("the system trusts no authority for TLS: set ETCDCTL_CACERT".to_owned());
             }
-            return Ok(store);
+            return Ok((listed, store));
         };
-        for certificate in certificates(path)? {
+        let listed = certificates(path)?;
+        for certificate in listed.clone() {
             store.add(certificate).map_err(|error| unusable(path, error))?;
         }
-        Ok(store)
+        Ok((listed, store))
     }
 }
 
-fn is_secure(url: &Uri) -> bool {
+pub(crate) fn is_secure(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
@@ -115,43 +124,4 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
 
 fn unusable(path: &Path, error: impl Display) -> String {
     format!("cannot use {} for TLS: {error}", path.display())
-}
-
-/// Checks only that the server has the key of the certificate that it shows.
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tonic::metadata::MetadataMap;
 
-use crate::calls::{Changes, Effect};
+use crate::calls::Effect;
 use crate::client::Client;
 use crate::error::Error;
 use crate::fallback;
@@ -13,6 +13,7 @@ use crate::pb::holdfast::{
     ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse, Reason,
 };
 use crate::request::Request;
+use crate::tasks::Changes;
 
 /// An observer keeps this many unread changes.
 const MAX_UNREAD: usize = 64;
@@ -33,7 +34,8 @@ impl Client {
         let session = self.session()?.clone();
         let changes = Changes::spawn(self.session()?, MAX_UNREAD, |mut report| async move {
             let receive = |request: &mut ObserveRequest, answer: ObserveResponse| {
-                request.after_revision = answer.header.map_or(0, |header| header.revision);
+                request.after_revision =
+                    answer.header.map_or(request.after_revision, |header| header.revision);
                 match answer.response {
                     Some(Response::Leader(it) | Response::Updated(it)) => {
                         report(Some(Leader { token: it.term, value: it.value }));
@@ -86,6 +88,7 @@ impl Election {
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`].
     pub async fn lead<T>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
         let mut request = self.0;
+        request.wish.persistent = true;
         loop {
             let waiter = request.clone().enter()?;
             let view = waiter.0.view.clone();
@@ -102,7 +105,6 @@ impl Election {
                 },
             }
             view.dropped().await;
-            request.wish.persistent = true;
         }
     }
 }
@@ -119,7 +121,12 @@ impl Grant {
             (self.places().swap_remove(0).name, Bytes::copy_from_slice(value.as_ref()));
         let request = ProclaimRequest { name, term: self.token(), value: value.clone() };
         let path = "/holdfast.v1.Elections/Proclaim";
-        let answer = self.view.session.call(path, Effect::Writes, request, MetadataMap::new());
+        let answer = self.view.session.call(
+            path,
+            Effect::Writes,
+            request,
+            Some((self.clone(), MetadataMap::new())),
+        );
         match answer.await {
             Err(error) if error.reason() == Reason::ClusterVersion => {
                 fallback::proclaim(self, value).await
@@ -133,7 +140,7 @@ impl Grant {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// Its term. Later leaders have greater ones.
+    /// Its term. Later leaders have greater ones, unless the cluster was restored or replaced.
     pub token: i64,
     /// What it proclaims.
     pub value: Bytes,

@@ -8,6 +8,10 @@ use tonic::{Code, Status};
 use crate::pb::holdfast::hold_response::lost;
 use crate::pb::holdfast::{self as pb, Reason};
 
+/// The metadata that names the cluster for which a call is meant, and that of a member which refuses it.
+pub(crate) const CLUSTER: &str = "holdfast-cluster";
+/// How the text of [`Error::Unavailable`] begins for a write that was sent.
+const IN_DOUBT: &str = "the write may or may not take effect";
 /// The text of an anonymous call while authentication is enabled.
 const NO_USER: &str = "user name is empty";
 /// The endings of etcd's texts for a token that a new login can replace.
@@ -36,12 +40,15 @@ pub enum Error {
     /// The user lacks a permission.
     #[error("{0}")]
     Denied(String),
-    /// No member answered in time. A write may or may not have taken effect.
+    /// No member answered in time. For a write, see [`Error::is_outcome_unknown`].
     #[error("the cluster is out of reach: {0}")]
     Unavailable(String),
     /// The client was closed.
     #[error("the client is closed")]
     Closed,
+    /// Closing has waited in vain for a guard. The client keeps its lock until it is dropped, and closes then.
+    #[error("a guard was not dropped, and keeps its lock until it is")]
+    StillHeld,
     /// The cluster refused for another reason, and has changed nothing.
     #[error("{message}")]
     Refused {
@@ -61,10 +68,26 @@ impl Error {
             Error::Invalid(_) => Reason::BadRequest,
             Error::Unauthenticated(_) => Reason::Unauthenticated,
             Error::Denied(_) => Reason::PermissionDenied,
-            Error::Busy(_) | Error::Lost(_) | Error::Unavailable(_) | Error::Closed => {
-                Reason::Unknown
-            }
+            Error::Busy(_)
+            | Error::Lost(_)
+            | Error::Unavailable(_)
+            | Error::Closed
+            | Error::StillHeld => Reason::Unknown,
         }
+    }
+
+    /// Whether this is the error of a write that was sent and not answered. It may have taken effect, or may still.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Error::Unavailable(text) if text.starts_with(IN_DOUBT))
+    }
+
+    pub(crate) fn in_doubt(cause: &str) -> Error {
+        Error::Unavailable(format!("{IN_DOUBT}: {cause}"))
+    }
+
+    /// Whether another member, or the same one later, may succeed.
+    pub(crate) fn may_pass(&self) -> bool {
+        matches!(self, Error::Unavailable(_)) || self.is_transient()
     }
 
     pub(crate) fn refusal(reason: Reason, message: &str) -> Error {
@@ -110,6 +133,7 @@ impl Error {
         let named = status.metadata().get("holdfast-reason").and_then(|name| name.to_str().ok());
         // etcd's services name no reason.
         let reason = named.and_then(reason_named).unwrap_or_else(|| match status.code() {
+            _ if status.metadata().contains_key(CLUSTER) => Reason::OutcomeUnknown,
             _ if is_token_error(status) => Reason::Unauthenticated,
             _ if message.contains("authentication failed") => Reason::Unauthenticated,
             _ if message.ends_with("stale fencing token") => Reason::StaleToken,

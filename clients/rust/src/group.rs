@@ -3,28 +3,43 @@
 //! A member holds `GROUP/members` as a read lock, with its id as the value, and watches that lock's holders. Each
 //! member computes its shards from that list, and locks `GROUP/shard-N` for each. Members whose lists differ delay a
 //! move, but the lock never has two owners. The clients in all languages agree on these names and on the hash.
+//! The weight of a membership is its number of shards plus 1.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::{AbortHandle, abortable};
+use futures::future::{AbortHandle, OptionFuture, abortable};
 use futures::stream::FuturesUnordered;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
-use crate::calls::Changes;
 use crate::client::Client;
-use crate::error::Error;
-use crate::held::Held;
-use crate::pb::holdfast::{WatchRequest, WatchResponse};
+use crate::error::{Cause, Error};
+use crate::held::{Grant, Held};
+use crate::pb::holdfast::{Place, WatchRequest, WatchResponse};
 use crate::request::Request;
+use crate::tasks::Changes;
 
 /// The cluster shows no longer values of places.
 const MAX_ID_BYTES: usize = 1024;
 /// A single member must be able to hold them all, beside its membership.
 const MAX_SHARDS: u32 = 9_999;
+/// Even without a grace, work has this long to stop before it counts as hung.
+const MIN_GRACE: Duration = Duration::from_secs(1);
 
 impl Client {
+    /// The ids of the members of a group. Unlike [`Client::group`], this takes no share of its shards.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::queue`].
+    pub async fn members(&self, group: impl AsRef<[u8]>) -> Result<BTreeSet<Bytes>, Error> {
+        Ok(Members::new(self.queue([group.as_ref(), b"/members"].concat()).await?.holders).ids)
+    }
+
     /// Joins the group `name` as `member`, an id of 1 to 1,024 bytes. After a loss it joins again.
     ///
     /// # Errors
@@ -40,22 +55,22 @@ impl Client {
         let lock = Bytes::from([name, b"/members"].concat());
         let (session, membership) =
             (self.session()?.clone(), self.unowned()?.read(&lock).value(member));
+        let (terms, followed) = watch::channel(Terms::default());
         let changes = Changes::spawn(self.session()?, 1, |mut report| async move {
             let receive = |_: &mut WatchRequest, answer: WatchResponse| {
                 if let Some(lock) = answer.lock {
-                    let ids = lock.holders.into_iter().map(|place| place.value);
-                    report(ids.filter(|id| !id.is_empty()).collect());
+                    report(Members::new(lock.holders));
                 }
             };
             let request = WatchRequest { name: lock, prefix: false };
             tokio::select! {
                 biased;
-                error = stay(membership) => error,
+                error = stay(membership, followed) => error,
                 error = session.follow("/holdfast.v1.Locks/Watch", request, receive) => error,
             }
         });
         let (name, member) = (name.to_vec(), member.to_vec());
-        Ok(Group { changes, last: BTreeSet::new(), client: self.clone(), name, member })
+        Ok(Group { changes, last: Members::default(), terms, client: self.clone(), name, member })
     }
 }
 
@@ -72,9 +87,10 @@ impl Client {
 #[derive(Debug)]
 #[must_use = "dropping a group leaves it"]
 pub struct Group {
-    changes: Changes<BTreeSet<Bytes>>,
+    changes: Changes<Members>,
     /// What [`Group::members`] has last returned.
-    last: BTreeSet<Bytes>,
+    last: Members,
+    terms: watch::Sender<Terms>,
     client: Client,
     name: Vec<u8>,
     member: Vec<u8>,
@@ -88,8 +104,12 @@ impl Group {
     ///
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`]. It is final.
     pub async fn members(&mut self) -> Result<BTreeSet<Bytes>, Error> {
-        self.last = self.changes.next().await?;
-        Ok(self.last.clone())
+        loop {
+            let next = self.changes.next().await?;
+            if std::mem::replace(&mut self.last, next).ids != self.last.ids {
+                return Ok(self.last.ids.clone());
+            }
+        }
     }
 
     /// Runs `work` for each of the shards `0..count` that this member owns, until one of them returns by itself.
@@ -100,7 +120,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] unless `count` is from 1 to 9,999; those of [`Group::members`].
+    /// [`Error::Invalid`] unless `count` is from 1 to 9,999 and that of the older members; those of [`Group::members`].
     pub async fn shards<T>(
         mut self,
         count: u32,
@@ -113,15 +133,25 @@ impl Group {
         let mut owned = BTreeMap::<u32, AbortHandle>::new();
         let mut running = FuturesUnordered::new();
         let mut members = std::mem::take(&mut self.last);
+        self.terms.send_modify(|terms| terms.shards = count);
         loop {
+            if let Some((id, theirs)) = members.senior.filter(|(_, theirs)| *theirs != count) {
+                let (id, group) =
+                    (String::from_utf8_lossy(&id), String::from_utf8_lossy(&self.name));
+                return Err(Error::Invalid(format!(
+                    "the member {id:?} of the group {group:?} has {theirs} shards, not {count}: \
+                     stop all members to change that"
+                )));
+            }
             for shard in 0..count {
-                if owner(&members, shard) != Some(&self.member[..]) {
+                if owner(&members.ids, shard) != Some(&self.member[..]) {
                     owned.remove(&shard).inspect(|moved| moved.abort());
                     continue;
                 }
                 owned.entry(shard).or_insert_with(|| {
                     let name = [&self.name, format!("/shard-{shard}").as_bytes()].concat();
-                    let (task, handle) = abortable(own(self.client.lock(name), shard, &work));
+                    let (task, handle) =
+                        abortable(own(self.client.lock(name), shard, self.terms.clone(), &work));
                     running.push(task);
                     handle
                 });
@@ -139,15 +169,53 @@ impl Group {
     }
 }
 
-/// Holds a membership, and enters again after each loss.
-async fn stay(mut request: Request) -> Error {
-    request.wish.unwatched = true;
-    loop {
-        match request.clone().acquire().await {
-            Ok(held) => drop(held.lost().await),
-            Err(error) => return error,
+/// The members of a group.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Members {
+    ids: BTreeSet<Bytes>,
+    /// The oldest member that has announced its number of shards, with that number.
+    senior: Option<(Bytes, u32)>,
+}
+
+impl Members {
+    fn new(holders: Vec<Place>) -> Members {
+        let senior =
+            holders.iter().find(|it| it.weight > 1).map(|it| (it.value.clone(), it.weight - 1));
+        Members {
+            ids: holders.into_iter().map(|it| it.value).filter(|id| !id.is_empty()).collect(),
+            senior,
         }
-        request.wish.persistent = true;
+    }
+}
+
+/// What a membership depends on.
+#[derive(Debug, Clone, Copy, Default)]
+struct Terms {
+    shards: u32,
+    /// How many works outlast their locks.
+    hung: usize,
+}
+
+/// Holds a membership, and enters again after each loss.
+async fn stay(mut request: Request, mut terms: watch::Receiver<Terms>) -> Error {
+    (request.wish.unwatched, request.wish.persistent) = (true, true);
+    // It stays until the next is granted, so that the others see no gap.
+    let mut held = None;
+    loop {
+        let Terms { shards, hung } = *terms.borrow_and_update();
+        held = held.filter(|held: &Held| hung == 0 && held.valid());
+        if hung == 0 {
+            match request.clone().weight(shards + 1).acquire().await {
+                Ok(next) => held = Some(next),
+                Err(error) => return error,
+            }
+        }
+        tokio::select! {
+            biased;
+            Ok(()) = terms.changed() => {}
+            Some(_) = OptionFuture::from(held.as_ref().map(|held| held.lost())) => {}
+            else => return Error::Closed,
+        }
     }
 }
 
@@ -155,16 +223,37 @@ async fn stay(mut request: Request) -> Error {
 async fn own<T>(
     mut request: Request,
     shard: u32,
+    terms: watch::Sender<Terms>,
     work: &impl AsyncFn(u32, Held) -> T,
 ) -> Result<T, Error> {
     request.wish.persistent = true;
     loop {
         let held = request.clone().acquire().await?;
         let view = held.view.clone();
+        view.session.runtime.spawn(stay_out_while_hung(held.grant(), shard, terms.clone()));
         if let Ok(output) = held.clone().supervise(work(shard, held)).await {
             return Ok(output);
         }
         view.dropped().await;
+    }
+}
+
+/// Work that outlasts its lock keeps this member from its shard, so others must take it. This runs on the session's
+/// runtime, because the work may block the caller's.
+async fn stay_out_while_hung(grant: Grant, shard: u32, terms: watch::Sender<Terms>) {
+    let (view, session) = (&grant.view, &grant.view.session);
+    let limit = session.setup.settings.grace.max(MIN_GRACE);
+    if grant.lost().await.cause != Cause::Released && timeout(limit, view.dropped()).await.is_err()
+    {
+        let text = "outlasts its lock: leaving the group until it returns";
+        session.events.emit(
+            log::Level::Error,
+            "hung",
+            format_args!("the work of shard {shard} {text}"),
+        );
+        terms.send_modify(|terms| terms.hung += 1);
+        view.dropped().await;
+        terms.send_modify(|terms| terms.hung -= 1);
     }
 }
 

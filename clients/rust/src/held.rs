@@ -109,15 +109,10 @@ impl Held {
     /// [`Error::Lost`] if the locks were lost before. [`Error::Unavailable`] after the client's time limit; the client
     /// keeps trying.
     pub async fn release(self) -> Result<(), Error> {
-        let (view, _client) = (self.view.clone(), self.ticket.client.clone());
-        if view.session.is_inherited() {
-            return Err(Loss::new(Cause::Forked).into());
-        }
-        view.stop();
+        let (grant, _client) = (self.grant(), self.ticket.client.clone());
+        grant.view.stop();
         drop(self);
-        let session = view.session.clone();
-        let left = session.within(async move { Ok(view.wait_for(|it| it.left.clone()).await) });
-        left.await?.map_or(Ok(()), |loss| Err(loss.into()))
+        grant.released().await
     }
 
     /// Polls `work` as long as the locks are held. Afterwards, or if this is dropped, clones of the guard are invalid.
@@ -223,6 +218,38 @@ impl Grant {
             Ok(()) => self.view.wait_for(|state| state.loss.clone()).await,
             Err(loss) => loss,
         }
+    }
+
+    /// Calls `abort` on a thread of its own if the hold ends before it is released. Use it for work that dropping a
+    /// future does not stop, such as a child process.
+    #[allow(clippy::disallowed_methods, reason = "the session does not depend on this thread")]
+    pub fn on_lost(&self, abort: impl FnOnce(Loss) + Send + 'static) {
+        if self.view.session.is_inherited() {
+            return abort(Loss::new(Cause::Forked));
+        }
+        let grant = self.clone();
+        self.view.session.runtime.spawn(async move {
+            let loss = grant.lost().await;
+            // The closure is dropped there too, because that can run code of the application.
+            tokio::task::spawn_blocking(move || {
+                (loss.cause != Cause::Released).then(|| abort(loss))
+            });
+        });
+    }
+
+    /// Waits until all guards are dropped and the cluster has released the locks, so that others can find them free.
+    ///
+    /// # Errors
+    ///
+    /// As [`Held::release`].
+    pub async fn released(&self) -> Result<(), Error> {
+        let View { session, .. } = &self.view;
+        if session.is_inherited() {
+            return Err(Loss::new(Cause::Forked).into());
+        }
+        let view = self.view.clone();
+        let left = session.within(async move { Ok(view.wait_for(|it| it.left.clone()).await) });
+        left.await?.map_or(Ok(()), |loss| Err(loss.into()))
     }
 
     /// Waits for the next request of another client to give the locks up. The holder decides. Each request is returned

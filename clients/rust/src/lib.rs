@@ -1,4 +1,4 @@
-//! Locks, semaphores and leader election on a Holdfast cluster.
+//! Locks, semaphores, leader election and configuration on a Holdfast cluster.
 //!
 //! ```no_run
 //! # use std::time::Duration;
@@ -20,7 +20,11 @@
 //! | take several names without deadlock | [`Client::all`], [`Request::and`] |
 //! | keep one leader, and find it | [`Client::election`], [`Client::observe`] |
 //! | share work among living members | [`Client::group`], [`Group::shards`] |
-//! | read and write keys only while holding | [`Grant::get`], [`Grant::put`], [`Grant::delete`] |
+//! | read and write keys only while holding | [`Grant::get`], [`Grant::put`], [`Grant::transact`] |
+//! | keep configuration, and follow it | [`Client::put`], [`Client::list`], [`Client::watch`] |
+//! | announce a service | [`Client::publish`] |
+//! | look without joining | [`Client::queue`], [`Client::members`] |
+//! | test your program | [`testing::Member`] |
 //!
 //! # Losing a lock
 //!
@@ -39,6 +43,7 @@
 //! # Runtimes
 //!
 //! The futures of this crate run on any executor. The crate does not print, exit or install signal handlers.
+//! It reports to the crate `log`, with targets such as `holdfast_client::lost`.
 
 // Windows needs the declaration of one system call.
 #![cfg_attr(not(windows), forbid(unsafe_code))]
@@ -51,16 +56,23 @@ mod defect;
 mod dial;
 mod election;
 mod error;
+mod events;
 mod fallback;
+mod flight;
 mod group;
 mod held;
 mod keys;
 mod link;
+mod login;
 pub mod machine;
 pub mod pb;
 mod request;
+mod route;
 mod session;
 mod system;
+mod tasks;
+pub mod testing;
+mod trust;
 
 pub use client::Client;
 pub use config::Config;
@@ -68,6 +80,7 @@ pub use election::{Election, Leader, Observer};
 pub use error::{Busy, Cause, Error, Loss};
 pub use group::Group;
 pub use held::{Grant, Held};
+pub use keys::{Txn, Update, Watch};
 pub use machine::{Asked, Closed, Lease, Status};
 pub use pb::holdfast::Reason;
 pub use pb::holdfast::session_response::Held as Place;

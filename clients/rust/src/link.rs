@@ -1,85 +1,153 @@
-//! One connection to one member, whose calls carry the user's login.
-//!
-//! The first call logs in, and so does the first after a token was refused. Neither password nor token is ever part
-//! of an error.
+//! One connection to one member, and calls on it with the user's login.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::error::Error as _;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use futures::stream::BoxStream;
-use futures::{FutureExt, Stream, StreamExt, TryFutureExt};
+use futures::{FutureExt, Stream, StreamExt};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use prost::Message;
+use tokio::sync::watch;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::defect::defect;
 use crate::dial::Connector;
-use crate::error::{is_token_error, root_cause};
-use crate::pb::etcd::{AuthenticateRequest, AuthenticateResponse};
+use crate::error::{CLUSTER, root_cause};
+use crate::login::{Login, Token};
+use crate::pb::etcd::TxnResponse;
 use crate::pb::holdfast::{SessionRequest, SessionResponse};
 
-/// How long a login continues after its caller has given up.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Above the largest value that a cluster stores.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Far above the window of a stream, so that unread streams stall no other.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+const SPENT: &str = "the connection takes no more calls";
+/// The beginning of the name of a cluster that does not have Holdfast's API.
+pub(crate) const ETCD: &str = "etcd";
+
+/// It never dials again, because another member might answer.
+pub(crate) struct Connection {
+    channel: Channel,
+    pub url: Uri,
+    pub address: SocketAddr,
+    /// The name of the member's cluster, for which all calls are meant.
+    pub cluster: String,
+    /// Ends its reads and streams.
+    pub abandoned: watch::Sender<bool>,
+}
+
+impl Connection {
+    /// Connects, and asks for the member's cluster.
+    pub async fn open(
+        connector: Connector,
+        url: Uri,
+        address: SocketAddr,
+    ) -> Result<Connection, Status> {
+        let stream = (connector.dial)(url.clone(), address).await;
+        let mut stream = Some(stream.map_err(|it| Status::unavailable(root_cause(&it)))?);
+        let once = tower::service_fn(move |_| {
+            std::future::ready(
+                stream.take().map(TokioIo::new).ok_or_else(|| io::Error::other(SPENT)),
+            )
+        });
+        // If the application enables tonic's own TLS, that refuses an https endpoint that it has not configured.
+        let endpoint = Endpoint::from_static("http://member").origin(url.clone());
+        let endpoint = endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        // Without the box, Rust 1.90 cannot prove that the callers' futures are `Send`.
+        let channel = endpoint.connect_with_connector(once).boxed().await;
+        let channel = channel.map_err(|it| Status::unavailable(root_cause(&it)))?;
+        let (cluster, abandoned) = ("?".to_owned(), watch::Sender::default());
+        let unknown = Connection { channel, url, address, cluster, abandoned };
+        Ok(Connection { cluster: unknown.ask_for_cluster().await?, ..unknown })
+    }
+
+    async fn ask_for_cluster(&self) -> Result<String, Status> {
+        let refusal = self.anonymous::<(), ()>("/holdfast.v1.Locks/Get", ()).await.err();
+        let refusal = refusal.unwrap_or_else(|| Status::invalid_argument(""));
+        let kind = match refusal.metadata().get(CLUSTER).and_then(|name| name.to_str().ok()) {
+            Some(name) => return Ok(name.to_owned()),
+            None if refusal.code() == Code::InvalidArgument => "",
+            None if refusal.code() == Code::Unimplemented => ETCD,
+            None => return Err(refusal),
+        };
+        // On etcd and before release 0.4.0, only this call has the id and needs no login.
+        let answer: TxnResponse = self.anonymous("/etcdserverpb.KV/Txn", ()).await?;
+        Ok(format!("{kind} {:x}", answer.header.unwrap_or_default().cluster_id).trim().to_owned())
+    }
+
+    /// Whether the member sends heartbeats. Those that do also show their incarnation.
+    pub fn has_heartbeats(&self) -> bool {
+        self.cluster.contains('-')
+    }
+
+    /// Makes a call without a login.
+    pub async fn anonymous<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        Ok(self.unary(path, message, MetadataMap::new()).await?.into_inner())
+    }
+
+    async fn unary<Q, A>(
+        &self,
+        path: &'static str,
+        message: Q,
+        metadata: MetadataMap,
+    ) -> Result<Response<A>, Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let (request, path) = (self.request(message, metadata), PathAndQuery::from_static(path));
+        self.ready().await?.unary(request, path, ProstCodec::new()).await
+    }
+
+    fn request<T>(&self, message: T, mut metadata: MetadataMap) -> Request<T> {
+        metadata.insert(CLUSTER, self.cluster.parse().expect("it has come from a header"));
+        Request::from_parts(metadata, tonic::Extensions::new(), message)
+    }
+
+    async fn ready(&self) -> Result<Grpc<Channel>, Status> {
+        let mut grpc =
+            Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        grpc.ready().await.map_err(|_| Status::unavailable(SPENT))?;
+        Ok(grpc)
+    }
+}
+
+/// Whether a call has certainly not reached the member, because its connection has ended or is about to.
+pub(crate) fn is_spent(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |cause| (*cause).source());
+    status.message() == SPENT
+        || causes.any(|cause| {
+            match (cause.downcast_ref::<h2::Error>(), cause.downcast_ref::<hyper::Error>()) {
+                // Only streams above the last id of a GOAWAY get it as their error.
+                (Some(error), _) => {
+                    error.is_remote()
+                        && (error.reason() == Some(h2::Reason::REFUSED_STREAM)
+                            || error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR))
+                }
+                (_, Some(error)) => error.is_canceled(),
+                _ => cause.to_string() == SPENT,
+            }
+        })
+}
 
 #[derive(Clone)]
 pub(crate) struct Link {
-    channel: Channel,
-    login: Option<Login>,
-}
-
-/// A user, and the token that all connections of a client share.
-#[derive(Clone)]
-pub(crate) struct Login {
-    request: AuthenticateRequest,
-    token: Arc<Mutex<Token>>,
-}
-
-#[derive(Clone, PartialEq)]
-enum Token {
-    Unknown,
-    /// The cluster does not use authentication.
-    NotNeeded,
-    Issued(AsciiMetadataValue),
-}
-
-impl Login {
-    pub fn new(name: String, password: String) -> Login {
-        let token = Arc::new(Mutex::new(Token::Unknown));
-        Login { request: AuthenticateRequest { name, password }, token }
-    }
-
-    /// The same user without the shared token, whose mutex a forked child must not touch.
-    pub fn unshared(&self) -> Login {
-        Login::new(self.request.name.clone(), self.request.password.clone())
-    }
-
-    fn token(&self) -> MutexGuard<'_, Token> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+    pub connection: Arc<Connection>,
+    pub login: Option<Login>,
 }
 
 impl Link {
-    pub async fn connect(
-        url: Uri,
-        connector: Connector,
-        login: Option<Login>,
-    ) -> Result<Link, Status> {
-        // If the application enables tonic's own TLS, that refuses an https endpoint that it has not configured.
-        let endpoint = Endpoint::from_static("http://member").origin(url.clone());
-        let dial = tower::service_fn(move |_| connector(url.clone()).map_ok(TokioIo::new));
-        // Without the box, Rust 1.90 cannot prove that the callers' futures are `Send`.
-        let channel = endpoint.connect_with_connector(dial).boxed().await;
-        Ok(Link { channel: channel.map_err(|it| Status::unavailable(root_cause(&it)))?, login })
-    }
-
     /// Opens `Locks/Session`.
     pub async fn session(
         &self,
@@ -102,8 +170,11 @@ impl Link {
         let mut may_repeat = true;
         loop {
             let token = self.token().await?;
-            let request = request(message.clone(), metadata.clone(), &token);
-            match unary(self.channel.clone(), path, request).await {
+            match self
+                .connection
+                .unary(path, message.clone(), with_token(metadata.clone(), &token))
+                .await
+            {
                 Err(status) if self.forget(&token, &status) && may_repeat => may_repeat = false,
                 answer => return answer,
             }
@@ -121,86 +192,36 @@ impl Link {
         A: Message + Default + 'static,
     {
         let (link, token) = (self.clone(), self.token().await?);
-        let request = request(messages.boxed(), MetadataMap::new(), &token);
+        let mut metadata = with_token(MetadataMap::new(), &token);
+        metadata.insert("holdfast-heartbeat", AsciiMetadataValue::from_static("true"));
+        let request = self.connection.request(messages.boxed(), metadata);
         let retryable = move |status: Status| match link.forget(&token, &status) {
             true => Status::unavailable("the login has expired"),
             false => status,
         };
-        let mut grpc = ready(self.channel.clone()).await?;
+        let mut grpc = self.connection.ready().await?;
         let opened = grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new());
         let answers: Streaming<A> = opened.await.map_err(&retryable)?.into_inner();
         Ok(answers.map(move |answer| answer.map_err(&retryable)).boxed())
     }
 
-    async fn token(&self) -> Result<Token, Status> {
-        let Some(login) = self.login.clone() else { return Ok(Token::NotNeeded) };
-        let known = login.token().clone();
-        if known != Token::Unknown {
-            return Ok(known);
-        }
-        // Checking a password is slow on purpose. This outlasts an impatient caller, whose next attempt needs it.
-        let task = tokio::time::timeout(LOGIN_TIMEOUT, authenticate(self.channel.clone(), login));
-        match tokio::spawn(task).await {
-            Ok(Ok(answer)) => answer,
-            _ => Err(Status::unavailable("the login was not answered")),
+    pub async fn token(&self) -> Result<Token, Status> {
+        match &self.login {
+            Some(login) => login.token(&self.connection).await,
+            None => Ok(None),
         }
     }
 
-    /// Forgets the token if `status` refuses it. Returns whether a new login may help.
     fn forget(&self, used: &Token, status: &Status) -> bool {
-        let Some(login) = self.login.as_ref().filter(|_| is_token_error(status)) else {
-            return false;
-        };
-        let mut token = login.token();
-        if *token == *used && !defect("keep-refused-token") {
-            *token = Token::Unknown;
-        }
-        true
+        self.login.as_ref().is_some_and(|login| login.forget(used, status))
     }
 }
 
-async fn authenticate(channel: Channel, login: Login) -> Result<Token, Status> {
-    let request = request(login.request.clone(), MetadataMap::new(), &Token::NotNeeded);
-    let token = match unary(channel, "/etcdserverpb.Auth/Authenticate", request).await {
-        Ok(answer) => {
-            let AuthenticateResponse { token, .. } = answer.into_inner();
-            let token = AsciiMetadataValue::try_from(token);
-            let mut token = token.map_err(|_| Status::internal("the token is not text"))?;
-            token.set_sensitive(true);
-            Token::Issued(token)
-        }
-        Err(status) if status.message().ends_with("authentication is not enabled") => {
-            Token::NotNeeded
-        }
-        Err(status) => return Err(status),
-    };
-    *login.token() = token.clone();
-    Ok(token)
-}
-
-fn request<T>(message: T, mut metadata: MetadataMap, token: &Token) -> Request<T> {
+fn with_token(mut metadata: MetadataMap, token: &Token) -> MetadataMap {
     // A member without a leader then refuses, instead of waiting for one.
     metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
-    if let Token::Issued(token) = token {
+    if let Some(token) = token {
         metadata.insert("token", token.clone());
     }
-    Request::from_parts(metadata, tonic::Extensions::new(), message)
-}
-
-async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
-    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-    grpc.ready().await.map_err(|error| Status::unavailable(root_cause(&error)))?;
-    Ok(grpc)
-}
-
-async fn unary<Q, A>(
-    channel: Channel,
-    path: &'static str,
-    request: Request<Q>,
-) -> Result<Response<A>, Status>
-where
-    Q: Message + 'static,
-    A: Message + Default + 'static,
-{
-    ready(channel).await?.unary(request, PathAndQuery::from_static(path), ProstCodec::new()).await
+    metadata
 }

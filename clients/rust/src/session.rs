@@ -4,7 +4,7 @@
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -13,13 +13,19 @@ use http::Uri;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use crate::calls::Calls;
 use crate::dial::Connector;
 use crate::error::{Error, Loss};
+use crate::events::{Events, Reporter};
 use crate::fallback::Fallback;
-use crate::link::{Link, Login};
+use crate::flight::locked;
+use crate::keys::Published;
+use crate::link::Link;
+use crate::login::Login;
 use crate::machine::{Action, Asked, Event, Machine, Settings, Status, Ticket, Update, Wish};
-use crate::pb::holdfast::SessionRequest;
 use crate::pb::holdfast::session_response::{Granted, Response};
+use crate::pb::holdfast::{Reason, SessionRequest};
+use crate::route::Route;
 
 /// Timers stand still while the system is suspended, so the task reads the clock at least this often.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
@@ -37,18 +43,29 @@ pub(crate) struct Setup {
     pub settings: Settings,
     pub urls: Vec<Uri>,
     pub connector: Connector,
-    pub login: Option<Login>,
+    /// That of endpoints without one.
+    pub scheme: &'static str,
+    /// The user and its password.
+    pub login: Option<(String, String)>,
     pub clock: Clock,
     pub runtime: Option<Handle>,
 }
 
 pub(crate) struct Session {
+    /// As at the start.
     pub setup: Setup,
+    /// With the present endpoints and credentials.
+    current: Mutex<(Setup, Option<Login>)>,
     pub runtime: Handle,
     pub status: watch::Sender<Status>,
-    /// The connection on which the session is attached. Other calls use it too, because the renewals check it.
+    /// The connection on which the session is attached.
     pub link: watch::Sender<Option<Link>>,
     pub fallback: Fallback,
+    pub route: Route,
+    pub calls: Mutex<Calls>,
+    pub published: Published,
+    pub events: Events,
+    is_closing: watch::Sender<bool>,
     pid: u32,
     core: Mutex<Core>,
     wake: Notify,
@@ -56,6 +73,9 @@ pub(crate) struct Session {
 
 struct Core {
     machine: Machine,
+    reporter: Reporter,
+    /// That of the user who has opened the session.
+    login: Option<Login>,
     last_ticket: Ticket,
     requests: BTreeMap<Ticket, watch::Sender<State>>,
     /// The stream's messages. The machine bounds them: one Ping, and a few for each request.
@@ -92,6 +112,8 @@ impl Session {
     pub fn new(setup: Setup, runtime: Handle) -> Arc<Session> {
         let core = Core {
             machine: Machine::new(setup.settings.clone()),
+            reporter: Reporter::default(),
+            login: None,
             last_ticket: 0,
             requests: BTreeMap::new(),
             outgoing: None,
@@ -100,11 +122,17 @@ impl Session {
             wake_at: Duration::ZERO,
         };
         Arc::new(Session {
+            current: Mutex::new((setup.clone(), setup.login.clone().map(Login::new))),
             setup,
             runtime,
             status: watch::Sender::default(),
             link: watch::Sender::default(),
             fallback: Fallback::default(),
+            route: Route::default(),
+            calls: Mutex::default(),
+            published: Published::default(),
+            events: Events::default(),
+            is_closing: watch::Sender::default(),
             pid: std::process::id(),
             core: Mutex::new(core),
             wake: Notify::new(),
@@ -114,6 +142,83 @@ impl Session {
     /// Whether this process is a forked child of the one that has the session.
     pub fn is_inherited(&self) -> bool {
         self.pid != std::process::id()
+    }
+
+    pub fn urls(&self) -> Vec<Uri> {
+        locked(&self.current).0.urls.clone()
+    }
+
+    pub fn login(&self) -> Option<Login> {
+        locked(&self.current).1.clone()
+    }
+
+    /// The settings for a forked child, which must not wait for a thread that it does not have.
+    pub fn inherited_setup(&self) -> Setup {
+        self.current.try_lock().map_or_else(|_| self.setup.clone(), |current| current.0.clone())
+    }
+
+    pub fn set_endpoints(&self, endpoints: Vec<String>, urls: Vec<Uri>) {
+        let mut core = self.core();
+        core.machine.set_endpoints(endpoints.clone());
+        locked(&self.calls).shared = None;
+        let setup = &mut locked(&self.current).0;
+        (setup.settings.endpoints, setup.urls) = (endpoints, urls);
+    }
+
+    pub fn set_login(&self, user: String, password: String) {
+        let (setup, login) = &mut *locked(&self.current);
+        setup.login = Some((user.clone(), password.clone()));
+        match login {
+            Some(same) if same.user == user => same.set_password(password),
+            other => *other = Some(Login::new((user, password))),
+        }
+    }
+
+    pub fn has_holders(&self) -> bool {
+        self.core().machine.has_holders()
+    }
+
+    /// Whether a request has places, which keeps a closing session open.
+    pub fn has_places(&self) -> bool {
+        self.core().machine.has_places()
+    }
+
+    pub fn close(&self) {
+        self.is_closing.send_replace(true);
+        self.handle(Event::Close);
+    }
+
+    pub fn is_closing(&self) -> bool {
+        *self.is_closing.borrow()
+    }
+
+    pub fn closing(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut is_closing = self.is_closing.subscribe();
+        async move { _ = is_closing.wait_for(|it| *it).await }
+    }
+
+    /// Waits until the session is attached. The receiver changes when it leaves that connection.
+    pub async fn attached(&self) -> Result<(Link, watch::Receiver<Option<Link>>), Error> {
+        self.handle(Event::Start);
+        let (mut links, mut status) = (self.link.subscribe(), self.status.subscribe());
+        loop {
+            let link = links.borrow_and_update().clone();
+            if let Some(link) = link {
+                return Ok((link, links));
+            }
+            let (is_closed, refusal) = {
+                let status = status.borrow_and_update();
+                (status.closed.is_some(), status.refusal.clone())
+            };
+            if let Some(error) = is_closed.then_some(Error::Closed).or(refusal) {
+                return Err(error);
+            }
+            tokio::select! {
+                biased;
+                _ = links.changed() => {}
+                _ = status.changed() => {}
+            }
+        }
     }
 
     pub fn enter(&self, wish: Wish) -> (Ticket, watch::Sender<State>) {
@@ -139,14 +244,15 @@ impl Session {
     }
 
     fn core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.core)
     }
 
     fn step(&self, core: &mut Core, event: Event) {
         let actions = core.machine.handle((self.setup.clock)(), event);
         // Before the updates, so that a caller finds the renewal on which its grant rests.
         if *self.status.borrow() != *core.machine.status() {
-            self.status.send_replace(core.machine.status().clone());
+            let before = self.status.send_replace(core.machine.status().clone());
+            core.reporter.status(&self.events, &before, core.machine.status());
         }
         for action in actions {
             self.perform(core, action);
@@ -166,7 +272,11 @@ impl Session {
             }
             Action::Disconnect => {
                 (core.outgoing, core.change) = (None, Some(Change::Disconnect));
-                self.link.send_replace(None);
+                if let Some(link) =
+                    self.link.send_replace(None).filter(|_| core.machine.was_silent())
+                {
+                    self.abandon(&link.connection);
+                }
             }
             Action::Send(request) => {
                 // If the stream has ended, its failure is the next event.
@@ -176,7 +286,10 @@ impl Session {
             Action::Update(ticket, update) => {
                 let is_last = matches!(update, Update::Failed(_) | Update::Left(_));
                 if let Some(state) = core.requests.get(&ticket) {
-                    state.send_modify(|state| state.apply(update));
+                    state.send_modify(|state| {
+                        core.reporter.update(&self.events, state, &update);
+                        state.apply(update);
+                    });
                 }
                 if is_last {
                     core.requests.remove(&ticket);
@@ -194,6 +307,7 @@ impl Session {
                 let mut core = self.core();
                 self.step(&mut core, Event::Tick);
                 if core.machine.status().closed.is_some() {
+                    locked(&self.calls).shared = None;
                     return;
                 }
                 let now = (self.setup.clock)();
@@ -218,17 +332,39 @@ impl Session {
         }
     }
 
-    async fn connect(&self, endpoint: usize) -> Result<Link, tonic::Status> {
-        let Setup { urls, connector, login, .. } = &self.setup;
-        let limit = self.core().machine.connect_timeout();
-        let link = Link::connect(urls[endpoint].clone(), connector.clone(), login.clone());
+    async fn new_link(self: &Arc<Self>, endpoint: usize) -> Result<Link, tonic::Status> {
+        let (urls, limit) = (self.urls(), self.core().machine.connect_timeout());
         let late = |_| tonic::Status::unavailable(format!("no answer within {limit:.1?}"));
-        tokio::time::timeout(limit, link).await.map_err(late)?
+        let connection = tokio::time::timeout(limit, self.connect(&urls[endpoint % urls.len()]));
+        let (connection, login) = (connection.await.map_err(late)??, self.login());
+        let mut core = self.core();
+        core.machine.set_cluster(self.route.home());
+        if core.machine.status().lease.is_none() || core.login.is_none() {
+            core.login = login;
+        }
+        Ok(Link { connection, login: core.login.clone() })
+    }
+
+    /// The error of a stream. If the application has replaced the session's user, a refusal ends the session.
+    fn failure(&self, status: &tonic::Status) -> Error {
+        let user = self.login().map(|login| login.user);
+        match Error::from_status(status) {
+            Error::Unauthenticated(text) | Error::Denied(text)
+                if self
+                    .core()
+                    .login
+                    .as_ref()
+                    .is_some_and(|own| Some(&own.user) != user.as_ref()) =>
+            {
+                Error::refusal(Reason::SessionEnded, &text)
+            }
+            error => error,
+        }
     }
 
     /// Connects, and passes on the member's messages until the stream ends.
     async fn stream(
-        &self,
+        self: &Arc<Self>,
         attempt: u64,
         endpoint: usize,
         requests: mpsc::UnboundedReceiver<SessionRequest>,
@@ -238,7 +374,7 @@ impl Session {
         let ended = async {
             let link = match &mut link {
                 Some(kept) => kept,
-                none => none.insert(self.connect(endpoint).await?),
+                none => none.insert(self.new_link(endpoint).await?),
             };
             let mut responses = self.fallback.open(link, requests).await?;
             while let Some(message) = responses.next().await {
@@ -249,6 +385,7 @@ impl Session {
                 self.step(&mut core, Event::Received(attempt, response));
                 if is_attached && core.change.is_none() {
                     self.link.send_replace(Some(link.clone()));
+                    locked(&self.calls).endpoint = endpoint;
                 }
             }
             Ok::<(), tonic::Status>(())
@@ -258,7 +395,7 @@ impl Session {
                 self.core().kept = link.map(|link| (endpoint, link));
                 Event::Moved(attempt, Error::from_status(&status))
             }
-            Err(status) => Event::Failed(attempt, Error::from_status(&status)),
+            Err(status) => Event::Failed(attempt, self.failure(&status)),
             Ok(()) => {
                 let error = Error::Unavailable("the member has ended the stream".to_owned());
                 Event::Failed(attempt, error)

@@ -45,7 +45,6 @@ fn in_terms_of_proto(line: String) -> String {
         ("holdresponse.granted ", "granted"),
         ("holdresponse.lost ", "lost"),
         ("holdresponse.notgranted ", "notgranted"),
-        ("watchresponse.events 11 repeated vec", "event"),
     ];
     match (kinds.iter().find(|(field, _)| line.starts_with(field)), line.rsplit_once(' ')) {
         (Some((_, kind)), Some((field, _))) => format!("{field} {kind}"),

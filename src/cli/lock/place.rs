@@ -27,6 +27,7 @@ const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Creates the session on the current runtime. It connects at its first request.
 pub fn client(endpoints: &Endpoints, owner: &str, ttl: Duration) -> Result<Client, Error> {
+    notice::print_library_warnings();
     let config = endpoints.session_config().owner(owner).ttl(ttl.min(MAX_TTL)).timeout(TRY_TIMEOUT);
     // The job's guard has its own, earlier deadlines. The intervals allow three attempts within two thirds of the TTL.
     config

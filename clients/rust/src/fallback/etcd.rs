@@ -1,7 +1,6 @@
 //! Leases, and queues as etcd's recipe has them: the oldest key below `NAME/` holds the lock.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -10,9 +9,7 @@ use tokio::time::sleep;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::pb::{
-    LeaseGrantRequest, LeaseRequest, LeaseResponse, WatchCreateRequest, WatchRequest, WatchResponse,
-};
+use super::pb::{LeaseGrantRequest, LeaseRequest, LeaseResponse};
 use super::{RETRY_PAUSE, Turn};
 use crate::calls::Effect;
 use crate::election::Leader;
@@ -25,6 +22,7 @@ use crate::pb::etcd::request_op::Request::{self, RequestPut, RequestRange};
 use crate::pb::etcd::response_op::Response::ResponseRange;
 use crate::pb::etcd::{
     Compare, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::pb::holdfast::{Place, Reason};
 use crate::session::Session;
@@ -123,7 +121,7 @@ pub async fn observe(
             biased;
             _ = links.changed() => {}
             Err(status) = leaders => match Error::from_status(&status) {
-                error if super::may_pass(&error) => sleep(RETRY_PAUSE).await,
+                error if error.may_pass() => sleep(RETRY_PAUSE).await,
                 error => return error,
             },
         }
@@ -135,20 +133,29 @@ pub async fn proclaim(grant: &Grant, value: Bytes) -> Result<(), Error> {
     let key = grant.places().swap_remove(0).key;
     let put = PutRequest { key: key.clone(), value, ignore_lease: true, ..PutRequest::default() };
     let request = if_created_at(&single(key), grant.token(), RequestPut(put));
-    let answer = grant.view.session.call(TXN, Effect::Writes, request, MetadataMap::new());
+    let answer = grant.view.session.call(
+        TXN,
+        Effect::Writes,
+        request,
+        Some((grant.clone(), MetadataMap::new())),
+    );
     let answer: TxnResponse = answer.await?.into_inner();
     answer.succeeded.then_some(()).ok_or(Error::Stale)
 }
 
 /// Refuses a fenced call before it is made, if the cluster has no sessions and ignores fences. Returns whether that
 /// was tested: Holdfast rejects a malformed fence, but its earlier releases do not confirm a valid one.
-pub async fn probe_fences(session: &Arc<Session>) -> Result<bool, Error> {
+pub async fn probe_fences(grant: &Grant) -> Result<bool, Error> {
+    let session = &grant.view.session;
     if !session.fallback.is_active.load(Ordering::Relaxed) {
         return Ok(false);
     }
     let mut fence = MetadataMap::new();
     fence.insert("holdfast-fence", "probe".parse().expect("it is text"));
-    match session.call::<_, ()>(TXN, Effect::Reads, TxnRequest::default(), fence).await {
+    match session
+        .call::<_, ()>(TXN, Effect::Reads, TxnRequest::default(), Some((grant.clone(), fence)))
+        .await
+    {
         Ok(_) => Err(Error::refusal(
             Reason::ClusterVersion,
             "fenced calls need Holdfast: etcd ignores fences",
@@ -164,7 +171,7 @@ async fn changed(link: &Link, range: RangeRequest, revision: i64) -> Result<(), 
     let create_request = Some(WatchCreateRequest { key, range_end, start_revision: revision + 1 });
     let requests = stream::iter([WatchRequest { create_request }]).chain(stream::pending());
     let mut answers = link.streaming("/etcdserverpb.Watch/Watch", requests).await?;
-    while let Some(WatchResponse { canceled: false, events }) = answers.try_next().await? {
+    while let Some(WatchResponse { canceled: false, events, .. }) = answers.try_next().await? {
         if !events.is_empty() {
             return Ok(());
         }

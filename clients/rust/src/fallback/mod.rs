@@ -28,7 +28,6 @@ use tonic::{Code, Status};
 pub(crate) use self::etcd::{observe, probe_fences, proclaim};
 use self::place::Place;
 use self::player::Player;
-use crate::error::Error;
 use crate::link::Link;
 use crate::pb::holdfast::hold_response::lost::Cause;
 use crate::pb::holdfast::session_request::Request;
@@ -120,11 +119,6 @@ impl Fallback {
 
 fn receive(mut requests: Requests) -> impl Stream<Item = SessionRequest> {
     stream::poll_fn(move |context| requests.poll_recv(context))
-}
-
-/// Whether another member, or the same one later, may succeed.
-fn may_pass(error: &Error) -> bool {
-    matches!(error, Error::Unavailable(_)) || error.is_transient()
 }
 
 fn session_ended() -> Status {

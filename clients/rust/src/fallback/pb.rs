@@ -29,30 +29,6 @@ pub struct LeaseResponse {
 }
 
 #[derive(Clone, Message)]
-pub struct WatchRequest {
-    #[prost(message, optional, tag = "1")]
-    pub create_request: Option<WatchCreateRequest>,
-}
-
-#[derive(Clone, Message)]
-pub struct WatchCreateRequest {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub range_end: Bytes,
-    #[prost(int64, tag = "3")]
-    pub start_revision: i64,
-}
-
-#[derive(Clone, Message)]
-pub struct WatchResponse {
-    #[prost(bool, tag = "4")]
-    pub canceled: bool,
-    #[prost(message, repeated, tag = "11")]
-    pub events: Vec<()>,
-}
-
-#[derive(Clone, Message)]
 pub struct CampaignRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 
 use super::pb::{CampaignRequest, CampaignResponse, HoldLost, HoldOpen, HoldRequest, HoldResponse};
-use super::{RETRY_PAUSE, Turn, etcd, may_pass};
+use super::{RETRY_PAUSE, Turn, etcd};
 use crate::error::Error;
 use crate::link::Link;
 use crate::pb::etcd::{KeyValue, PutRequest};
@@ -57,7 +57,7 @@ impl Place {
                 Err(status) => (Error::from_status(&status), status),
             };
             if matches!(status.code(), Code::NotFound | Code::FailedPrecondition)
-                && !may_pass(&error)
+                && !error.may_pass()
             {
                 break Turn::Lost;
             }
@@ -120,7 +120,7 @@ impl Place {
             let answers = hold.or_else(move |status| {
                 let (place, link) = (place.clone(), link.clone());
                 async move {
-                    match may_pass(&Error::from_status(&status)) {
+                    match Error::from_status(&status).may_pass() {
                         true => Err(status),
                         false => place.watch_key(&link, token).await,
                     }

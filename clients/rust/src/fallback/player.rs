@@ -9,7 +9,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tonic::Status;
 
 use super::place::Place;
-use super::{Entry, Played, Requests, Responses, etcd, may_pass, receive, session_ended};
+use super::{Entry, Played, Requests, Responses, etcd, receive, session_ended};
 use crate::error::Error;
 use crate::link::Link;
 use crate::pb::holdfast::session_request::{Enter, Request};
@@ -214,7 +214,7 @@ impl Player {
     fn start(&mut self, id: u64, call: impl Stream<Item = Result<Step, Status>> + Send + 'static) {
         let (call, cancel) = abortable(call.map(move |step| {
             step.or_else(|status| match Error::from_status(&status) {
-                error if may_pass(&error) => Err(status),
+                error if error.may_pass() => Err(status),
                 error => Ok(Step::Reported(
                     id,
                     refused(id, Command::Enter, error.reason(), status.message()),

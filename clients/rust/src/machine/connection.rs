@@ -23,6 +23,8 @@ const MAX_GROWN_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_TIMEOUT_WITHOUT_HOLDERS: Duration = Duration::from_secs(16);
 /// Waiters are removed if their client stays away for 3 s.
 const MAX_CROWDED_WITH_WAITERS: Duration = Duration::from_millis(2_500);
+/// While the application waits, a long TTL is renewed as often as the default one.
+const WAITING_PING_INTERVAL: Duration = Duration::from_millis(3_334);
 /// The time limit for closing, and for each answer meanwhile.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,6 +40,8 @@ pub(super) struct Connection {
     failures: usize,
     /// Answers that were too late, since the last prompt one.
     timeouts: usize,
+    /// Since when the application has been waiting without any message from the member.
+    expecting_since: Option<Duration>,
     closing: Option<Closing>,
 }
 
@@ -63,9 +67,8 @@ enum Phase {
 
 #[derive(Debug)]
 struct Closing {
-    /// Cancelled work may return until then. `None` once the wait for it is over.
-    grace_until: Option<Duration>,
-    give_up_at: Duration,
+    /// `None` until all cancelled work has returned.
+    give_up_at: Option<Duration>,
     /// The attempt on which Close was last sent.
     sent_on: Option<u64>,
 }
@@ -77,6 +80,17 @@ impl Machine {
 
     pub(super) fn attempt(&self) -> u64 {
         self.connection.attempt
+    }
+
+    pub(crate) fn set_endpoints(&mut self, endpoints: Vec<String>) {
+        self.connection.endpoint %= endpoints.len();
+        self.status.failures.retain(|at, _| endpoints.contains(at));
+        self.settings.endpoints = endpoints;
+    }
+
+    /// Whether a member was given up for silence, and none has answered promptly since.
+    pub(crate) fn was_silent(&self) -> bool {
+        self.connection.timeouts > 0
     }
 
     fn has_stream(&self) -> bool {
@@ -133,6 +147,7 @@ impl Machine {
     }
 
     pub(super) fn receive(&mut self, response: Response) {
+        self.connection.expecting_since = None;
         match response {
             Response::Attached(attached) => self.attached(&attached),
             Response::Renewed(renewed) => self.renewed(renewed.ping_id),
@@ -195,7 +210,7 @@ impl Machine {
             if has_ended {
                 let was_sent = closing.sent_on.is_some_and(|on| on < self.connection.attempt);
                 return self.finish(Ok(if was_sent { Closed::Revoked } else { Closed::NoSession }));
-            } else if is_final {
+            } else if is_final && !self.requests.has_places() {
                 return self.finish(Err(error));
             }
         }
@@ -241,12 +256,7 @@ impl Machine {
         if self.is_closing() {
             return;
         }
-        let grace_until = self.now + self.settings.grace;
-        self.connection.closing = Some(Closing {
-            grace_until: Some(grace_until),
-            give_up_at: grace_until + CLOSE_TIMEOUT,
-            sent_on: None,
-        });
+        self.connection.closing = Some(Closing { give_up_at: None, sent_on: None });
         self.close_requests();
         if self.status.lease.is_none() {
             self.finish(Ok(Closed::NoSession));
@@ -268,18 +278,19 @@ impl Machine {
     /// Does what is due by now.
     pub(super) fn advance_connection(&mut self) {
         let now = self.now;
-        if let (Some(closing), None) = (&mut self.connection.closing, &self.status.closed) {
-            if closing.grace_until.take_if(|at| now >= *at || self.requests.is_empty()).is_some() {
-                closing.give_up_at = now + CLOSE_TIMEOUT;
-            }
-            if now >= closing.give_up_at {
-                return self.finish(Err(self.status.unavailable()));
-            }
+        if let (Some(closing), None) = (&mut self.connection.closing, &self.status.closed)
+            && !self.requests.has_places()
+            && now >= *closing.give_up_at.get_or_insert(now + CLOSE_TIMEOUT)
+        {
+            return self.finish(Err(self.status.unavailable()));
+        }
+        if self.requests.expects_answer() || self.status.lease.is_none() {
+            self.connection.expecting_since.get_or_insert(now);
         }
         if let Some(asked_at) = self.asked_at()
-            && let waited = self.answer_timeout(asked_at)
-            && now >= asked_at.saturating_add(waited)
+            && let Some(deadline) = self.answer_deadline().filter(|at| now >= *at)
         {
+            let waited = deadline - asked_at;
             self.connection.timeouts += 1;
             self.fail(Error::Unavailable(format!("no answer within {waited:.1?}")));
         }
@@ -290,7 +301,7 @@ impl Machine {
             (self.is_attached(), self.ping_deadline().is_some_and(|at| now >= at));
         let Connection { phase, closing, attempt, last_ping, .. } = &mut self.connection;
         let Phase::Attached { asked_at, .. } = phase else { return };
-        if let Some(closing) = closing.as_mut().filter(|it| is_attached && it.grace_until.is_none())
+        if let Some(closing) = closing.as_mut().filter(|it| is_attached && it.give_up_at.is_some())
         {
             (closing.sent_on, *asked_at) = (Some(*attempt), Some(now));
             self.send(Request::Close(Close {}));
@@ -309,7 +320,7 @@ impl Machine {
             Phase::Attaching { .. } | Phase::Attached { .. } => None,
         };
         let closing = self.connection.closing.as_ref();
-        let closing = closing.map(|closing| closing.grace_until.unwrap_or(closing.give_up_at));
+        let closing = closing.and_then(|closing| closing.give_up_at);
         [pause, closing, self.answer_deadline(), self.ping_deadline()].into_iter().flatten().min()
     }
 
@@ -318,7 +329,12 @@ impl Machine {
         let lease = self.status.lease?;
         let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());
         let limits = self.settings.ping_interval.into_iter().chain(waiting);
-        Some(lease.confirmed_at + limits.fold(lease.ttl / 3, Duration::min))
+        let usual = lease.confirmed_at + limits.fold(lease.ttl / 3, Duration::min);
+        let quiet_at = self.connection.expecting_since.map(|at| at + self.settings.patience() / 2);
+        Some(
+            quiet_at
+                .map_or(usual, |at| usual.min(at.max(lease.confirmed_at + WAITING_PING_INTERVAL))),
+        )
     }
 
     /// When the question was sent whose answer is awaited.
@@ -331,7 +347,16 @@ impl Machine {
     }
 
     fn answer_deadline(&self) -> Option<Duration> {
-        self.asked_at().map(|asked_at| asked_at.saturating_add(self.answer_timeout(asked_at)))
+        let (asked_at, patience) = (self.asked_at()?, self.settings.patience());
+        let usual = asked_at.saturating_add(self.answer_timeout(asked_at));
+        // A long TTL must not keep a caller at a silent member.
+        let is_long =
+            self.settings.answer_timeout.is_none() && self.first_answer_timeout() > patience;
+        let Some(since) = self.connection.expecting_since.filter(|_| is_long) else {
+            return Some(usual);
+        };
+        let rounds = self.connection.timeouts / self.settings.endpoints.len();
+        Some(usual.min(asked_at.max(since) + patience * (1 << rounds.min(8))))
     }
 
     fn first_answer_timeout(&self) -> Duration {

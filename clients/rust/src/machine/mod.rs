@@ -51,6 +51,13 @@ pub struct Settings {
     pub answer_timeout: Option<Duration>,
 }
 
+impl Settings {
+    /// How long one member may take, so that a call has time to try another.
+    pub(crate) fn patience(&self) -> Duration {
+        (self.timeout / 5 * 2).clamp(Duration::from_secs(2), Duration::from_secs(3600))
+    }
+}
+
 /// What a caller wants to hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wish {
@@ -85,7 +92,7 @@ pub enum Event {
     Progress(Ticket),
     /// Changes one place of a holder. The machine sets the id.
     Relax(Ticket, session_request::Relax),
-    /// Ends all requests and the session.
+    /// Ends all waits and cancels all work. The session ends after the last Leave.
     Close,
     /// A message on the stream of this attempt.
     Received(u64, session_response::Response),
@@ -153,6 +160,8 @@ pub struct Status {
     pub lease: Option<Lease>,
     /// The endpoint at which the session is attached.
     pub endpoint: Option<String>,
+    /// The id and the incarnation of the client's cluster, once a member has answered.
+    pub cluster: Option<String>,
     /// Since when the client has been trying to attach.
     pub detached_since: Option<Duration>,
     /// The latest error of each endpoint that has failed since then.
@@ -263,6 +272,18 @@ impl Machine {
     /// The state of the session after the last step.
     pub fn status(&self) -> &Status {
         &self.status
+    }
+
+    pub(crate) fn set_cluster(&mut self, cluster: Option<String>) {
+        self.status.cluster = cluster;
+    }
+
+    pub(crate) fn has_holders(&self) -> bool {
+        self.requests.has_holders()
+    }
+
+    pub(crate) fn has_places(&self) -> bool {
+        self.requests.has_places()
     }
 
     fn send(&mut self, request: session_request::Request) {

@@ -21,6 +21,8 @@ const MAX_NAMES: usize = 16;
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The cluster's limit for the places of a session. It also bounds what gathers during an outage.
 const MAX_REQUESTS: usize = 10_000;
+/// Even a shorter wait lasts this long if the cluster has not said yet whether the lock is busy.
+const MIN_ANSWER_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
@@ -61,6 +63,9 @@ struct Entry {
     loss: Option<Loss>,
     /// The end of a wait, or the watchdog's next step.
     timer: Option<Duration>,
+    /// The end of a wait, once the cluster has queued it.
+    busy_at: Option<Duration>,
+    was_queued: bool,
     /// The latest request to leave, and the attempt on which it came.
     asked: Option<(Asked, u64)>,
     /// Only the first has been sent.
@@ -86,6 +91,14 @@ impl Requests {
 
     pub(super) fn has_waiters(&self) -> bool {
         self.entries.len() > self.holding.len() + self.stopping
+    }
+
+    pub(super) fn has_places(&self) -> bool {
+        !self.tickets.is_empty()
+    }
+
+    pub(super) fn expects_answer(&self) -> bool {
+        self.has_waiters() || !self.leaving.is_empty()
     }
 
     /// The ids of the requests whose grants are complete: no Relax is open.
@@ -152,8 +165,11 @@ impl Machine {
         if let Err(error) = admitted {
             return self.report(ticket, Update::Failed(error));
         }
-        let limit = wish.wait.map(|wait| if wait.is_zero() { self.settings.timeout } else { wait });
-        let entry = Entry { wish, ..Entry::default() };
+        let limit = wish.wait.map(|wait| {
+            if wait.is_zero() { self.settings.timeout } else { wait.max(MIN_ANSWER_TIME) }
+        });
+        let busy_at = wish.wait.filter(|it| !it.is_zero()).and_then(|it| self.now.checked_add(it));
+        let entry = Entry { wish, busy_at, ..Entry::default() };
         assert!(self.requests.entries.insert(ticket, entry).is_none(), "ticket {ticket} is in use");
         self.requests.set_timer(ticket, limit.and_then(|limit| self.now.checked_add(limit)));
         self.requests.unsent.insert(ticket);
@@ -299,7 +315,14 @@ impl Machine {
         match response {
             Response::Queued(queued) => {
                 let Some(ticket) = self.named(queued.id) else { return };
-                self.requests.entry(ticket).wish.persistent = true;
+                let entry = self.requests.entry(ticket);
+                (entry.wish.persistent, entry.was_queued) = (true, true);
+                if let Some(at) = entry.busy_at.filter(|_| entry.grant.is_none()) {
+                    self.requests.set_timer(ticket, Some(at));
+                    if at <= self.now {
+                        return self.expire_requests();
+                    }
+                }
                 // A holder never becomes a waiter.
                 if self.requests.entry(ticket).grant.is_some() {
                     self.displace(ticket, Loss::new(Cause::Removed));
@@ -473,8 +496,8 @@ impl Machine {
     }
 
     fn timed_out(&self, ticket: Ticket) -> Error {
-        let wish = &self.requests.entries[&ticket].wish;
-        if !self.is_attached() || wish.wait == Some(Duration::ZERO) {
+        let Entry { wish, was_queued, .. } = &self.requests.entries[&ticket];
+        if !self.is_attached() || !was_queued {
             return self.status.unavailable();
         }
         Error::Busy(Box::new(Busy { name: wish.wants[0].name.clone(), holder: None, position: 0 }))

@@ -490,3 +490,15 @@ pub mod observe_response {
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct Vacant {}
 }
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct GetRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: bytes::Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct GetResponse {
+    #[prost(message, optional, tag = "2")]
+    pub lock: Option<Lock>,
+}

@@ -1,0 +1,181 @@
+//! Reads and writes of keys, with or without the fence of a hold.
+
+mod list;
+mod publish;
+mod txn;
+mod watch;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+
+pub(crate) use self::publish::Published;
+pub use self::txn::Txn;
+pub use self::watch::{Update, Watch};
+use crate::calls::Effect;
+use crate::client::Client;
+use crate::error::Error;
+use crate::fallback;
+use crate::held::Grant;
+use crate::pb::etcd::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
+    response_op,
+};
+use crate::pb::holdfast::Reason;
+use crate::session::Session;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
+/// Keys. A call tries the members for [`Config::timeout`](crate::Config::timeout), and then fails with
+/// [`Error::Unavailable`]. A write that was sent is never repeated: see [`Error::is_outcome_unknown`].
+impl Client {
+    /// The value of `key`, or `None` if it does not exist.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        self.keys()?.get(copied(key)).await
+    }
+
+    /// Sets `key` to `value`, and returns the revision of that write.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64, Error> {
+        self.keys()?.put(copied(key), copied(value)).await
+    }
+
+    /// Deletes `key`, and returns whether it existed.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        self.keys()?.delete(copied(key)).await
+    }
+
+    /// Makes all writes of `txn` at once if its conditions are met, and returns whether they were.
+    pub async fn transact(&self, txn: Txn) -> Result<bool, Error> {
+        self.keys()?.transact(txn).await
+    }
+
+    /// Sets `key` to `value` if it has the `expected` value, and returns whether it had.
+    pub async fn compare_and_swap(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<bool, Error> {
+        let txn = Txn::default().expect(key.as_ref(), expected).put(key, value);
+        self.transact(txn).await
+    }
+
+    fn keys(&self) -> Result<Keys<'_>, Error> {
+        Ok(Keys { session: self.session()?, holder: None })
+    }
+}
+
+/// Fenced calls. The cluster checks the token of each name in the same step as it reads or writes, so a holder that
+/// was paused or replaced changes nothing.
+///
+/// They fail with [`Error::Lost`] if the client knows of a loss, and with [`Error::Stale`] if only the cluster does.
+/// After [`Error::Unavailable`] a write may still take effect while the lock is held, so it is not repeated.
+///
+/// ```no_run
+/// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+/// let held = hf.lock("journal").acquire().await?;
+/// let mut lines = held.get("data/journal").await?.unwrap_or_default();
+/// lines.extend(b"one more\n");
+/// held.put("data/journal", lines).await?;
+/// # Ok(()) }
+/// ```
+impl Grant {
+    /// The value of `key`, or `None` if it does not exist.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        self.keys()?.get(copied(key)).await
+    }
+
+    /// Sets `key` to `value`, and returns the revision of that write.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64, Error> {
+        self.keys()?.put(copied(key), copied(value)).await
+    }
+
+    /// Deletes `key`, and returns whether it existed.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        self.keys()?.delete(copied(key)).await
+    }
+
+    /// Makes all writes of `txn` at once if its conditions are met, and returns whether they were.
+    pub async fn transact(&self, txn: Txn) -> Result<bool, Error> {
+        self.keys()?.transact(txn).await
+    }
+
+    fn keys(&self) -> Result<Keys<'_>, Error> {
+        self.check()?;
+        Ok(Keys { session: &self.view.session, holder: Some(self) })
+    }
+}
+
+fn copied(bytes: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(bytes.as_ref())
+}
+
+#[derive(Clone, Copy)]
+struct Keys<'a> {
+    session: &'a Arc<Session>,
+    holder: Option<&'a Grant>,
+}
+
+impl Keys<'_> {
+    async fn get(self, key: Bytes) -> Result<Option<Vec<u8>>, Error> {
+        // A Range alone takes no fence.
+        let request = TxnRequest { success: vec![txn::read(key)], ..TxnRequest::default() };
+        let mut answer: TxnResponse = self.call(TXN, Effect::Reads, request).await?;
+        match answer.responses.pop().and_then(|operation| operation.response) {
+            Some(response_op::Response::ResponseRange(mut range)) => {
+                Ok(range.kvs.pop().map(|pair| pair.value.into()))
+            }
+            _ => Err(Error::Unavailable("a member has answered a read without a result".into())),
+        }
+    }
+
+    async fn put(self, key: Bytes, value: Bytes) -> Result<i64, Error> {
+        let request = PutRequest { key: key.clone(), value, ..PutRequest::default() };
+        let write = self.call(PUT, Effect::Writes, request);
+        let answer: PutResponse = self.session.published.overwrite(&[key], write, |_| true).await?;
+        Ok(answer.header.unwrap_or_default().revision)
+    }
+
+    async fn delete(self, key: Bytes) -> Result<bool, Error> {
+        let request = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+        let write = self.call("/etcdserverpb.KV/DeleteRange", Effect::Writes, request);
+        let answer: DeleteRangeResponse =
+            self.session.published.overwrite(&[key], write, |_| true).await?;
+        Ok(answer.deleted > 0)
+    }
+
+    async fn transact(self, txn: Txn) -> Result<bool, Error> {
+        let (request, keys) = txn.into_parts();
+        let write = self.call::<_, TxnResponse>(TXN, Effect::Writes, request);
+        Ok(self.session.published.overwrite(&keys, write, |it| it.succeeded).await?.succeeded)
+    }
+
+    async fn call<Q, A>(self, path: &'static str, effect: Effect, request: Q) -> Result<A, Error>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+    {
+        let Some(grant) = self.holder else {
+            return Ok(self.session.call(path, effect, request, None).await?.into_inner());
+        };
+        let is_probed = fallback::probe_fences(grant).await?;
+        let (places, mut fences) = (grant.places(), MetadataMap::new());
+        for place in &places {
+            let header =
+                if place.limit == 1 { "holdfast-fence-bin" } else { "holdfast-fence-shared-bin" };
+            let fence = [&place.name, format!("={}", grant.token()).as_bytes()].concat();
+            fences.append_bin(header, BinaryMetadataValue::from_bytes(&fence));
+        }
+        let answer =
+            self.session.call(path, effect, request, Some((grant.clone(), fences))).await?;
+        let checked = answer.metadata().get("holdfast-fence-checked");
+        if !is_probed && checked.is_none_or(|checked| *checked != places.len().to_string()) {
+            let text = "the call took effect without its fence: only Holdfast checks fences";
+            return Err(Error::refusal(Reason::ClusterVersion, text));
+        }
+        Ok(answer.into_inner())
+    }
+}

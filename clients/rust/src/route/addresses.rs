@@ -1,0 +1,71 @@
+//! The addresses of an endpoint, in the order in which to try them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use http::Uri;
+use tonic::Status;
+
+use crate::dial::is_secure;
+use crate::flight::{Flight, locked};
+
+/// If DNS takes longer, its previous answer is used.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
+const MAX_REMEMBERED: usize = 1024;
+/// Stands for the address that a connector of the application finds by itself.
+pub const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+#[derive(Default)]
+pub struct Addresses {
+    names: Arc<Mutex<BTreeMap<(String, u16), Name>>>,
+    /// The latest attempt is last.
+    tried: Mutex<VecDeque<SocketAddr>>,
+}
+
+#[derive(Default)]
+struct Name {
+    known: Vec<SocketAddr>,
+    refresh: Flight<Result<(), Status>>,
+}
+
+impl Addresses {
+    /// Makes this address the last of its name.
+    pub fn avoid(&self, address: SocketAddr) {
+        let mut tried = locked(&self.tried);
+        tried.retain(|it| *it != address);
+        tried.push_back(address);
+        if tried.len() > MAX_REMEMBERED {
+            tried.pop_front();
+        }
+    }
+
+    pub async fn of(&self, url: &Uri) -> Result<Vec<SocketAddr>, Status> {
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = url.port_u16().unwrap_or(if is_secure(url) { 443 } else { 80 });
+        if let Ok(address) = host.parse() {
+            return Ok(vec![SocketAddr::new(address, port)]);
+        }
+        let key = (host.to_owned(), port);
+        let (names, own_key) = (self.names.clone(), key.clone());
+        let look_up = async move {
+            let found = tokio::net::lookup_host(own_key.clone()).await;
+            let mut found =
+                Vec::from_iter(found.map_err(|it| Status::unavailable(it.to_string()))?);
+            found.dedup();
+            locked(&names).entry(own_key).or_default().known = found;
+            Ok(())
+        };
+        let refresh = locked(&self.names).entry(key.clone()).or_default().refresh.or_start(look_up);
+        let known = || locked(&self.names)[&key].known.clone();
+        if known().is_empty() {
+            refresh.await?;
+        } else {
+            _ = tokio::time::timeout(REFRESH_TIMEOUT, refresh).await;
+        }
+        let (mut addresses, tried) = (known(), locked(&self.tried));
+        addresses.sort_by_key(|address| tried.iter().position(|it| it == address));
+        Ok(addresses)
+    }
+}

@@ -1,0 +1,93 @@
+//! A real, temporary member for the tests of your program.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let member = holdfast_client::testing::Member::start()?;
+//! let hf = member.config().connect().await?;
+//! let held = hf.lock("job").acquire().await?;
+//! member.take_away("job")?;
+//! held.lost().await;
+//! # Ok(()) }
+//! ```
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
+
+use crate::config::Config;
+use crate::flight::locked;
+
+const CURE: &str = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN";
+
+/// A cluster of one. It has no files, and ends when this is dropped, or with this process at the latest.
+///
+/// Its methods block for a few milliseconds, and fail if the member has ended.
+#[derive(Debug)]
+pub struct Member {
+    process: Mutex<Child>,
+    endpoint: String,
+}
+
+impl Member {
+    /// Runs the program in `HOLDFAST_BIN`, or else `holdfast` on the path.
+    pub fn start() -> io::Result<Member> {
+        let program = std::env::var_os("HOLDFAST_BIN").filter(|it| !it.is_empty());
+        let mut command = Command::new(program.unwrap_or_else(|| "holdfast".into()));
+        let failed = |it: io::Error| {
+            io::Error::new(it.kind(), format!("cannot start a member: {it}; {CURE}"))
+        };
+        let process =
+            command.arg("test-member").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut member =
+            Member { process: process.map_err(failed)?.into(), endpoint: String::new() };
+        member.endpoint = read_line(&mut locked(&member.process)).map_err(failed)?;
+        Ok(member)
+    }
+
+    /// Its URL.
+    pub fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
+
+    /// The default settings, with this member as the endpoint.
+    pub fn config(&self) -> Config {
+        Config::default().endpoints([&self.endpoint])
+    }
+
+    /// Takes a lock from its holders, as an operator can. Fails if it has none.
+    pub fn take_away(&self, name: impl AsRef<[u8]>) -> io::Result<()> {
+        let hex: String = name.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        self.command(&format!("take {hex}"))
+    }
+
+    /// Closes all connections, and each new one until [`Member::resume`]. Leases continue to expire.
+    pub fn interrupt(&self) -> io::Result<()> {
+        self.command("interrupt")
+    }
+
+    /// Ends an interruption.
+    pub fn resume(&self) -> io::Result<()> {
+        self.command("resume")
+    }
+
+    fn command(&self, line: &str) -> io::Result<()> {
+        let mut process = locked(&self.process);
+        writeln!(process.stdin.as_ref().expect("it is a pipe"), "{line}")?;
+        let answer = read_line(&mut process)?;
+        if answer == "ok" { Ok(()) } else { Err(io::Error::other(answer)) }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        let mut process = locked(&self.process);
+        // It may have ended already.
+        _ = process.kill().and_then(|()| process.wait());
+    }
+}
+
+/// The member writes one line at a time, so the buffer keeps nothing back.
+fn read_line(process: &mut Child) -> io::Result<String> {
+    let line = BufReader::new(process.stdout.as_mut().expect("it is a pipe")).lines().next();
+    line.unwrap_or_else(|| Err(io::Error::other("the member has ended")))
+}
