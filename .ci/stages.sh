@@ -66,8 +66,19 @@ asserting=(--locked --profile quick --config tests/assertions.toml)
 
 simulate() { cargo test "${asserting[@]}" --features mutants --test sim; }
 
+build_drivers() {
+    # Named one by one, so that the server is not built again with the client's defects.
+    local file examples=()
+    for file in clients/rust/examples/*.rs; do
+        examples+=(--example "$(basename "$file" .rs)")
+    done
+    cargo build --locked --workspace --features holdfast-client/defects "${examples[@]}"
+    .ci/clients build
+}
+
 faults() {
-    needs root nftables disks faketime protoc etcd optimized
+    needs root nftables disks faketime python micromamba protoc etcd optimized
+    build_drivers
     has "clusters with members of a release" releases || true
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
     cargo build "${asserting[@]}" --workspace --bin faults
@@ -85,7 +96,7 @@ stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,stages.sh,tools.sh,etcd,platforms} deploy/kubernetes/generate)
+        local -a scripts=(.ci/{run,stages.sh,tools.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -131,7 +142,7 @@ stage_optimized() {
     ! tool_protoc || cargo build "${asserting[@]}" --workspace --bin faults
 }
 
-stage change faults "twelve pairs of a workload and a real fault, and the known defects of etcd"
+stage change faults "thirteen pairs of a workload and a real fault, and the known defects of etcd"
 stage_faults() {
     needs root
     if [ -n "${FAULT_CELLS:-}" ]; then
@@ -139,7 +150,8 @@ stage_faults() {
         return
     fi
     local cells="lease:follower-survives lock:partition-leader election:kill@5 session:kill register:power-cut-all
-        command:pause lease:clock-jump session:partition-one-way member:partition-minority"
+        command:pause lease:clock-jump session:partition-one-way member:partition-minority
+        libraries:pause"
     ! has "two cells" releases || cells+=" txn:upgrade lock:io-error+mixed"
     faults faults matrix --seconds 45 --at-once 2 --cells "$cells" --least-operations 100000
     # Beside another cell, this workload does not reach its load on two slow cores.
@@ -158,14 +170,10 @@ stage_e2e() {
 
 stage change clients "the libraries for Python, Go and Rust"
 stage_clients() {
-    needs python micromamba protoc etcd postgres optimized
+    needs python micromamba protoc etcd postgres proxies node curl namespaces optimized
+    has "the libraries with release 0.3.0" releases || true
     cargo build --locked --workspace --bin harness
-    # Named one by one, so that the server is not built again with the client's defects.
-    local file examples=()
-    for file in clients/rust/examples/*.rs; do
-        examples+=(--example "$(basename "$file" .rs)")
-    done
-    cargo build --locked --workspace --features holdfast-client/defects "${examples[@]}"
+    build_drivers
     .ci/clients
 }
 

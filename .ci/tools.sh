@@ -100,6 +100,8 @@ tool_protoc() {
 tool_curl() { debian curl curl && debian jq jq; }
 tool_strace() { debian strace strace && strace -qq -e trace=sync true; }
 tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
+tool_proxies() { PATH=$PATH:/usr/sbin && debian nginx nginx && debian haproxy haproxy && debian openssl openssl; }
+tool_node() { debian node nodejs; }
 tool_nftables() { tool_root && debian ip iproute2 && debian nft nftables; }
 tool_faketime() { debian faketime faketime; }
 tool_debootstrap() { debian debootstrap debootstrap; }

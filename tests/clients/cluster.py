@@ -2,14 +2,16 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import threading
 from contextlib import ExitStack, suppress
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
-from drivers import CLIENTS, TARGET, Driver, environment
-from inbox import eventually
+from drivers import CLIENTS, PROGRAM, TARGET, Driver, environment
+from inbox import PATIENCE, eventually
 
 ETCDCTL = os.environ.get("ETCDCTL", "etcdctl")
 MEMBERS = 3
@@ -21,19 +23,42 @@ HARNESS_ATTEMPTS = 4
 # No stall of a busy processor or disk causes an election either.
 FLAGS = ("--election-timeout", "4000", "--heartbeat-interval", "400", "--unsafe-no-fsync=true")
 
+urlopen = build_opener(ProxyHandler({})).open
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def await_listener(port: int) -> None:
+    def accepts() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    eventually(f"port {port} is open", accepts)
+
 
 class Proxy:
     """Forwards TCP. While it is cut, connections stay open, and their bytes arrive after `heal`."""
 
-    def __init__(self, target: str, host: str = "127.0.0.1") -> None:
-        scheme, _, port = target.split(":")
-        self._target = ("127.0.0.1", int(port))
-        self._listener = socket.create_server((host, 0))
+    def __init__(self, target: str, host: str = "127.0.0.1", port: int = 0) -> None:
+        self._listener = socket.create_server((host, port))
+        self.port = self._listener.getsockname()[1]
+        self.accepted: list[socket.socket] = []
+        self.lead_to(target)
         self._flowing = threading.Event()
         self._flowing.set()
         self.refuses = False
-        self.url = f"{scheme}://{host}:{self._listener.getsockname()[1]}"
+        self.url = f"{target.split(':')[0]}://{host}:{self.port}"
         threading.Thread(target=self._accept, daemon=True).start()
+
+    def lead_to(self, target: str) -> None:
+        """Closes all connections. Later ones go to `target`."""
+        self._target = ("127.0.0.1", int(target.split(":")[2]))
+        for client in self.accepted.copy():
+            with suppress(OSError):
+                client.shutdown(socket.SHUT_RDWR)
 
     def cut(self) -> None:
         self._flowing.clear()
@@ -50,6 +75,7 @@ class Proxy:
         with suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
+                self.accepted.append(client)
                 threading.Thread(target=self._serve, args=(client,), daemon=True).start()
 
     def _serve(self, client: socket.socket) -> None:
@@ -76,9 +102,9 @@ class Proxy:
 class Cluster(ExitStack):
     """Three members, with the harness's `settings`. Leaving it ends them and their clients."""
 
-    def __init__(self, *flags: str, **settings: bool) -> None:
+    def __init__(self, *flags: str, **settings: Any) -> None:
         super().__init__()
-        self._settings = {"flags": [*FLAGS, *flags], **settings}
+        self._settings = {"members": MEMBERS, "flags": [*FLAGS, *flags], **settings}
 
     def __enter__(self) -> "Cluster":
         with ExitStack() as stack:
@@ -90,7 +116,7 @@ class Cluster(ExitStack):
                     text=True,
                 )
             )
-            self.state = self.do("start", members=MEMBERS, **self._settings)
+            self.state = self.do("start", **self._settings)
             stack.callback(self._print_logs)
             self.push(stack.pop_all())
         self.endpoints: list[str] = self.state["endpoints"]
@@ -123,10 +149,47 @@ class Cluster(ExitStack):
         return int(self.do("leader")["leader"])
 
     def proxies(self, host: str = "127.0.0.1") -> list[Proxy]:
-        proxies = [Proxy(endpoint, host) for endpoint in self.endpoints]
-        for proxy in proxies:
-            self.callback(proxy.close)
-        return proxies
+        return [self.proxy(endpoint, host) for endpoint in self.endpoints]
+
+    def proxy(self, target: str, host: str = "127.0.0.1", port: int = 0) -> Proxy:
+        proxy = Proxy(target, host, port)
+        self.callback(proxy.close)
+        return proxy
+
+    def spawn(self, *command: Any, **variables: str) -> "subprocess.Popen[str]":
+        """Starts a program with this cluster's variables. It ends with the cluster."""
+        process = subprocess.Popen(
+            command,
+            env=environment(self.variables | variables),
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+
+        def end() -> None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            print(process.communicate()[0])
+
+        self.callback(end)
+        return process
+
+    def holdfast(self, *arguments: Any, **variables: str) -> "subprocess.CompletedProcess[str]":
+        env = environment(self.variables | variables)
+        return subprocess.run([PROGRAM, *arguments], env=env, capture_output=True, text=True)
+
+    def post(self, path: str, body: Any, member: int = 0) -> Any:
+        """Makes a call of etcd's API in JSON."""
+        with urlopen(
+            self.endpoints[member] + path, json.dumps(body).encode(), PATIENCE.get()
+        ) as answer:
+            return json.load(answer)
+
+    def add_user(self, name: str, password: str, prefix: str) -> None:
+        self.etcdctl("user", "add", f"{name}:{password}")
+        self.etcdctl("role", "add", name)
+        self.etcdctl("role", "grant-permission", name, "--prefix", "readwrite", prefix)
+        self.etcdctl("user", "grant-role", name, name)
 
     def launch(self, client: str, via: list[Proxy] | None = None, **variables: str) -> Driver:
         if via:
@@ -136,16 +199,21 @@ class Cluster(ExitStack):
         return driver
 
     def connect(
-        self, client: str, via: list[Proxy] | None = None, ttl: int = LONG_TTL, **variables: str
+        self,
+        client: str,
+        via: list[Proxy] | None = None,
+        ttl: int = LONG_TTL,
+        timeout: float = 20,
+        **variables: str,
     ) -> Driver:
         driver = self.launch(client, via, **variables)
-        driver.run("connect", ttl=ttl, grace=2, owner=client)
+        driver.run("connect", ttl=ttl, grace=2, owner=client, timeout=timeout)
         return driver
 
     def connect_all(
-        self, via: list[Proxy] | None = None, ttl: int = LONG_TTL, **variables: str
+        self, via: list[Proxy] | None = None, ttl: int = LONG_TTL, **options: Any
     ) -> list[Driver]:
-        return [self.connect(client, via, ttl, **variables) for client in CLIENTS]
+        return [self.connect(client, via, ttl, **options) for client in CLIENTS]
 
     def etcdctl(self, *arguments: str) -> str:
         command = [ETCDCTL, *arguments]

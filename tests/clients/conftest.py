@@ -30,3 +30,9 @@ def scene(client: str) -> Iterator[Scene]:
 def cluster() -> Iterator[Cluster]:
     with Cluster() as cluster:
         yield cluster
+
+
+@pytest.fixture
+def single() -> Iterator[Cluster]:
+    with Cluster(members=1) as cluster:
+        yield cluster

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +16,16 @@ ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 RUST_PROGRAMS = TARGET / "debug/examples"
 GO_PROGRAMS = TARGET / "clients/go-programs"
+PROGRAM = os.environ.get("HOLDFAST_BIN") or str(TARGET / "debug/holdfast")
 
 _PYTHON = [sys.executable, str(ROOT / "clients/python/tests/driver.py")]
-_COMMANDS = {
+COMMANDS = {
     "rust": [str(RUST_PROGRAMS / "driver")],
     "threads": [*_PYTHON, "threads"],
     "asyncio": [*_PYTHON, "asyncio"],
     "go": [str(GO_PROGRAMS / "driver")],
 }
-CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(_COMMANDS)).split(",")
+CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
 LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in CLIENTS})
 
 # The defaults are too short for a busy machine.
@@ -59,12 +60,15 @@ def environment(variables: Mapping[str, str]) -> dict[str, str]:
 class Driver:
     """One client process. Its commands and output are printed, which pytest shows on failure."""
 
-    def __init__(self, client: str, variables: Mapping[str, str]) -> None:
+    def __init__(
+        self, client: str, variables: Mapping[str, str], command: Sequence[str] = ()
+    ) -> None:
         self.client = client
+        self.log = Call(self, "log")
         self.events: Inbox[Event] = Inbox()
         self.stderr: list[str] = []
         self.process = subprocess.Popen(
-            _COMMANDS[client],
+            command or COMMANDS[client],
             env=environment(variables),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -111,6 +115,9 @@ class Driver:
         """Runs a command that must succeed."""
         return self.start(do, **fields).succeeds()
 
+    def result(self, do: str, **fields: Any) -> Any:
+        return self.run(do, **fields)["result"]
+
     def acquire(self, *wants: Want, **options: Any) -> "Call":
         return self.start("acquire", wants=wants, **options)
 
@@ -119,6 +126,11 @@ class Driver:
         call = self.acquire(*wants, **options)
         call.granted()
         return call
+
+    def peak_memory(self) -> int:
+        """In bytes."""
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) * 1024
 
     def kill(self) -> None:
         self.process.kill()

@@ -142,7 +142,10 @@ class Server:
     def _listen(self, endpoint: int) -> grpc.Server:
         unary, stream = grpc.unary_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
         services = {
-            "holdfast.v1.Locks": {"Session": stream(partial(self._session, endpoint))},
+            "holdfast.v1.Locks": {
+                "Session": stream(partial(self._session, endpoint)),
+                "Get": unary(_name_cluster),
+            },
             "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
             "etcdserverpb.KV": {
                 method: unary(partial(self._key_call, method))
@@ -236,6 +239,11 @@ class Server:
                 break
         stream.requests.close()
         stream.responses.put(Status(grpc.StatusCode.OK, text=""))
+
+
+def _name_cluster(_: bytes, context: grpc.ServicerContext) -> None:
+    context.set_trailing_metadata((("holdfast-cluster", "1-1"),))
+    context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster")
 
 
 def _decode(endpoint: int, encoded: Iterator[bytes]) -> Iterator[Any]:

@@ -64,10 +64,7 @@ def test_logins_expire_and_permissions_count(tmp_path: Path) -> None:
     key.write_text(secrets.token_hex(32))
     tokens = f"jwt,sign-method=HS256,priv-key={key},ttl={LOGIN_SECONDS}s"
     with Cluster("--auth-token", tokens, "--bcrypt-cost", "4", auth=True) as cluster:
-        cluster.etcdctl("user", "add", "app:secret")
-        cluster.etcdctl("role", "add", "app")
-        cluster.etcdctl("role", "grant-permission", "app", "--prefix", "readwrite", "app/")
-        cluster.etcdctl("user", "grant-role", "app", "app")
+        cluster.add_user("app", "secret", "app/")
         drivers = cluster.connect_all(ETCDCTL_USER="app", ETCDCTL_PASSWORD="secret")
         holders = [driver.hold(lock(f"app/{driver.client}")) for driver in drivers]
         for held in holders:

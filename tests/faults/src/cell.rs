@@ -36,6 +36,9 @@ pub enum Workload {
     /// The Rust client in all modes, beside `etcdctl lock`, Hold and the clients of `lock` on the same names. Not with
     /// members of a release.
     Session,
+    /// Shards in Python, Go and Rust, and locks that these share with HTTP callers and `etcdctl lock`. Not with members
+    /// of a release.
+    Libraries,
 }
 
 /// What happens to the members.
@@ -184,6 +187,7 @@ impl Workload {
         match self {
             Workload::Lease | Workload::Txn => 200.0,
             Workload::Command => 3.0,
+            Workload::Libraries => 1.0,
             Workload::Session => 30.0,
             _ => 300.0,
         }

@@ -163,7 +163,7 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     if options.rate.is_some() && cell.workload != Workload::Register {
         return Err("only register can be given a rate".to_owned());
     }
-    if cell.workload == Workload::Session && cell.needs_release() {
+    if matches!(cell.workload, Workload::Session | Workload::Libraries) && cell.needs_release() {
         return Err("a cluster with members of a release has no sessions; use lock".to_owned());
     }
     let binary = match &options.binary {

@@ -58,8 +58,10 @@ fn long_cell(faults: &[Fault], turn: usize) -> Cell {
 /// A cluster with members of a release has no sessions, so their members restart with the same program.
 fn runnable(cell: Cell) -> Cell {
     match (cell.workload, cell.fault) {
-        (Workload::Session, Fault::Upgrade) => Cell { fault: Fault::Kill, mixed: false, ..cell },
-        (Workload::Session, _) => Cell { mixed: false, ..cell },
+        (Workload::Session | Workload::Libraries, Fault::Upgrade) => {
+            Cell { fault: Fault::Kill, mixed: false, ..cell }
+        }
+        (Workload::Session | Workload::Libraries, _) => Cell { mixed: false, ..cell },
         _ => cell,
     }
 }

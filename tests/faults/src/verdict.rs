@@ -384,7 +384,7 @@ impl Judge<'_> {
             Workload::Lease => self.check_leases(&calls),
             Workload::Lock | Workload::Election | Workload::Session => self.check_locks(calls),
             Workload::Member => self.check_membership(&calls),
-            Workload::Command => self.check_jobs(),
+            Workload::Command | Workload::Libraries => self.check_jobs(),
         }
     }
 
@@ -411,7 +411,7 @@ impl Judge<'_> {
         let (summary, violations) = command::check(jobs, &outages, end);
         self.violations.extend(violations);
         self.facts.push(format!("{summary:?}, disturbed: {disturbances:?}"));
-        if disturbances.is_empty() {
+        if disturbances.is_empty() && self.setup.workload == Workload::Command {
             self.invalid.push("no wrapper was disturbed".to_owned());
         }
     }

@@ -103,10 +103,13 @@ impl Clients {
     pub async fn stop(self) -> Vec<Line> {
         self.stop.store(true, Ordering::Relaxed);
         let disturbances = self.clients.join_all().await.into_iter().flatten();
-        let notes = fs::read_to_string(&self.notes).expect("the notes can be read");
-        let origin = monotonic() - timestamp::now();
-        disturbances.map(Line::Disturbed).chain(jobs(&notes, origin).map(Line::Job)).collect()
+        disturbances.map(Line::Disturbed).chain(read_jobs(&self.notes)).collect()
     }
+}
+
+pub fn read_jobs(notes: &Path) -> Vec<Line> {
+    let notes = fs::read_to_string(notes).expect("the notes can be read");
+    jobs(&notes, monotonic() - timestamp::now()).map(Line::Job).collect()
 }
 
 struct Client {

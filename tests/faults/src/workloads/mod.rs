@@ -4,6 +4,7 @@
 
 pub mod command;
 pub mod lease;
+pub mod libraries;
 pub mod member;
 pub mod observers;
 pub mod txn;
@@ -49,6 +50,7 @@ pub enum RunningWorkload {
     Election(LockClients, observers::Observers),
     Member(member::Clients),
     Command(command::Clients),
+    Libraries(libraries::Workers),
 }
 
 impl RunningWorkload {
@@ -90,6 +92,12 @@ impl RunningWorkload {
                 RunningWorkload::Election(lock_clients, observers)
             }
             Workload::Member => RunningWorkload::Member(member::Clients::start(cluster, seed)),
+            Workload::Libraries => {
+                let workers = libraries::Workers::start(cluster, dir, seed);
+                RunningWorkload::Libraries(
+                    workers.map_err(|it| format!("cannot start the workers: {it}"))?,
+                )
+            }
             Workload::Command => {
                 RunningWorkload::Command(command::Clients::start(cluster, dir, seed)?)
             }
@@ -108,6 +116,7 @@ impl RunningWorkload {
                 (lock_clients.stop().await, Some(observers))
             }
             RunningWorkload::Member(clients) => (clients.stop().await, None),
+            RunningWorkload::Libraries(workers) => return workers.stop().await,
             RunningWorkload::Command(clients) => return clients.stop().await,
         };
         let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();

@@ -1,0 +1,83 @@
+"""The libraries and the server of release 0.3.0 work with today's."""
+
+import os
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster import Cluster
+from drivers import CLIENTS, ROOT, Driver, lock
+from inbox import eventually
+from judge import judge
+from test_together import SHARDS, contention, owner, ownerships, work_once
+
+COMMIT = "c621612"
+RELEASED = Path(os.environ.get("HOLDFAST_RELEASES", "")) / "0.3.0"
+
+pytestmark = pytest.mark.skipif(not RELEASED.exists(), reason="needs the released programs")
+
+
+def test_its_examples_are_unchanged() -> None:
+    """So test_examples.py runs them on today's libraries."""
+    paths = ["clients/*/examples/*", ":!clients/rust/examples/driver.rs"]
+    subprocess.run(
+        ["git", "diff", "--exit-code", "--diff-filter=a", COMMIT, "--", *paths],
+        cwd=ROOT,
+        check=True,
+    )
+
+
+def test_its_libraries_share_locks_and_shards_with_todays(single: Cluster, tmp_path: Path) -> None:
+    archive = subprocess.check_output(["git", "archive", COMMIT, "clients"], cwd=ROOT)
+    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
+    build = ["go", "build", "-o", tmp_path / "driver", "-tags=conformance", "./internal/driver"]
+    subprocess.run(build, cwd=tmp_path / "clients/go", check=True)
+    python = [sys.executable, tmp_path / "clients/python/tests/driver.py", "threads"]
+    old = [
+        Driver(name, single.variables, command)
+        for name, command in (("old-go", [tmp_path / "driver"]), ("old-python", python))
+    ]
+    for driver in old:
+        single.callback(driver.kill)
+        driver.run("connect", ttl=60, grace=2, owner=driver.client)
+    drivers = old + single.connect_all()
+    with contention({it.client: partial(work_once, it) for it in drivers}) as await_grants:
+        await_grants(5)
+        # This command is built on its library for Rust.
+        assert single.spawn(RELEASED, "lock", "x", "--", "true").wait() == 0
+    calls = {
+        it.client: it.start("shards", name="g", member=it.client, count=SHARDS) for it in drivers
+    }
+    expected, end = {(str(it), owner(it, list(calls))) for it in range(SHARDS)}, float("inf")
+
+    def history() -> Any:
+        return [it for member, call in calls.items() for it in ownerships(member, call, end)]
+
+    eventually(
+        "all agree", lambda: {(it.name, it.client) for it in history() if it.end == end} == expected
+    )
+    judge(history())
+
+
+def test_todays_libraries_work_on_its_server() -> None:
+    released = partial(Cluster, "--bcrypt-cost=4", program=str(RELEASED))
+    with released(auth=True) as cluster, released(members=1) as stray:
+        proxies = cluster.proxies()
+        drivers = cluster.connect_all(proxies, timeout=10)
+        holders = [driver.hold(lock(driver.client)) for driver in drivers]
+        watches = [driver.start("watch", key="data/") for driver in drivers]
+        for watch in watches:
+            watch.next("update")
+        proxies[1].lead_to(stray.endpoints[0])
+        proxies[0].cut()
+        cluster.etcdctl("put", "data/news", "v")
+        for held, watch in zip(holders, watches, strict=True):
+            while "data/news" not in watch.next("update")["values"]:
+                pass
+            held.driver.log.next("stray_endpoint")
+            held.guard("transact", changes={f"data/{held.driver.client}": "v"}).succeeds()
+        assert len(cluster.places("data")) == len(CLIENTS) + 1
