@@ -43,7 +43,6 @@ type Held struct {
 	// generation is that of the cluster at the grant. writesUntil is set at a loss.
 	generation  int
 	writesUntil time.Time
-	onLost      []func(error)
 	// downgrade is closed when a downgrade has ended, with downgradeErr.
 	downgrade    chan struct{}
 	downgradeErr error
@@ -129,17 +128,14 @@ func (h *Held) WaitReleased(ctx context.Context) error {
 	return s.await(ctx, s.config.Timeout, func() bool { return !s.machine.Placed(h.handle) })
 }
 
-// OnLost calls abort in a goroutine of its own, with the result of [Held.Err], if the hold ends before its release.
-// Use it for work that takes no context.
+// OnLost calls abort in a goroutine of its own, with the cause, if [Held.Context] ends before the release: after a loss,
+// a transfer or the move of a shard. Use it for work that takes no context.
 func (h *Held) OnLost(abort func(error)) {
-	s := h.lock.client.session
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if h.err != nil {
-		go abort(h.err)
-	} else {
-		h.onLost = append(h.onLost, abort)
-	}
+	context.AfterFunc(h.ctx, func() {
+		if cause := context.Cause(h.ctx); cause != ErrReleased {
+			abort(cause)
+		}
+	})
 }
 
 // Asked delivers other clients' requests to release the lock. The holder decides. While one request is unread,
@@ -246,9 +242,6 @@ func (h *Held) end(err error) {
 	if h.err == nil && !h.released {
 		h.err = err
 		h.cancel(err)
-		for _, abort := range h.onLost {
-			go abort(err)
-		}
 		h.endDowngrade(err)
 	}
 }

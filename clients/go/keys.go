@@ -14,7 +14,7 @@ import (
 
 const (
 	// The number of keys in a page follows their size.
-	firstPageKeys = 32
+	firstPageKeys = 4
 	maxPageKeys   = 10000
 	pageBytes     = 2 << 20
 	// maxListings is how often a listing starts again after a compaction.

@@ -82,7 +82,7 @@ func startSession(config Config) (*session, error) {
 		DialTimeout: config.DialTimeout,
 		Timeout:     config.Timeout,
 		Patience:    config.patience(),
-		HasHolds:    s.hasHolds,
+		Bound:       s.bound,
 		Warn:        s.events.warn,
 	})
 	if err != nil {
@@ -99,7 +99,7 @@ func startSession(config Config) (*session, error) {
 	return s, nil
 }
 
-func (s *session) hasHolds() bool {
+func (s *session) bound() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, held := range s.holds {
@@ -107,7 +107,7 @@ func (s *session) hasHolds() bool {
 			return true
 		}
 	}
-	return false
+	return s.machine.Lease() != 0
 }
 
 // keep opens a session, and another whenever it ends.

@@ -119,17 +119,22 @@ type follower struct {
 	// Without a revision, a listing is due.
 	revision   int64
 	generation int
+	// Reading before every stream could hit the same silent member of a balancer each time.
+	hasRead bool
 }
 
 func (f *follower) follow(ctx context.Context, generation int) error {
 	start, end := wire.Span(f.prefix)
-	if f.revision != 0 {
+	if generation != f.generation {
+		f.revision = 0
+	}
+	if f.revision != 0 && !f.hasRead {
 		// This renews an expired login, and shows that the member is up to date.
 		page, err := f.client.page(ctx, wire.EncodeRange(start, end, 0, 0))
 		if err != nil {
 			return err
 		}
-		if page.Revision < f.revision || generation != f.generation {
+		if page.Revision < f.revision {
 			f.revision = 0
 		}
 	}
@@ -142,8 +147,10 @@ func (f *follower) follow(ctx context.Context, generation int) error {
 		}
 		f.revision, f.generation = revision, generation
 	}
+	f.hasRead = true
 	request := wire.EncodeWatchKeys(start, end, f.revision+1)
 	err := f.client.cluster.Stream(ctx, generation, wire.WatchKeysMethod, request, func(message []byte) bool {
+		f.hasRead = false
 		events, err := wire.DecodeEvents(message)
 		if err != nil || events.Compacted {
 			f.revision = 0

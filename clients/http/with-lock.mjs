@@ -31,7 +31,13 @@ await call("renew", ttl / 4, { handle }).catch(exitWith(74));
 // The job gets a process group, which one signal ends.
 const env = { ...process.env, HOLDFAST_TOKEN: token };
 const job = spawn(command, args, { env, stdio: "inherit", detached: true });
-const stop = () => job.pid && process.kill(-job.pid, "SIGKILL");
+function stop() {
+  try {
+    if (job.pid) process.kill(-job.pid, "SIGKILL");
+  } catch (error) {
+    if (error.code !== "ESRCH") throw error;
+  }
+}
 process.on("exit", stop);
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(1));
 
@@ -42,6 +48,7 @@ const keeper = setInterval(() => {
 }, ttl * 250);
 
 const [code] = await once(job, "exit");
+stop();
 process.off("exit", stop);
 clearInterval(keeper);
 await renewal;

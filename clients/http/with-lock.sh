@@ -3,6 +3,7 @@
 # It exits with 75 without the lock, with 74 after losing it, and otherwise as the command does.
 set -u
 url=${HOLDFAST_URL:-http://127.0.0.1:2379} ttl=${TTL:-60}
+((ttl >= 4)) || { echo "TTL must be at least 4" >&2 && exit 2; }
 name=${1//\\/\\\\}
 
 # call VERB SECONDS BODY

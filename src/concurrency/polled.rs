@@ -82,10 +82,16 @@ impl Polled {
 
     async fn serve(&self, wish: &Wish, mut answer: oneshot::Sender<Result<Acquired, Failure>>) {
         let deadline = Instant::now() + wish.wait;
-        let epoch = match self.open(wish).await {
-            Ok(epoch) => epoch,
-            Err(failure) => return drop(answer.send(Err(failure))),
-        };
+        let (was_granted, (epoch, opened)) = (self.granted().is_some(), self.open(wish).await);
+        if let Err(failure) = opened {
+            let is_unknown = !matches!(failure, Failure::Rejected(_));
+            _ = answer.send(Err(failure));
+            // If this call has taken the session over after all, the earlier one no longer removes its place.
+            if is_unknown && !was_granted && self.catch_up().await && self.granted().is_none() {
+                self.close_after(wish.keep, epoch).await;
+            }
+            return;
+        }
         let may_close = self.granted().is_none();
         let mut stopping = self.node.stopping();
         let acquired = tokio::select! {
@@ -107,19 +113,34 @@ impl Polled {
     }
 
     /// Opens the session, or takes it over from an earlier call. Returns the epoch.
-    async fn open(&self, wish: &Wish) -> Result<u64, Failure> {
+    async fn open(&self, wish: &Wish) -> (u64, Result<Reply, Failure>) {
         let ttl_seconds = wish.ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
         let (owner, client) = (wish.owner.clone(), wish.client.clone());
         // Random, so that no command for an earlier session with this secret applies to this one.
         let first = self.node.new_claim() >> 1;
         match self.propose(first, SessionAction::Open { ttl_seconds, owner, client }).await {
             Err(refused @ Failure::Rejected(_)) => {
-                let Some(epoch) = self.node.session_epoch(self.lease) else { return Err(refused) };
+                let Some(epoch) = self.node.session_epoch(self.lease) else {
+                    return (first, Err(refused));
+                };
                 let (epoch, client) = (epoch.saturating_add(1), wish.client.clone());
-                self.propose(epoch, SessionAction::Attach { client }).await.map(|_| epoch)
+                (epoch, self.propose(epoch, SessionAction::Attach { client }).await)
             }
-            opened => opened.map(|_| first),
+            opened => (first, opened),
         }
+    }
+
+    /// Waits out an outage if the session has a place. Returns whether this member is up to date.
+    async fn catch_up(&self) -> bool {
+        let began = Instant::now();
+        while self.state().is_some() && began.elapsed() < CLOSE_TIMEOUT {
+            match self.node.read_barrier().await {
+                Ok(()) => return true,
+                Err(Failure::Stopping) => break,
+                Err(_) => sleep(CLOSE_PAUSE).await,
+            }
+        }
+        false
     }
 
     async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
@@ -222,7 +243,9 @@ impl Polled {
         if owner.zip(self.caller.user()).is_some_and(|(owner, user)| owner != user) {
             return Err(Rejection::from(AuthRejection::PermissionDenied).into());
         }
-        Ok(self.granted().is_some_and(|(state, _)| state.token == token))
+        // A restore keeps places until their leases end, but no session.
+        let has_session = self.node.session_epoch(self.lease).is_some();
+        Ok(has_session && self.granted().is_some_and(|(state, _)| state.token == token))
     }
 
     /// Renews the lease, and returns the grant if the place still holds after that.

@@ -150,3 +150,14 @@ def test_an_etcd_or_a_silent_endpoint_in_the_list_is_passed_over(single: Cluster
             held.driver.log.next("stray_endpoint")
         assert len(single.places("data")) == len(CLIENTS)
         assert not etcd.etcdctl("get", "--prefix", "")
+
+
+def test_calls_do_not_leave_the_cluster_of_an_attached_session(single: Cluster, twins: tuple[Member, Member]) -> None:
+    home, other = twins
+    drivers = single.connect_all(timeout=5, ETCDCTL_ENDPOINTS=home.endpoint)
+    for driver in drivers:
+        driver.hold(lock("a")).release().succeeds()
+        driver.run("set_endpoints", value=other.endpoint)
+    for write in [driver.start("put", key="k", value="v") for driver in drivers]:
+        write.fails("unavailable")
+    assert other.connect().get("k") is None

@@ -1,7 +1,7 @@
 """Every shard has a worker in spite of onlookers, alarms and hung work."""
 
 from cluster import Cluster
-from drivers import CLIENTS, Call, lock
+from drivers import CLIENTS, PROGRAM, Call, lock
 from inbox import eventually
 
 SHARDS = 8
@@ -43,7 +43,7 @@ def test_another_member_gets_the_shard_of_hung_work(single: Cluster) -> None:
 
 
 def test_leader_loops_and_shards_outlast_an_alarm() -> None:
-    with Cluster("--compact-when-full=false", members=1) as cluster:
+    with Cluster("--holdfast-compact-when-full=false", members=1) as cluster:
         drivers = cluster.connect_all()
         loops = [it.start("lead", name=it.client, value="v") for it in drivers]
         loops += [it.start("shards", name=f"g-{it.client}", member="m", count=1) for it in drivers]
@@ -59,3 +59,17 @@ def test_leader_loops_and_shards_outlast_an_alarm() -> None:
         cluster.etcdctl("alarm", "disarm")
         for loop in loops:
             loop.granted()
+
+
+def test_a_transfer_and_a_moved_shard_call_back(single: Cluster, client: str) -> None:
+    driver, heir = single.connect(client), single.connect(client)
+    term = driver.start("lead", name="e", value="old", abort=True)
+    shard = driver.start("shards", name="g", member="a", count=1, abort=True)
+    term.granted()
+    shard.granted()
+    heir.start("lead", name="e", value="new")
+    heir.start("shards", name="g", member="b", count=1)
+    single.await_places("e", 2)
+    single.spawn(PROGRAM, "locks", "transfer", "e")
+    term.next("aborted")
+    shard.next("aborted")

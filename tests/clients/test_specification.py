@@ -147,3 +147,11 @@ def test_a_leader_loop_outlasts_what_passes(scene: Scene) -> None:
         enter = scene.stream.expect("enter")
         scene.stream.send("refused", id=enter.id, command="ENTER", reason=reason, message="no")
     loop.fails("denied")
+
+
+def test_a_write_that_a_close_cuts_off_has_an_unknown_outcome(scene: Scene) -> None:
+    scene.connect()
+    write = scene.driver.start("put", key="k", value="v")
+    scene.server.key_calls.take("put")
+    scene.driver.start("close")
+    write.fails("unknown")

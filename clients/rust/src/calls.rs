@@ -41,6 +41,8 @@ pub(crate) struct Calls {
     pub shared: Option<(Arc<Connection>, Instant)>,
     /// The index of the endpoint for the next connection.
     pub endpoint: usize,
+    /// Since when calls have had no answer. Their callers may give up before a call's own limit.
+    asked_at: Option<Instant>,
     connecting: Flight<Result<Arc<Connection>, Error>>,
 }
 
@@ -82,6 +84,7 @@ impl Session {
                         grant.as_ref().map_or(Ok(()), Grant::check)?;
                         let call =
                             link.unary(path, message.clone(), metadata.clone().unwrap_or_default());
+                        locked(&session.calls).asked_at.get_or_insert_with(Instant::now);
                         written = (effect == Effect::Writes).then(|| link.connection.clone());
                         let answer = match effect {
                             Effect::Reads => {
@@ -89,6 +92,7 @@ impl Session {
                             }
                             Effect::Writes => call.await,
                         };
+                        locked(&session.calls).asked_at = None;
                         answer.map_err(|status| {
                             written.take_if(|_| !is_in_doubt(&status));
                             session.failed(&link.connection, &status)
@@ -110,7 +114,11 @@ impl Session {
                 None => Err(Error::Unavailable(trouble)),
             })
         };
-        self.spawn(call).join().await?
+        let may_write = effect == Effect::Writes && self.status.borrow().closed.is_none();
+        let ended = self.spawn(call).join().await;
+        ended.map_err(
+            |closed| if may_write { Error::in_doubt("the client was closed") } else { closed },
+        )?
     }
 
     /// Opens a stream whose messages include the empty heartbeats. It ends if it should simply be opened again, as
@@ -217,6 +225,13 @@ impl Session {
     }
 
     async fn shared(self: &Arc<Self>) -> Result<Arc<Connection>, Error> {
+        let unanswered = {
+            let (mut calls, patience) = (locked(&self.calls), self.setup.settings.patience());
+            calls.asked_at.take_if(|at| at.elapsed() > patience).and_then(|_| calls.shared.clone())
+        };
+        if let Some((connection, _)) = unanswered {
+            self.failed(&connection, &silent());
+        }
         let connecting = {
             let mut calls = locked(&self.calls);
             calls

@@ -144,6 +144,8 @@ impl Error {
             Code::InvalidArgument => Reason::BadRequest,
             Code::PermissionDenied => Reason::PermissionDenied,
             Code::DataLoss => Reason::Corrupt,
+            // The 404 of a proxy that is being reloaded.
+            Code::Unimplemented if message.contains("HTTP status code") => Reason::OutcomeUnknown,
             Code::Unimplemented => Reason::ClusterVersion,
             Code::Unavailable
             | Code::DeadlineExceeded

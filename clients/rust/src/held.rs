@@ -117,14 +117,8 @@ impl Held {
 
     /// Polls `work` as long as the locks are held. Afterwards, or if this is dropped, clones of the guard are invalid.
     pub(crate) async fn supervise<T>(self, work: impl Future<Output = T>) -> Result<T, Loss> {
-        struct StopOnDrop<'a>(&'a View);
-        impl Drop for StopOnDrop<'_> {
-            fn drop(&mut self) {
-                self.0.stop();
-            }
-        }
         // Locals are dropped in reverse, and before `self`: the work ends first, and the places are left last.
-        let _stop = StopOnDrop(&self.view);
+        let mut stop = StopOnDrop { held: &self, has_returned: false };
         let (mut work, mut lost) = (pin!(work), pin!(self.lost()));
         poll_fn(|context| {
             // After a pause of the process, the work may be woken before the session's thread.
@@ -132,12 +126,36 @@ impl Held {
             if let Poll::Ready(loss) = lost.as_mut().poll(context) {
                 return Poll::Ready(Err(loss));
             }
-            work.as_mut().poll(context).map(|output| match self.check() {
+            let polled = work.as_mut().poll(context);
+            stop.has_returned = polled.is_ready();
+            polled.map(|output| match self.check() {
                 Err(loss) if loss.cause != Cause::Released => Err(loss),
                 _ => Ok(output),
             })
         })
         .await
+    }
+}
+
+struct StopOnDrop<'a> {
+    held: &'a Held,
+    has_returned: bool,
+}
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        let View { session, state, .. } = &self.held.view;
+        if !self.has_returned && !session.is_inherited() {
+            state.send_modify(|state| state.was_interrupted = true);
+            // What the work has started runs until its callbacks have stopped it.
+            if state.borrow().aborts > 0 {
+                let held = self.held.clone();
+                session.runtime.spawn(async move {
+                    held.view.wait_for(|it| (it.aborts == 0).then_some(())).await
+                });
+            }
+        }
+        self.held.view.stop();
     }
 }
 
@@ -221,19 +239,21 @@ impl Grant {
     }
 
     /// Calls `abort` on a thread of its own if the hold ends before it is released. Use it for work that dropping a
-    /// future does not stop, such as a child process.
+    /// future does not stop, such as a child process. It is also called when the library drops unfinished work, as for
+    /// a transfer or a moved shard. The library then leaves the locks only after `abort` has returned.
     #[allow(clippy::disallowed_methods, reason = "the session does not depend on this thread")]
     pub fn on_lost(&self, abort: impl FnOnce(Loss) + Send + 'static) {
         if self.view.session.is_inherited() {
             return abort(Loss::new(Cause::Forked));
         }
         let grant = self.clone();
+        self.view.state.send_modify(|state| state.aborts += 1);
         self.view.session.runtime.spawn(async move {
             let loss = grant.lost().await;
-            // The closure is dropped there too, because that can run code of the application.
-            tokio::task::spawn_blocking(move || {
-                (loss.cause != Cause::Released).then(|| abort(loss))
-            });
+            let is_due = loss.cause != Cause::Released || grant.view.state.borrow().was_interrupted;
+            // The closure is dropped there too, because that can run code of the application. Its panic is printed.
+            _ = tokio::task::spawn_blocking(move || is_due.then(|| abort(loss))).await;
+            grant.view.state.send_modify(|state| state.aborts -= 1);
         });
     }
 

@@ -19,10 +19,10 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::dial::Connector;
-use crate::error::{CLUSTER, root_cause};
+use crate::error::{CLUSTER, Error, root_cause};
 use crate::login::{Login, Token};
 use crate::pb::etcd::TxnResponse;
-use crate::pb::holdfast::{SessionRequest, SessionResponse};
+use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
 
 /// Above the largest value that a cluster stores.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -74,7 +74,7 @@ impl Connection {
         let kind = match refusal.metadata().get(CLUSTER).and_then(|name| name.to_str().ok()) {
             Some(name) => return Ok(name.to_owned()),
             None if refusal.code() == Code::InvalidArgument => "",
-            None if refusal.code() == Code::Unimplemented => ETCD,
+            None if Error::from_status(&refusal).reason() == Reason::ClusterVersion => ETCD,
             None => return Err(refusal),
         };
         // On etcd and before release 0.4.0, only this call has the id and needs no login.

@@ -101,6 +101,10 @@ pub(crate) struct State {
     pub loss: Option<Loss>,
     pub asked: VecDeque<Asked>,
     pub was_asked: bool,
+    /// The work was dropped before it had returned.
+    pub was_interrupted: bool,
+    /// The callbacks of `on_lost` that have not ended.
+    pub aborts: usize,
     /// No guard is left.
     pub is_dropped: bool,
     pub relaxing: VecDeque<oneshot::Sender<Result<(), Error>>>,
@@ -174,8 +178,10 @@ impl Session {
         }
     }
 
-    pub fn has_holders(&self) -> bool {
-        self.core().machine.has_holders()
+    /// Whether holders or an attached session keep the client from following a new cluster.
+    pub fn is_bound(&self) -> bool {
+        let machine = &self.core().machine;
+        machine.has_holders() || machine.status().endpoint.is_some()
     }
 
     /// Whether a request has places, which keeps a closing session open.

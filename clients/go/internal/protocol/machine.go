@@ -156,6 +156,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	if waits && !m.expecting && m.settings.Patience > 0 {
 		m.expecting, m.expectingSince = true, now
 	}
+	m.expecting = m.expecting && waits
 	m.finishClosing()
 	m.keepAlive()
 	return m.actions
@@ -333,8 +334,8 @@ func (m *Machine) broken(broken Broken) {
 			m.fail(r, broken.Err)
 		}
 	}
-	// On a stream that was attached, the cause may have been one of those waiters.
-	if !wasUp {
+	// On a stream that was attached, the cause may have been one of those waiters. Holders try the next member.
+	if !wasUp && m.started == 0 {
 		m.link = idle
 		if m.closing {
 			m.stop(broken.Err)

@@ -196,14 +196,13 @@ func TestLateProgressResumesTheRenewals(t *testing.T) {
 	s.at(5*second, Progress{1}, Send{wire.Ping{ID: 1}})
 }
 
-func TestARejectedAttachFailsWaitersAndIsRepeatedOnlyForANewOne(t *testing.T) {
+func TestARejectedAttachFailsWaitersAndIsRepeatedForAHolder(t *testing.T) {
 	s := holder(t, 0)
 	denied := errors.New("denied")
 	s.at(0, Acquire{Handle: 2, Wants: wants}, enter(2))
 	s.at(0, doubt, Hangup{}, attach(2))
 	s.at(0, Broken{Rejected, denied}, Hangup{}, Fail{2, denied})
-	s.at(10*second, Tick{}, lost1(wire.CauseUnconfirmed))
-	s.at(10*second, Acquire{Handle: 3, Wants: wants}, attach(3))
+	s.at(10*second, Tick{}, lost1(wire.CauseUnconfirmed), attach(3))
 }
 
 func TestCloseRenewsUntilTheWorkHasReturned(t *testing.T) {

@@ -51,10 +51,11 @@ func (c *Cluster) Call(ctx context.Context, call Call) (response []byte, metadat
 				return response, metadata, nil
 			}
 		}
-		if err := c.giveUp(ctx, conn, failure); err != nil {
+		inDoubt := !call.ReadOnly && !failure.NoEffect
+		if err := c.giveUp(ctx, conn, failure); err != nil && !(err == ErrClosed && inDoubt) {
 			return nil, nil, err
 		}
-		if failure.InDoubt = !call.ReadOnly && !failure.NoEffect; failure.InDoubt || !sleep(limited, pause) {
+		if failure.InDoubt = inDoubt; inDoubt || !sleep(limited, pause) {
 			return nil, nil, cmp.Or[error](ctx.Err(), failure)
 		}
 	}
@@ -145,6 +146,11 @@ func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
 	c.mu.Lock()
 	if shared := c.shared; shared != nil && shared.usable() && shared.generation == c.generation {
 		c.mu.Unlock()
+		// Callers may give up before a call's own limit, so the silence is measured here too.
+		if shared.ask() > c.options.Patience {
+			c.leave(shared)
+			return c.connection(ctx)
+		}
 		return shared, nil
 	} else if shared != nil {
 		shared.retire()

@@ -27,8 +27,8 @@ type Options struct {
 	User, Password string
 	// DialTimeout limits a connection and its handshake, Timeout a Call, and Patience one attempt of a read.
 	DialTimeout, Timeout, Patience time.Duration
-	// HasHolds reports whether work runs under a lock, which keeps the client from following a new cluster.
-	HasHolds func() bool
+	// Bound reports whether holds or an attached session keep the client from following a new cluster.
+	Bound func() bool
 	// Warn reports an event, and does not block.
 	Warn func(event, text string, attributes ...any)
 }

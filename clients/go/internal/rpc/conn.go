@@ -47,6 +47,7 @@ type conn struct {
 	calls   int
 	retired bool
 	heardAt time.Time
+	askedAt time.Time
 }
 
 // open returns a connection that the caller must retire.
@@ -101,6 +102,16 @@ func (c *conn) usable() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return !c.retired && time.Since(c.heardAt) < maxIdle
+}
+
+// ask notes that a call begins, and returns how long earlier ones have had no answer.
+func (c *conn) ask() time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.askedAt.After(c.heardAt) {
+		c.askedAt = time.Now()
+	}
+	return time.Since(c.askedAt)
 }
 
 // unary makes a call without a login.

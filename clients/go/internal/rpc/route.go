@@ -21,6 +21,8 @@ import (
 const (
 	// After the first answer, the start waits for the others for the timeout divided by stragglers.
 	stragglers = 50
+	// It divides by this while most are silent, because a stray endpoint may be the nearest.
+	majority = 5
 	// censusPause is the least time between two censuses that a stray endpoint causes.
 	censusPause = 500 * time.Millisecond
 )
@@ -142,7 +144,7 @@ func (c *Cluster) findHome() *Error {
 
 func (c *Cluster) follow(former, next string) {
 	defer sleep(c.closed, censusPause)
-	if c.options.HasHolds() || !c.takeCensus(c.options.Patience, false).replaced(former, next) || c.options.HasHolds() {
+	if c.options.Bound() || !c.takeCensus(c.options.Patience, false).replaced(former, next) || c.options.Bound() {
 		return
 	}
 	c.mu.Lock()
@@ -158,7 +160,10 @@ func (c *Cluster) takeCensus(limit time.Duration, hasty bool) census {
 	defer cancel()
 	var mu sync.Mutex
 	var asking sync.WaitGroup
-	result, began := census{}, time.Now()
+	c.mu.Lock()
+	members := c.members
+	c.mu.Unlock()
+	result, began, open, ended, named := census{}, time.Now(), len(members), 0, false
 	note := func(member *url.URL, address netip.AddrPort, it answer) {
 		defer asking.Done()
 		mu.Lock()
@@ -169,8 +174,13 @@ func (c *Cluster) takeCensus(limit time.Duration, hasty bool) census {
 		if result[member] == nil {
 			result[member] = map[netip.AddrPort]answer{}
 		}
-		if result[member][address] = it; hasty && it.cluster != "" {
-			time.AfterFunc(max(time.Since(began), c.options.Timeout/stragglers), cancel)
+		result[member][address] = it
+		if open, ended, named = open-1, ended+1, named || it.cluster != ""; hasty && named {
+			patience := c.options.Timeout / stragglers
+			if open > ended {
+				patience = c.options.Timeout / majority
+			}
+			time.AfterFunc(max(time.Since(began), patience), cancel)
 		}
 	}
 	ask := func(member *url.URL, address netip.AddrPort) {
@@ -182,9 +192,6 @@ func (c *Cluster) takeCensus(limit time.Duration, hasty bool) census {
 		conn.retire()
 		note(member, address, answer{cluster: conn.cluster})
 	}
-	c.mu.Lock()
-	members := c.members
-	c.mu.Unlock()
 	for _, member := range members {
 		asking.Add(1)
 		go func() {
@@ -194,6 +201,9 @@ func (c *Cluster) takeCensus(limit time.Duration, hasty bool) census {
 				return
 			}
 			asking.Add(len(addresses) - 1)
+			mu.Lock()
+			open += len(addresses) - 1
+			mu.Unlock()
 			for _, address := range addresses {
 				go ask(member, address)
 			}

@@ -36,7 +36,9 @@ class Calls:
         self.endpoint = 0
         self.trouble = "no answer yet"
         self._connection: Connection | None = None
-        self._generation = 0
+        self._generation, self._asked_at = 0, 0.0
+        #: The tasks whose writes were sent, and are not answered.
+        self.writers: set[object] = set()
         self._connecting: Task[Connection] | None = None
         self._random = random.Random()
 
@@ -53,13 +55,14 @@ class Calls:
 
         A write is not repeated after doubt, because its first attempt could still apply.
         """
-        settings, in_doubt = self.route.settings, False
+        settings, in_doubt, task = self.route.settings, False, self.loop.current
 
         async def attempt(connection: Connection, metadata: Metadata) -> M:
             nonlocal in_doubt
             fenced = fences()
             with connection.open(method, metadata + fenced) as stream:
                 in_doubt = stream.writes = writes
+                self.writers.update([task] * writes)
                 try:
                     patience = settings.timeout if writes else settings.patience
                     answer = await stream.exchange(request, kind, patience)
@@ -68,6 +71,8 @@ class Calls:
                     raise
                 except errors.Unavailable as error:
                     raise errors.OutcomeUnknown(str(error)) if writes else error from None
+                finally:
+                    self.writers.discard(task)
             _check_fenced(stream, connection, len(fenced))
             return answer
 
@@ -156,6 +161,11 @@ class Calls:
             self.endpoint += endpoints[self.endpoint % len(endpoints)] == connection.endpoint
 
     async def _connected(self) -> Connection:
+        # Callers may give up before a call's own limit, so the silence is measured here too.
+        if (own := self._connection) and own.heard_at >= self._asked_at:
+            self._asked_at = self.loop.time()
+        elif own and self.loop.time() > self._asked_at + self.route.settings.patience:
+            self._leave(own)
         if own := self._connection:
             is_fresh = self.loop.time() < own.heard_at + _IDLE_SECONDS and not own.is_retired
             is_listed = own.endpoint in self.route.settings.endpoints

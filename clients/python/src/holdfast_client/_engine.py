@@ -102,7 +102,7 @@ class Engine:
         self.finished = Pending(self)
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
-        self.calls = Calls(Route(self.loop, settings, self.events, self._has_holds))
+        self.calls = Calls(Route(self.loop, settings, self.events, self._is_bound))
         self.session = Session(self.calls, self.events, self._report)
         self.keys = Keys(self.calls, self.session, self.events)
         self._running = native("_thread", "allocate_lock")()
@@ -182,6 +182,8 @@ class Engine:
 
     def _finish(self) -> None:
         self.finished.is_done = True
+        for job in [job for job, task in self._tasks.items() if task in self.calls.writers]:
+            job.resolve(errors.OutcomeUnknown("the write may or may not apply: the client closed"))
         self._fail_all(errors.Closed("the client is closed"))
         for task in list(self.loop.tasks):
             task.cancel()
@@ -200,8 +202,10 @@ class Engine:
             for pending in self.pending.copy().values():
                 pending.sweep()
 
-    def _has_holds(self) -> bool:
-        return self.session.machine.has_holds()
+    def _is_bound(self) -> bool:
+        """Whether holds or an attached session keep the client from following a new cluster."""
+        state = self.session.machine
+        return state.has_holds() or state.phase is machine.Phase.ATTACHED
 
     def _report(self, action: machine.Notify | machine.Resolve) -> None:
         if pending := self.pending.get(action.handle):

@@ -55,11 +55,8 @@ class Membership:
         self.ticket.enter()
         self.view.start()
 
-    def stay_out(self, is_out: bool) -> None:
-        """Leaves the group while the view continues, or joins it again."""
-        if is_out:
-            self.ticket.release()
-        elif self.ticket.is_released:
+    def rejoin(self) -> None:
+        if self.ticket.is_released:
             self.ticket = Ticket(self.ticket.engine, self.ticket.spec, self.changes)
             self.ticket.enter()
 
@@ -94,11 +91,13 @@ class Sharing:
 
     def __init__(self, membership: Membership) -> None:
         self.membership, self._count = membership, membership.count
-        self._hung: set[int] = set()
+        self._hung: set[Ticket] = set()
         self._members: tuple[str, ...] = ()
         self._owned: set[int] = set()
         self._waiting: dict[int, Ticket] = {}
         self.working: dict[int, Ticket] = {}
+        # Hung work can block the event loop that calls `take`.
+        membership.view.on_sweep = self._leave_if_hung
 
     def has_news(self) -> bool:
         return (
@@ -129,7 +128,10 @@ class Sharing:
                 del self.working[number]
             elif number not in self._owned:
                 ticket.end(Cause.MOVED)
-        self._stay_out_while_hung()
+        self._leave_if_hung()
+        if not any(ticket in self._hung for ticket in self.working.values()):
+            self._hung.clear()
+            membership.rejoin()
         granted = {}
         for number, ticket in list(self._waiting.items()):
             if number not in self._owned or isinstance(ticket.error, LockLost):
@@ -146,22 +148,22 @@ class Sharing:
             self._waiting[number].enter()
         return granted
 
-    def _stay_out_while_hung(self) -> None:
+    def _leave_if_hung(self) -> None:
         """Work that outlasts its lock keeps this member from its shard, so others must take it."""
         engine = self.membership.view.engine
         overdue = _clock.now() - max(engine.settings.grace, RESTART_SECONDS)
-        self._hung &= self.working.keys()
-        for number in self._owned & self.working.keys() - self._hung:
-            ticket = self.working[number]
+        for number, ticket in self.working.copy().items():
+            if number not in self._owned or ticket in self._hung or ticket.has_left():
+                continue
             has_moved = getattr(ticket.error, "cause", None) is Cause.MOVED
             if ticket.ended_at <= overdue and not (
                 has_moved and ticket.lease == engine.session.lease
             ):
-                self._hung.add(number)
+                self._hung.add(ticket)
+                self.membership.ticket.release()
                 name = f"{self.membership.group}/shard-{number}"
                 text = f"the work of {name!r} outlasts its lock: leaving the group until it returns"
                 engine.events.emit(logging.ERROR, "hung", text, lock=name)
-        self.membership.stay_out(bool(self._hung))
 
     def stop(self) -> None:
         """Tells all work to stop, and leaves the group."""

@@ -94,6 +94,8 @@ class Ticket(Pending):
         self.statement: Callable[[], object] | None = None
         #: The threads of `to_thread` that work under it. The release waits for them.
         self.pins: set[object] = set()
+        #: The callbacks of `on_lost`. After a loss, the release waits for them too.
+        self.aborts: set[object] = set()
         #: The session and the cluster of its grant, and when its work was told to stop.
         self.lease = self.generation = 0
         self.ended_at = inf
@@ -197,12 +199,20 @@ class Ticket(Pending):
         self.is_released = True
         if self.error is None:
             self.end(Cause.RELEASED)
-        if not self.pins:
+        if not self.pins and not (self.aborts and self.was_cut_short()):
             self.engine.withdraw(self)
             self._is_withdrawn = True
             self.changes.notify()
             if self._logs_all and self.token:
                 self._emit(logging.DEBUG, "released")
+
+    def was_cut_short(self) -> bool:
+        return getattr(self.error, "cause", None) not in (Cause.RELEASED, Cause.FORKED)
+
+    def note_use(self) -> None:
+        """A guard that another thread uses is not released by its first thread's `close`."""
+        if self.keeper and threading.current_thread() is not self.thread:
+            self.keeper = None
 
     def progress(self) -> None:
         if self.engine.settings.watchdog < inf and not self._is_progress_posted:
@@ -290,6 +300,7 @@ class Guard(KeyJobs):
     @property
     def valid(self) -> bool:
         """Whether the work may continue. It reads the clock. Once false, it stays false."""
+        self._ticket.note_use()
         return not self._ticket.has_ended()
 
     @property
@@ -299,6 +310,7 @@ class Guard(KeyJobs):
 
     def check(self) -> None:
         """Raises `LockLost`, or `Cancelled` after `cancel()`, unless the guard is `valid`."""
+        self._ticket.note_use()
         self._ticket.check()
 
     def progress(self) -> None:
@@ -314,10 +326,19 @@ class Guard(KeyJobs):
 
         def watch() -> None:
             block(ticket.changes, ticket.has_ended)
-            if getattr(ticket.error, "cause", None) not in (Cause.RELEASED, Cause.FORKED):
-                callback()
+            try:
+                if ticket.was_cut_short():
+                    callback()
+            finally:
+                ticket.aborts.discard(watch)
+                ticket.sweep()
 
-        threading.Thread(target=watch, name="holdfast-on-lost", daemon=True).start()
+        ticket.aborts.add(watch)
+        try:
+            threading.Thread(target=watch, name="holdfast-on-lost", daemon=True).start()
+        except RuntimeError:
+            ticket.aborts.discard(watch)
+            raise
 
     def release(self) -> None:
         """Releases the hold without waiting for the cluster. Later calls do nothing.

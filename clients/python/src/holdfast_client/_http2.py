@@ -39,7 +39,7 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 # This part of h2 logs each header at DEBUG: with the login's token, and on the thread that renews.
 for _name in ("hpack.hpack", "hpack.table"):
-    logging.getLogger(_name).disabled = True
+    logging.getLogger(_name).addFilter(lambda _: False)
 
 
 class Connection:

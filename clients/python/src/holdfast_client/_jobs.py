@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from collections.abc import Callable
 
 from . import _codec
 from . import _messages as pb
@@ -107,7 +108,11 @@ class Members(Job[None]):
         self.members: tuple[str, ...] = ()
         #: The oldest member that has announced its number of shards.
         self.senior: pb.Place | None = None
+        self.on_sweep: Callable[[], None] = lambda: None
         self._name = name
+
+    def sweep(self) -> None:
+        self.on_sweep()
 
     async def _follow(self) -> None:
         holders: tuple[pb.Place, ...] = ()

@@ -22,7 +22,7 @@ Fences = Callable[[], Metadata]
 Values = Mapping[str, str | bytes | None]
 
 #: The number of keys in a page follows their size.
-_FIRST_PAGE_KEYS, _MOST_PAGE_KEYS, _PAGE_BYTES = 32, 10_000, 2 << 20
+_FIRST_PAGE_KEYS, _MOST_PAGE_KEYS, _PAGE_BYTES = 4, 10_000, 2 << 20
 #: How often a listing starts again after a compaction.
 _MOST_LISTINGS = 8
 _REPUBLISH_PAUSE_SECONDS = 1.0

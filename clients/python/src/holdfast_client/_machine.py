@@ -368,6 +368,8 @@ class Machine:
             self._send_commands()
         if len(self._requests) > len(self._holding) or self._leaving or not self._lease:
             self._expecting_since = min(self._expecting_since, self._now)
+        else:
+            self._expecting_since = inf
         if self._closing:
             self._close()
         if self._now >= self._stalled_at():
@@ -438,7 +440,10 @@ class Machine:
             self._end_session()
         elif isinstance(error, errors.PermissionDenied | errors.Unauthenticated):
             self._fail_waiters(error)
-            self.phase = Phase.IDLE
+            if self._holding:
+                self._retry_at = self._now + min(_LONGEST_PAUSE_SECONDS, self._ttl / 12)
+            else:
+                self.phase = Phase.IDLE
         elif not isinstance(error, errors.Unavailable) and not self._lease:
             self._fail_waiters(error)
 

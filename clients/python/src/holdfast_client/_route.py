@@ -21,20 +21,22 @@ from ._waiting import Changes
 
 #: After the first answer, the start waits for the others for this part of the timeout.
 _STRAGGLERS = 1 / 50
+#: It waits this much more while most are silent, because a stray endpoint may be the nearest.
+_MAJORITY = 1 / 5
 #: The least time between two censuses that a stray endpoint causes.
 _CENSUS_PAUSE_SECONDS = 0.5
 
 
 class Route:
     def __init__(
-        self, loop: Loop, settings: Settings, events: Events, has_holds: Callable[[], bool]
+        self, loop: Loop, settings: Settings, events: Events, is_bound: Callable[[], bool]
     ) -> None:
         self.loop, self.settings = loop, settings
         self.dialer = Dialer(loop, settings)
         #: The client's cluster, and how often that has changed.
         self.home: str | None = None
         self.generation = 0
-        self._events, self._has_holds = events, has_holds
+        self._events, self._is_bound = events, is_bound
         self._census: Task[None] | None = None
         #: Why endpoints have not answered at the start. The first connection skips them.
         self._absent: dict[Endpoint, HoldfastError] = {}
@@ -68,7 +70,7 @@ class Route:
         connection.retire()
         self.dialer.avoid(connection.address)
         self._note_stray(endpoint, name)
-        if (self._census is None or self._census.is_done()) and not self._has_holds():
+        if (self._census is None or self._census.is_done()) and not self._is_bound():
             self._census = Task(self.loop, self._follow(self.home, name))
         raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
 
@@ -93,6 +95,8 @@ class Route:
         census, began = _Census(self, self.settings.timeout), self.loop.time()
         await self.loop.until(census.changes, lambda: census.named() or census.is_complete())
         patience = max(self.loop.time() - began, self.settings.timeout * _STRAGGLERS)
+        limit = self.settings.timeout * _MAJORITY
+        await self.loop.until(census.changes, census.has_half, limit)
         await self.loop.until(census.changes, census.is_complete, patience)
         named = census.named()
         home = max((name for _, name in named), key=len, default=None)
@@ -114,7 +118,7 @@ class Route:
     async def _follow(self, old: str, new: str) -> None:
         census = _Census(self, self.settings.patience)
         await self.loop.until(census.changes, census.is_complete)
-        if has_replaced(new, old, census.answers.values()) and not self._has_holds():
+        if has_replaced(new, old, census.answers.values()) and not self._is_bound():
             self.home, self.generation = new, self.generation + 1
             self._strays.clear()
             text = f"the cluster {new} has replaced {old}, and this client follows it"
@@ -144,6 +148,9 @@ class _Census:
 
     def is_complete(self) -> bool:
         return not self._open
+
+    def has_half(self) -> bool:
+        return 2 * self._open <= sum(len(some) or 1 for some in self.answers.values())
 
     def named(self) -> list[tuple[Endpoint, str]]:
         return [(at, name) for at, some in self.answers.items() for name in some.values() if name]

@@ -61,6 +61,8 @@ class Follower(Job[None]):
         self._stale_at = inf
         # The engine's. Without a revision, a listing is due.
         self._revision = self._generation = 0
+        # Reading before every stream could hit the same silent member of a balancer each time.
+        self._has_read = False
         self._taken = Changes()
         # The application's.
         self._values: dict[str, bytes] = {}
@@ -109,11 +111,12 @@ class Follower(Job[None]):
 
     async def _follow(self) -> None:
         keys, calls, (start, end) = self.engine.keys, self.engine.calls, span(self._prefix)
-        if self._revision:
+        if self._generation != calls.route.generation:
+            self._revision = 0
+        if self._revision and not self._has_read:
             # This renews an expired login, and shows that the member is up to date.
             page = await keys.range(pb.RangeRequest(start, end, count_only=True))
-            is_restored = (page.header or pb.Header()).revision < self._revision
-            if is_restored or self._generation != calls.route.generation:
+            if (page.header or pb.Header()).revision < self._revision:
                 self._revision = 0
         if not self._revision:
             self._revision, found = await keys.list(self._prefix)
@@ -121,6 +124,7 @@ class Follower(Job[None]):
             self._unread.append(_Batch(self._revision, found, is_listing=True))
             del found
             await self._deliver()
+        self._has_read = True
         if self._generation == calls.route.generation:
             request = pb.KeyWatchRequest(pb.WatchCreateRequest(start, end, self._revision + 1))
             try:
@@ -130,6 +134,7 @@ class Follower(Job[None]):
 
     async def _receive(self, data: bytes) -> None:
         answer = _codec.decode(pb.KeyWatchResponse, data)
+        self._has_read = False
         if answer.canceled:
             raise errors.Compacted() if answer.compact_revision else errors.Passing()
         pairs = ((event.kv, event.is_delete) for event in answer.events if event.kv)

@@ -384,6 +384,7 @@ class Client(BaseClient[Lock], _Keys):
                 continue
             if results := await _serve(term, partial(work, term)):
                 return results[0]
+            await _wait(term._ticket.changes, term._ticket.has_left)
 
     async def observe(self, name: str) -> AsyncGenerator[Leader | None, None]:
         """Yields the `Leader` of an election, or None, now and after each change."""

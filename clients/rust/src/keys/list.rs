@@ -12,7 +12,7 @@ use crate::pb::etcd::{RangeRequest, RangeResponse};
 use crate::pb::holdfast::Reason;
 
 /// The number of keys in a page follows their size.
-const FIRST_PAGE_KEYS: i64 = 32;
+const FIRST_PAGE_KEYS: i64 = 4;
 const MAX_PAGE_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
 /// How often a listing starts again after a compaction.

@@ -55,7 +55,8 @@ impl Client {
         let (session, range) = (self.session()?.clone(), span(prefix.as_ref()));
         let ((news, arrived), (relayed, unread)) = (mpsc::channel(1), mpsc::channel(MAX_UNREAD));
         let shown = String::from_utf8_lossy(prefix.as_ref()).into_owned();
-        let follower = Follower { session: session.clone(), range, news, position: None };
+        let follower =
+            Follower { session: session.clone(), range, news, position: None, has_read: false };
         let task = self.session()?.spawn(async move {
             tokio::select! {
                 biased;
@@ -162,6 +163,9 @@ struct Follower {
     news: mpsc::Sender<News>,
     /// The generation of the cluster, and the revision that was reported. `None` if a listing is due.
     position: Option<(u64, i64)>,
+    /// Whether the last answer was that of a read. Reading before every stream could hit
+    /// the same silent member of a balancer each time.
+    has_read: bool,
 }
 
 impl Follower {
@@ -181,6 +185,7 @@ impl Follower {
         let generation = self.session.route.generation();
         let revision = self.catch_up(generation).await?;
         self.position = Some((generation, revision));
+        self.has_read = true;
         let RangeRequest { key, range_end, .. } = self.range.clone();
         let create_request =
             Some(WatchCreateRequest { key, range_end, start_revision: revision + 1 });
@@ -190,6 +195,7 @@ impl Follower {
             WatchRequest { create_request },
         );
         while let Some(answer) = answers.next().await {
+            self.has_read &= answer.is_err();
             if answer
                 .as_ref()
                 .map_or_else(is_too_large, |it: &WatchResponse| it.compact_revision != 0)
@@ -217,6 +223,9 @@ impl Follower {
     async fn catch_up(&self, generation: u64) -> Result<i64, Error> {
         let keys = Keys { session: &self.session, holder: None };
         if let Some((_, revision)) = self.position.filter(|(known, _)| *known == generation) {
+            if self.has_read {
+                return Ok(revision);
+            }
             // This renews an expired login, and shows that the member is up to date.
             let page = keys.page(RangeRequest { count_only: true, ..self.range.clone() }).await?;
             if page.header.unwrap_or_default().revision >= revision {

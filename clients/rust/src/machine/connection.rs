@@ -275,6 +275,12 @@ impl Machine {
         self.end_places();
     }
 
+    pub(super) fn note_expectation(&mut self) {
+        let expects = self.requests.expects_answer() || self.status.lease.is_none();
+        let since = &mut self.connection.expecting_since;
+        *since = expects.then(|| since.unwrap_or(self.now));
+    }
+
     /// Does what is due by now.
     pub(super) fn advance_connection(&mut self) {
         let now = self.now;
@@ -284,9 +290,7 @@ impl Machine {
         {
             return self.finish(Err(self.status.unavailable()));
         }
-        if self.requests.expects_answer() || self.status.lease.is_none() {
-            self.connection.expecting_since.get_or_insert(now);
-        }
+        self.note_expectation();
         if let Some(asked_at) = self.asked_at()
             && let Some(deadline) = self.answer_deadline().filter(|at| now >= *at)
         {

@@ -261,6 +261,7 @@ impl Machine {
         }
         self.advance_connection();
         self.advance_requests();
+        self.note_expectation();
         std::mem::take(&mut self.actions)
     }
 

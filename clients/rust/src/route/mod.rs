@@ -26,6 +26,8 @@ use crate::session::Session;
 
 /// After the first answer, the start waits for the others for the timeout divided by this.
 const STRAGGLERS: u32 = 50;
+/// It waits so many times as long while most are silent, because a stray endpoint may be the nearest.
+const FOR_A_MAJORITY: u32 = 5;
 /// The least time between two censuses that a stray endpoint causes.
 const CENSUS_PAUSE: Duration = Duration::from_millis(500);
 const MAX_CENSUS_TIME: Duration = Duration::from_secs(30);
@@ -137,9 +139,9 @@ impl Session {
     }
 
     async fn follow_cluster(self: Arc<Self>, old: String, new: String) -> Result<(), Status> {
-        if !self.has_holders()
+        if !self.is_bound()
             && self.take_census(MAX_CENSUS_TIME).await.has_replaced(&new, &old)
-            && !self.has_holders()
+            && !self.is_bound()
         {
             let text =
                 format_args!("the cluster {new} has replaced {old}, and this client follows it");
@@ -174,12 +176,15 @@ impl Session {
                     },
                 },
                 Some((at, address, name)) = questions.next() => {
-                    if name.is_ok() {
-                        deadline = deadline.min(Instant::now() + began.elapsed().max(straggling));
-                    }
                     census.0[at].1.insert(address, name);
                 }
                 () = sleep_until(deadline) => break,
+            }
+            if census.named().next().is_some() {
+                let asked: usize = census.0.iter().map(|(_, it)| it.len().max(1)).sum();
+                let times =
+                    if 2 * (lookups.len() + questions.len()) > asked { FOR_A_MAJORITY } else { 1 };
+                deadline = deadline.min(Instant::now() + began.elapsed().max(straggling * times));
             }
         }
         census

@@ -237,14 +237,14 @@ fn a_wait_is_busy_when_attached_and_names_the_failures_otherwise() {
     assert_eq!(Scene::waiting(settings(), waits(2)).at(2.0).tick(), "leave 1, 1 busy");
     let mut scene = Scene::waiting(settings(), waits(2));
     scene.fail(Reason::NoLeader);
-    assert_eq!(scene.at(2.0).tick(), "1 unavailable (a: failed)");
+    assert_eq!(scene.at(2.0).tick(), "1 unavailable (a: failed), disconnect, connect 2, attach 3");
 }
 
 #[test]
 fn an_unanswered_try_is_left_after_the_time_limit() {
     let mut scene = Scene::open(settings());
     scene.step(Event::Enter(1, waits(0)));
-    assert_eq!(scene.at(5.0).tick(), "leave 1, 1 unavailable (no answer in time)");
+    assert_eq!(scene.at(5.0).tick(), "leave 1, 1 unavailable (no answer in time), ping 1");
 }
 
 #[test]
@@ -352,7 +352,7 @@ fn relaxes_are_sent_one_at_a_time_and_repeated_after_an_attach() {
 }
 
 #[test]
-fn close_waits_for_the_work_but_at_most_a_grace() {
+fn close_waits_for_the_work_and_renews_meanwhile() {
     let mut scene = Scene::holding(settings());
     assert_eq!(scene.step(Event::Close), "1 lost Closed");
     assert_eq!(scene.step(Event::Enter(2, lock("y"))), "2 closed");
@@ -363,8 +363,8 @@ fn close_waits_for_the_work_but_at_most_a_grace() {
 
     let mut scene = Scene::holding(settings());
     scene.step(Event::Close);
-    assert_eq!(scene.at(11.9).tick(), "");
-    assert_eq!(scene.at(12.0).tick(), "close");
+    assert_eq!(scene.at(20.0).tick(), "ping 1");
+    assert_eq!(scene.step(Event::Leave(1)), "leave 1, close");
 }
 
 #[test]
