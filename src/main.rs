@@ -43,12 +43,9 @@ Without a command it runs a server, as etcd does: without any flag a cluster of 
 Examples:
   holdfast demo                          a temporary cluster to watch in a browser
   holdfast lock deploy -- ./deploy.sh    run a command while holding a lock
-  holdfast locks                         who holds locks, and how many wait
-  holdfast status                        the cluster at a glance
   holdfast COMMAND --help                flags, variables and more examples
 
-Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl's other variables too.
-Keys, members, users and alarms are managed with etcdctl.";
+Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl's other variables too.";
 
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "only one value exists")]
@@ -179,10 +176,22 @@ fn main() -> ExitCode {
             let first = words.get(1).map(|first| first.as_encoded_bytes()).unwrap_or_default();
             let is_server = first.starts_with(b"-");
             let help = if is_server { "see holdfast server --help" } else { "see --help" };
+            if let Some(hint) = hint(first, words.get(2), &error) {
+                return exit_with_error(
+                    one_line(&error).replace("see --help for what is accepted", hint),
+                );
+            }
             return exit_with_error(one_line(&error).replace("see --help", help));
         }
     };
     let server = match arguments.command {
+        Some(Command::Client(cli::Command::Lock(_) | cli::Command::Elect(_)))
+            if words.iter().position(|word| word == "--") == Some(words.len() - 1) =>
+        {
+            return exit_with_error(
+                "no command follows `--`; to hold the lock without one, leave `--` out",
+            );
+        }
         Some(Command::Client(command)) => {
             use_huge_pages(true);
             return cli::run(command);
@@ -203,6 +212,26 @@ fn main() -> ExitCode {
         Ok(config) => serve(config),
         Err(error) => exit_with_error(error),
     }
+}
+
+/// What a user of etcdctl probably wants.
+fn hint(command: &[u8], next: Option<&OsString>, error: &clap::Error) -> Option<&'static str> {
+    let is_word = error
+        .get(clap::error::ContextKind::InvalidArg)
+        .is_some_and(|it| !it.to_string().starts_with('-'));
+    Some(match command {
+        b"lock" | b"elect"
+            if is_word && error.kind() == clap::error::ErrorKind::UnknownArgument =>
+        {
+            "put `--` before the command to run"
+        }
+        b"snapshot" if next.is_some_and(|it| it == "restore") => "use `holdfast restore`",
+        b"endpoint" => "use `holdfast status` or `holdfast health`",
+        b"txn" | b"defrag" | b"make-mirror" => {
+            "only etcdctl has this command, and it works with Holdfast"
+        }
+        _ => return None,
+    })
 }
 
 fn test_member() -> ExitCode {

@@ -44,6 +44,7 @@ use crate::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::pb::etcdserverpb::watch_server::WatchServer;
 use crate::pb::holdfastpb::elections_server::ElectionsServer;
 use crate::pb::holdfastpb::inspector_server::InspectorServer;
+use crate::pb::holdfastpb::journal_server::JournalServer;
 use crate::pb::holdfastpb::locks_server::LocksServer;
 use crate::pb::holdfastpb::monitor_server::MonitorServer;
 use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
@@ -249,6 +250,8 @@ client_services! {
     locks: LocksServer<holdfast::locks::LocksService> = |api| holdfast::locks::LocksService::new(api.queues.clone());
     elections: ElectionsServer<holdfast::elections::ElectionsService> =
         |api| holdfast::elections::ElectionsService::new(api.queues.clone());
+    journal: JournalServer<holdfast::journal::JournalService> =
+        |api| holdfast::journal::JournalService { node: api.node.clone(), searching: Default::default() };
     inspector: InspectorServer<holdfast::inspector::InspectorService> =
         |api| holdfast::inspector::InspectorService::new(api.node.clone());
     monitor: MonitorServer<holdfast::monitor::MonitorService> =

@@ -54,7 +54,7 @@ impl Archive {
     ///
     /// If the file is damaged or has an unknown format.
     pub fn open(path: &Path, check_hash: bool) -> Result<Archive, ArchiveError> {
-        let mut file = File::open(path)?;
+        let mut file = super::unpack::open(path)?;
         // etcd locks its db. Other errors mean a file system without locks, on which etcd cannot run.
         if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
             return Err(ArchiveError::InUse);
@@ -97,6 +97,19 @@ impl Archive {
             Format::Snapshot { header, .. } => header,
             Format::Etcd(file) => file.header(),
         }
+    }
+
+    /// What all snapshots of one cluster have in common: its id and its incarnation. etcd's files have neither.
+    pub(crate) fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
+        use crate::machine::schema::{RECORD_PREFIX, member_key};
+        let (mut archive, mut incarnation) = (Archive::open(path, true)?, None);
+        let read = archive.read(|(key, value)| {
+            if key == member_key(crate::types::MemberId(0)) {
+                incarnation = Some(value);
+            }
+            if key.first() == Some(&RECORD_PREFIX) { Err(None) } else { Ok(()) }
+        });
+        read.err().flatten().map_or(Ok((archive.header().cluster_id.clone(), incarnation)), Err)
     }
 
     pub fn content_hash(&self) -> &[u8; HASH_BYTES] {

@@ -22,6 +22,7 @@ pub mod restore;
 pub mod save;
 pub(crate) mod scratch;
 pub mod summary;
+mod unpack;
 
 #[cfg(test)]
 mod tests;

@@ -17,7 +17,7 @@ use tonic::{Code, Response, Status};
 use super::notice;
 use super::outage;
 use super::progress::Progress;
-use crate::api::etcd::maintenance::NO_BACKUP;
+use crate::api::etcd::maintenance::{NO_BACKUP, NOTED_LATER};
 use crate::client::ClientError;
 use crate::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
@@ -43,7 +43,7 @@ pub enum DownloadError {
 }
 
 /// Writes a snapshot to the file `path`, in a private directory. The file is durable on return. Returns the revision
-/// that the cluster had before. `is_backup`: whether the member is to count it as one.
+/// that the cluster had before. `is_backup`: whether the caller keeps it, and then calls NoteBackup.
 ///
 /// # Errors
 ///
@@ -134,6 +134,8 @@ async fn download_from(
     };
     if !is_backup {
         request.metadata_mut().insert(NO_BACKUP, MetadataValue::from_static("true"));
+    } else if !is_learner {
+        request.metadata_mut().insert(NOTED_LATER, MetadataValue::from_static("true"));
     }
     let mut pieces = receive(endpoints, is_learner, client.snapshot(request)).await?.into_inner();
     // Only this user may read the file, because it has the hashes of passwords.

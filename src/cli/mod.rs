@@ -1,13 +1,15 @@
 //! The subcommands of the program. Without one, the program runs a member of a cluster.
 //!
 //! Most subcommands are clients that use the public API over the network, and no server code in this process.
-//! `restore` only works on files.
+//! `init`, `check` and `restore` only work on files.
 //!
 //! Each variant of [`Command`] has the module of its name. `lock` and `elect` keep their place with the crate
 //! `holdfast-client` and run their command with [`job`]. The other modules parse arguments and format output.
 
+mod admin;
 mod bench;
 mod boot_time;
+mod check;
 mod cluster;
 mod compare;
 mod demo;
@@ -15,6 +17,7 @@ mod download;
 mod duration;
 mod flags_first;
 mod health;
+mod init;
 mod job;
 mod lock;
 mod locks;
@@ -47,6 +50,12 @@ pub enum Command {
     Locks(locks::Options),
     /// Show who leads elections, and the values that leaders proclaim
     Elections(locks::ElectionsOptions),
+    #[command(flatten)]
+    Admin(admin::Command),
+    /// Make the files of a secure cluster: settings, certificates and the administrator's login
+    Init(init::Options),
+    /// Name the faults of a member's settings, files and certificates, without starting it
+    Check(check::Options),
     /// Show the cluster at a glance: members, quorum, store, alarms, certificates, backups and locks
     Status(status::Options),
     /// Check whether a lock can be taken through each member
@@ -87,6 +96,9 @@ pub unsafe fn remove_empty_env_vars() {
 /// Must not be called from within an async runtime, or while other threads run: `lock` and `elect` fork.
 pub fn run(command: Command) -> ExitCode {
     match command {
+        Command::Admin(command) => run_single_threaded(admin::run(command)),
+        Command::Init(options) => init::run(&options),
+        Command::Check(options) => run_single_threaded(check::run(options)),
         Command::Bench(options) => bench::run(&options),
         Command::Health(options) => run_single_threaded(health::run(options)),
         Command::Status(options) => run_single_threaded(status::run(options)),

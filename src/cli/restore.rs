@@ -3,7 +3,9 @@
 //! It takes all flags and environment variables of the server, so a member is restored and started with the same ones.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::fs;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -24,7 +26,8 @@ use crate::server;
                   Exit codes: 0 done, 1 refused, 2 wrong usage."
 )]
 pub struct Options {
-    /// A snapshot of Holdfast or etcd, or the db of an etcd member that has stopped
+    /// A snapshot of Holdfast or etcd, or the db of an etcd member that has stopped. It may be compressed with
+    /// gzip or zstd, and - is standard input
     file: PathBuf,
 
     // Before the other flags, which it would hide from the help.
@@ -103,6 +106,9 @@ pub fn restore(options: Options) -> ExitCode {
         Ok(member) => member,
         Err(error) => return exit_with_error(error, ExitCode::from(2)),
     };
+    let owner = fs::metadata(&member.data_dir)
+        .ok()
+        .filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root());
     let total = std::fs::metadata(&options.file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
     let (check_hash, rebase) = (!options.skip_hash_check, options.rebase());
@@ -112,12 +118,32 @@ pub fn restore(options: Options) -> ExitCode {
     drop(progress);
     match restored {
         Ok(restored) => {
+            if let Err(error) = owner.map_or(Ok(()), |owner| give_to(&owner, &member.data_dir)) {
+                return exit_with_error(
+                    format_args!(
+                        "cannot give the restored files to the directory's owner: {error}"
+                    ),
+                    ExitCode::FAILURE,
+                );
+            }
             report(&restored, &member);
             print_warnings(&restored, rebase);
             ExitCode::SUCCESS
         }
         Err(error) => exit_with_error(error, ExitCode::FAILURE),
     }
+}
+
+/// After root has restored into the directory of a service, that service must be able to write the files.
+fn give_to(owner: &fs::Metadata, dir: &Path) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            give_to(owner, &entry.path())?;
+        }
+        lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
+    }
+    Ok(())
 }
 
 fn report(restored: &Restored, member: &NewMember) {

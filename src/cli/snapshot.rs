@@ -20,6 +20,9 @@ use crate::backup::restore::{Contents, check, inspect};
 use crate::backup::scratch::ScratchDir;
 use crate::backup::summary::StateSummary;
 use crate::client::ClientError;
+use crate::client::endpoints::{Endpoints, is_learner_error};
+use crate::pb::holdfastpb::NoteBackupRequest;
+use crate::pb::holdfastpb::journal_client::JournalClient;
 use crate::types::text::byte_size;
 
 /// The command line of `snapshot`.
@@ -62,7 +65,7 @@ struct SaveOptions {
     /// that ends with / is created
     file: PathBuf,
 
-    /// Keep only this many timestamped files: remove the oldest once the new one is complete
+    /// Keep only this many timestamped files of this cluster: remove the oldest once the new one is complete
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
 
@@ -128,7 +131,7 @@ pub async fn run(options: Options) -> ExitCode {
 
 /// What a draft holds.
 enum Source<'a> {
-    Cluster(StateSummary),
+    Cluster(StateSummary, Endpoints),
     StoppedMember(&'a Path, offline::Saved),
 }
 
@@ -141,11 +144,14 @@ async fn save(options: &SaveOptions) -> Result<(), String> {
             let saved = offline::save_draft(data_dir, &scratch).await;
             Source::StoppedMember(data_dir, saved.map_err(|error| error.to_string())?)
         }
-        None => Source::Cluster(save_cluster(&options.cluster, &scratch).await?),
+        None => save_cluster(&options.cluster, &scratch).await?,
     };
     let is_standard_output = target.is_standard_output();
     let dated =
         target.deliver(scratch, options.keep.map(usize::from)).await.map_err(target_error)?;
+    if let Source::Cluster(_, endpoints) = &source {
+        confirm(endpoints.clone()).await;
+    }
     let (file, removed) = dated.unwrap_or((options.file.clone(), Ok(())));
     let report = report(&source, &file.to_string_lossy(), options.output.is_json());
     let printed =
@@ -162,7 +168,7 @@ async fn save(options: &SaveOptions) -> Result<(), String> {
 async fn save_cluster(
     cluster: &ClusterOptions,
     scratch: &ScratchDir,
-) -> Result<StateSummary, String> {
+) -> Result<Source<'static>, String> {
     let mut endpoints = cluster.open().map_err(|error| error.to_string())?;
     let revision =
         download(&mut endpoints, &scratch.draft(), true).await.map_err(|error| match error {
@@ -180,12 +186,30 @@ async fn save_cluster(
             summary.revision
         ));
     }
-    Ok(summary)
+    Ok(Source::Cluster(summary, endpoints))
+}
+
+/// Reports that the backup is stored. Earlier releases and learners have counted it when they sent it.
+async fn confirm(mut endpoints: Endpoints) {
+    let note = async |channel| match JournalClient::new(channel)
+        .note_backup(NoteBackupRequest {})
+        .await
+    {
+        Err(status) if is_learner_error(&status) || status.code() == tonic::Code::Unimplemented => {
+            Ok(tonic::Response::new(Default::default()))
+        }
+        noted => noted,
+    };
+    if let Err(error) = endpoints.call_with_retry(endpoints.time_limit(), note).await {
+        notice::print(format_args!(
+            "warning: the backup is saved, but the cluster does not count it: {error}"
+        ));
+    }
 }
 
 fn report(source: &Source, file: &str, is_json: bool) -> String {
     match *source {
-        Source::Cluster(StateSummary { revision, keys, leases, .. }) => match is_json {
+        Source::Cluster(StateSummary { revision, keys, leases, .. }, _) => match is_json {
             true => json_line(&SavedCluster { file, revision, total_key: keys, leases }),
             false => format!("saved {file}: {keys} keys, {leases} leases, revision {revision}\n"),
         },

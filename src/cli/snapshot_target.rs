@@ -14,6 +14,7 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
+use crate::backup::archive::Archive;
 use crate::backup::scratch::{self, ScratchDir};
 use crate::vfs::{OsVfs, Vfs};
 
@@ -112,7 +113,12 @@ impl Target {
                     (0..).map(|seconds| dir.join(dated_name(now + Duration::from_secs(seconds))));
                 let file = names.find(|file| !file.exists()).expect("a directory is finite");
                 scratch.finish(&file)?;
-                let removed = keep.map_or(Ok(()), |keep| remove_old(&dir, &file, keep));
+                let removed = keep.map_or(Ok(()), |keep| {
+                    let own = Archive::origin(&file).map_err(io::Error::other)?;
+                    remove_old(&dir, &file, keep, |other| {
+                        other.is_file() && Archive::origin(other).is_ok_and(|it| it == own)
+                    })
+                });
                 return Ok(Some((file, removed)));
             }
         }
@@ -172,13 +178,18 @@ fn after_dated_name(name: &str) -> Option<&str> {
 }
 
 /// Keeps `keep` of the files in `dir` that [`dated_name`] has named: `saved`, even if the clock was set back, and
-/// the newest others. Also removes the leftovers of killed saves that are older than `saved`.
-fn remove_old(dir: &Path, saved: &Path, keep: usize) -> io::Result<()> {
+/// the newest others of its cluster. Also removes the leftovers of killed saves that are older than `saved`.
+fn remove_old(
+    dir: &Path,
+    saved: &Path,
+    keep: usize,
+    is_own: impl Fn(&Path) -> bool,
+) -> io::Result<()> {
     let mut others = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         match path.file_name().and_then(|name| after_dated_name(name.to_str()?)) {
-            Some("") if path != saved => others.push(path),
+            Some("") if path != saved && is_own(&path) => others.push(path),
             Some(rest) if rest.ends_with(scratch::SUFFIX) && path.as_path() < saved => {
                 scratch::remove_abandoned(&path)?;
             }
@@ -201,7 +212,7 @@ mod tests {
         for name in [killed, dated(2021), dated(2022), dated(2030), dated(2031), "notes".into()] {
             fs::write(dir.path().join(name), "").unwrap();
         }
-        remove_old(dir.path(), &dir.path().join(dated(2022)), 2).unwrap();
+        remove_old(dir.path(), &dir.path().join(dated(2022)), 2, |_| true).unwrap();
         let mut left = OsVfs.list(dir.path()).unwrap();
         left.sort();
         assert_eq!(left, [dated(2022), dated(2031), "notes".into()]);

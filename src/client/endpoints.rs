@@ -19,7 +19,7 @@ use tower::{Service, ServiceExt};
 
 use super::login::{Channel, Login};
 use super::tls::TlsOptions;
-use super::{ClientError, RETRY_PAUSE};
+use super::{ClientError, RETRY_PAUSE, identity};
 use crate::dial::{Dial, Stream};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -143,7 +143,9 @@ impl Endpoints {
     pub fn follow(&mut self, session: &holdfast_client::Status) {
         for (at, member) in self.members.iter().enumerate() {
             let url = member.endpoint();
-            self.failures.extend(session.failures.get(&url).map(|failure| (at, failure.clone())));
+            self.failures.extend(
+                session.failures.get(&url).map(|failure| (at, with_tls_flag(failure.clone()))),
+            );
             if session.endpoint == Some(url) {
                 self.current = at;
             }
@@ -152,6 +154,13 @@ impl Endpoints {
 
     pub fn channel(&self) -> Channel {
         Channel { inner: self.members[self.current].channel.clone(), login: self.login.clone() }
+    }
+
+    /// The addresses that answer, each with its cluster. Empty for a single endpoint, which cannot contradict itself.
+    pub async fn census(&self, patience: Duration) -> Vec<(String, String)> {
+        let members = self.members.iter().filter(|_| self.len() > 1);
+        let members = members.map(|it| (it.address().to_owned(), it.channel.clone()));
+        identity::census(members.collect(), PROBE_TIMEOUT.min(self.time_limit), patience).await
     }
 
     /// The address of the current member.
@@ -255,10 +264,23 @@ impl Endpoints {
         C: Fn(Channel) -> F,
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
+        self.call_with_attempts_of(CALL_TIMEOUT, limit, call).await
+    }
+
+    /// As [`Endpoints::call_with_retry`], with another time limit for each `attempt`.
+    pub async fn call_with_attempts_of<
+        T,
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    >(
+        &mut self,
+        attempt: Duration,
+        limit: Duration,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, ClientError> {
         let (started_at, mut failures) = (Instant::now(), 0);
         let mut logged_in_again = false;
         loop {
-            match within(CALL_TIMEOUT, call(self.channel())).await {
+            match within(attempt, call(self.channel())).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) if !is_retryable(&status) => return Err(ClientError::Refused(status)),
                 Err(status) => self.record_failure(&status),
@@ -392,7 +414,7 @@ pub fn is_retryable(status: &Status) -> bool {
         Code::Unknown => !status.message().starts_with("auth: "),
         // The member is overloaded and has done nothing.
         Code::ResourceExhausted => status.message().ends_with("too many requests"),
-        _ => is_learner_error(status),
+        _ => is_learner_error(status) || status.metadata().contains_key(identity::CLUSTER),
     }
 }
 
@@ -404,8 +426,18 @@ pub fn is_learner_error(status: &Status) -> bool {
 /// The root cause of an error. The transport's own text only says that something has failed.
 pub fn reason(status: &Status) -> String {
     match status.source() {
-        Some(source) => root_cause(source),
+        Some(source) => with_tls_flag(root_cause(source)),
         None => rejection_message(status),
+    }
+}
+
+fn with_tls_flag(failure: String) -> String {
+    if failure.ends_with("UnknownIssuer") {
+        failure + ": give the authority of the members with --cacert, or set ETCDCTL_CACERT"
+    } else if failure.ends_with("CertificateRequired") {
+        failure + ": give a client certificate with --cert and --key"
+    } else {
+        failure
     }
 }
 

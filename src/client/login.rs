@@ -5,8 +5,9 @@
 //! under a lock.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -19,9 +20,9 @@ use tonic::body::Body;
 use tonic::{Code, Status, transport};
 use tower::{BoxError, Service};
 
-use super::ClientError;
 use super::endpoints::{CALL_TIMEOUT, within};
 use super::tls::TlsOptions;
+use super::{ClientError, password};
 use crate::pb::etcdserverpb::AuthenticateRequest;
 use crate::pb::etcdserverpb::auth_client::AuthClient;
 
@@ -50,6 +51,14 @@ pub struct LoginOptions {
     #[arg(long, env = VARIABLES[1], hide_env_values = true)]
     password: Option<Secret>,
 
+    /// File with the password of the user. Without any password, a command at a terminal asks for it
+    #[arg(long, value_name = "PATH")]
+    password_file: Option<PathBuf>,
+
+    /// A pipe or a person gives the password only once.
+    #[arg(skip)]
+    read: Arc<OnceLock<Option<Result<Secret, String>>>>,
+
     #[command(flatten)]
     pub tls: TlsOptions,
 }
@@ -65,7 +74,17 @@ impl LoginOptions {
             secret.as_ref().map(|secret| secret.0.clone()).filter(|text| !text.is_empty())
         };
         let Some(user) = given(&self.user) else { return Ok(None) };
-        let (name, password) = match (given(&self.password), user.split_once(':')) {
+        let read = self.read.get_or_init(|| {
+            let read = match &self.password_file {
+                Some(path) => password::from_file(path),
+                None if given(&self.password).is_some() || user.contains(':') => return None,
+                None => password::ask("Password: ")?,
+            };
+            Some(read.map(Secret))
+        });
+        let read = read.clone().transpose().map_err(ClientError::Password)?;
+        let (name, password) = match (given(&read).or(given(&self.password)), user.split_once(':'))
+        {
             (Some(password), _) => (user, password),
             (None, Some((name, password))) => (name.to_owned(), password.to_owned()),
             (None, None) => return Err(ClientError::NoPassword(user)),

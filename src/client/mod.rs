@@ -4,7 +4,9 @@
 //! for encrypted connections. Locks are held through the crate `holdfast-client`, with the same options.
 
 pub mod endpoints;
+pub mod identity;
 pub mod login;
+pub mod password;
 pub mod tls;
 
 use std::time::Duration;
@@ -27,6 +29,8 @@ pub enum ClientError {
     Tls(#[from] TlsError),
     #[error("no password for user {0}: give --password, or set ETCDCTL_PASSWORD")]
     NoPassword(String),
+    #[error("{0}")]
+    Password(String),
     #[error("the cluster is out of reach: {0}")]
     Unreachable(String),
     #[error("{}", endpoints::rejection_message(.0))]

@@ -98,6 +98,8 @@ pub(super) mod flag {
     pub const LOCK_PREFIXES: &str = "holdfast-metrics-lock-prefixes";
     pub const COMPACT_WHEN_FULL: &str = "holdfast-compact-when-full";
     pub const HOLD_VERSION: &str = "holdfast-hold-version";
+    pub const AVOID_LEADING: &str = "holdfast-avoid-leading";
+    pub const ROOT_PASSWORD_HASH: &str = "holdfast-root-password-hash";
     pub const UI: &str = "holdfast-ui";
     pub const WAIT_FOR_FOUNDERS: &str = "holdfast-wait-for-founders";
 }
@@ -347,6 +349,14 @@ pub struct ServerArgs {
     )]
     pub(super) holdfast_hold_version: Option<String>,
 
+    /// Lead only if no other member can, and then hand over: for a tie-breaker at a distant site [default: false]
+    #[arg(long, value_name = "BOOL", num_args(0..=1), require_equals = true, default_missing_value = "true")]
+    pub(super) holdfast_avoid_leading: Option<String>,
+
+    /// Begin a new cluster with authentication on, and this bcrypt hash as the password of the user root
+    #[arg(long, value_name = "HASH")]
+    pub(super) holdfast_root_password_hash: Option<String>,
+
     /// How long founders without data wait for missing founders, which may have the data, before a majority
     /// bootstraps a new cluster [default: 5m]
     #[arg(long, value_name = "DURATION")]
@@ -371,6 +381,22 @@ pub struct ServerArgs {
 pub struct MemberArgs {
     #[command(flatten)]
     server: ServerArgs,
+}
+
+/// What a tool has left in the path of a data directory, which would begin an empty one. Other values fail by themselves.
+fn remains_of_env_file(flag: &str, value: &str) -> Option<&'static str> {
+    match flag {
+        // A member may have run with this path all along.
+        flag::DATA_DIR | flag::WAL_DIR if !std::path::Path::new(value).exists() => {}
+        _ => return None,
+    }
+    let found = [
+        (value.contains('\r'), "a carriage return"),
+        (value.starts_with(['"', '\'']), "quotes"),
+        (value.trim() != value, "spaces at an end"),
+        (value.contains(" #"), "a comment"),
+    ];
+    found.into_iter().find_map(|(is_there, problem)| is_there.then_some(problem))
 }
 
 fn describe_for_new_data_dir(arg: clap::Arg) -> clap::Arg {
@@ -411,6 +437,14 @@ impl ServerArgs {
         for (variable, value) in environment {
             // A name that is not valid UTF-8 belongs to no flag.
             let Ok(variable) = variable.into_string() else { continue };
+            if let Some(name) =
+                variable.strip_prefix('\u{feff}').filter(|it| it.starts_with("ETCD_"))
+            {
+                return Err(ConfigError::Garbled {
+                    variable: name.to_owned(),
+                    problem: "a byte order mark before its name",
+                });
+            }
             let ours = variable.starts_with("ETCD_") || variable.starts_with("HOLDFAST_");
             if !ours || value.is_empty() {
                 continue;
@@ -425,6 +459,11 @@ impl ServerArgs {
             let old = old_name.and_then(|(_, old)| variables.remove(&variable(old)));
             let env_value = variables.remove(&variable(flag)).or(old);
             if setting.is_none() {
+                if let Some(problem) =
+                    env_value.as_deref().and_then(|value| remains_of_env_file(flag, value))
+                {
+                    return Err(ConfigError::Garbled { variable: variable(flag), problem });
+                }
                 *setting = env_value;
             }
         }
@@ -477,6 +516,8 @@ impl ServerArgs {
             (flag::UNLOCK, &mut self.holdfast_unlock),
             (flag::LOCK_PREFIXES, &mut self.holdfast_metrics_lock_prefixes),
             (flag::COMPACT_WHEN_FULL, &mut self.holdfast_compact_when_full),
+            (flag::AVOID_LEADING, &mut self.holdfast_avoid_leading),
+            (flag::ROOT_PASSWORD_HASH, &mut self.holdfast_root_password_hash),
             (flag::HOLD_VERSION, &mut self.holdfast_hold_version),
             (flag::WAIT_FOR_FOUNDERS, &mut self.holdfast_wait_for_founders),
         ];

@@ -32,7 +32,7 @@ pub enum InvokedAs {
 }
 
 /// The commands that take the flags of a member.
-const TAKE_SERVER_FLAGS: [&str; 3] = ["server", "restore", "import"];
+const TAKE_SERVER_FLAGS: [&str; 4] = ["server", "check", "restore", "import"];
 
 /// Rewrites server flags from `-name` to `--name`, and removes the names of etcd's programs. Does not change the
 /// arguments of other commands.

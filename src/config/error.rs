@@ -9,6 +9,12 @@ use super::urls::UrlError;
 pub enum ConfigError {
     #[error("the environment variable {0} is not valid UTF-8; set it again or unset it")]
     NotUnicode(String),
+    #[error("{variable} has {problem}; remove that from the file that sets it")]
+    Garbled { variable: String, problem: &'static str },
+    #[error(
+        "--holdfast-root-password-hash is not a bcrypt hash; in a shell, put it in single quotes"
+    )]
+    NotAHash,
     #[error("--config-file={path}: {problem}")]
     File { path: String, problem: String },
     #[error("--{flag} is not supported: {reason}; remove it (and {variable})")]

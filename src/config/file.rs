@@ -3,17 +3,21 @@
 //! As in etcd, a configuration file replaces all flags and environment variables. Its keys are the names of
 //! flags. So the file is read like an environment that contains only its settings, with the same rules and
 //! error messages.
+//!
+//! `holdfast init` writes `holdfast-portable: true` into its files. Their paths are then relative to the file, flags
+//! take precedence over them, and variables set what they leave open, such as the data directory of a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use super::ConfigError;
 use super::args::{flag, flag_names, variable};
-use super::value::whole_number;
+use super::value::{switch, whole_number};
 use super::yaml::{self, Yaml};
-use crate::types::text::escaped;
+use crate::types::text::{decode, escaped};
 
 /// The settings of one member take a few kilobytes.
 const MAX_BYTES: usize = 1 << 20;
@@ -61,6 +65,8 @@ pub(super) struct ParsedFile {
     pub settings: Vec<(OsString, OsString)>,
     /// The parts of the file that have no effect.
     pub warnings: Vec<String>,
+    /// The folder of a portable file.
+    pub folder: Option<PathBuf>,
 }
 
 /// # Errors
@@ -81,37 +87,16 @@ pub(super) fn read(path: &str) -> Result<ParsedFile, ConfigError> {
             "it is larger than {MAX_BYTES} bytes; keep only the settings in it"
         )));
     }
-    decode(&bytes).and_then(|text| parse(&text)).map_err(failed)
-}
-
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark, because editors save both.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks(2).map(|pair| match pair {
-            [one, two] => unit([*one, *two]),
-            // An incomplete character: the file is truncated.
-            _ => 0xD800,
-        });
-        char::decode_utf16(units).collect::<Result<String, _>>().map_err(|_| ())
-    };
-    let text = match bytes {
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
-        [0, first, ..] if *first != 0 => utf16(bytes, u16::from_be_bytes),
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-            match std::str::from_utf8(bytes) {
-                Ok(text) => Ok(text.to_owned()),
-                Err(error) => {
-                    let before = &bytes[..error.valid_up_to()];
-                    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-                    return Err(format!("line {line} is not in UTF-8; save the file in UTF-8"));
-                }
+    let mut parsed = decode(&bytes).and_then(|text| parse(&text)).map_err(failed)?;
+    if let Some(folder) = &mut parsed.folder {
+        folder.extend(Path::new(path).parent());
+        for (name, value) in &mut parsed.settings {
+            if ["_FILE", "_DIR"].iter().any(|end| name.to_string_lossy().ends_with(end)) {
+                *value = folder.join(&value).into();
             }
         }
-    };
-    text.map_err(|()| "it is damaged UTF-16; save the file in UTF-8".to_owned())
+    }
+    Ok(parsed)
 }
 
 fn parse(text: &str) -> Result<ParsedFile, String> {
@@ -165,6 +150,11 @@ impl ParsedFile {
     ) -> Result<(), String> {
         // etcd's parser ignores case.
         let key = given.trim().to_ascii_lowercase().replace('_', "-");
+        if key == "holdfast-portable" {
+            let is_on = switch("holdfast-portable", flag_value(&key, value), false);
+            self.folder = is_on.map_err(|error| error.to_string())?.then(PathBuf::new);
+            return Ok(());
+        }
         let is_nested = section.is_some_and(|section| section.starts_with("discovery-"))
             && ["client", "secure", "auth"].contains(&key.as_str());
         let key = if is_nested { format!("discovery-{key}") } else { key };

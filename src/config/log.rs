@@ -94,10 +94,10 @@ impl LogArgs {
         }
         let mut rotation = None;
         if switch(flag::LOG_ROTATION, self.enable_log_rotation, false)? {
-            if matches!(outputs.as_slice(), [LogOutput::File(_)]) {
+            if outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count() == 1 {
                 rotation = Some(parse(self.log_rotation_config_json, warnings)?);
             } else {
-                let reason = "it needs one file in --log-outputs, and nothing else there";
+                let reason = "it needs exactly one file in --log-outputs";
                 warnings.push(format!("--{} has no effect: {reason}", flag::LOG_ROTATION));
             }
         }

@@ -52,6 +52,7 @@ pub use urls::{Address, ListenUrl, UrlError};
 
 use crate::api::http::cors::Origins;
 use crate::concurrency::rules::Rules;
+use crate::machine::PasswordHash;
 use crate::node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
 use crate::telemetry::LogSettings;
 use crate::types::text::escaped;
@@ -137,6 +138,9 @@ pub struct Config {
     pub compact_when_full: Option<bool>,
     /// Whether to keep the cluster version from rising.
     pub holds_version: bool,
+    pub avoids_leading: bool,
+    /// A new cluster begins with authentication on, and this for the user root.
+    pub root_password_hash: Option<PasswordHash>,
     /// The beginnings of lock names that are labels of metrics.
     pub lock_prefixes: Vec<String>,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
@@ -255,6 +259,10 @@ impl Config {
     /// The lower bound is less than the upper one, and greater than the heartbeat interval.
     pub fn raft_election_range_ms(&self) -> (u64, u64) {
         let timeout_ms = self.election_timeout_ms();
+        if self.avoids_leading {
+            // Its election begins well after those of the others, but its lease ends before them.
+            return (timeout_ms * 3 / 4, (timeout_ms * 17).div_ceil(20));
+        }
         ((timeout_ms * 3).div_ceil(10), (timeout_ms * 3).div_ceil(5))
     }
 
@@ -274,13 +282,54 @@ impl ServerArgs {
         self.check_with(std::env::vars_os(), cores)
     }
 
+    /// As [`ServerArgs::check`], but continues without each setting that has a wrong value. It stops at a contradiction.
+    pub(crate) fn check_all(mut self) -> (Option<Config>, Vec<ConfigError>) {
+        let mut errors = Vec::new();
+        let (config_file, warnings) = match self.gather(std::env::vars_os()) {
+            Ok(gathered) => gathered,
+            Err(error) => return (None, vec![error]),
+        };
+        loop {
+            match self.clone().check_gathered(config_file.clone(), warnings.clone(), 1) {
+                Ok(config) => return (Some(config), errors),
+                Err(error) => errors.push(error),
+            }
+            let wrong = match errors[errors.len() - 1] {
+                ConfigError::NotANumber { flag, .. }
+                | ConfigError::NotADuration { flag, .. }
+                | ConfigError::OutOfRange { flag, .. }
+                | ConfigError::NotAChoice { flag, .. } => flag,
+                ConfigError::ElectionTooShort { .. } => flag::ELECTION_TIMEOUT,
+                ConfigError::NotAHash => flag::ROOT_PASSWORD_HASH,
+                _ => return (None, errors),
+            };
+            if !self
+                .settings()
+                .into_iter()
+                .any(|(flag, value)| flag == wrong && value.take().is_some())
+            {
+                return (None, errors);
+            }
+        }
+    }
+
     /// [`ServerArgs::check`] with another environment, on a machine with `cores` cores.
     pub fn check_with(
         mut self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         cores: usize,
     ) -> Result<Config, ConfigError> {
-        let unknown = self.fill_from(environment)?;
+        let (config_file, warnings) = self.gather(environment)?;
+        self.check_gathered(config_file, warnings, cores)
+    }
+
+    /// Adds the settings of the environment and of the file. Returns that file, and warnings.
+    fn gather(
+        &mut self,
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<(Option<String>, Vec<String>), ConfigError> {
+        let (flags, environment) = (self.clone(), Vec::from_iter(environment));
+        let unknown = self.fill_from(environment.clone())?;
         let mut warnings: Vec<String> = unknown
             .into_iter()
             .map(|variable| format!("unrecognized environment variable {variable}"))
@@ -288,11 +337,24 @@ impl ServerArgs {
         let config_file = self.config_file.take().filter(|path| !path.is_empty());
         if let Some(path) = &config_file {
             // As in etcd, a configuration file replaces all other flags.
-            self = ServerArgs::default();
             let found = file::read(path)?;
+            *self = if found.folder.is_some() { flags } else { ServerArgs::default() };
             self.fill_from(found.settings)?;
+            if let Some(folder) = found.folder {
+                self.fill_from(environment)?;
+                self.data_dir.get_or_insert_with(|| folder.join("data").display().to_string());
+            }
             warnings = found.warnings;
         }
+        Ok((config_file, warnings))
+    }
+
+    fn check_gathered(
+        self,
+        config_file: Option<String>,
+        mut warnings: Vec<String>,
+        cores: usize,
+    ) -> Result<Config, ConfigError> {
         warnings.extend(self.etcd_flags.check()?);
 
         let name = self.name.unwrap_or_else(|| "default".to_owned());
@@ -521,6 +583,13 @@ impl ServerArgs {
                 .map(|given| switch(flag::COMPACT_WHEN_FULL, Some(given), false))
                 .transpose()?,
             holds_version: switch(flag::HOLD_VERSION, self.holdfast_hold_version, false)?,
+            avoids_leading: switch(flag::AVOID_LEADING, self.holdfast_avoid_leading, false)?,
+            root_password_hash: match self.holdfast_root_password_hash.as_deref().map(str::trim) {
+                Some(hash) if hash.parse::<bcrypt::HashParts>().is_err() => {
+                    return Err(ConfigError::NotAHash);
+                }
+                hash => hash.map(|hash| PasswordHash(hash.to_owned())),
+            },
             founders_wait: duration(
                 flag::WAIT_FOR_FOUNDERS,
                 self.holdfast_wait_for_founders,

@@ -108,6 +108,8 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             slow_apply: Duration::from_millis(100),
             lock_rules: Rules::default(),
             compact_when_full: None,
+            avoids_leading: false,
+            root_password_hash: None,
             holds_version: false,
             lock_prefixes: Vec::new(),
             founders_wait: Duration::from_secs(300),

@@ -10,6 +10,7 @@ use super::auth::Auth;
 use super::lease::{self, Lease};
 use super::locks::{End, JoiningClient, Name, Place, Places, Queues, Sessions};
 use super::mvcc::Writer;
+use super::notes::Notes;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
 use super::{
@@ -66,6 +67,7 @@ impl Machine {
             sessions: &mut self.sessions,
             members: &mut self.members,
             retired: &self.retired,
+            notes: &mut self.notes,
             alarms: &mut self.alarms,
             auth: &mut self.auth,
             version: &mut self.version,
@@ -115,6 +117,7 @@ pub(super) struct Edit<'m> {
     pub(super) sessions: &'m mut Sessions,
     members: &'m mut BTreeMap<MemberId, PublishedMember>,
     retired: &'m BTreeSet<MemberId>,
+    pub(super) notes: &'m mut Notes,
     pub(super) alarms: &'m mut Alarms,
     pub(super) auth: &'m mut Arc<Auth>,
     pub(super) version: &'m mut ClusterVersion,
@@ -198,6 +201,7 @@ impl<'m> Edit<'m> {
                 self.members.insert(*id, member);
                 Ok(Reply::Done)
             }
+            Command::Note(note) => Ok(self.note(note)),
             Command::Tick => Ok(Reply::Done),
             Command::DropTombstones => {
                 self.writer.drop_tombstones();

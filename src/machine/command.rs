@@ -163,6 +163,7 @@ pub enum Command {
     },
     /// Deletes the places of these requests, if [`Command::LeaseExpire`] would end their sessions. The leases stay.
     ExpireRequests(Vec<(ExpiredLease, u64)>),
+    Note(super::Note),
 }
 
 /// The cluster version of [`Command::DropTombstones`].

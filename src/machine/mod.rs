@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
 //! | [`state`], [`apply`], [`txn`] | the machine, and the rules of each command |
-//! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`table`] | the parts of the state |
+//! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state |
 //! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
 //! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
 
@@ -36,6 +36,7 @@ mod lease;
 mod lease_keys;
 mod locks;
 mod mvcc;
+mod notes;
 pub mod schema;
 mod snapshot;
 mod state;
@@ -67,12 +68,14 @@ pub use locks::{
     SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,
     names_lease, names_request, queue_key, queue_name, queue_range,
 };
-pub(crate) use locks::{PackedPlace, PlaceChange};
+pub(crate) use locks::{PackedPlace, PastJob, PlaceChange};
 pub(crate) use mvcc::Turnover;
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
     Store, View,
 };
+pub(crate) use notes::NOTES_SINCE;
+pub use notes::Note;
 pub use outcome::*;
 pub use properties::Operation;
 pub use record::{Record, RecordParts};

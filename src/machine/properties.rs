@@ -99,6 +99,7 @@ impl Command {
             Command::ExpireRequests(_) => {
                 Properties { since: SESSIONS_SINCE, ..write(Operation::Txn, 0) }
             }
+            Command::Note(_) => Properties { since: super::NOTES_SINCE, ..internal },
             Command::Compact { .. } => write(Operation::Compaction, 0),
             Command::DropTombstones => {
                 Properties { since: super::DROP_TOMBSTONES_SINCE, changes_data: true, ..internal }

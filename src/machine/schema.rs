@@ -10,6 +10,7 @@
 //! 'i' cell (4)          the same with the key, for a place of a session that this member has applied
 //! 'l' lease id (8)      a lease, without its keys: those follow from the records
 //! 'm'                   revision, compacted revision, cluster time
+//! 'n'                   the time of day, and that of the last backup
 //! 'o' name              a role
 //! 'p' member id (8)     the name and client URLs of a member
 //! 'q' key               the claims on a queue key, unless only the creating call has one
@@ -36,6 +37,7 @@ pub const PLACE_PREFIX: u8 = b'h';
 pub(super) const CELL_PREFIX: u8 = b'i';
 pub const LEASE_PREFIX: u8 = b'l';
 pub const META_KEY: [u8; 1] = *b"m";
+pub(super) const NOTES_KEY: [u8; 1] = *b"n";
 pub const ROLE_PREFIX: u8 = b'o';
 pub const MEMBER_PREFIX: u8 = b'p';
 pub const CLAIMS_PREFIX: u8 = b'q';
@@ -70,6 +72,7 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
         ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX | SESSION_PREFIX => {
             Some(Subject::Members)
         }
+        _ if key == NOTES_KEY => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
         CLAIMS_PREFIX | PLACE_PREFIX | CELL_PREFIX => Some(Subject::Place),
         AUTH_PREFIX if key == AUTH_KEY => Some(Subject::Auth),

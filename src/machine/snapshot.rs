@@ -82,6 +82,7 @@ impl Image {
         tables[0].1 = codec::encode_meta(&Meta { version, ..meta });
         tables.retain(|(key, _)| {
             !matches!(key.first(), Some(&(schema::SESSION_PREFIX | schema::PAST_PREFIX)))
+                && *key != schema::NOTES_KEY
         });
         let mut newer = Vec::new();
         for (key, value) in &mut tables {

@@ -10,6 +10,7 @@ use super::alarm::Alarms;
 use super::auth;
 use super::locks::{Cell, LockHistory, PlaceInfo, Places, Queues, Sessions};
 use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space, Turnover};
+use super::notes::Notes;
 use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
 use crate::storage::{Batch, Engine};
@@ -37,6 +38,7 @@ pub struct Machine {
     pub(super) members: BTreeMap<MemberId, PublishedMember>,
     /// The removed members.
     pub(super) retired: BTreeSet<MemberId>,
+    pub(super) notes: Notes,
     pub(super) alarms: Alarms,
     pub(super) auth: Arc<Auth>,
     pub(super) space: Space,
@@ -138,6 +140,9 @@ impl Machine {
             machine.alarms.load(alarm, value);
             Ok(())
         })?;
+        if let Some(notes) = engine.get(&schema::NOTES_KEY)? {
+            machine.notes = Notes::decode(&notes)?;
+        }
         let mut tables = auth::AuthLoader::default();
         if let Some(auth_meta) = engine.get(&schema::AUTH_KEY)? {
             tables.load_meta(&auth_meta)?;
@@ -197,6 +202,7 @@ impl Machine {
             sessions: Sessions::default(),
             members: BTreeMap::new(),
             retired: BTreeSet::new(),
+            notes: Notes::default(),
             alarms: Alarms::default(),
             auth: Arc::default(),
             space: Space::default(),
@@ -395,7 +401,7 @@ impl Machine {
             hasher.number(*number);
             hasher.bytes(&codec::encode_forced(forced));
         }
-        for (key, rows) in self.places.history.pairs() {
+        for (key, rows) in self.places.history.pairs().chain(self.notes.pair()) {
             hasher.bytes(&key);
             hasher.bytes(&rows);
         }

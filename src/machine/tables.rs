@@ -41,7 +41,7 @@ impl Machine {
             meta: (schema::META_KEY.into(), codec::encode_meta(&self.meta())),
             leases: self.leases.terms().clone(),
             sessions: self.sessions.by_lease.clone(),
-            about_members: members.chain(retired).chain(alarms).collect(),
+            about_members: members.chain(retired).chain(alarms).chain(self.notes.pair()).collect(),
             places: self.places.by_key.clone(),
             claims: self.places.claims.clone(),
             rest: forced.chain(self.places.history.pairs()).chain(auth).collect(),

@@ -20,6 +20,7 @@
 //! | | | members clear the NOSPACE alarms that they raised; the command `DropTombstones` |
 //! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences; the command `ExpireRequests` |
 //! | | | the history of locks (`locks/history.rs`) |
+//! | 3 | 0.4.0 | the command `Note` (`notes.rs`); names and exit codes in the history of locks |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -59,13 +60,15 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion =
-        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } };
+        ClusterVersion { number: 3, release: Release { major: 0, minor: 4, patch: 0 } };
 
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
-    /// and the history of locks.
+    /// notes and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
-            2 => ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } },
+            2 | 3 => {
+                ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
+            }
             _ => self,
         }
     }

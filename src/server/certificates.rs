@@ -1,26 +1,37 @@
 //! Watches the certificates in use: reloads their files, publishes when they expire, and logs that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::listeners::{Listeners, Protocols};
-use super::{ServerError, on_another_thread};
+use tokio::signal::unix::Signal;
+
+use super::listeners::{Listener, Listeners, Protocols};
+use super::{ServerError, check, on_another_thread};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::node::{CertificateExpiry, Node, until_true};
-use crate::tls::{Acceptor, Connector, Expiry, RELOAD_INTERVAL, SelfSigned};
+use crate::tls::{Acceptor, Connector, Expiry, RELOAD_INTERVAL, SelfSigned, Side};
 
 /// The seconds after which a warning about a certificate is repeated.
 const REMINDER_SECONDS: u64 = 86_400;
 
 /// Everything that uses certificates in a member.
 pub(super) struct Certificates {
-    acceptors: Vec<Arc<Acceptor>>,
-    connector: Option<Arc<Connector>>,
+    ports: [Port; 2],
     self_signed: Vec<SelfSigned>,
     known: BTreeMap<PathBuf, Known>,
+}
+
+/// The client port or the peer port. Its files are reloaded together, unless they have a new fault.
+struct Port {
+    side: Option<Side>,
+    acceptor: Option<Arc<Acceptor>>,
+    connector: Option<Arc<Connector>>,
+    /// The faults of the files in use. They may be harmless, if the others have other settings.
+    tolerated: BTreeSet<String>,
+    refused: BTreeSet<String>,
 }
 
 struct Known {
@@ -39,16 +50,13 @@ impl Certificates {
         connector: Option<Arc<Connector>>,
         clock: &dyn Clock,
     ) -> Result<Certificates, ServerError> {
-        let mut acceptors: Vec<Arc<Acceptor>> = Vec::new();
-        for listener in listeners.clients.iter().chain(&listeners.http).chain(&listeners.peers) {
-            if let Protocols::Tls(tls) | Protocols::Both(tls) = &listener.protocols
-                && !acceptors.iter().any(|known| Arc::ptr_eq(known, tls))
-            {
-                acceptors.push(tls.clone());
-            }
-        }
+        let [clients, peers] = check::sides(config);
+        let ports = [
+            Port::new(clients, listeners.clients.iter().chain(&listeners.http), None),
+            Port::new(peers, listeners.peers.iter(), connector),
+        ];
         let self_signed = config.tls.self_signed.clone();
-        let this = Certificates { acceptors, connector, self_signed, known: BTreeMap::new() };
+        let this = Certificates { ports, self_signed, known: BTreeMap::new() };
         let others_connect_by_tls = config.initial_cluster.len() > 1
             && config.initial_advertise_peer_urls.iter().all(|url| url.starts_with("https:"));
         if let Some(peers) = config.tls.peers.as_ref().filter(|_| others_connect_by_tls)
@@ -61,41 +69,49 @@ impl Certificates {
     }
 
     /// Publishes the certificates now, and again whenever they change, until `node` stops.
-    pub fn watch(mut self, node: Arc<Node>) {
-        if self.acceptors.is_empty() && self.connector.is_none() {
-            return;
-        }
+    pub fn watch(mut self, node: Arc<Node>, mut hangups: Signal) {
         let mut pause = self.publish(&node);
         tokio::spawn(async move {
             let mut stopping = node.stopping();
             loop {
                 tokio::select! {
-                    () = tokio::time::sleep(pause) => self.reload().await,
+                    () = tokio::time::sleep(pause), if !self.known.is_empty() || self.ports[1].connector.is_some() => {}
+                    Some(()) = hangups.recv() => {
+                        crate::telemetry::reopen_files();
+                        tracing::info!("received SIGHUP: reopening the log, and reloading certificates");
+                    }
                     () = until_true(&mut stopping) => return,
                 }
+                self.reload().await;
+                node.set_refused_files(self.ports.iter().any(|port| !port.refused.is_empty()));
                 pause = self.publish(&node);
             }
         });
     }
 
-    async fn reload(&self) {
+    async fn reload(&mut self) {
         for certificate in self.self_signed.clone() {
             if let Err(error) = on_another_thread(async move || certificate.ensure()).await {
                 tracing::error!(%error, "cannot renew a self-signed certificate");
             }
         }
-        for acceptor in &self.acceptors {
-            acceptor.reload().await;
-        }
-        if let Some(connector) = &self.connector {
-            connector.reload().await;
+        for port in &mut self.ports {
+            port.reload().await;
         }
     }
 
     /// Of several uses of a file, returns the one that ends first.
     fn in_use(&self) -> BTreeMap<PathBuf, Expiry> {
-        let accepting = self.acceptors.iter().flat_map(|acceptor| acceptor.certificates());
-        let connecting = self.connector.iter().flat_map(|connector| connector.certificates());
+        let accepting = self
+            .ports
+            .iter()
+            .flat_map(|port| &port.acceptor)
+            .flat_map(|acceptor| acceptor.certificates());
+        let connecting = self
+            .ports
+            .iter()
+            .flat_map(|port| &port.connector)
+            .flat_map(|connector| connector.certificates());
         let mut all: Vec<Expiry> = accepting.chain(connecting).collect();
         all.sort_by_key(|expiry| std::cmp::Reverse(expiry.expires_at));
         all.into_iter().map(|expiry| (expiry.file.clone(), expiry)).collect()
@@ -118,6 +134,52 @@ impl Certificates {
             self.known.entry(file).or_insert_with(first).report(expiry, now);
         }
         left.map_or(RELOAD_INTERVAL, |left| RELOAD_INTERVAL.min(Duration::from_secs(left + 1)))
+    }
+}
+
+impl Port {
+    fn new<'a>(
+        side: Option<Side>,
+        mut listeners: impl Iterator<Item = &'a Listener>,
+        connector: Option<Arc<Connector>>,
+    ) -> Port {
+        let acceptor = listeners.find_map(|listener| match &listener.protocols {
+            Protocols::Tls(tls) | Protocols::Both(tls) => Some(tls.clone()),
+            Protocols::Plain => None,
+        });
+        acceptor.as_deref().inspect(|it| it.manage());
+        connector.as_deref().inspect(|it| it.manage());
+        let tolerated = side.as_ref().map(Side::faults).unwrap_or_default();
+        for fault in &tolerated {
+            tracing::warn!(fault, "others may refuse this member's certificate");
+        }
+        Port { side, acceptor, connector, tolerated, refused: BTreeSet::new() }
+    }
+
+    async fn reload(&mut self) {
+        let side = self.side.clone();
+        let faults =
+            on_another_thread(async move || side.as_ref().map(Side::faults).unwrap_or_default())
+                .await;
+        // A certificate that expires while it is in use has its own messages, and must not hold back other files.
+        let in_use = self.acceptor.iter().flat_map(|it| it.certificates());
+        let now = crate::clock::SystemClock::new().wall_ms() / 1_000;
+        let has_expired = in_use.take(1).any(|own| own.has_expired(now));
+        let mut refused = &faults - &self.tolerated;
+        refused.retain(|fault| !(has_expired && fault.contains("expired")));
+        for error in refused.difference(&self.refused) {
+            tracing::error!(error, "cannot load the new TLS files; still using the previous ones");
+        }
+        self.refused = refused;
+        if self.refused.is_empty() {
+            self.tolerated = faults;
+            if let Some(acceptor) = &self.acceptor {
+                acceptor.reload().await;
+            }
+            if let Some(connector) = &self.connector {
+                connector.reload().await;
+            }
+        }
     }
 }
 

@@ -7,10 +7,11 @@
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
 //! | [`metered`] | what connections occupy of the client budget |
 //! | [`test_member`] | a member without files, for the tests of applications |
-//! | [`certificates`] | when the certificates in use expire |
+//! | [`check`], [`certificates`] | the faults of files, their reload, and when the certificates in use expire |
 //! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
 mod certificates;
+pub(crate) mod check;
 mod coalesce;
 mod discovery;
 mod error;
@@ -33,7 +34,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, stream};
 use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Semaphore;
 
 pub use self::error::ServerError;
@@ -52,7 +53,9 @@ use self::metrics_ports::MetricsPorts;
 use crate::clock::{SystemClock, SystemEntropy};
 use crate::config::Config;
 use crate::metrics::memory_limit_bytes;
-use crate::node::{Jwt, Limits, Platform, bootstrap, data_memory_limit, process_memory_limit};
+use crate::node::{
+    DataDir, Jwt, Limits, Platform, bootstrap, data_memory_limit, process_memory_limit,
+};
 use crate::storage;
 use crate::tls::{Connector, Dialer};
 use crate::vfs::{OsVfs, UnsyncedVfs, Vfs};
@@ -60,13 +63,14 @@ use crate::vfs::{OsVfs, UnsyncedVfs, Vfs};
 /// The limit of connections to `--listen-metrics-urls`. A few monitoring systems poll it.
 const METRICS_CONNECTIONS: usize = 50;
 
-/// Runs a member until a signal (SIGTERM, SIGINT) or a fault.
+/// Runs a member until a signal (SIGTERM, SIGINT) or a fault. SIGHUP reloads its files.
 ///
 /// After [`ServerError::Restart`] the caller must start the program again. A signal before the data are loaded ends
 /// the process with code 0, without a return.
 pub async fn run(mut config: Config) -> Result<(), ServerError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(ServerError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerError::Signals)?;
+    let hangups = signal(SignalKind::hangup()).map_err(ServerError::Signals)?;
     let mut terminated = pin!(async {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -78,7 +82,7 @@ pub async fn run(mut config: Config) -> Result<(), ServerError> {
         let metrics = metrics_ports(&config, listen_for_metrics(&config).await?);
         let prepare = async move || prepare::prepare(&mut config).await.map(|()| config);
         let config = on_another_thread(prepare).await?;
-        start(&config, Listeners::bind(&config).await?, limit, metrics).await
+        start(&config, Listeners::bind(&config).await?, limit, metrics, hangups).await
     };
     let server = tokio::select! {
         biased;
@@ -107,13 +111,14 @@ async fn start(
     listeners: Listeners,
     limit: usize,
     metrics: MetricsPorts,
+    hangups: Signal,
 ) -> Result<Server<AcceptedStream>, ServerError> {
     let connector = config.tls.outgoing.clone().map(Connector::new).transpose()?.map(Arc::new);
     let vfs: Arc<dyn Vfs> =
         if config.fsync_enabled { Arc::new(OsVfs) } else { Arc::new(UnsyncedVfs) };
     let platform = Platform { dial: Arc::new(Dialer(connector.clone())), vfs, ..platform() };
     let certificates = Certificates::new(config, &listeners, connector, platform.clock.as_ref())?;
-    let mut settings = settings(config);
+    let (dial, listed, mut settings) = (platform.dial.clone(), settings(config), settings(config));
     settings.auth.jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
     let limit_bytes = memory_limit_bytes();
     settings.limits.total_bytes = limit_bytes;
@@ -122,8 +127,16 @@ async fn start(
     warn_of_quota(&settings.limits);
     let started = on_another_thread(async move || bootstrap::start(&settings, platform).await);
     let started = started.await?;
-    certificates.watch(started.0.node.clone());
-    Ok(Server::new(config, started, ports(listeners, limit), metrics))
+    let node = started.0.node.clone();
+    certificates.watch(node.clone(), hangups);
+    let mut server = Server::new(config, started, ports(listeners, limit), metrics);
+    let is_restored = DataDir::is_restored(&OsVfs, &config.data_dir);
+    let estranged = tokio::select! {
+        biased;
+        estranged = node.estranged_peers(&listed, &dial, is_restored) => estranged,
+        reason = server.faults.wait() => return Err(ServerError::Fault(reason)),
+    };
+    if estranged.is_empty() { Ok(server) } else { Err(ServerError::RanAlone(estranged.join(", "))) }
 }
 
 fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {

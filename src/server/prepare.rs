@@ -109,7 +109,7 @@ fn has_raft_state(data_dir: &Path) -> Result<bool, StartError> {
 }
 
 /// Containers of etcd's image run as root, so the folders they mount often belong to root.
-fn check_access(data_dir: &Path) -> Result<(), ServerError> {
+pub(super) fn check_access(data_dir: &Path) -> Result<(), ServerError> {
     let nearest = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let Err(Errno::ACCESS) = access(nearest, Access::WRITE_OK | Access::EXEC_OK) else {
         return Ok(());
@@ -142,7 +142,7 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
 }
 
 /// The data file of the etcd member that these flags would start, and a directory for the imported data.
-fn etcd_file(config: &Config) -> Option<(PathBuf, PathBuf)> {
+pub(super) fn etcd_file(config: &Config) -> Option<(PathBuf, PathBuf)> {
     let file = config.data_dir.join(ETCD_FILE);
     if file.exists() {
         let mut beside = config.data_dir.clone().into_os_string();

@@ -51,6 +51,8 @@ pub fn settings(config: &Config) -> Settings {
         },
         auth: config.auth.clone(),
         sizes: Sizes::default(),
+        avoids_leading: config.avoids_leading,
+        root_password_hash: config.root_password_hash.clone(),
         holds_version: config.holds_version,
         lock_prefixes: config.lock_prefixes.clone(),
     }

@@ -26,6 +26,7 @@ use crate::clock::Clock;
 
 use line::Line;
 use outputs::Outputs;
+pub(crate) use outputs::reopen_files;
 pub use outputs::{LogOutput, Rotation};
 use repeats::Repeats;
 

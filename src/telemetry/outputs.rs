@@ -20,6 +20,14 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 86_400_000;
 
+/// How often the files were to be opened again.
+static REOPENINGS: AtomicU64 = AtomicU64::new(0);
+
+/// Makes each log file open its path again before its next line, as a tool that has moved it expects.
+pub(crate) fn reopen_files() {
+    REOPENINGS.fetch_add(1, Ordering::Relaxed);
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogOutput {
     Stderr,
@@ -180,6 +188,7 @@ struct LogFile {
     path: PathBuf,
     file: File,
     bytes: u64,
+    reopenings: u64,
     rotation: Option<Rotation>,
     clock: Arc<dyn Clock>,
 }
@@ -190,14 +199,18 @@ impl LogFile {
         rotation: Option<Rotation>,
         clock: Arc<dyn Clock>,
     ) -> io::Result<LogFile> {
+        let reopenings = REOPENINGS.load(Ordering::Relaxed);
         let opened = append(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let (bytes, file) = opened.map_err(|error| {
             io::Error::new(error.kind(), format!("log file {}: {error}", path.display()))
         })?;
-        Ok(LogFile { path, file, bytes, rotation, clock })
+        Ok(LogFile { path, file, bytes, reopenings, rotation, clock })
     }
 
     fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
+        if self.reopenings != REOPENINGS.load(Ordering::Relaxed) {
+            *self = LogFile::open(self.path.clone(), self.rotation, self.clock.clone())?;
+        }
         let length = line.len() as u64;
         if let Some(rotation) = self.rotation
             && self.bytes > 0

@@ -61,6 +61,11 @@ impl Connector {
         self.config.certificates()
     }
 
+    /// Leaves all reloads to the caller.
+    pub(crate) fn manage(&self) {
+        self.config.manage();
+    }
+
     /// Reads the files again now.
     pub async fn reload(&self) {
         self.config.reload().await;

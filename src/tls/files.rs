@@ -2,35 +2,64 @@
 
 use std::path::Path;
 
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
 };
 
 use super::certificate::CertificateInfo;
 use super::{IdentityFiles, TlsError};
+use crate::types::text::decode;
 use crate::vfs::read_key_file;
+
+/// The tag of a DER sequence, which no PEM file begins with.
+const DER: u8 = 0x30;
 
 fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
     read_key_file(path).map_err(|source| TlsError::File { path: path.to_owned(), source })
 }
 
-fn malformed(path: &Path, error: &pem::Error) -> TlsError {
-    let problem = match error {
-        pem::Error::NoItemsFound => "it contains no PEM data of the expected kind".to_owned(),
-        other => other.to_string(),
-    };
-    TlsError::Pem { path: path.to_owned(), problem }
+/// Returns all items of one `kind` in a file, at least one.
+fn items<T: PemObject>(path: &Path, kind: &str) -> Result<Vec<T>, TlsError> {
+    parse(&bytes(path)?, kind).map_err(|problem| TlsError::Pem { path: path.to_owned(), problem })
 }
 
-/// Returns all items of one kind in a file, at least one.
-fn items<T: PemObject>(path: &Path) -> Result<Vec<T>, TlsError> {
-    let items: Result<Vec<T>, pem::Error> = T::pem_slice_iter(&bytes(path)?).collect();
-    match items {
-        Ok(items) if items.is_empty() => Err(malformed(path, &pem::Error::NoItemsFound)),
-        Ok(items) => Ok(items),
-        Err(error) => Err(malformed(path, &error)),
+/// Reads PEM whatever has happened to its line breaks and its encoding. No damaged section is passed over.
+fn parse<T: PemObject>(bytes: &[u8], kind: &str) -> Result<Vec<T>, String> {
+    let text = decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
+    let text = text.replace("\\r", "\n").replace("\\n", "\n");
+    // A certificate that is commented out must stay untrusted.
+    let lines = text.split(['\r', '\n']).filter(|line| !line.trim_start().starts_with(['#', ';']));
+    let text = Vec::from_iter(lines).join("\n");
+    let (mut items, sections) = (Vec::new(), text.split("-----BEGIN ").skip(1));
+    let mut is_encrypted = false;
+    for (number, section) in (1..).zip(sections.clone()) {
+        let damaged =
+            || format!("its PEM section {number} is cut off or damaged; copy the file again");
+        let (label, rest) = section.split_once("-----").ok_or_else(damaged)?;
+        let (body, _) = rest.split_once("-----END ").ok_or_else(damaged)?;
+        if label.starts_with("ENCRYPTED") || body.contains(",ENCRYPTED") {
+            is_encrypted = true;
+            continue;
+        }
+        let body = String::from_iter(body.split_whitespace());
+        let tidy = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
+        items.extend(T::pem_slice_iter(tidy.as_bytes()).next().transpose().map_err(|_| damaged())?);
     }
+    Err(match () {
+        () if text.matches("-----END ").count() > sections.count() => {
+            "one of its PEM sections lacks the line -----BEGIN; copy the file again".to_owned()
+        }
+        () if !items.is_empty() => return Ok(items),
+        () if is_encrypted => "its key is encrypted; save it without a passphrase".to_owned(),
+        () if bytes.first() == Some(&DER) => {
+            "it is binary DER or PKCS#12; save it as PEM".to_owned()
+        }
+        () if text.trim_start().starts_with("LS0tLS1") => {
+            "it is PEM inside base64; decode it with `base64 -d`".to_owned()
+        }
+        () => format!("it contains no PEM data of the expected kind, which is {kind}"),
+    })
 }
 
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
@@ -41,23 +70,26 @@ type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 ///
 /// When a file cannot be read or parsed, or current TLS libraries refuse the certificate.
 pub fn identity(files: &IdentityFiles) -> Result<Identity, TlsError> {
-    let key = PrivateKeyDer::from_pem_slice(&bytes(&files.key)?);
-    let chain: Vec<CertificateDer> = items(&files.cert)?;
+    let key = items(&files.key, "a private key");
+    let chain = certificates(&files.cert)?;
     let defect = chain.first().and_then(CertificateInfo::parse).and_then(|info| info.defect());
     if let Some(defect) = defect {
         return Err(TlsError::Pem { path: files.cert.clone(), problem: defect.to_owned() });
     }
-    Ok((chain, key.map_err(|error| malformed(&files.key, &error))?))
+    Ok((chain, key?.swap_remove(0)))
 }
 
 /// The certificates in a file.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    items(path)
+    items(path, "a certificate")
 }
 
 /// Loads revocation lists. Like etcd, accepts PEM or a single list in DER.
 pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     let plain = bytes(path)?;
-    // The tag of a DER sequence, which no text begins with.
-    if plain.first() == Some(&0x30) { Ok(vec![plain.into()]) } else { items(path) }
+    if plain.first() == Some(&DER) {
+        Ok(vec![plain.into()])
+    } else {
+        items(path, "a revocation list")
+    }
 }

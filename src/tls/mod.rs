@@ -5,6 +5,7 @@
 
 mod accept;
 mod certificate;
+mod check;
 mod connect;
 mod expiry;
 mod files;
@@ -23,6 +24,7 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{self, CipherSuite, SupportedProtocolVersion};
 
 pub use accept::{Accepted, Acceptor, ServerTls};
+pub(crate) use check::Side;
 pub use connect::{ClientTls, Connector, Dialer, speaks_tls};
 pub use expiry::Expiry;
 pub use names::AllowedNames;

@@ -25,6 +25,8 @@ struct Current<C> {
     certificates: Vec<Expiry>,
     /// When the last attempt to read the files began.
     read_at: Instant,
+    /// Whether only `reload` reads them.
+    is_managed: bool,
 }
 
 impl<C: Send + Sync + 'static> ReloadingConfig<C> {
@@ -35,17 +37,30 @@ impl<C: Send + Sync + 'static> ReloadingConfig<C> {
         load: impl Fn() -> Result<Loaded<C>, TlsError> + Send + Sync + 'static,
     ) -> Result<ReloadingConfig<C>, TlsError> {
         let (config, certificates) = load()?;
-        let current = Current { config: Arc::new(config), certificates, read_at: Instant::now() };
+        let current = Current {
+            config: Arc::new(config),
+            certificates,
+            read_at: Instant::now(),
+            is_managed: false,
+        };
         Ok(ReloadingConfig { load: Arc::new(load), current: Arc::new(Mutex::new(current)) })
     }
 
     /// Returns a configuration from files that were read at most [`RELOAD_INTERVAL`] ago, if they were valid.
     pub async fn get(&self) -> Arc<C> {
-        let is_outdated = lock(&self.current).read_at.elapsed() >= RELOAD_INTERVAL;
+        let is_outdated = {
+            let current = lock(&self.current);
+            !current.is_managed && current.read_at.elapsed() >= RELOAD_INTERVAL
+        };
         if is_outdated {
             self.reload().await;
         }
         lock(&self.current).config.clone()
+    }
+
+    /// Leaves all reloads to the caller, which checks the files first.
+    pub fn manage(&self) {
+        lock(&self.current).is_managed = true;
     }
 
     /// The certificates of the current configuration.

@@ -34,10 +34,10 @@ use super::revocations::RevocationList;
 use super::{TlsError, files, names};
 
 /// An extended key usage, with its name in OpenSSL.
-type Purpose = (ObjectIdentifier, &'static str);
+pub type Purpose = (ObjectIdentifier, &'static str);
 
-const SERVER_AUTH: Purpose = (ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1"), "serverAuth");
-const CLIENT_AUTH: Purpose = (ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2"), "clientAuth");
+pub const SERVER_AUTH: Purpose = (ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1"), "serverAuth");
+pub const CLIENT_AUTH: Purpose = (ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2"), "clientAuth");
 
 /// Trusted certificates and revocation lists. Verifies clients and servers.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl Trust {
         lists.all(|list| known().any(|info| list.is_signed_by(info, &self.algorithms)))
     }
 
-    fn verify(
+    pub fn verify(
         &self,
         peer_cert: &CertificateDer,
         intermediates: &[CertificateDer],

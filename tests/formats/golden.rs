@@ -21,7 +21,7 @@ use holdfast::concurrency::server::{Place, WaitResult};
 use holdfast::machine::{
     Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
     Compare, CompareResult, CompareTarget, DeleteRange, Enqueue, Enter, ExpiredLease, Fence,
-    Fenced, Force, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Origin, PasswordHash,
+    Fenced, Force, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Note, Origin, PasswordHash,
     Permission, PermissionKind, Position, Principal, Proclaim, Put, Range, Relax, Release,
     ReleaseFrom, ReleaseHold, RequestRelease, SessionAction, SessionCommand, Txn, TxnOp, Want,
     WriteFrom,
@@ -265,6 +265,9 @@ fn session_commands() -> Vec<(&'static str, Command)> {
                 5,
             )]),
         ),
+        ("31-note-clock", Command::Note(Note::Clock { since: Timestamp(300), offset_ms: -2 })),
+        ("31-note-backup", Command::Note(Note::Backup { unix_seconds: 300 })),
+        ("31-note-exit", Command::Note(Note::Exit { name: bytes("lock"), token: 2, code: 3 })),
     ]
 }
 
@@ -297,16 +300,29 @@ fn a_session_and_its_place() {
 
 #[test]
 fn a_place_in_the_history_of_its_lock() {
+    let row = b"e\0\0\0\0\0\0\0\0";
+    let values = [("e-value", 2, &row[..]), ("e-value-3", 3, row), ("n-value", 3, b"n")];
+    let values = values.map(|(name, version, key)| (name.to_owned(), stored_history(version, key)));
+    compare("stored_history.txt", &values.into());
+}
+
+fn stored_history(number: u32, key: &[u8]) -> Vec<u8> {
     let (mut machine, mut engine) = (Machine::new(), Memory::new());
     let (name, by, reason) = (bytes("lock"), "ops".to_owned(), "stuck".to_owned());
     let ask =
         RequestRelease { name: name.clone(), token: 2, by: by.clone(), reason: "soon".into() };
     let release = Release { name, token: 2, forced: Some(Force { by, reason }) };
     let release = ReleaseFrom { release, lease: LeaseId::NONE, client: "10.0.0.9:9".to_owned() };
-    let commands = [Command::RaiseVersion(ClusterVersion::SUPPORTED)]
+    let commands = [Command::RaiseVersion(ClusterVersion { number, ..ClusterVersion::SUPPORTED })]
         .into_iter()
         .chain(session_commands().into_iter().take(2).map(|(_, command)| command))
-        .chain([Command::RequestRelease(ask), Command::ReleaseFrom(release)]);
+        .chain([Command::RequestRelease(ask), Command::ReleaseFrom(release)])
+        .chain(
+            session_commands()
+                .into_iter()
+                .map(|(_, it)| it)
+                .filter(|it| (3..=number).contains(&it.since())),
+        );
     for (command, index) in commands.zip(1..) {
         let mut batch = Batch::default();
         let entry = CommandEntry { at: Timestamp(index * 1_000), ..entry_of(command) };
@@ -314,9 +330,8 @@ fn a_place_in_the_history_of_its_lock() {
         outcome.expect("applied").reply.expect("not rejected");
         engine.apply(batch).expect("stored");
     }
-    let key = b"e\0\0\0\0\0\0\0\0";
-    let value = engine.get(key).expect("read").expect("the first row");
-    compare("stored_history.txt", &vec![("e-value".to_owned(), value)]);
+    assert_eq!(Machine::load(&engine).expect("it loads").hash(), machine.hash());
+    engine.get(key).expect("read").expect("it is stored")
 }
 
 /// All commands, and one in the name of each kind of principal.

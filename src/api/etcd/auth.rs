@@ -186,8 +186,10 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.node.log_in(&name, password).await?;
+        let (_, extensions, AuthenticateRequest { name, password }) = request.into_parts();
+        let client =
+            crate::api::grpc::connection::Connection::from_extensions(&extensions).peer_address();
+        let token = self.node.log_in_from(&client, &name, password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
     }
 

@@ -24,7 +24,7 @@ pub(crate) const FENCE_BINARY: &str = "holdfast-fence-bin";
 pub(crate) const SHARED_FENCE: &str = "holdfast-fence-shared";
 pub(crate) const SHARED_FENCE_BINARY: &str = "holdfast-fence-shared-bin";
 /// The metadata key of an answer for the number of checked fences.
-const FENCE_CHECKED: &str = "holdfast-fence-checked";
+pub(crate) const FENCE_CHECKED: &str = "holdfast-fence-checked";
 
 /// The encoding of binary metadata, with or without padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(

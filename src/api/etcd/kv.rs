@@ -56,7 +56,9 @@ impl Kv for KvService {
         let (metadata, extensions, request) = request.into_parts();
         let serializable = request.serializable;
         if !serializable && *self.node.learner().borrow() {
-            return Err(status::Refusal::Learner.into());
+            return Err(
+                status::Refusal::on_learner_for("etcdserverpb.KV", metadata.as_ref()).into()
+            );
         }
         let range = convert::range(request)?;
         self.wait_for_revision(range.revision, serializable).await?;

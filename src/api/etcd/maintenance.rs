@@ -29,6 +29,8 @@ use crate::api::{ETCD_VERSION, cluster_version};
 
 /// The metadata with which a client says that it does not keep the snapshot that it requests.
 pub(crate) const NO_BACKUP: &str = "holdfast-no-backup";
+/// The metadata with which a client says that it calls NoteBackup once it has stored the snapshot.
+pub(crate) const NOTED_LATER: &str = "holdfast-backup-noted-later";
 
 pub struct MaintenanceService {
     node: Arc<Node>,
@@ -181,6 +183,7 @@ impl Maintenance for MaintenanceService {
         caller.check_admin()?;
         let Actor { user, client } = Actor::new(&caller, request.extensions());
         let is_backup = !request.metadata().contains_key(NO_BACKUP);
+        let counts_now = is_backup && !request.metadata().contains_key(NOTED_LATER);
         let node = self.node.clone();
         let (timings, started_at) = (self.timings.clone(), self.timings.now());
         let pieces = self.saves.begin(&self.node)?;
@@ -189,8 +192,9 @@ impl Maintenance for MaintenanceService {
             if piece.remaining_bytes == 0 {
                 timings.snapshots.observe(timings.since(started_at));
                 tracing::info!(user, client, is_backup, "a snapshot was sent");
-                if is_backup {
-                    node.record_backup();
+                if counts_now {
+                    // Without a quorum, only this member remembers it.
+                    node.background().spawn(node.clone().announce_backup());
                 }
             }
             Ok(SnapshotResponse {

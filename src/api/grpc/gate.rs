@@ -110,7 +110,7 @@ where
         let path = request.uri().path();
         let call = self.state.calls.begin(self.methods.clone(), path, request.headers());
         if *self.state.learner.borrow() && !OPEN_TO_LEARNERS.contains(&path) {
-            return refused(call, Refusal::on_learner(S::NAME));
+            return refused(call, Refusal::on_learner_for(S::NAME, request.headers()));
         }
         let is_stream = call.as_ref().is_some_and(|call| call.rpc_kind().is_stream());
         let memory = call_memory(request.extensions());

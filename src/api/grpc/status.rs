@@ -60,6 +60,14 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// The error on a learner after which this client tries another endpoint. etcd changed it in 3.6.
+    pub(crate) fn on_learner_for(service: &str, headers: &http::HeaderMap) -> Refusal {
+        match headers.get("client-api-version").map(|it| it.as_bytes()) {
+            Some(b"3.4" | b"3.5") => Refusal::LearnerUnavailable,
+            _ => Refusal::on_learner(service),
+        }
+    }
+
     /// The error for a call to `service` on a learner.
     pub fn on_learner(service: &str) -> Refusal {
         if service.starts_with("holdfast.") {

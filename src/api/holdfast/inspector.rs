@@ -116,14 +116,14 @@ impl Inspector for InspectorService {
         if !self.node.supports(HISTORY_SINCE) {
             return Err(LockRefusal::NoHistory.into());
         }
-        let mut places = self.node.past_places(&name);
+        let mut places = self.node.past_jobs(&name);
         check_auth_unchanged(&self.node, &caller)?;
         if request.limit > 0 {
             places.truncate(request.limit as usize);
         }
         Ok(Response::new(pb::HistoryResponse {
             header: self.responses().header(),
-            places: places.into_iter().map(wire_past_place).collect(),
+            places: places.into_iter().map(|job| wire_past_place(&self.node, job)).collect(),
             now_ms: cluster_ms(read_at.max(self.node.cluster_time())),
             now_unix_ms: i64::try_from(self.node.clock().wall_ms()).unwrap_or(i64::MAX),
         }))
@@ -163,11 +163,14 @@ fn read_cursor(mut cursor: Bytes) -> Result<Option<SurveyPosition>, Status> {
     Ok(Some((rank, cursor)))
 }
 
-fn cluster_ms(at: Timestamp) -> i64 {
+pub(super) fn cluster_ms(at: Timestamp) -> i64 {
     whole_ms(at.since(Timestamp(0)))
 }
 
-fn wire_past_place(place: PastPlace) -> pb::PastPlace {
+pub(super) fn wire_past_place(
+    node: &Node,
+    (place, exit_code): (PastPlace, Option<u8>),
+) -> pb::PastPlace {
     use pb::past_place::End as Wire;
     let end = match place.end {
         End::Released => Wire::Released,
@@ -196,6 +199,8 @@ fn wire_past_place(place: PastPlace) -> pb::PastPlace {
         waited_ms: whole_ms(wait_end.since(place.joined_at)),
         held_ms: whole_ms(place.ended_at.since(wait_end)),
         ended_at_ms: cluster_ms(place.ended_at),
+        ended_unix_ms: node.unix_ms(place.ended_at),
+        exit_code: exit_code.map(u32::from),
         end: end.into(),
         by: taker.by,
         reason: taker.reason,

@@ -1,8 +1,10 @@
-//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
+//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`],
+//! [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 pub(crate) mod convert;
 pub mod elections;
 pub(crate) mod inspector;
+pub(crate) mod journal;
 pub mod locks;
 pub(crate) mod monitor;
 pub(crate) mod session;

@@ -33,7 +33,8 @@ pub fn restrict(cors: &Origins, routes: Router) -> Router {
             listed.iter().any(|it| it.as_str() == origin)
                 || is_own(origin, authority(&request), is_secure)
         };
-        let is_allowed = request.headers().get_all(ORIGIN).iter().all(is_allowed);
+        let is_allowed =
+            is_of_page(&request) || request.headers().get_all(ORIGIN).iter().all(is_allowed);
         async move {
             let mut response = if is_allowed { next.run(request).await } else { refusal() };
             let headers = response.headers_mut();
@@ -42,6 +43,16 @@ pub fn restrict(cors: &Origins, routes: Router) -> Router {
             response
         }
     }))
+}
+
+/// Recognizes the page behind a proxy that changes `Host`. Its files are public. For its calls, browsers state the
+/// relation of the sites, but only over TLS. Otherwise a header shows it, for which another site would need a preflight.
+fn is_of_page(request: &Request) -> bool {
+    let is_file = request.method() == http::Method::GET && request.uri().path().starts_with("/ui/");
+    match request.headers().get("sec-fetch-site") {
+        Some(relation) => is_file || relation == "same-origin",
+        None => is_file || request.headers().contains_key("holdfast-page"),
+    }
 }
 
 /// Whether `origin` is the site to which the request was sent. A proxy may have removed TLS on the way.

@@ -144,6 +144,10 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
         "holdfast.v1.Inspector",
         &[("Survey", RpcKind::Unary), ("History", RpcKind::Unary), ("Rights", RpcKind::Unary)],
     ),
+    (
+        "holdfast.v1.Journal",
+        &[("Recent", RpcKind::Unary), ("NoteExit", RpcKind::Unary), ("NoteBackup", RpcKind::Unary)],
+    ),
     ("holdfast.v1.Monitor", &[("Health", RpcKind::Unary), ("Overview", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),

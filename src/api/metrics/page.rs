@@ -236,15 +236,21 @@ fn certificates(page: &mut Page, node: &Node) {
     gauge("holdfast_certificate_expiry_timestamp_seconds", help, &|it| it.expires_at);
     let help = "Whether a certificate in use has expired or nears its end.";
     gauge("holdfast_certificate_expires_soon", help, &|it| u64::from(now >= it.warn_at));
+    let help = "Whether new TLS files are not used because they have faults.";
+    page.gauge("holdfast_tls_files_refused", help, u8::from(node.has_refused_files()));
 }
 
 fn backups(page: &mut Page, node: &Node) {
     let (last, now) = (node.last_backup(), node.clock().wall_ms() / 1_000);
     let help = "When this member last sent a whole snapshot as a backup; zero for never.";
     page.gauge("holdfast_last_snapshot_timestamp_seconds", help, last.unwrap_or(0));
-    let age = last.map_or("+Inf".to_owned(), |last| now.saturating_sub(last).to_string());
+    let age = |last: Option<u64>| {
+        last.map_or("+Inf".to_owned(), |last| now.saturating_sub(last).to_string())
+    };
     let help = "Time since this member last sent a backup; infinite for never.";
-    page.gauge("holdfast_backup_age_seconds", help, age);
+    page.gauge("holdfast_backup_age_seconds", help, age(last));
+    let help = "Time since the last backup through any member; infinite for never.";
+    page.gauge("holdfast_cluster_backup_age_seconds", help, age(node.last_backup_of_cluster()));
 }
 
 fn disk(page: &mut Page, node: &Node) {

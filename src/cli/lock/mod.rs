@@ -6,10 +6,11 @@ mod place;
 mod variables;
 
 use std::io::{self, IsTerminal, Write};
+use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, join_all};
 use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
@@ -18,7 +19,9 @@ use super::job::{self, HoldState, Job, Outcome, Signals, wait_until};
 use super::locks::waiting;
 use super::{notice, outage, run_single_threaded};
 use crate::client::endpoints::{Endpoints, NO_USER, login_required};
-use crate::client::login;
+use crate::client::{ClientError, login};
+use crate::pb::holdfastpb::NoteExitRequest;
+use crate::pb::holdfastpb::journal_client::JournalClient;
 pub use options::{ElectOptions, LockOptions};
 use options::{HoldOptions, Wanted};
 use place::{HeldPlace, ReleaseResult};
@@ -29,12 +32,14 @@ const EXIT_LOST: u8 = 74;
 const EXIT_NOT_ACQUIRED: u8 = 75;
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 76;
+/// The same code as in timeout(1).
+const EXIT_OUT_OF_TIME: u8 = 124;
 /// The same codes as in shells.
 const EXIT_NOT_RUNNABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 
-/// How long the check of fences may delay the exit after a short job.
-const FENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the check of fences may delay the exit after a short job, and the note of its exit code.
+const EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the subcommand `lock`.
 pub fn lock(options: LockOptions) -> ExitCode {
@@ -101,12 +106,12 @@ async fn wait_and_hold(
         }
         acquired = place::acquire(&client, wanted, deadline) => {
             let has_waited = options.wait() != Some(Duration::ZERO) && deadline.is_some_and(|at| Instant::now() >= at);
-            acquired.map_err(|error| not_acquired(error, wanted, has_waited))
+            acquired.map_err(|error| not_acquired(error, wanted, options, has_waited))
         }
         error = outage::of_session(&client, &endpoints, limit, deadline) => {
             Err(failed(error, EXIT_UNREACHABLE))
         }
-        never = waiting::show(endpoints.clone(), &wanted.names, &owner), if io::stderr().is_terminal() => {
+        never = waiting::show(endpoints.clone(), &wanted.names, &owner), if io::stderr().is_terminal() && !options.quiet => {
             match never {}
         }
     };
@@ -125,12 +130,13 @@ async fn wait_and_hold(
 
 /// Reports `error`, and returns the exit code. If the command `has_waited` for all its time, an alarm or a limit
 /// has only kept it from finding out who holds the lock.
-fn not_acquired(error: Error, wanted: &Wanted, has_waited: bool) -> u8 {
+fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited: bool) -> u8 {
     match error {
+        Error::Busy(_) if options.quiet => options.busy_exit_code,
         Error::Busy(busy) => {
             let name = String::from_utf8_lossy(&busy.name);
             let holder = place::holder_text(busy.holder.clone(), busy.position);
-            failed(format_args!("{name} not acquired: {holder}"), EXIT_NOT_ACQUIRED)
+            failed(format_args!("{name} not acquired: {holder}"), options.busy_exit_code)
         }
         Error::Refused {
             reason: Reason::NoSpace | Reason::Corrupt | Reason::TooManyRequests,
@@ -154,13 +160,23 @@ async fn hold(
     signals: &mut Signals,
 ) -> u8 {
     let hold_until = options.hold_at_least.map(|length| BootTime::now() + length);
-    let fence_check = tokio::spawn(fence::warn_if_ignored(endpoints));
+    let fence_check = tokio::spawn(fence::warn_if_ignored(endpoints.clone()));
+    let (token, mut is_out_of_time) = (place.grant.token(), false);
     let outcome = match job {
         Some(job) => {
             let mut variables = variables::for_job(&place.grant, &wanted.mode);
             let removed = login::VARIABLES.into_iter().filter(|_| !options.keep_login);
             variables.extend(removed.map(|name| (name.to_owned(), None)));
-            job.run(variables, place.state.clone(), signals).await
+            let mut running = pin!(job.run(variables, place.state.clone(), signals));
+            match timeout(options.max_time.unwrap_or(Duration::MAX), &mut running).await {
+                Ok(outcome) => outcome,
+                Err(_) => {
+                    notice::print("the command has reached --max-time, and is stopped");
+                    is_out_of_time = true;
+                    place.stop_job();
+                    running.await
+                }
+            }
         }
         None => hold_without_job(&place, options, signals).await,
     };
@@ -168,21 +184,27 @@ async fn hold(
         (wanted.text(), place.state.borrow().yields, EXIT_LOST);
     let code = match outcome {
         // The job has not finished its work, whatever its own code says.
-        Outcome::Exited(_) if has_yielded => EXIT_LOST,
+        Outcome::Exited(_) if has_yielded && !is_out_of_time => EXIT_LOST,
         Outcome::Exited(status) => {
+            let code = if is_out_of_time { EXIT_OUT_OF_TIME } else { job::code(status) };
             if let Some(hold_until) = hold_until.filter(|_| !signals.has_received_ending()) {
                 // A loss after the job's end does not affect its work.
                 if place.state.borrow().loss.is_none() && !hold_until.remaining().is_zero() {
-                    code_if_lost = job::code(status);
+                    code_if_lost = code;
                 }
-                let end =
-                    |state: &HoldState| if state.is_over() { state.since } else { hold_until };
+                let end = |state: &HoldState| {
+                    if state.loss.is_some() || state.yields && !is_out_of_time {
+                        state.since
+                    } else {
+                        hold_until
+                    }
+                };
                 tokio::select! {
                     () = wait_until(place.state.clone(), end) => {}
                     _ = signals.next_ending() => {}
                 }
             }
-            job::code(status)
+            code
         }
         Outcome::Lost => EXIT_LOST,
         Outcome::NotStarted { reason, is_missing } => {
@@ -193,9 +215,16 @@ async fn hold(
         }
     };
     // The check prints its result itself.
-    let (released, _) = tokio::join!(place.release(), timeout(FENCE_CHECK_TIMEOUT, fence_check));
+    let (released, _) = tokio::join!(place.release(), timeout(EXIT_DELAY, fence_check));
     match released {
-        ReleaseResult::Released => code,
+        ReleaseResult::Released if options.command.is_empty() || code == EXIT_LOST => code,
+        ReleaseResult::Released => {
+            let notes =
+                wanted.names.iter().map(|name| note_exit(endpoints.clone(), name, token, code));
+            // If this fails, as on etcd, the history only lacks the code.
+            _ = timeout(EXIT_DELAY, join_all(notes)).await;
+            code
+        }
         ReleaseResult::Gone(_) if code == EXIT_LOST => code,
         ReleaseResult::Gone(reason) => {
             failed(format_args!("{name} was lost before it was released: {reason}"), code_if_lost)
@@ -204,6 +233,20 @@ async fn hold(
             failed(format_args!("{name} stays locked until its lease expires: {reason}"), code)
         }
     }
+}
+
+/// Adds the exit code to the history of a lock.
+async fn note_exit(
+    mut endpoints: Endpoints,
+    name: &str,
+    token: i64,
+    code: u8,
+) -> Result<(), ClientError> {
+    let note = |channel| {
+        let request = NoteExitRequest { name: name.to_owned().into(), token, code: code.into() };
+        async move { JournalClient::new(channel).note_exit(request).await }
+    };
+    endpoints.call_with_retry(Duration::ZERO, note).await.map(drop)
 }
 
 /// Prints what is held, and waits for a signal, a transfer or the loss of the lock.

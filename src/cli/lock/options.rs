@@ -152,8 +152,8 @@ has started gets SIGTERM, then SIGKILL after --grace. In a systemd unit set Kill
 get SIGTERM from systemd too.
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost or transferred,
-75 not acquired, 76 cluster out of reach, 126 and 127 the command cannot be run, 1 refused,
-2 wrong usage.";
+75 not acquired, 76 cluster out of reach, 124 stopped by --max-time, 126 and 127 the command
+cannot be run, 1 refused, 2 wrong usage.";
 
 /// The options that `lock` and `elect` have in common.
 #[derive(Debug, Clone, Args)]
@@ -181,6 +181,18 @@ pub struct HoldOptions {
     /// Keep the lock for this long after the grant, also if the command has ended earlier
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
     pub hold_at_least: Option<Duration>,
+
+    /// Stop the command after this time, with SIGTERM and after --grace with SIGKILL, and exit with 124
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
+    pub max_time: Option<Duration>,
+
+    /// Print nothing if others have the lock. Errors are still printed
+    #[arg(short, long)]
+    pub quiet: bool,
+
+    /// The exit code if others have the lock
+    #[arg(long, value_name = "CODE", default_value_t = super::EXIT_NOT_ACQUIRED)]
+    pub busy_exit_code: u8,
 
     /// Pass ETCDCTL_USER and ETCDCTL_PASSWORD on to the command
     #[arg(long)]

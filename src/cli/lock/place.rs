@@ -113,6 +113,7 @@ pub async fn abandon(client: &Client) {
 pub struct HeldPlace {
     pub grant: Grant,
     pub state: watch::Receiver<HoldState>,
+    sender: watch::Sender<HoldState>,
     client: Client,
     held: ManuallyDrop<Held>,
     keeper: AbortOnDropHandle<()>,
@@ -138,9 +139,14 @@ impl HeldPlace {
         };
         update(&mut first, &client, &held);
         let (sender, state) = watch::channel(first);
-        let keeper = tokio::spawn(keep(client.clone(), held.grant(), wanted, sender));
+        let keeper = tokio::spawn(keep(client.clone(), held.grant(), wanted, sender.clone()));
         let (grant, keeper) = (held.grant(), AbortOnDropHandle::new(keeper));
-        HeldPlace { grant, state, client, held: ManuallyDrop::new(held), keeper }
+        HeldPlace { grant, state, sender, client, held: ManuallyDrop::new(held), keeper }
+    }
+
+    /// Stops the job as a transfer does. The place is kept until it has ended.
+    pub fn stop_job(&self) {
+        self.sender.send_modify(|state| state.yields = true);
     }
 
     /// Releases the place and ends the session. Takes at most 6 s.

@@ -51,18 +51,35 @@ fn format(history: &HistoryResponse) -> String {
             or_placeholder(&place.client),
             format_duration(place.waited_ms),
             or_placeholder(&held.unwrap_or_default()),
-            format!("{} ago", format_duration(history.now_ms - place.ended_at_ms)),
+            ended(place, history),
             how(place),
         ]
     };
     aligned(&header, history.places.iter().map(row).collect())
 }
 
+/// Cluster time leaves outages out, so it is only a lower bound.
+fn age_ms(place: &PastPlace, history: &HistoryResponse) -> i64 {
+    place
+        .ended_unix_ms
+        .map_or(0, |at| history.now_unix_ms - at)
+        .max(history.now_ms - place.ended_at_ms)
+}
+
+fn ended(place: &PastPlace, history: &HistoryResponse) -> String {
+    let time = place
+        .ended_unix_ms
+        .map(|at| format!("{:.19}Z, ", crate::clock::Rfc3339(at.unsigned_abs()).to_string()));
+    format!("{}{} ago", time.unwrap_or_default(), format_duration(age_ms(place, history)))
+}
+
 fn how(place: &PastPlace) -> String {
     let taker = releaser_text(&place.by, &place.by_user, &place.by_client);
     let end = match place.end() {
         End::Released | End::Revoked if !place.granted => "gave up",
-        End::Released => "released",
+        End::Released => &place
+            .exit_code
+            .map_or("released".to_owned(), |code| format!("released, exit code {code}")),
         End::Revoked => "released: its lease was revoked",
         End::Expired => "expired",
         End::Forced => &format!("forced by {taker}: {}", place.reason),
@@ -94,7 +111,9 @@ fn place_json(name: &str, place: &PastPlace, history: &HistoryResponse) -> Value
         "waited_ms": place.waited_ms,
         "held_ms": place.held_ms,
         "ended_at_ms": place.ended_at_ms,
-        "age_ms": history.now_ms - place.ended_at_ms,
+        "ended_unix_ms": place.ended_unix_ms,
+        "age_ms": age_ms(place, history),
+        "exit_code": place.exit_code,
         "end": place.end().as_str_name().to_ascii_lowercase(),
         "by": place.by,
         "reason": place.reason,

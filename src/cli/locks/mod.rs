@@ -329,6 +329,10 @@ async fn with_values(
         let mut endpoints = endpoints.clone();
         async move {
             let Some(holder) = &lock.holder else { return Ok((lock, Bytes::new())) };
+            if holder.key.is_empty() {
+                let value = holder.value.clone();
+                return Ok((lock, value));
+            }
             let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
                 let request = RangeRequest { key: holder.key.clone(), ..RangeRequest::default() };
                 async move { kv_client(channel).range(request).await }
@@ -353,7 +357,50 @@ async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, Clie
             inferred::print_notice();
             inferred::list(endpoints, prefix).await
         }
+        Err(ClientError::Refused(denied)) if denied.code() == tonic::Code::PermissionDenied => {
+            list_readable(endpoints, prefix).await?.ok_or(ClientError::Refused(denied))
+        }
         listed => listed,
+    }
+}
+
+/// The locks in those parts of `prefix` that the user may read. `None` if there is no such part.
+async fn list_readable(
+    endpoints: &mut Endpoints,
+    prefix: &str,
+) -> Result<Option<Vec<Lock>>, ClientError> {
+    use crate::pb::holdfastpb::{
+        RightsRequest, SurveyRequest, inspector_client::InspectorClient, survey_request::Order,
+    };
+    let limit = endpoints.time_limit();
+    let rights = endpoints
+        .call_with_retry(limit, async |channel| {
+            InspectorClient::new(channel).rights(RightsRequest {}).await
+        })
+        .await;
+    if !rights.is_ok_and(|rights| {
+        rights.readable.iter().any(|span| span.key.starts_with(prefix.as_bytes()))
+    }) {
+        return Ok(None);
+    }
+    notice::print("only the locks that your roles may read are listed");
+    let (mut locks, mut after) = (Vec::new(), Bytes::new());
+    loop {
+        let page = endpoints.call_with_retry(limit, |channel| {
+            let request = SurveyRequest {
+                prefix: prefix.to_owned().into(),
+                order: Order::Name.into(),
+                limit: u32::MAX,
+                after: after.clone(),
+            };
+            async move { InspectorClient::new(channel).survey(request).await }
+        });
+        let page = page.await?;
+        locks.extend(page.locks);
+        if page.next.is_empty() {
+            return Ok(Some(locks));
+        }
+        after = page.next;
     }
 }
 

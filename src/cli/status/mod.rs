@@ -17,8 +17,8 @@ use tonic::Code;
 use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use crate::client::ClientError;
 use crate::client::endpoints::within;
+use crate::client::{ClientError, identity};
 use crate::clock::{Clock, SystemClock};
 use crate::pb::holdfastpb::monitor_client::MonitorClient;
 use crate::pb::holdfastpb::{OverviewRequest, OverviewResponse};
@@ -57,7 +57,7 @@ pub async fn run(options: Options) -> ExitCode {
         }
     };
     let text = match options.output.is_json() {
-        true => json_line(&print::json(&overview)),
+        true => json_line(&print::json(&overview, now_unix_seconds)),
         false => print::text(&overview, now_unix_seconds),
     };
     // A closed output is not an error, because the exit code contains the result.
@@ -82,7 +82,10 @@ async fn collect(
         Ok::<_, ClientError>((endpoint, answer))
     });
     let (mut overviews, mut others, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-    for answer in join_all(answers).await {
+    let all = cluster.open_without_login(&cluster.endpoints())?.with_timeout(limit);
+    let (answers, clusters) = tokio::join!(join_all(answers), all.census(limit));
+    failures.extend(identity::conflict(&clusters));
+    for answer in answers {
         match answer? {
             (_, Ok(Some(overview))) => overviews.push(overview),
             (endpoint, Ok(None)) => others.push(endpoint),

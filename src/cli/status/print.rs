@@ -41,11 +41,29 @@ pub(super) fn text(overview: &OverviewResponse, now_unix_seconds: u64) -> String
         }
         text += "\n";
     }
+    let notes = notes(overview, now_unix_seconds);
+    text.extend(notes.iter().map(|note| format!("note: {note}\n")));
     if overview.problems.is_empty() {
-        text += "all is well\n";
+        text += if notes.is_empty() { "all is well\n" } else { "otherwise all is well\n" };
     }
     text.extend(overview.problems.iter().map(|it| format!("problem: {}\n", printable(it))));
     text
+}
+
+/// Risks that do not change the exit code.
+fn notes(overview: &OverviewResponse, now: u64) -> Vec<&'static str> {
+    /// As in the alert.
+    const MAX_BACKUP_AGE_SECONDS: u64 = 25 * 3600;
+    let reports_backups = overview.newest.as_ref().is_some_and(|it| it.locks_held.is_some());
+    let lacks_backup =
+        last_backup(overview).is_none_or(|at| now.saturating_sub(at) > MAX_BACKUP_AGE_SECONDS);
+    let voters = overview.members.iter().filter(|member| member.is_voter).count();
+    let notes = [
+        (reports_backups && lacks_backup)
+            .then_some("no backup was saved in the last day: run `holdfast snapshot save`"),
+        (voters == 2).then_some("a cluster of two stops when either member fails: add a third"),
+    ];
+    notes.into_iter().flatten().collect()
 }
 
 fn row(overview: &OverviewResponse, member: &MemberOverview, now: u64) -> Vec<String> {
@@ -96,7 +114,7 @@ fn summary(
 }
 
 /// What is not known is `null`. Ids are hexadecimal, and times are seconds since 1970.
-pub(super) fn json(overview: &OverviewResponse) -> Value {
+pub(super) fn json(overview: &OverviewResponse, now_unix_seconds: u64) -> Value {
     let members = overview.members.iter().map(|member| {
         let certificates = member.report.iter().flat_map(|report| &report.certificates);
         let certificates =
@@ -118,6 +136,7 @@ pub(super) fn json(overview: &OverviewResponse) -> Value {
     json!({
         "healthy": overview.problems.is_empty(),
         "problems": overview.problems,
+        "notes": notes(overview, now_unix_seconds),
         "members": Vec::from_iter(members),
         "hasQuorum": overview.leader_id != 0,
         "failureTolerance": overview.failure_tolerance,

@@ -8,8 +8,8 @@ use super::single_key;
 use super::{Auth, AuthChange, AuthRejection, Permission, PermissionKind, Principal, ROOT, Role};
 use crate::machine::{
     AlarmAction, Command, CommandEntry, DeleteRange, Enqueue, Fence, Join, KvWrite, LeaseTable,
-    Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease, SessionAction,
-    SessionCommand, Txn, TxnOp, WriteFrom, queue_key, queue_range,
+    Note, Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease,
+    SessionAction, SessionCommand, Txn, TxnOp, WriteFrom, queue_key, queue_range,
 };
 use crate::types::{KeyRange, LeaseId};
 
@@ -321,6 +321,7 @@ impl Auth {
             Command::Release(Release { name, .. })
             | Command::ReleaseFrom(ReleaseFrom { release: Release { name, .. }, .. })
             | Command::ReleaseHold(ReleaseHold { name, .. })
+            | Command::Note(Note::Exit { name, .. })
             | Command::RequestRelease(RequestRelease { name, .. }) => {
                 access()?.queue(Right::Write, name)
             }
@@ -336,6 +337,7 @@ impl Auth {
             | Command::LeaseExpire { .. }
             | Command::ExpireRequests(_)
             | Command::Tick
+            | Command::Note(Note::Clock { .. } | Note::Backup { .. })
             | Command::DropTombstones
             | Command::PublishMember { .. }
             | Command::AckReleaseRequest { .. }

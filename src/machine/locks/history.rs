@@ -7,7 +7,8 @@
 //!   rows, and waiters that give up displace no holders;
 //! - beyond the limits for all locks together, the oldest row goes.
 //!
-//! A row has a hash of its lock's name in place of the name, which can be as long as a request.
+//! A row has a hash of its lock's name in place of the name, which can be as long as a request. From cluster version
+//! 3 on, a head with the name and a job's exit code precedes it: see [`Row`].
 //!
 //! Rows are stored in chunks, because the engine's cost is in the number of pairs. A chunk keeps its removed rows until
 //! they are three quarters of it. Loading removes them again: by the first rule, and by the number of the oldest row,
@@ -22,7 +23,7 @@ use sha2::{Digest, Sha256};
 use super::{PlaceInfo, ReleaseRequest, queue_name};
 use crate::machine::apply::Edit;
 use crate::machine::{
-    Command, CommandEntry, Fault, Machine, Pair, Principal, Record, codec, schema,
+    Command, CommandEntry, Fault, Machine, NOTES_SINCE, Pair, Principal, Record, codec, schema,
 };
 use crate::storage::Batch;
 use crate::types::Timestamp;
@@ -87,6 +88,9 @@ pub struct Taker {
     pub client: String,
 }
 
+/// A place, and the exit code of its job.
+pub(crate) type PastJob = (PastPlace, Option<u8>);
+
 type NameHash = [u8; 16];
 
 /// The rows that share a limit: those of one lock that were granted, or were not.
@@ -137,6 +141,34 @@ impl End {
     }
 }
 
+/// A stored row: an encoded [`PastPlace`], alone or after a head.
+///
+/// ```text
+/// WITH_HEAD, 1 if there is an exit code, the code, the length of the name, the name (none above 255 bytes)
+/// ```
+struct Row<'a> {
+    name: &'a [u8],
+    exit_code: Option<u8>,
+    place: &'a [u8],
+}
+
+const WITH_HEAD: u8 = 2;
+
+impl Row<'_> {
+    fn split(row: &[u8]) -> Row<'_> {
+        if let [WITH_HEAD, has_code, code, length, rest @ ..] = row
+            && let Some((name, place)) = rest.split_at_checked(usize::from(*length))
+        {
+            return Row { name, exit_code: (*has_code == 1).then_some(*code), place };
+        }
+        Row { name: &[], exit_code: None, place: row }
+    }
+
+    fn decode(&self) -> PastJob {
+        (codec::decode(self.place).expect("a row was encoded or checked"), self.exit_code)
+    }
+}
+
 impl PastPlace {
     fn group(&self) -> Group {
         (u128::from_le_bytes(self.lock), self.granted_at.is_some())
@@ -166,7 +198,7 @@ impl LockHistory {
         for (number, (key, oldest, rows)) in chunks {
             history.chunks.insert(number, Chunk { key, rows: 0, stored_rows: rows.len() as u8 });
             for (position, row) in rows {
-                let place: PastPlace = codec::decode(row).map_err(corrupt)?;
+                let place: PastPlace = codec::decode(Row::split(row).place).map_err(corrupt)?;
                 let number = number * CHUNK_ROWS + u64::from(position);
                 history.insert(number, place.group(), row[..].into());
             }
@@ -209,10 +241,29 @@ impl LockHistory {
         codec::encode(&stored, 20 + stored.2.iter().map(|(_, row)| 4 + row.len()).sum::<usize>())
     }
 
-    fn add(&mut self, place: &PastPlace) {
+    pub(in crate::machine) fn note_exit(&mut self, name: &[u8], token: i64, user: &str, code: u8) {
+        let holders = self.groups.get(&(u128::from_le_bytes(name_hash(name)), true));
+        for number in holders.into_iter().flatten().rev() {
+            let (_, row) = self.rows.get_mut(number).expect("a number has its row");
+            let (place, noted) = Row::split(row).decode();
+            if (place.token, &*place.user, noted, row[0]) == (token, user, None, WITH_HEAD) {
+                (row[1], row[2]) = (1, code);
+                self.changed.insert(number / CHUNK_ROWS);
+                return;
+            }
+        }
+    }
+
+    /// With a `name`, the row gets a head.
+    fn add(&mut self, place: &PastPlace, name: Option<&[u8]>) {
+        let mut row = codec::encode(place, 128);
+        if let Some(name) = name {
+            let length = u8::try_from(name.len()).unwrap_or(0);
+            row = [&[WITH_HEAD, 0, 0, length], &name[..length.into()], &row].concat();
+        }
         // The newest row is never removed, so no number is used twice.
         let number = self.rows.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.insert(number, place.group(), codec::encode(place, 128).into());
+        self.insert(number, place.group(), row.into());
         self.changed.insert(number / CHUNK_ROWS);
         while self.rows.len() > MAX_ROWS || self.size_bytes > MAX_BYTES && self.rows.len() > 1 {
             let (_, (oldest, _)) = self.rows.first_key_value().expect("there are rows");
@@ -299,19 +350,39 @@ impl Edit<'_> {
             taker,
             release_request: info.release_request,
         };
-        self.places.history.add(&place);
+        self.places.history.add(&place, Some(name).filter(|_| self.version.number >= NOTES_SINCE));
     }
 }
 
 impl Machine {
     /// The places that have left the queue `name` and are still kept, newest first.
     pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
+        self.past_jobs(name).into_iter().map(|(place, _)| place).collect()
+    }
+
+    /// The last holders of the `limit` locks that were released last, among the wanted names.
+    pub(crate) fn recent_jobs(
+        &self,
+        limit: usize,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Vec<(Vec<u8>, PastJob)> {
+        let holders =
+            self.places.history.rows.values().rev().filter(|((_, was_granted), _)| *was_granted);
+        let mut seen = BTreeSet::new();
+        let rows = holders.map(|(_, row)| Row::split(row));
+        let rows =
+            rows.filter(|row| !row.name.is_empty() && is_wanted(row.name) && seen.insert(row.name));
+        rows.take(limit).map(|row| (row.name.to_vec(), row.decode())).collect()
+    }
+
+    /// As [`Machine::past_places`], with exit codes.
+    pub(crate) fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {
         let LockHistory { rows, groups, .. } = &self.places.history;
         let lock = u128::from_le_bytes(name_hash(name));
         let groups = groups.range((lock, false)..=(lock, true));
         let mut numbers: Vec<u64> = groups.flat_map(|(_, numbers)| numbers).copied().collect();
         numbers.sort_unstable();
-        let decode = |number| codec::decode(&rows[number].1).expect("a row was encoded or checked");
+        let decode = |number| Row::split(&rows[number].1).decode();
         numbers.iter().rev().map(decode).collect()
     }
 }

@@ -32,6 +32,7 @@ mod sessions;
 mod shares;
 
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
+pub(crate) use history::PastJob;
 pub use history::{End, HISTORY_SINCE, PastPlace, Taker};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use packed_place::PlaceRole;

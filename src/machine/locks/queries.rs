@@ -64,6 +64,11 @@ impl Machine {
         self.places.by_key.unordered()
     }
 
+    /// Whether the place has a value, as the candidates of an election do.
+    pub(crate) fn is_candidate(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some_and(|record| !record.value().is_empty())
+    }
+
     /// What the newest entry has done to those places, in order.
     pub(crate) fn place_changes(&self) -> &[PlaceChange] {
         &self.places.changes

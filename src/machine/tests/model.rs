@@ -351,7 +351,10 @@ impl Model {
             }
             Command::Alarm(AlarmAction::BeginDigest) => Reply::Done,
             Command::Auth(_) => unreachable!("the model has no users"),
-            Command::Session(_) | Command::FencedShared { .. } | Command::ExpireRequests(_) => {
+            Command::Session(_)
+            | Command::FencedShared { .. }
+            | Command::ExpireRequests(_)
+            | Command::Note(_) => {
                 unreachable!("see `sessions.rs`")
             }
             Command::Alarm(AlarmAction::Clear(alarm)) => {

@@ -10,6 +10,7 @@
 //!
 //! With `--auth-token=jwt`, tokens are signed instead ([`jwt`]), and members store none.
 
+mod first_user;
 pub mod jwt;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -419,6 +420,22 @@ impl Node {
             principal = self.caller_with(Some(session.proof.clone()))?.principal().cloned();
         }
         self.propose_untimed(principal, command).await
+    }
+
+    /// As [`Node::log_in`], and logs a refusal with the address of the `client`.
+    pub(crate) async fn log_in_from(
+        &self,
+        client: &str,
+        name: &str,
+        password: String,
+    ) -> Result<String, LoginFailure> {
+        use crate::types::text::{MAX_SHOWN_CHARS, printable, shortened};
+        let result = self.log_in(name, password).await;
+        if let Err(LoginFailure::Wrong | LoginFailure::Passwordless) = result {
+            let user = printable(&shortened(name, MAX_SHOWN_CHARS));
+            tracing::warn!(user, client, "a login has failed: the user or the password is wrong");
+        }
+        result
     }
 
     /// Verifies the password, and issues a token.

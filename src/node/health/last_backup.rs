@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::node::{Node, locked};
+use crate::machine::{Command, NOTES_SINCE, Note};
+use crate::node::{Failure, Node, locked};
 use crate::raft::snapshot::blocking;
 use crate::vfs::{Vfs, replace_file};
 
@@ -49,6 +50,23 @@ impl Node {
     /// When this member last sent a whole snapshot as a backup, in seconds since the Unix epoch.
     pub fn last_backup(&self) -> Option<u64> {
         Some(self.health.last_backup.seconds.load(Ordering::Relaxed)).filter(|at| *at > 0)
+    }
+
+    /// The same for any member, also one that is gone. Before cluster version 3, only this one counts.
+    pub(crate) fn last_backup_of_cluster(&self) -> Option<u64> {
+        self.machine().last_backup().max(self.last_backup())
+    }
+
+    /// Records a backup here and in the replicated state.
+    pub(crate) fn announce_backup(self: Arc<Self>) -> impl Future<Output = Result<(), Failure>> {
+        self.record_backup();
+        let note = Note::Backup { unix_seconds: self.clock.wall_ms() / 1_000 };
+        async move {
+            if self.supports(NOTES_SINCE) {
+                self.propose(None, Command::Note(note)).await?;
+            }
+            Ok(())
+        }
     }
 
     /// Records that a backup was sent now.

@@ -7,7 +7,7 @@
 //! All members have the same holders and waiters. An event is counted and logged only by the process that proposed
 //! its entry: once in the cluster, and not again when a start replays the log.
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -84,6 +84,9 @@ pub(in crate::node) struct LockLedger {
 struct Ages {
     holders: Times,
     waiters: Times,
+    /// The keys of the waiters in elections, and the times of all other waiters.
+    standbys: BTreeSet<Bytes>,
+    blocked: Times,
 }
 
 /// A multiset of times.
@@ -114,6 +117,22 @@ impl Times {
 }
 
 impl Ages {
+    fn add(&mut self, machine: &Machine, key: &Bytes, (role, since): (PlaceRole, Timestamp)) {
+        self.of(role).add(since);
+        match role {
+            PlaceRole::Waits if machine.is_candidate(key) => _ = self.standbys.insert(key.clone()),
+            PlaceRole::Waits => self.blocked.add(since),
+            PlaceRole::Holds => {}
+        }
+    }
+
+    fn remove(&mut self, key: &Bytes, (role, since): (PlaceRole, Timestamp)) {
+        self.of(role).remove(since);
+        if role == PlaceRole::Waits && !self.standbys.remove(key) {
+            self.blocked.remove(since);
+        }
+    }
+
     fn of(&mut self, role: PlaceRole) -> &mut Times {
         match role {
             PlaceRole::Holds => &mut self.holders,
@@ -144,8 +163,8 @@ impl LockLedger {
     pub fn rebuild(&self, machine: &Machine) {
         let mut ages = vec![Ages::default(); self.meters.len()];
         for (key, place) in machine.packed_places() {
-            if let Some((role, since)) = place.role() {
-                ages[self.group(key)].of(role).add(since);
+            if let Some(role) = place.role() {
+                ages[self.group(key)].add(machine, key, role);
             }
         }
         *locked(&self.ages) = ages;
@@ -172,7 +191,7 @@ impl LockLedger {
         // The events have the order of the changes.
         let (mut losses, mut replaced) = (0, outcome.events.iter().flat_map(|event| &event.prev));
         for change in machine.place_changes() {
-            let Some(held_for) = self.follow(change, machine.now(), counts_events) else {
+            let Some(held_for) = self.follow(change, machine, counts_events) else {
                 continue;
             };
             let (Some(holder), after) = change else { continue };
@@ -197,15 +216,16 @@ impl LockLedger {
     fn follow(
         &self,
         change: &PlaceChange,
-        now: Timestamp,
+        machine: &Machine,
         counts_events: bool,
     ) -> Option<Duration> {
+        let now = machine.now();
         let [before, after] = [&change.0, &change.1].map(|row| row.as_ref()?.1.role());
         let row = change.0.as_ref().or(change.1.as_ref()).filter(|_| before != after)?;
         let group = self.group(&row.0);
         let (ages, meters) = (&mut locked(&self.ages)[group], &self.meters[group]);
-        before.inspect(|(role, since)| ages.of(*role).remove(*since));
-        after.inspect(|(role, since)| ages.of(*role).add(*since));
+        before.inspect(|role| ages.remove(&row.0, *role));
+        after.inspect(|role| ages.add(machine, &row.0, *role));
         match (before, after) {
             _ if !counts_events => {}
             (Some((PlaceRole::Holds, since)), None) => {
@@ -301,6 +321,12 @@ impl Node {
     pub fn locks_by_prefix(&self) -> Vec<(&LockMeters, LockCounts)> {
         let ledger = &self.health.locks;
         ledger.meters.iter().zip(ledger.counts(self.cluster_time())).collect()
+    }
+
+    /// For each prefix, the longest wait of a client that is no standby of an election.
+    pub(crate) fn longest_blocked(&self) -> Vec<Duration> {
+        let now = self.cluster_time();
+        locked(&self.health.locks.ages).iter().map(|ages| ages.blocked.oldest(now)).collect()
     }
 
     /// The writes through this member that were refused because of a stale fencing token.

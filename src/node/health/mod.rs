@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex};
 pub(super) struct HealthState {
     pub locks: Arc<locks::LockLedger>,
     pub certificates: Mutex<Vec<certificates::CertificateExpiry>>,
+    pub has_refused_files: std::sync::atomic::AtomicBool,
     pub last_backup: Arc<last_backup::LastBackup>,
     pub disk: disk_space::DiskMonitor,
     pub stall: disk_stall::StallMonitor,

@@ -40,6 +40,11 @@ impl LeaderClock {
         self.at(clock.monotonic())
     }
 
+    /// The cluster time at which the clock has last begun to run.
+    pub(super) fn resumed_at(&self) -> Timestamp {
+        self.base
+    }
+
     pub(in crate::node) fn is_running(&self, clock: &dyn Clock) -> bool {
         (self.runs_from..self.runs_until).contains(&clock.monotonic())
     }

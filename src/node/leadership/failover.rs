@@ -12,6 +12,8 @@ use crate::raft::failover::PreVotes;
 
 /// The length of a turn, as a fraction of the election timeout. It allows for a few messages, but no sync.
 const TURNS_PER_ELECTION_TIMEOUT: u32 = 50;
+/// The turns that a member leaves to less reluctant ones.
+const RELUCTANT_TURNS: usize = 20;
 
 impl Node {
     /// Starts an election whenever the leader is found dead. Runs as long as the member.
@@ -23,6 +25,7 @@ impl Node {
                 continue;
             }
             if let Some(rank) = self.leadership.failover.rank_if_leader_dead().await {
+                let rank = rank + if self.keener_voters().is_empty() { 0 } else { RELUCTANT_TURNS };
                 let timeout = self.limits.election_timeout;
                 if tokio::time::timeout(timeout, self.try_election(rank)).await.is_err() {
                     // openraft's own timeouts take over.

@@ -2,7 +2,8 @@
 //!
 //! - [`role`], [`tracking`]: the leader that this member follows;
 //! - [`report`]: the log lines about leaders and the quorum;
-//! - [`clock`]: cluster time on the leader;
+//! - [`clock`], [`wall_clock`]: cluster time on the leader, and the time of day;
+//! - [`reluctance`]: which members would rather not lead;
 //! - [`heartbeats`]: sent by the leader;
 //! - [`failover`]: an election as soon as the leader's process has died;
 //! - [`transfer`]: moves leadership on request, or when this member cannot lead any more.
@@ -10,10 +11,12 @@
 mod clock;
 pub(super) mod failover;
 mod heartbeats;
+pub(super) mod reluctance;
 mod report;
 pub(super) mod role;
 mod tracking;
 pub(super) mod transfer;
+mod wall_clock;
 
 use std::sync::Arc;
 
@@ -22,6 +25,7 @@ use tokio::sync::watch;
 use crate::raft::failover::FastFailover;
 
 pub(super) struct LeadershipState {
+    pub reluctance: reluctance::Reluctance,
     pub failover: Arc<FastFailover>,
     /// Whether this member has a leader that a quorum follows.
     pub has_leader: watch::Receiver<bool>,

@@ -1,6 +1,7 @@
 //! Moves leadership to another member: to a given one when an operator asks for it, or to the most suitable
 //! one when this member stops or its disk fails.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -82,12 +83,16 @@ impl Node {
                     }
                     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
                     let progress = metrics.replication.iter().flatten();
-                    // Prefer reachable members, then the longest log.
+                    // Prefer reachable members, then those that want to lead, then the longest log.
                     let is_reachable = |id| self.shared.contacts.since(MemberId(id)).is_some();
                     progress
                         .filter(|(id, _)| **id != me.0 && voters.contains(id) && is_eligible(**id))
                         .max_by_key(|(id, matched)| {
-                            (is_reachable(**id), matched.as_ref().map(|log_id| log_id.index))
+                            (
+                                is_reachable(**id),
+                                Reverse(self.leadership.reluctance.of(**id)),
+                                matched.as_ref().map(|log_id| log_id.index),
+                            )
                         })
                         .map(|(id, _)| *id)
                 };

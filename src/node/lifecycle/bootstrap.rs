@@ -22,6 +22,7 @@ use crate::node::health::last_backup::LastBackup;
 use crate::node::health::locks::LockLedger;
 use crate::node::health::memory::{new_client_budget, second_state_fits};
 use crate::node::leadership::LeadershipState;
+use crate::node::leadership::reluctance::Reluctance;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
 use crate::node::membership::replacement::ReplacementCheck;
@@ -256,8 +257,19 @@ async fn assemble(
         reader: Reader::new(confirmations, consistency.clone()),
         renewals: Default::default(),
         membership: MembershipState::new(settings.change_rules),
-        leadership: LeadershipState { failover: failover.clone(), has_leader },
-        health: HealthState { locks, certificates: Mutex::default(), last_backup, disk, stall },
+        leadership: LeadershipState {
+            reluctance: Reluctance::new(settings),
+            failover: failover.clone(),
+            has_leader,
+        },
+        health: HealthState {
+            locks,
+            certificates: Mutex::default(),
+            has_refused_files: Default::default(),
+            last_backup,
+            disk,
+            stall,
+        },
         holds_version: settings.holds_version,
         compact_when_full: settings.compact_when_full,
     });
@@ -332,7 +344,14 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     if let Some(mode) = settings.auto_compaction {
         tasks.spawn(node.clone().run_auto_compaction(mode));
     }
-    tasks.spawn(node.clone().publish_client_urls(settings.client_urls.clone()));
+    if settings.avoids_leading {
+        tasks.spawn(node.clone().avoid_leading());
+    }
+    tasks.spawn(node.clone().run_wall_clock_notes());
+    tasks.spawn(
+        node.clone()
+            .publish_client_urls(settings.client_urls.clone(), settings.root_password_hash.clone()),
+    );
 }
 
 /// The check for a member with data. Its `node` must not have received anything from other members yet.

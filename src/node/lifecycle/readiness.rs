@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::machine::Command;
+use crate::machine::{Command, PasswordHash};
 use crate::node::{Failure, Node, until_true};
 
 /// Like etcd, a member that has had no leader for this long after its start serves requests that need none.
@@ -63,11 +63,22 @@ impl Node {
         Ok(())
     }
 
-    /// Publishes this member's name and `client_urls` to the cluster.
-    pub(in crate::node) async fn publish_client_urls(self: Arc<Self>, client_urls: Vec<String>) {
+    /// Publishes this member's name and `client_urls` to the cluster. It serves no client before that, so this is
+    /// the time to create the user `root`.
+    pub(in crate::node) async fn publish_client_urls(
+        self: Arc<Self>,
+        client_urls: Vec<String>,
+        root: Option<PasswordHash>,
+    ) {
         let mut stopping = self.stopping.subscribe();
         let me = self.identity.member_id;
         let attempts = async {
+            while let Some(hash) = &root
+                && let Err(failure) = self.create_root(hash).await
+            {
+                tracing::debug!(%failure, "the user root is not created yet; trying again");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             loop {
                 let known = self.machine().published_members().get(&me).cloned();
                 if known.is_some_and(|known| {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, Entropy};
 use crate::dial::Dial;
+use crate::machine::PasswordHash;
 use crate::node::auth::AuthSettings;
 use crate::node::membership::ChangeRules;
 use crate::node::{AutoCompaction, Identity, Limits};
@@ -56,6 +57,9 @@ pub struct Settings {
     pub sizes: Sizes,
     /// Prevents the cluster version from rising, so that an earlier release can be started again.
     pub holds_version: bool,
+    pub avoids_leading: bool,
+    /// A new cluster begins with authentication on, and this for the user root.
+    pub root_password_hash: Option<PasswordHash>,
     /// The beginnings of names whose locks are counted separately.
     pub lock_prefixes: Vec<String>,
 }

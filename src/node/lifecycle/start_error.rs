@@ -28,7 +28,7 @@ pub enum StartError {
     LostMember { data_dir: PathBuf },
     #[error(
         "the member has been permanently removed from the cluster: add it again with \
-         `etcdctl member add`, then start it with an empty data dir"
+         `holdfast member add`, then start it with an empty data dir"
     )]
     Removed,
     #[error(
@@ -47,7 +47,7 @@ pub enum StartError {
     SeveralClusters,
     #[error(
         "--initial-cluster-state=existing, but no member of the cluster has the peer URLs {peer_urls}: \
-         add it first with `etcdctl member add`"
+         add it first with `holdfast member add`"
     )]
     NotAdded { peer_urls: String },
     #[error(

@@ -213,7 +213,8 @@ impl Node {
         let mut client = self.links.peer(id, node)?.membership();
         let call = client.ping(frame::encode(&())?);
         match tokio::time::timeout(PING_TIMEOUT, call).await {
-            Ok(result) => result.map(drop),
+            Ok(result) => result
+                .map(|answer| self.leadership.reluctance.record(MemberId(id), answer.metadata())),
             Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
         }
     }

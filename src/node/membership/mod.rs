@@ -25,6 +25,7 @@ pub(super) mod data_loss_check;
 pub(super) mod earlier_copy;
 pub(super) mod incarnation;
 pub(super) mod joining;
+mod lone;
 pub(super) mod replacement;
 mod rules;
 pub(super) mod service;

@@ -18,7 +18,9 @@ pub struct MembersService {
 impl membership_server::Membership for MembersService {
     async fn ping(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        frame::encode(&()).map(Response::new)
+        let mut answer = Response::new(frame::encode(&())?);
+        self.node.leadership.reluctance.announce(answer.metadata_mut());
+        Ok(answer)
     }
 
     async fn meet(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {

@@ -6,8 +6,8 @@
 
 use crate::blocking::blocking;
 use crate::machine::{
-    Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastPlace, QueueKey, Record, ReleaseRequest,
-    RequestState, RequestSummary, View, Want,
+    Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastJob, PastPlace, QueueKey, Record,
+    ReleaseRequest, RequestState, RequestSummary, View, Want,
 };
 use crate::node::{Failure, Node};
 use crate::types::{LeaseId, Timestamp};
@@ -171,6 +171,18 @@ impl Node {
     /// The places that have left the queue `name`, newest first.
     pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
         self.machine().past_places(name)
+    }
+
+    pub(crate) fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {
+        self.machine().past_jobs(name)
+    }
+
+    pub(crate) fn recent_jobs(
+        &self,
+        limit: usize,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Vec<(Vec<u8>, PastJob)> {
+        self.machine().recent_jobs(limit, is_wanted)
     }
 
     /// The newest `limit` releases of the lock `name` by other clients than its holder, or only those of `token`.

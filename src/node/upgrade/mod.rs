@@ -143,6 +143,7 @@ impl Node {
         while self.cluster_version().number < ClusterVersion::SUPPORTED.number {
             let leads = role.borrow_and_update().leading.is_some();
             let obstacle = if leads { self.raise_version().await } else { None };
+            self.note_wall_clock().await;
             rounds = if obstacle == last { rounds + 1 } else { 0 };
             last = obstacle;
             if rounds == ROUNDS_BEFORE_REPORT

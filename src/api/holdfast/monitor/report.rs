@@ -51,7 +51,8 @@ fn own_report(node: &Node) -> pb::MemberReport {
         is_disk_low: node.disk().room < DiskSpace::Enough,
         alarms: alarms.collect(),
         certificates: certificates.collect(),
-        last_backup_unix_seconds: node.last_backup().unwrap_or(0),
+        last_backup_unix_seconds: node.last_backup_of_cluster().unwrap_or(0),
+        has_refused_files: node.has_refused_files(),
         locks_held: Some(locks.held),
         lock_waiters: Some(locks.waiters),
     }

@@ -32,6 +32,7 @@ impl MemberOverview {
             (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
             lag.map(|lag| format!("it is {lag} entries behind")),
             report.is_disk_low.then(|| DISK_LOW.to_owned()),
+            report.has_refused_files.then(|| "its new TLS files have faults, which its log names: correct them before it restarts".to_owned()),
         ];
         let ending =
             report.certificates.iter().filter(|it| it.warn_unix_seconds <= now_unix_seconds);

@@ -123,7 +123,11 @@ fn error(status: &Status) -> String {
     let (code, message) = (status.code() as i32, escaped(status.message()));
     let reason =
         status::reason_of(status).map(|it| format!(",\"reason\":\"{}\"", it.as_str_name()));
-    format!("{{\"code\":{code},\"message\":{message}{}}}", reason.unwrap_or_default())
+    // Clients of etcd 3.5 read `error`, and later ones `message`.
+    format!(
+        "{{\"error\":{message},\"code\":{code},\"message\":{message}{}}}",
+        reason.unwrap_or_default()
+    )
 }
 
 fn json_header() -> HeaderMap {

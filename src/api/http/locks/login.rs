@@ -28,7 +28,12 @@ type Token = Arc<tokio::sync::Mutex<Option<String>>>;
 pub struct Logins(Mutex<BTreeMap<[u8; 32], Token>>);
 
 impl Logins {
-    pub async fn caller(&self, node: &Node, headers: HeaderMap) -> Result<Caller, Problem> {
+    pub async fn caller(
+        &self,
+        node: &Node,
+        headers: HeaderMap,
+        client: &str,
+    ) -> Result<Caller, Problem> {
         if !node.auth_enabled() {
             return Ok(Caller::default());
         }
@@ -37,7 +42,7 @@ impl Logins {
         let authorization = metadata.get(AUTHORIZATION.as_str()).and_then(|it| it.to_str().ok());
         let (scheme, value) = authorization.and_then(|it| it.split_once(' ')).unwrap_or_default();
         let caller = match scheme.to_ascii_lowercase().as_str() {
-            "basic" => self.by_password(node, value.trim()).await?,
+            "basic" => self.by_password(node, value.trim(), client).await?,
             "bearer" => node.caller(bearer(value.trim())).await?,
             _ => callers::caller(node, &metadata).await?,
         };
@@ -45,7 +50,12 @@ impl Logins {
         Ok(caller)
     }
 
-    async fn by_password(&self, node: &Node, encoded: &str) -> Result<Caller, Problem> {
+    async fn by_password(
+        &self,
+        node: &Node,
+        encoded: &str,
+        client: &str,
+    ) -> Result<Caller, Problem> {
         let login = STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let Some((user, password)) = login.as_ref().and_then(|login| login.split_once(':')) else {
             return Err(Problem::unauthenticated("the login is not USER:PASSWORD in base64"));
@@ -55,7 +65,7 @@ impl Logins {
             return Ok(caller);
         }
         *token = None;
-        match node.log_in(user, password.to_owned()).await {
+        match node.log_in_from(client, user, password.to_owned()).await {
             Ok(issued) => Ok(node.caller_now(bearer(token.insert(issued)))?),
             Err(LoginFailure::Failed(failure)) => Err(failure.into()),
             Err(LoginFailure::CannotSign) => {

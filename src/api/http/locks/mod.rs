@@ -82,7 +82,8 @@ impl Locks {
             return Err(Problem::bad_request(text));
         };
         let fields = Fields::parse(&body)?;
-        let caller = self.logins.caller(&self.node, head.headers).await?;
+        let caller =
+            self.logins.caller(&self.node, head.headers, &connection.peer_address()).await?;
         if verb == Verb::Acquire {
             return self.acquire(fields, caller, connection.peer_address(), arrived_at).await;
         }

@@ -35,12 +35,13 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-const PAGE: &str = "/ui/";
+/// Relative, because a proxy may serve the member below a path.
+const PAGE: &str = "ui/";
 
 pub fn routes() -> Router {
     Router::new()
         .route("/ui", get(async || Redirect::temporary(PAGE)))
-        .route(PAGE, get(async || asset("index.html")))
+        .route("/ui/", get(async || asset("index.html")))
         .route("/ui/{name}", get(async |Path(name): Path<String>| asset(&name)))
 }
 

@@ -20,6 +20,7 @@ const SINCE: &[(u32, &str)] = &[
     (2, "command ExpireRequests"),
     (2, "rejection Session"),
     (2, "effect RequestChanged"),
+    (3, "command Note"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -91,6 +92,9 @@ kinds!(command, COMMANDS: Command {
     Command::Session(SessionCommand { action: SessionAction::Close, .. }) => "command Session Close",
     Command::FencedShared { .. } => "command FencedShared",
     Command::ExpireRequests(_) => "command ExpireRequests",
+    Command::Note(Note::Clock { .. }) => "command Note Clock",
+    Command::Note(Note::Backup { .. }) => "command Note Backup",
+    Command::Note(Note::Exit { .. }) => "command Note Exit",
     Command::DropTombstones => "command DropTombstones",
 });
 

@@ -65,6 +65,13 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
         ));
         all.push(Command::LeaseExpire { term: 1, leases: vec![expired(machine, EXPIRED)] });
     }
+    if machine.version().number >= NOTES_SINCE {
+        let clock = Note::Clock { since: machine.now(), offset_ms: 1_000 };
+        all.extend([clock, Note::Backup { unix_seconds: 9 }].map(Command::Note));
+        all.extend(
+            tokens.map(|token| Command::Note(Note::Exit { name: key("n"), token, code: 3 })),
+        );
+    }
     all
 }
 

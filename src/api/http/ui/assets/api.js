@@ -1,4 +1,4 @@
-// Calls the member that served the page, in JSON, and keeps the login for this tab.
+// Calls the member that served the page, in JSON, and keeps the login while a tab is open.
 
 /** Longer than a member waits for a leader. */
 const CALL_TIMEOUT_MS = 10_000;
@@ -33,6 +33,19 @@ export class CallError extends Error {
   }
 }
 
+// A new tab asks the others for their login, so that none is stored on the disk.
+const tabs = new BroadcastChannel(location.pathname);
+tabs.onmessage = ({ data }) => {
+  const token = sessionStorage.getItem(TOKEN);
+  if (token && data.asks) tabs.postMessage({ token });
+  if (token && data.hasLeft) logOut();
+  if (!token && data.token) {
+    sessionStorage.setItem(TOKEN, data.token);
+    location.reload();
+  }
+};
+if (!sessionStorage.getItem(TOKEN)) tabs.postMessage({ asks: true });
+
 export const login = {
   isNeeded: false,
   /** Whether the member has stopped accepting an earlier login. */
@@ -58,7 +71,9 @@ export async function call(path, request, headers) {
       method: "POST",
       headers: {
         "Content-Type": "application/json",
-        ...(token && { Authorization: token }),
+        "Holdfast-Page": "true",
+        // A proxy may need `Authorization` for a password of its own.
+        ...(token && { "Grpc-Metadata-Token": token }),
         ...headers,
       },
       body: JSON.stringify(request),
@@ -116,6 +131,7 @@ export async function logIn(name, password) {
 }
 
 export function logOut() {
+  tabs.postMessage({ hasLeft: true });
   sessionStorage.removeItem(TOKEN);
   location.reload();
 }

@@ -20,8 +20,12 @@ const ENDS = {
   DETACHED: ["Key overwritten", "bad"],
 };
 
-/** @param {PastPlace} place */
+/**
+ * @param {PastPlace} place
+ * @returns {{ text: string, tone: Tone }}
+ */
 export function ending(place) {
+  if (place.exitCode) return { text: `Exit code ${place.exitCode}`, tone: "bad" };
   const [text, tone] = ENDS[place.end] ?? ["Ended", "neutral"];
   const gaveUp = !place.wasGranted && ["RELEASED", "REVOKED"].includes(place.end);
   return { text: gaveUp ? "Gave up" : text, tone };

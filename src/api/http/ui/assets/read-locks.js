@@ -17,7 +17,8 @@ const UNLIMITED = 2 ** 32 - 1;
  *   & Record<"live" | "inferred", boolean>
  *   & { asked: { by?: string, reason?: string, told?: boolean } }>} WirePlace
  * @typedef {WireClient & Partial<Record<"granted" | "asked", boolean> & Record<"ended_at_ms" | "end"
- *   | "by" | "reason" | "by_user" | "by_client" | "asked_by" | "asked_reason", string>>} WirePast
+ *   | "by" | "reason" | "by_user" | "by_client" | "asked_by" | "asked_reason"
+ *   | "ended_unix_ms", string> & { exit_code: number }>} WirePast
  * @typedef {Partial<Record<"name" | "waiting" | "holding" | "held_weight", string>
  *   & Record<"holders" | "waiters", WirePlace[]> & { holder: WirePlace }>} WireLock
  * @typedef {Partial<Record<"locks" | "contended" | "holders" | "waiters", string>>} WireTotals
@@ -59,6 +60,20 @@ export async function readLock(name) {
   const answer = /** @type {{ lock: WireLock }} */ (await read("holdfast.v1.Locks/Get", request));
   // In this order, a place that ends between the calls is in both answers, and not in neither.
   return { lock: lock(answer.lock), past: await readHistory(request) };
+}
+
+/**
+ * The locks under `prefix` that were released last, each with its last holder.
+ * @param {Bytes} prefix
+ */
+export async function readRecent(prefix) {
+  const { locks, now_ms, now_unix_ms } =
+    /** @type {{ locks?: { name: string, holder: WirePast }[], now_ms?: string, now_unix_ms?: string }} */
+    (await read("holdfast.v1.Journal/Recent", { prefix: btoa(prefix) }));
+  return (locks ?? []).map(({ name, holder }) => ({
+    name: atob(name),
+    ...pastPlace(holder, Number(now_ms ?? 0), Number(now_unix_ms)),
+  }));
 }
 
 /** @param {{ name: string }} request */
@@ -133,12 +148,15 @@ function place(wire) {
  * @param {number} nowUnixMs
  */
 function pastPlace(wire, nowMs, nowUnixMs) {
+  // In cluster time, which leaves outages out, as the timeline does.
   const endedAgoMs = nowMs - Number(wire.ended_at_ms ?? 0);
+  const endedUnixMs = Number(wire.ended_unix_ms ?? nowUnixMs - endedAgoMs);
   return {
     ...client(wire),
     wasGranted: wire.granted ?? false,
     endedAgoMs,
-    endedUnixMs: nowUnixMs - endedAgoMs,
+    endedUnixMs,
+    exitCode: wire.exit_code,
     end: wire.end ?? "UNKNOWN",
     ender: {
       by: wire.by ?? "",

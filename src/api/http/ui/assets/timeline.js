@@ -67,7 +67,7 @@ export function timeline(route, lock, past, elapsedMs, scale) {
 
   const rows = lanes.map(({ label, key, stays }) => {
     const bars = stays.flatMap((it) => drawStay(it, windowMs));
-    return h("div.lane", { key }, h("div.owner", {}, words(label)), h("div.track", {}, bars));
+    return h("div.lane", { key }, h("div.owner", {}, words(distinct(label, lanes))), h("div.track", {}, bars));
   });
   const ticks = Array.from({ length: STEPS }, (_, step) =>
     h("span", {}, `−${duration(windowMs - (step * windowMs) / STEPS)}`),
@@ -193,4 +193,21 @@ function drawStay({ client, entered, granted, ended, hasHeld, state, isLost }, w
     hasHeld && bar(ended === 0 ? "hold present" : "hold", granted, ended),
     isLost && bar("lost", ended, ended),
   ];
+}
+
+/**
+ * Shortens a long beginning that other owners share, as the Pods of a Deployment do, because a lane
+ * cuts its label at the end.
+ * @param {string} label
+ * @param {{ label: string }[]} lanes
+ */
+function distinct(label, lanes) {
+  const [letters, kept, longest] = [[...label], 4, 12];
+  const shared = lanes.map((other) => {
+    const theirs = [...other.label];
+    return letters.findIndex((letter, at) => letter !== theirs[at]);
+  });
+  const length = Math.min(...shared.filter((it) => it > longest));
+  if (length === Infinity) return label;
+  return `${letters.slice(0, kept).join("")}…${letters.slice(length - 1).join("")}`;
 }

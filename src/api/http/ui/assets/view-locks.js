@@ -4,9 +4,9 @@ import { typed } from "./bytes.js";
 import { h } from "./dom.js";
 import { Feed } from "./feed.js";
 import { count, counted } from "./format.js";
-import { badge, choices, empty, faint, figures, NONE, pager, search, table } from "./parts.js";
-import { kindBadge, lease, running } from "./places.js";
-import { readLocks } from "./read-locks.js";
+import { badge, card, choices, empty, faint, figures, NONE, pager, search, table } from "./parts.js";
+import { ending, kindBadge, lease, running, who } from "./places.js";
+import { readLocks, readRecent } from "./read-locks.js";
 import { address } from "./route.js";
 import { line, words } from "./text.js";
 
@@ -24,7 +24,7 @@ export function locksView(route, { rights }) {
   const { prefix = "", order, after } = route.options;
   const feed = new Feed(async () => {
     const page = await readLocks(typed(prefix), order === "name" ? "NAME" : "LONGEST_WAIT", after);
-    return { ...page, links: page.locks.map(link) };
+    return { ...page, links: page.locks.map(link), recent: await readRecent(typed(prefix)) };
   });
   const orders = choices("Order", route, "order", [
     ["", "Longest wait"],
@@ -45,11 +45,27 @@ export function locksView(route, { rights }) {
     h("h1", {}, "Locks, semaphores and elections"),
     totals(feed.data),
     h("section.card", {}, h("header", {}, search("Search by prefix", route), orders), list()),
+    feed.data?.recent[0] && card("Recently used", undefined, recent(feed.data.recent)),
   ];
   return { title: "Locks", feed, draw };
 }
 
-/** @param {Lock} lock */
+/** @param {Awaited<ReturnType<typeof readRecent>>} uses */
+function recent(uses) {
+  return table(
+    "Recently used",
+    [
+      { title: "Name", class: "lead prose", cell: link },
+      { title: "Last holder", class: "double", cell: who },
+      { title: "Ended", class: "double", cell: (it) => new Date(it.endedUnixMs).toLocaleString() },
+      { title: "How", class: "medium", cell: (it) => badge(ending(it).tone, ending(it).text) },
+    ],
+    uses,
+    (it) => it.name,
+  );
+}
+
+/** @param {Pick<Lock, "name">} lock */
 function link({ name }) {
   return h("a.name", { href: address("locks", name) }, line(name));
 }

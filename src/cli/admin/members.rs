@@ -1,0 +1,226 @@
+//! `member` and `move-leader`. A member is given by its name, its id or a peer URL.
+
+use clap::{Args, Subcommand};
+
+use super::keys::as_in_go;
+use super::print::{Form, header, line, list, object};
+use super::{Caller, Connected, Result};
+use crate::cli::table::aligned;
+use crate::client::endpoints::{CALL_TIMEOUT, within};
+use crate::pb::etcdserverpb::{self as pb, Member};
+use crate::pb::holdfastpb::OverviewRequest;
+use crate::pb::holdfastpb::monitor_client::MonitorClient;
+use crate::types::text::json;
+
+#[derive(Debug, Subcommand)]
+pub enum Action {
+    /// List the members
+    List(Connected<Form>),
+    /// Announce a new member, which you start afterwards
+    Add(Connected<Add>),
+    /// Remove a member for good
+    Remove(Connected<Named>),
+    /// Let a stopped member return with an empty data directory and its usual settings
+    Replace(Connected<Named>),
+    /// Give a learner its vote
+    Promote(Connected<Named>),
+    /// Change the peer URLs of a member
+    Update(Connected<Placed>),
+}
+
+#[derive(Debug, Args)]
+pub struct Named {
+    /// The name, id or peer URL of the member
+    member: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Placed {
+    /// The name of the member
+    member: String,
+    /// The URLs at which the other members reach it, comma-separated
+    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
+    peer_urls: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_args = as_in_go)]
+pub struct Add {
+    #[command(flatten)]
+    placed: Placed,
+    /// Without a vote, until `member promote`
+    #[arg(long)]
+    learner: bool,
+}
+
+pub(super) async fn run(action: Action) -> Result {
+    match action {
+        Action::List(command) => print_list(command).await,
+        Action::Add(command) => add(command).await,
+        Action::Replace(command) => replace(command).await,
+        Action::Remove(command) => {
+            let (Named { member }, mut caller) = command.open().await?;
+            let id = find(&mut caller, &member).await?.id;
+            caller.change("Cluster/MemberRemove", pb::MemberRemoveRequest { id }).await?;
+            line(format!("Member {id:x} removed"))
+        }
+        Action::Promote(command) => {
+            let (Named { member }, mut caller) = command.open().await?;
+            let id = find(&mut caller, &member).await?.id;
+            caller.change("Cluster/MemberPromote", pb::MemberPromoteRequest { id }).await?;
+            line(format!("Member {id:x} promoted"))
+        }
+        Action::Update(command) => {
+            let (Placed { member, peer_urls }, mut caller) = command.open().await?;
+            let id = find(&mut caller, &member).await?.id;
+            // It may be repeated, so it can also go to a member that has moved and has no leader.
+            caller
+                .read::<()>(
+                    "Cluster/MemberUpdate",
+                    pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls },
+                )
+                .await?;
+            line(format!("Member {id:x} updated"))
+        }
+    }
+}
+
+async fn all(caller: &mut Caller) -> Result<pb::MemberListResponse> {
+    caller.read("Cluster/MemberList", pb::MemberListRequest::default()).await
+}
+
+async fn find(caller: &mut Caller, given: &str) -> Result<Member> {
+    let (members, id) = (all(caller).await?.members, u64::from_str_radix(given, 16));
+    let is_meant = |it: &&Member| {
+        id == Ok(it.id)
+            || !given.is_empty() && it.name == given
+            || it.peer_ur_ls.iter().any(|url| url == given)
+    };
+    let problem = match Vec::from_iter(members.iter().filter(is_meant))[..] {
+        [member] => return Ok(member.clone()),
+        [] => "no member is",
+        _ => "several members are",
+    };
+    let known = members.iter().map(|it| {
+        format!("{:x} ({})", it.id, if it.name.is_empty() { "not started yet" } else { &it.name })
+    });
+    Err(format!("{problem} called {given:?}; there are {}", Vec::from_iter(known).join(", "))
+        .into())
+}
+
+async fn print_list(command: Connected<Form>) -> Result {
+    let (form, mut caller) = command.open().await?;
+    let answer = all(&mut caller).await?;
+    let mut rows = answer.members.iter().map(|it| {
+        let state = if it.name.is_empty() { "unstarted" } else { "started" };
+        vec![
+            format!("{:x}", it.id),
+            state.to_owned(),
+            it.name.clone(),
+            it.peer_ur_ls.join(","),
+            it.client_ur_ls.join(","),
+            it.is_learner.to_string(),
+        ]
+    });
+    if form.is_json() {
+        let members = answer.members.iter().map(|it| {
+            object(&[
+                ("ID", &it.id),
+                ("name", &json(&it.name)),
+                ("peerURLs", &json(&it.peer_ur_ls)),
+                ("clientURLs", &json(&it.client_ur_ls)),
+                ("isLearner", &it.is_learner),
+            ])
+        });
+        line(object(&[("header", &header(answer.header)), ("members", &list(members))]))
+    } else if form.is_table() {
+        line(
+            aligned(
+                &["ID", "STATUS", "NAME", "PEER URLS", "CLIENT URLS", "LEARNER"],
+                rows.collect(),
+            )
+            .trim_end(),
+        )
+    } else {
+        rows.try_for_each(|row| line(row.join(", ")))
+    }
+}
+
+async fn add(command: Connected<Add>) -> Result {
+    let (Add { placed: Placed { member: name, peer_urls }, learner }, mut caller) =
+        command.open().await?;
+    if all(&mut caller).await?.members.iter().any(|member| member.name == name) {
+        return Err(format!(
+            "{name:?} is a member already; if it has lost its data, use `holdfast member replace`"
+        )
+        .into());
+    }
+    let request = pb::MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: learner };
+    let answer: pb::MemberAddResponse = caller.write("Cluster/MemberAdd", request, &[]).await?;
+    let id = answer.member.unwrap_or_default().id;
+    let listed = answer.members.iter().flat_map(|member| {
+        let name = if member.id == id { &name } else { &member.name };
+        member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
+    });
+    line(format!(
+        "Member {id:x} added. Start it with its folder from `holdfast init`, or else with these variables:\n\n\
+         ETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\nETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\n\
+         ETCD_INITIAL_CLUSTER_STATE=\"existing\"",
+        Vec::from_iter(listed).join(","),
+        peer_urls.join(","),
+    ))
+}
+
+async fn replace(command: Connected<Named>) -> Result {
+    let (Named { member: given }, mut caller) = command.open().await?;
+    caller.find_member().await?;
+    let Member { id, peer_ur_ls, is_learner, .. } = find(&mut caller, &given).await?;
+    // etcd has no such call.
+    let overview = within(
+        CALL_TIMEOUT,
+        MonitorClient::new(caller.endpoints.channel()).overview(OverviewRequest {}),
+    )
+    .await;
+    let mut seen = overview.into_iter().flat_map(|it| it.into_inner().members);
+    if seen.any(|it| it.id == id && it.report.is_some_and(|report| report.leader_id != 0)) {
+        return Err(
+            format!("{given} is running and takes part in the cluster; stop it first").into()
+        );
+    }
+    let rest = format!("holdfast member add {given} --peer-urls {}", peer_ur_ls.join(","));
+    let replaced = async {
+        caller.change("Cluster/MemberRemove", pb::MemberRemoveRequest { id }).await?;
+        caller.change("Cluster/MemberAdd", pb::MemberAddRequest { peer_ur_ls, is_learner }).await
+    };
+    replaced.await.map_err(|error| {
+        format!("{}; if `holdfast member list` no longer has it, finish with `{rest}`", error.0)
+    })?;
+    line(format!(
+        "Member {given} replaced. Start it with an empty data directory and its usual settings."
+    ))
+}
+
+/// Only the leader accepts this call, and it need not be among the endpoints.
+pub(super) async fn move_leader(command: Connected<Named>) -> Result {
+    let options = command.cluster.clone();
+    let (Named { member }, mut caller) = command.open().await?;
+    let request = pb::MoveLeaderRequest { target_id: find(&mut caller, &member).await?.id };
+    caller.find_member().await?;
+    let status: pb::StatusResponse = caller.read("Maintenance/Status", ()).await?;
+    let leader = all(&mut caller).await?.members.into_iter().filter(|it| it.id == status.leader);
+    let mut moved = Ok(());
+    for url in options.endpoints().into_iter().chain(leader.flat_map(|it| it.client_ur_ls)) {
+        caller.endpoints = options.open_only(&[url])?;
+        moved = match caller.endpoints.probe().await {
+            Ok(()) => caller.change("Maintenance/MoveLeader", request).await,
+            Err(_) => Err("the leader is out of reach; add it to --endpoints".to_owned().into()),
+        };
+        if !moved
+            .as_ref()
+            .is_err_and(|error| error.0.ends_with("not leader") || error.0.ends_with("--endpoints"))
+        {
+            break;
+        }
+    }
+    moved.and_then(|()| line(format!("Leadership transferred to {member}")))
+}

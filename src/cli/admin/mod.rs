@@ -1,0 +1,119 @@
+//! The commands that take etcdctl's everyday arguments: [`keys`], [`watch`], [`members`], [`accounts`] and [`upkeep`].
+//!
+//! Each is a few calls of etcd's API through a [`Caller`].
+
+mod accounts;
+mod caller;
+mod keys;
+mod members;
+mod print;
+mod upkeep;
+mod watch;
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+
+use self::caller::Caller;
+use super::cluster::ClusterOptions;
+use super::notice;
+use crate::client::ClientError;
+
+/// The exit code of etcdctl for wrong arguments.
+const EXIT_ARGUMENTS: u8 = 128;
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Set the value of a key
+    Put(Connected<keys::Put>),
+    /// Print keys and their values
+    Get(Connected<keys::Get>),
+    /// Delete keys
+    Del(Connected<keys::Del>),
+    /// Print the changes of keys as they happen
+    Watch(Connected<watch::Watch>),
+    /// Grant, renew, list and revoke leases
+    #[command(subcommand)]
+    Lease(upkeep::Lease),
+    /// List, add, replace and remove members
+    #[command(subcommand)]
+    Member(members::Action),
+    /// Make another member the leader
+    MoveLeader(Connected<members::Named>),
+    /// Manage users
+    #[command(subcommand)]
+    User(accounts::User),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(accounts::Role),
+    /// Turn authentication on or off
+    #[command(subcommand)]
+    Auth(accounts::Auth),
+    /// List and clear alarms
+    #[command(subcommand)]
+    Alarm(upkeep::Alarm),
+    /// Drop the history of keys before a revision
+    #[command(alias = "compaction")]
+    Compact(Connected<upkeep::Compact>),
+}
+
+// The arguments of a command, and those of its connection.
+#[derive(Debug, Args)]
+pub struct Connected<T: Args> {
+    #[command(flatten)]
+    own: T,
+    #[command(flatten, next_help_heading = "Connection")]
+    cluster: Box<ClusterOptions>,
+}
+
+#[derive(Debug, Args)]
+pub struct Nothing {}
+
+impl<T: Args> Connected<T> {
+    async fn open(self) -> Result<(T, Caller)> {
+        Ok((self.own, Caller::open(&self.cluster).await?))
+    }
+}
+
+/// A message, and the exit code.
+struct Error(String, u8);
+
+type Result<T = ()> = std::result::Result<T, Error>;
+
+impl From<String> for Error {
+    fn from(text: String) -> Error {
+        Error(text, 1)
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Error {
+        error.to_string().into()
+    }
+}
+
+fn wrong(text: &str) -> Error {
+    Error(text.to_owned(), EXIT_ARGUMENTS)
+}
+
+pub async fn run(command: Command) -> ExitCode {
+    let done = match command {
+        Command::Put(it) => keys::put(it).await,
+        Command::Get(it) => keys::get(it).await,
+        Command::Del(it) => keys::del(it).await,
+        Command::Watch(it) => watch::run(it).await,
+        Command::Lease(it) => upkeep::lease(it).await,
+        Command::Member(it) => members::run(it).await,
+        Command::MoveLeader(it) => members::move_leader(it).await,
+        Command::User(it) => accounts::user(it).await,
+        Command::Role(it) => accounts::role(it).await,
+        Command::Auth(it) => accounts::auth(it).await,
+        Command::Alarm(it) => upkeep::alarm(it).await,
+        Command::Compact(it) => upkeep::compact(it).await,
+    };
+    let Err(Error(text, code)) = done else { return ExitCode::SUCCESS };
+    if !text.is_empty() {
+        notice::print(text);
+    }
+    code.into()
+}

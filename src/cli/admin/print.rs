@@ -1,0 +1,100 @@
+//! Prints answers as etcdctl does. On a terminal, control characters in them are escaped.
+
+use std::io::{self, IsTerminal, Write};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+
+use super::{Error, Result};
+use crate::pb::etcdserverpb::ResponseHeader;
+use crate::pb::mvccpb::KeyValue;
+use crate::types::text::printable;
+
+/// What a shell reports for a process that SIGPIPE has ended.
+const EXIT_CLOSED_PIPE: u8 = 141;
+
+#[derive(Debug, Args)]
+pub struct Form {
+    /// Output format
+    #[arg(short, long, env = "ETCDCTL_WRITE_OUT", default_value = "simple", value_parser = ["simple", "table", "json"])]
+    write_out: String,
+    /// Print keys and values in hexadecimal
+    #[arg(long)]
+    hex: bool,
+}
+
+impl Form {
+    pub(super) fn is_json(&self) -> bool {
+        self.write_out == "json"
+    }
+
+    pub(super) fn is_table(&self) -> bool {
+        self.write_out == "table"
+    }
+
+    pub(super) fn bytes(&self, bytes: &[u8]) -> Result {
+        if self.hex {
+            line(String::from_iter(bytes.iter().map(|byte| format!("\\x{byte:02x}"))))
+        } else {
+            line(bytes)
+        }
+    }
+
+    pub(super) fn pair(&self, pair: &KeyValue) -> Result {
+        self.bytes(&pair.key)?;
+        self.bytes(&pair.value)
+    }
+}
+
+pub(super) fn line(bytes: impl AsRef<[u8]>) -> Result {
+    let mut out = io::stdout();
+    let written = if out.is_terminal() {
+        String::from_utf8_lossy(bytes.as_ref())
+            .split('\n')
+            .try_for_each(|line| writeln!(out, "{}", printable(line)))
+    } else {
+        out.write_all(&[bytes.as_ref(), b"\n"].concat())
+    };
+    written.map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Error(String::new(), EXIT_CLOSED_PIPE),
+        _ => format!("standard output: {error}").into(),
+    })
+}
+
+/// A JSON object in the given order and without empty fields, as Go writes etcd's messages.
+pub(super) fn object(fields: &[(&str, &dyn ToString)]) -> String {
+    let fields = fields.iter().map(|(name, value)| (name, value.to_string()));
+    let fields =
+        fields.filter(|(_, value)| !["", "0", "false", "[]", "\"\""].contains(&value.as_str()));
+    format!(
+        "{{{}}}",
+        Vec::from_iter(fields.map(|(name, value)| format!("\"{name}\":{value}"))).join(",")
+    )
+}
+
+pub(super) fn list(items: impl Iterator<Item = String>) -> String {
+    format!("[{}]", Vec::from_iter(items).join(","))
+}
+
+pub(super) fn header(header: Option<ResponseHeader>) -> String {
+    let ResponseHeader { cluster_id, member_id, revision, raft_term } = header.unwrap_or_default();
+    object(&[
+        ("cluster_id", &cluster_id),
+        ("member_id", &member_id),
+        ("revision", &revision),
+        ("raft_term", &raft_term),
+    ])
+}
+
+pub(super) fn pair(pair: &KeyValue) -> String {
+    let base64 = |bytes| format!("\"{}\"", STANDARD.encode(bytes));
+    object(&[
+        ("key", &base64(&pair.key)),
+        ("create_revision", &pair.create_revision),
+        ("mod_revision", &pair.mod_revision),
+        ("version", &pair.version),
+        ("value", &base64(&pair.value)),
+        ("lease", &pair.lease),
+    ])
+}

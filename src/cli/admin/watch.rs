@@ -1,0 +1,160 @@
+//! `watch`: prints each change once and in order, also across a change of member.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+use clap::Args;
+use futures::{StreamExt, stream};
+use tonic::Status;
+
+use super::keys::{MAX_ANSWER_BYTES, Span, as_in_go};
+use super::print::{self, Form, header, line, list, object};
+use super::{Caller, Connected, Error, Result};
+use crate::cli::outage;
+use crate::client::endpoints::{CALL_TIMEOUT, is_retryable, within};
+use crate::client::{ClientError, RETRY_PAUSE};
+use crate::pb::WatchResponse;
+use crate::pb::etcdserverpb::watch_client::WatchClient;
+use crate::pb::etcdserverpb::watch_request::RequestUnion;
+use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use crate::pb::mvccpb::Event;
+
+/// The exit code of etcdctl when the cluster ends a watch.
+const EXIT_CANCELLED: u8 = 5;
+/// A member sends a heartbeat after 2 s. This applies from the first one on, because etcd sends none.
+const MAX_SILENCE: Duration = Duration::from_secs(7);
+
+#[derive(Debug, Args)]
+#[command(mut_args = as_in_go, after_help = "It waits out an outage, unless --command-timeout is given.\n\nExample:\n  holdfast watch config/ --prefix")]
+pub struct Watch {
+    #[command(flatten)]
+    span: Span,
+    /// Begin at this revision
+    #[arg(long, value_name = "REVISION")]
+    rev: Option<i64>,
+    /// Also print what each key had before
+    #[arg(long)]
+    prev_kv: bool,
+    #[command(flatten)]
+    form: Form,
+    /// Run this for each change, with ETCD_WATCH_KEY, ETCD_WATCH_VALUE, ETCD_WATCH_EVENT_TYPE and ETCD_WATCH_REVISION
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+pub(super) async fn run(command: Connected<Watch>) -> Result {
+    let limit = command.cluster.command_timeout.unwrap_or(Duration::MAX);
+    let (watch, mut caller) = command.open().await?;
+    let ((key, range_end), start_revision) = (watch.span.range()?, watch.rev.unwrap_or(0));
+    let mut wanted = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        prev_kv: watch.prev_kv,
+        progress_notify: true,
+        ..Default::default()
+    };
+    caller.find_member().await?;
+    caller.endpoints = caller.endpoints.with_timeout(limit);
+    loop {
+        let mut probed = caller.endpoints.clone();
+        let attempt = async {
+            caller.find_member().await?;
+            watch.follow(&caller, &mut wanted).await
+        };
+        match outage::beside(&mut probed, attempt).await?.transpose()? {
+            Some(status) if !is_retryable(&status) => {
+                return Err(ClientError::Refused(status).into());
+            }
+            Some(_) => _ = caller.endpoints.rotate(),
+            None => caller.endpoints = probed,
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+impl Watch {
+    /// Prints one stream, and advances `wanted`. Returns why it has ended.
+    async fn follow(&self, caller: &Caller, wanted: &mut WatchCreateRequest) -> Result<Status> {
+        let create =
+            WatchRequest { request_union: Some(RequestUnion::CreateRequest(wanted.clone())) };
+        let mut request = caller.request(stream::iter([create]).chain(stream::pending()));
+        request.metadata_mut().insert("holdfast-heartbeat", "true".parse().expect("it is text"));
+        let mut client = WatchClient::new(caller.endpoints.channel())
+            .max_decoding_message_size(MAX_ANSWER_BYTES);
+        let mut answers = match within(CALL_TIMEOUT, client.watch(request)).await {
+            Ok(answers) => answers.into_inner(),
+            Err(status) => return Ok(status),
+        };
+        let mut silence = Duration::MAX;
+        loop {
+            let answer = match within(silence, answers.message()).await {
+                Ok(Some(answer)) => answer,
+                Ok(None) => return Ok(Status::unavailable("the member has ended the watch")),
+                Err(status) => return Ok(status),
+            };
+            if answer.canceled {
+                let reason = match answer.compact_revision {
+                    0 => answer.cancel_reason,
+                    revision => format!(
+                        "the required revision has been compacted; the oldest is {revision}"
+                    ),
+                };
+                return Err(Error(format!("the watch was cancelled: {reason}"), EXIT_CANCELLED));
+            }
+            match (answer.events.last().and_then(|event| event.kv.as_ref()), answer.header) {
+                (Some(last), _) => {
+                    wanted.start_revision = last.mod_revision + 1;
+                    self.print(&answer)?;
+                }
+                (None, Some(_)) if answer.created && wanted.start_revision != 0 => {}
+                (None, Some(now)) => {
+                    wanted.start_revision = wanted.start_revision.max(now.revision + 1)
+                }
+                (None, None) => silence = MAX_SILENCE,
+            }
+        }
+    }
+
+    fn print(&self, answer: &WatchResponse) -> Result {
+        if self.form.is_json() {
+            let json = |event: &Event| {
+                let [pair, previous] = [&event.kv, &event.prev_kv]
+                    .map(|it| it.as_ref().map(print::pair).unwrap_or_default());
+                object(&[("type", &event.r#type), ("kv", &pair), ("prev_kv", &previous)])
+            };
+            let (head, events) = (header(answer.header), list(answer.events.iter().map(json)));
+            line(format!(
+                r#"{{"Header":{head},"Events":{events},"CompactRevision":0,"Canceled":false,"Created":false}}"#
+            ))?;
+        } else {
+            for event in &answer.events {
+                line(event.r#type().as_str_name())?;
+                event.prev_kv.iter().chain(&event.kv).try_for_each(|pair| self.form.pair(pair))?;
+            }
+        }
+        answer.events.iter().try_for_each(|event| self.run_command(event))
+    }
+
+    fn run_command(&self, event: &Event) -> Result {
+        let ([program, arguments @ ..], Some(pair)) = (&self.command[..], &event.kv) else {
+            return Ok(());
+        };
+        let mut command = std::process::Command::new(program);
+        command.args(arguments).env("ETCD_WATCH_REVISION", pair.mod_revision.to_string());
+        // etcdctl quotes these.
+        for (name, text) in [
+            ("EVENT_TYPE", event.r#type().as_str_name().as_bytes()),
+            ("KEY", &pair.key),
+            ("VALUE", &pair.value),
+        ] {
+            command.env(format!("ETCD_WATCH_{name}"), format!("{:?}", OsStr::from_bytes(text)));
+        }
+        match command.status() {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(format!("{}: {status}", program.display()).into()),
+            Err(error) => Err(format!("{}: {error}", program.display()).into()),
+        }
+    }
+}

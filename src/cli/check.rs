@@ -1,0 +1,48 @@
+//! `check`: names the faults of a member's settings, files and certificates, and starts nothing.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::config::ServerArgs;
+use crate::server::check::faults;
+use crate::types::text::printable;
+
+const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
+
+/// The command line of `check`.
+#[derive(Debug, Clone, Args)]
+#[command(
+    mut_args = |flag| flag.hide(true),
+    override_usage = "holdfast check [FLAGS OF A SERVER]",
+    after_help = "Run it as the member's user, with its flags and variables. The member may be running.\n\n\
+                  Example:\n  holdfast check --config-file cluster/a/holdfast.yaml\n\n\
+                  Exit codes: 0 no fault, 1 faults, 2 wrong usage."
+)]
+pub struct Options {
+    #[command(flatten)]
+    member: Box<ServerArgs>,
+}
+
+pub async fn run(options: Options) -> ExitCode {
+    let (config, errors) = options.member.check_all();
+    let (mut found, mut warnings) =
+        (Vec::from_iter(errors.iter().map(ToString::to_string)), Vec::new());
+    if let Some(mut config) = config {
+        if config.unmatched_cluster.is_some() {
+            config.match_own_urls(RESOLUTION_WAIT).await;
+        }
+        found.extend(faults(&config));
+        warnings = config.warnings;
+    }
+    let lines =
+        warnings.iter().map(|it| ("warning", it)).chain(found.iter().map(|it| ("fault", it)));
+    let mut text =
+        String::from_iter(lines.map(|(kind, line)| format!("{kind}: {}\n", printable(line))));
+    text.extend(found.is_empty().then_some("no fault found\n"));
+    // A closed output is not an error, because the exit code contains the result.
+    _ = io::stdout().write_all(text.as_bytes());
+    if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,66 @@
+//! The faults of a member's files that can be found without starting it.
+
+use std::fmt::Display;
+
+use super::{ServerError, prepare};
+use crate::config::Config;
+use crate::node::{DataDir, Jwt};
+use crate::telemetry::LogOutput;
+use crate::tls::{ServerTls, Side};
+use crate::vfs::OsVfs;
+
+/// The TLS of the client port and of the peer port, unless the member generates its certificate.
+pub(super) fn sides(config: &Config) -> [Option<Side>; 2] {
+    let tls = &config.tls;
+    let is_generated = |it: &ServerTls| tls.self_signed.iter().any(|own| own.files == it.identity);
+    [
+        Side {
+            incoming: tls.clients.clone(),
+            outgoing: None,
+            urls: config.advertise_client_urls.clone(),
+        },
+        Side {
+            incoming: tls.peers.clone(),
+            outgoing: tls.outgoing.clone(),
+            urls: config.initial_advertise_peer_urls.clone(),
+        },
+    ]
+    .map(|side| (!side.incoming.as_ref().is_some_and(is_generated)).then_some(side))
+}
+
+/// One line for each fault. This changes nothing, so the member may be running.
+pub(crate) fn faults(config: &Config) -> Vec<String> {
+    let mut faults = Vec::from_iter(sides(config).iter().flatten().flat_map(Side::faults));
+    let mut add = |fault: &dyn Display| faults.push(fault.to_string());
+    _ = prepare::check_access(&config.data_dir).inspect_err(|it| add(it));
+    config.jwt.as_ref().and_then(|jwt| Jwt::load(jwt).err()).inspect(|it| add(it));
+    match DataDir::identity(&OsVfs, &config.data_dir) {
+        Err(error) => add(&error),
+        Ok(Some(stored)) if stored.name != config.name && config.initial_cluster.len() > 1 => {
+            add(&format_args!(
+                "data dir {} belongs to member {:?}: correct --name or --data-dir",
+                config.data_dir.display(),
+                stored.name
+            ))
+        }
+        Ok(Some(_)) => {}
+        Ok(None) => {
+            config.bootstrap_error.as_ref().inspect(|it| add(it));
+            if let Some((file, wanted)) = prepare::etcd_file(config) {
+                add(&ServerError::EtcdData { file, wanted });
+            }
+        }
+    }
+    for output in &config.log.outputs {
+        if let LogOutput::File(file) = output
+            && (prepare::check_access(&file.with_file_name(".")).is_err() && !file.exists()
+                || !file.with_file_name(".").is_dir())
+        {
+            add(&format_args!(
+                "log file {}: its folder is missing or not writable",
+                file.display()
+            ));
+        }
+    }
+    faults
+}
