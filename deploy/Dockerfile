@@ -4,7 +4,7 @@
 #
 # Where no registry can be reached, deploy/Dockerfile.binary makes the same image from a binary that
 # deploy/build-static built.
-FROM rust:1-bookworm AS build
+FROM rust:1.90-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN deploy/build-static && mkdir -p /image && cp --recursive target/static/. /image/
@@ -15,6 +15,9 @@ COPY --from=build /image/holdfast /usr/local/bin/holdfast
 COPY --from=build /image/bin/ /usr/local/bin/
 # A new named volume inherits the owner of the image's directory at its mount point.
 COPY --from=build --chown=65532:65532 /image/data /var/lib/holdfast
+COPY --from=build --chown=65532:65532 /image/data /tmp
+# The public authorities, for commands and discovery.
+COPY --from=build /image/ca-certificates.crt /etc/ssl/certs/
 USER 65532:65532
 # The default location of the data, also when a configuration file replaces these variables.
 WORKDIR /var/lib/holdfast
@@ -25,4 +28,5 @@ ENV ETCD_DATA_DIR=/var/lib/holdfast \
     ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380
 VOLUME /var/lib/holdfast
 EXPOSE 2379 2380
+HEALTHCHECK --interval=10s --timeout=6s --start-period=10s CMD ["/usr/local/bin/holdfast", "health"]
 ENTRYPOINT ["/usr/local/bin/holdfast"]

@@ -2,7 +2,7 @@
 # 127.0.0.1:2379, :22379 and :32379.
 #
 #   docker-compose --file deploy/docker-compose.yml up --detach --build
-#   etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 endpoint health
+#   holdfast status
 #
 # The image is built from source. Where no registry can be reached, build it from a binary instead:
 #
@@ -21,6 +21,8 @@ x-member: &member
     dockerfile: ${HOLDFAST_DOCKERFILE:-deploy/Dockerfile}
   restart: unless-stopped
   read_only: true
+  # For snapshots that pass through a pipe.
+  tmpfs: ["/tmp:uid=65532"]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   # All data are in memory: three times the quota (2 GiB by default).

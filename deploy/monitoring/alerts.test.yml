@@ -22,8 +22,8 @@ tests:
       - {series: 'etcd_server_has_leader{job="holdfast", instance="a"}', values: 1x70}
       - {series: 'etcd_server_has_leader{job="holdfast", instance="b"}', values: 0x70}
       - {series: 'etcd_server_has_leader{job="etcd", instance="e"}', values: 0x70}
-      - {series: 'holdfast_lock_oldest_wait_seconds{job="holdfast", instance="a"}', values: 0x70}
-      - {series: 'holdfast_lock_oldest_wait_seconds{job="holdfast", instance="b"}', values: 5000x70}
+      - {series: 'holdfast_lock_oldest_blocked_seconds{job="holdfast", instance="a"}', values: 0x70}
+      - {series: 'holdfast_lock_oldest_blocked_seconds{job="holdfast", instance="b"}', values: 5000x70}
       - {series: 'etcd_server_proposals_applied_total{job="holdfast", instance="a"}', values: 0+1000x70}
       - {series: 'etcd_server_proposals_applied_total{job="holdfast", instance="b"}', values: 0x70}
       - {series: 'etcd_server_leader_changes_seen_total{job="holdfast", instance="a"}', values: 0+1x70}
@@ -39,6 +39,7 @@ tests:
       - {series: 'holdfast_disk_stalled{job="holdfast", instance="b"}', values: 1x70}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="0.128"}', values: 0+90x70}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="+Inf"}', values: 0+99x70}
+      - {series: 'holdfast_tls_files_refused{job="holdfast", instance="b"}', values: 1x70}
       - {series: 'holdfast_backup_age_seconds{job="holdfast", instance="a"}', values: 100000x70}
       - {series: 'holdfast_certificate_expiry_timestamp_seconds{job="holdfast", instance="a"}', values: 86400x70}
       - {series: 'holdfast_certificate_expires_soon{job="holdfast", instance="a"}', values: 1x70}
@@ -63,3 +64,4 @@ tests:
           - {value: 1, labels: '{alertname="HoldfastDiskSlow", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastNoRecentBackup"}'}
           - {value: 1, labels: '{alertname="HoldfastCertificateExpiresSoon", instance="a"}'}
+          - {value: 1, labels: '{alertname="HoldfastCertificateRefused", instance="b"}'}

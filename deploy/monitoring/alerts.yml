@@ -92,19 +92,17 @@ groups:
           summary: A holder lost its lock ({{ $labels.cause }}). The log of {{ $labels.job }} names both.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
-      # Standbys of an election wait without end. List the prefix of their names in
-      # --holdfast-metrics-lock-prefixes, and exclude it here with {prefix!="..."}.
+      # Standbys of an election do not count. Nor do members before 0.4.0, which lack this metric.
       - alert: HoldfastLockStuck
         expr: |
           max by (job, namespace, prefix) (
-            holdfast_lock_oldest_wait_seconds and on (job, namespace, instance) etcd_server_has_leader == 1
+            holdfast_lock_oldest_blocked_seconds and on (job, namespace, instance) etcd_server_has_leader == 1
           ) > 900
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: >-
-            A client of {{ $labels.job }} has waited {{ humanizeDuration $value }} for a lock. Its holder may hang,
-            unless the client is the standby of an election.
+            A client of {{ $labels.job }} has waited {{ humanizeDuration $value }} for a lock. Its holder may hang.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
       - alert: HoldfastStaleWriter
@@ -166,9 +164,9 @@ groups:
           summary: One in a hundred syncs of member {{ $labels.instance }} takes {{ humanizeDuration $value }} or more.
           runbook: docs/recovery.md#stalled-disk
 
-      # The age is infinite if there has never been a backup. The newest may be recorded by a member that is down.
+      # The age is infinite if there has never been a backup. Members before 0.4.0 have only the second metric.
       - alert: HoldfastNoRecentBackup
-        expr: min by (job, namespace) (holdfast_backup_age_seconds) > 25 * 3600
+        expr: min by (job, namespace) (holdfast_cluster_backup_age_seconds or holdfast_backup_age_seconds) > 25 * 3600
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -190,4 +188,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.file }} of member {{ $labels.instance }} has expired. New connections fail."
+          runbook: docs/recovery.md#expired-certificates
+
+      - alert: HoldfastCertificateRefused
+        expr: holdfast_tls_files_refused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} does not use its new TLS files. It may fail at its next start.
           runbook: docs/recovery.md#expired-certificates

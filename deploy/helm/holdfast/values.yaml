@@ -11,7 +11,8 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# 1, 3, 5 or 7. Fixed at installation.
+# 1, 3, 5 or 7. It can grow: docs/operate/kubernetes.md. Never lower it. The chart refuses that, but cannot under tools
+# that run `helm template`, such as Argo CD.
 members: 3
 
 # The limit for keys, values and their history. Members keep all of it in memory.
@@ -52,6 +53,13 @@ tls:
     # use as a client.
     requireCertificate: false
 
+# A new cluster requires a login from its first request on. Backups and commands in the Pods log in as root.
+auth:
+  enabled: false
+  # A Secret with root's `password`, and its bcrypt `hash`. By default the chart makes NAME-root with a random password,
+  # and keeps it. With Argo CD, use a Secret of your own.
+  secretName: ""
+
 # Only members reach the peer port, if the network plugin enforces policies.
 networkPolicy:
   enabled: true
@@ -89,6 +97,12 @@ restore:
 
 # Further settings of the members, by variable: {ETCD_AUTO_COMPACTION_RETENTION: 1h}.
 env: {}
+
+# Leaves the ids of user and group to the platform, as OpenShift requires.
+anyUser: false
+# Further volumes of the members, as in a Pod and in a container.
+extraVolumes: []
+extraVolumeMounts: []
 
 podAnnotations: {}
 podLabels: {}

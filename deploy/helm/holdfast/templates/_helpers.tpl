@@ -76,6 +76,12 @@ http{{ if .Values.tls.clients.secretName }}s{{ end }}
 # Answers from the start, so a member that loads its data or waits for the others is not restarted.
 - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
 - {name: ETCD_QUOTA_BACKEND_BYTES, value: "{{ mul (include "holdfast.mebibytes" .Values.quota) 1048576 }}"}
+{{- if (.Values.auth).enabled }}
+- name: HOLDFAST_ROOT_PASSWORD_HASH
+  valueFrom:
+    secretKeyRef: {name: {{ include "holdfast.rootSecret" . }}, key: hash}
+{{ include "holdfast.rootEnv" . }}
+{{- end }}
 {{- if .Values.tls.peers.enabled }}
 - {name: ETCD_PEER_CERT_FILE, value: /etc/holdfast/peers/tls.crt}
 - {name: ETCD_PEER_KEY_FILE, value: /etc/holdfast/peers/tls.key}
@@ -94,6 +100,17 @@ http{{ if .Values.tls.clients.secretName }}s{{ end }}
 {{- end }}
 {{- end }}
 
+{{- define "holdfast.rootSecret" -}}
+{{ .Values.auth.secretName | default (printf "%s-root" (include "holdfast.name" .)) | quote }}
+{{- end }}
+
+{{- define "holdfast.rootEnv" -}}
+- {name: ETCDCTL_USER, value: root}
+- name: ETCDCTL_PASSWORD
+  valueFrom:
+    secretKeyRef: {name: {{ include "holdfast.rootSecret" . }}, key: password}
+{{- end }}
+
 {{- define "holdfast.commandTlsEnv" -}}
 - {name: ETCDCTL_CACERT, value: /etc/holdfast/clients/ca.crt}
 {{- if .Values.tls.clients.requireCertificate }}
@@ -108,9 +125,11 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
+  {{- if not .Values.anyUser }}
   runAsUser: 65532
   runAsGroup: 65532
   fsGroup: 65532
+  {{- end }}
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
@@ -159,6 +178,8 @@ resources:
 {{- define "holdfast.backupJob" -}}
 {{- $name := include "holdfast.name" . -}}
 backoffLimit: 6
+# A Pod that is never scheduled must not hold back all later backups.
+activeDeadlineSeconds: 7200
 template:
   metadata:
     labels: {app: {{ $name }}-backup}
@@ -173,6 +194,9 @@ template:
           - {name: ETCDCTL_ENDPOINTS, value: "{{ include "holdfast.clientScheme" . }}://{{ $name }}:2379"}
           {{- if .Values.tls.clients.secretName }}
           {{- include "holdfast.commandTlsEnv" . | nindent 10 }}
+          {{- end }}
+          {{- if and (.Values.auth).enabled (not .Values.backup.userSecretName) }}
+          {{- include "holdfast.rootEnv" . | nindent 10 }}
           {{- end }}
           {{- with .Values.backup.userSecretName }}
           - name: ETCDCTL_USER

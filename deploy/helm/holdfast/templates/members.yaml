@@ -70,6 +70,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
             - {name: restore, mountPath: /restore}
+            - {name: tmp, mountPath: /tmp}
       {{- end }}
       containers:
         - name: holdfast
@@ -102,8 +103,15 @@ spec:
             {{- if .Values.tls.clients.secretName }}
             - {name: clients, mountPath: /etc/holdfast/clients, readOnly: true}
             {{- end }}
-      {{- if or .Values.tls.peers.enabled .Values.tls.clients.secretName .Values.restore.enabled }}
+            - {name: tmp, mountPath: /tmp}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        - {name: tmp, emptyDir: {}}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- /* 288 is the mode 0440. */}}
         {{- if .Values.tls.peers.enabled }}
         - name: peers
@@ -116,9 +124,10 @@ spec:
         {{- if .Values.restore.enabled }}
         - {name: restore, emptyDir: {}}
         {{- end }}
-      {{- end }}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         {{- include "holdfast.claimSpec" .Values.storage | nindent 8 }}

@@ -30,6 +30,10 @@
 {{- fail "tls.clients.requireCertificate needs tls.clients.secretName" }}
 {{- end }}
 
+{{- if and (.Values.auth).secretName (not (.Values.auth).enabled) }}
+{{- fail "auth.secretName is set, but auth.enabled is false" }}
+{{- end }}
+
 {{- $seen := dict }}
 {{- range include "holdfast.memberEnv" . | fromYamlArray }}
 {{- if hasKey $seen .name }}
@@ -47,8 +51,8 @@
 {{- if and $installed (not .Values.restore.enabled) }}
 {{- range $installed.spec.template.spec.containers }}
 {{- range .env }}
-{{- if and (eq .name "ETCD_INITIAL_CLUSTER") (ne .value (include "holdfast.initialCluster" $)) }}
-{{- fail (printf "members and tls.peers.enabled cannot change, because the cluster was founded as %s. To change them, save a snapshot and restore it with restore.enabled=true" .value) }}
+{{- if and (eq .name "ETCD_INITIAL_CLUSTER") (not (hasPrefix .value (include "holdfast.initialCluster" $))) }}
+{{- fail (printf "members cannot fall and tls.peers.enabled cannot change, because the cluster was founded as %s. To change them, save a snapshot and restore it with restore.enabled=true" .value) }}
 {{- end }}
 {{- end }}
 {{- end }}
