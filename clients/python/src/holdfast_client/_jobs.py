@@ -1,9 +1,8 @@
 """What a client can see of locks without joining them: queues, leaders and members."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from collections.abc import Callable
 
 from . import _codec
 from . import _messages as pb
