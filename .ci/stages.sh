@@ -97,6 +97,7 @@ stage_lint() {
     cargo fmt --all --check
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,stages.sh,tools.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
+        scripts+=(tests/e2e/packages/runbooks)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -190,6 +191,7 @@ stage_containers() {
     e2e 'test(/^compose::/)'
     PROGRAM=$HOLDFAST_BIN deploy/package
     tests/e2e/packages/run
+    tests/e2e/packages/runbooks
 }
 
 stage change operations "the Helm chart with a real API server, and the alerts under a real Prometheus"

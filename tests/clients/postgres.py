@@ -23,16 +23,18 @@ def postgres() -> Iterator[dict[str, str]]:
     programs = found[-1].parent
     # It refuses to run as root.
     user = "nobody" if os.geteuid() == 0 else None
+    # The argument `user` of Popen would run the fork handlers of grpcio, which can crash.
+    as_user = ["setpriv", f"--reuid={user}"] if user else []
     with tempfile.TemporaryDirectory() as folder:
         if user:
             shutil.chown(folder, user)
         variables = {"PGHOST": folder, "PGUSER": "holder", "PGDATABASE": "postgres"}
         env = environment(variables | {"LC_ALL": "C"})
         initdb = ["--username=holder", "--auth=trust", "--encoding=UTF8", "--no-sync", "data"]
-        subprocess.run([programs / "initdb", *initdb], cwd=folder, user=user, env=env, check=True)
+        subprocess.run([*as_user, programs / "initdb", *initdb], cwd=folder, env=env, check=True)
         options = ["-D", "data", "-k", folder, "-c", "listen_addresses=", "-c", "fsync=off"]
-        command = [programs / "postgres", *options]
-        with subprocess.Popen(command, cwd=folder, user=user, env=env) as server:
+        command = [*as_user, programs / "postgres", *options]
+        with subprocess.Popen(command, cwd=folder, env=env) as server:
             try:
                 ready = [programs / "pg_isready", "--quiet"]
                 eventually("PostgreSQL answers", lambda: subprocess.call(ready, env=env) == 0)

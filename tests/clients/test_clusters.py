@@ -152,7 +152,9 @@ def test_an_etcd_or_a_silent_endpoint_in_the_list_is_passed_over(single: Cluster
         assert not etcd.etcdctl("get", "--prefix", "")
 
 
-def test_calls_do_not_leave_the_cluster_of_an_attached_session(single: Cluster, twins: tuple[Member, Member]) -> None:
+def test_calls_do_not_leave_the_cluster_of_an_attached_session(
+    single: Cluster, twins: tuple[Member, Member]
+) -> None:
     home, other = twins
     drivers = single.connect_all(timeout=5, ETCDCTL_ENDPOINTS=home.endpoint)
     for driver in drivers:

@@ -70,6 +70,6 @@ def test_a_transfer_and_a_moved_shard_call_back(single: Cluster, client: str) ->
     heir.start("lead", name="e", value="new")
     heir.start("shards", name="g", member="b", count=1)
     single.await_places("e", 2)
-    single.spawn(PROGRAM, "locks", "transfer", "e")
+    single.spawn(PROGRAM, "elections", "transfer", "e", "--to=new")
     term.next("aborted")
     shard.next("aborted")

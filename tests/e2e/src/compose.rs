@@ -161,6 +161,7 @@ fn context() -> TempDir {
     std::fs::copy(program(), into("holdfast")).expect("the program can be copied");
     let dockerfile = repository().join("deploy/Dockerfile.binary");
     std::fs::copy(dockerfile, into("Dockerfile")).expect("the Dockerfile can be copied");
+    std::fs::write(into("ca-certificates.crt"), "").expect("a file can be made");
     for folder in ["data", "bin"] {
         std::fs::create_dir(into(folder)).expect("a directory can be made");
     }

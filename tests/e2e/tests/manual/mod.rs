@@ -1,7 +1,8 @@
-//! Runs the commands of the README, the tutorial and the runbooks as they are printed, and checks what the text promises.
+//! Runs the commands of the README and the runbooks as they are printed, and checks what the text promises.
 //!
 //! Each test takes the shell blocks of one page in order, and fails if one is left over. So a new block needs a line
 //! here. The tests need root for their namespaces, and the migration needs `ETCD` with `etcdutl` beside it.
+//! `tests/clients/test_manual.py` runs the tutorial and the guides, and `tests/e2e/packages` the pages for systemd and Docker.
 
 mod page;
 mod site;
@@ -60,6 +61,8 @@ fn the_readme_leads_to_a_lock() {
     let first_steps = "Run it and take a lock";
     // The build takes minutes, so the program under test stands in for its result.
     page.skip(first_steps, "cargo run");
+    // CI runs it as a step of its own.
+    page.skip(first_steps, "cargo test");
     let single = site.start(&MACHINES[..1], "target/debug/holdfast");
     second.run("test -d default.holdfast");
 
@@ -72,40 +75,7 @@ fn the_readme_leads_to_a_lock() {
     }
     assert!(began.elapsed() >= Duration::from_secs(10), "the two commands of 5 s overlapped");
 
-    // CI runs it as a step of its own.
-    page.skip(first_steps, "cargo test");
     drop(single);
-    page.assert_all_taken();
-}
-
-#[test]
-#[ignore = "needs root namespaces"]
-fn the_lock_of_the_tutorial_outlives_the_leader_and_fences_a_late_write() {
-    if target_is_etcd() {
-        return;
-    }
-    let mut page = Page::read("docs/guide/tutorial.md");
-    let site = Site::new(":".to_owned());
-    let mut terminal = site.terminal(MACHINES[0]);
-    let status = terminal.run(&page.take("Start three members"));
-    assert!(status.contains("yes, tolerates 1 more failure"), "{status}");
-
-    // The watch may print after the script has ended.
-    terminal.run(&format!("{{ {}\n}} > watched", page.take("Watch a key")));
-    terminal.run("until grep -q green watched; do sleep 0.1; done; grep -q blue watched");
-
-    for step in ["Compete for a lock", "Kill the leader"] {
-        let shown = terminal.run(&page.take(step));
-        let has_row = |owner, position| {
-            shown.lines().any(|row| row.contains(owner) && row.contains(position))
-        };
-        assert!(has_row("alice", "holder") && has_row("bob", "waits"), "{step}: {shown}");
-    }
-    let written = terminal.run(&page.take("Fence a write"));
-    for expected in ["\"revision\"", "bob holds deploy=", "stale fencing token"] {
-        assert_eq!(written.matches(expected).count(), 1, "{expected} in {written}");
-    }
-    terminal.run(&page.take("Clean up"));
     page.assert_all_taken();
 }
 

@@ -120,7 +120,7 @@ fn the_default_chart_is_upgraded_and_loses_a_volume(namespace: Namespace) -> Vec
     let before = secret();
     helm(namespace, "quota=1Gi").expect("upgraded");
     assert!(secret() == before, "the upgrade has replaced the certificates");
-    for values in ["members=5", "tls.peers.enabled=false"] {
+    for values in ["members=1", "tls.peers.enabled=false"] {
         let refusal = helm(namespace, values).expect_err(values);
         assert!(refusal.contains("cannot change, because the cluster was founded as"), "{refusal}");
     }
@@ -134,6 +134,16 @@ fn the_default_chart_is_upgraded_and_loses_a_volume(namespace: Namespace) -> Vec
     pods.start(2, program());
     pods.wait_until_ready(&[2]);
     assert_has_the_key(&pods, 2);
+
+    helm(namespace, "members=5").expect("it may grow");
+    [3, 4].into_iter().for_each(|member| pods.start(member, program()));
+    for member in [3, 4] {
+        let name = format!("locks-holdfast-{member}");
+        let url = format!("https://{name}.locks-holdfast-peers:2380");
+        pods.eventually(0, &["holdfast", "member", "add", &name, "--peer-urls", &url]);
+        pods.wait_until_ready(&[member]);
+        assert_has_the_key(&pods, member);
+    }
     fs::read(pods.back_up(program())).expect("a snapshot")
 }
 
@@ -141,10 +151,11 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
     let clients = format!("*.locks-holdfast-peers.{}.svc", namespace.name);
     create_tls_secret(namespace, "peers", &["*.locks-holdfast-peers"]);
     create_tls_secret(namespace, "clients", &["locks-holdfast", &clients]);
-    let login = ["--from-literal=username=root", "--from-literal=password=for a test"];
+    let login = ["--from-literal=username=saver", "--from-literal=password=for a test"];
     run(namespace.kubectl().args(["create", "secret", "generic", "login"]).args(login));
     let values = "tls.peers.secretName=peers,tls.clients.secretName=clients,tls.clients.requireCertificate=true,\
-        backup.userSecretName=login,env.ETCD_BCRYPT_COST=4,restore.enabled=true,restore.flags={--forget-leases},\
+        auth.enabled=true,extraVolumes[0].name=more,extraVolumes[0].emptyDir.medium=Memory,\
+        env.ETCD_BCRYPT_COST=4,restore.enabled=true,restore.flags={--forget-leases},\
         networkPolicy.clientsFrom[0].podSelector.matchLabels.app=web,nodeSelector.disk=fast,\
         tolerations[0].operator=Exists,image.pullSecrets={registry},podLabels.team=a";
     helm(namespace, values).expect("installed");
@@ -188,9 +199,11 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
     assert_has_the_key(&pods, 2);
 
     run(&mut pods.exec(0, &["holdfast", "health"]));
-    run(&mut pods.exec(0, &["etcdctl", "user", "add", "root:for a test"]));
-    run(&mut pods.exec(0, &["etcdctl", "user", "grant-role", "root", "root"]));
-    run(&mut pods.exec(0, &["etcdctl", "auth", "enable"]));
+    attempt(&mut pods.exec(0, &["holdfast", "get", "key", "--user="])).expect_err("a login is required");
+    pods.back_up(program());
+    run(&mut pods.exec(0, &["holdfast", "user", "add", "saver:for a test"]));
+    run(&mut pods.exec(0, &["holdfast", "user", "grant-role", "saver", "root"]));
+    helm(namespace, "backup.userSecretName=login").expect("upgraded");
     pods.back_up(program());
 }
 
@@ -209,12 +222,7 @@ fn create_tls_secret(namespace: Namespace, name: &str, hosts: &[&str]) {
 }
 
 fn remove_and_add(pods: &Pods, member: usize) {
-    let members = pods.eventually(0, &["etcdctl", "member", "list"]);
-    let name = format!(", locks-holdfast-{member},");
-    let lost = members.lines().find(|line| line.contains(&name)).expect("listed");
-    let fields: Vec<&str> = lost.split(", ").collect();
-    pods.eventually(0, &["etcdctl", "member", "remove", fields[0]]);
-    pods.eventually(0, &["etcdctl", "member", "add", fields[2], "--peer-urls", fields[3]]);
+    pods.eventually(0, &["holdfast", "member", "replace", &format!("locks-holdfast-{member}")]);
 }
 
 fn assert_has_the_key(pods: &Pods, member: usize) {

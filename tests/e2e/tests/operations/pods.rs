@@ -38,7 +38,7 @@ impl<'a> Pods<'a> {
         for folder in ["bin", "data"] {
             fs::create_dir_all(image.join(folder)).expect("made");
         }
-        for file in ["holdfast", "bin/etcdctl"] {
+        for file in ["holdfast", "bin/etcdctl", "ca-certificates.crt"] {
             fs::write(image.join(file), "").expect("written");
         }
         fs::copy(repository("deploy/Dockerfile.binary"), image.join("Dockerfile")).expect("copied");
@@ -147,7 +147,7 @@ impl<'a> Pods<'a> {
 
     fn launch(&self, pod: &str, names: &[String], spec: &Value, container: &Value, program: &Path) {
         let security = &spec["securityContext"];
-        let mut command = docker(&["run", "--detach", "--read-only", "--cap-drop=ALL"]);
+        let mut command = docker(&["run", "--detach", "--read-only", "--no-healthcheck", "--cap-drop=ALL"]);
         command
             .args(["--name", &self.container(pod), "--label", &self.id, "--network", &self.id])
             // The name of a Pod that is down is not looked up anywhere else.

@@ -1,0 +1,156 @@
+"""The code of the README and the guides runs as it is printed, and the reference is complete."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster, urlopen
+from drivers import PROGRAM, ROOT, TARGET
+from inbox import eventually
+
+PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
+# Such an example runs for ever, so its `work` ends the process.
+ENDLESS = re.compile(r"\.(lead|shards|watch)\(", re.I)
+SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
+
+
+def blocks(language: str, *pages: Path) -> list[str]:
+    texts = [page.read_text() for page in pages or PAGES]
+    found = [it for text in texts for it in re.findall(f"```{language}\n(.*?)```", text, re.S)]
+    assert found
+    return list(dict.fromkeys(found))
+
+
+def run(cluster: Cluster, folder: Path, *command: str | Path, **variables: str) -> str:
+    if not (folder / "holdfast").exists():
+        (folder / "holdfast").symlink_to(PROGRAM)
+    path = f"{folder}:{os.environ['PATH']}"
+    log, script = folder / "output", 'cd "$0" && exec "$@" > output 2>&1'
+    code = cluster.spawn("sh", "-c", script, folder, *command, PATH=path, **variables).wait()
+    assert code == 0, log.read_text()
+    return log.read_text()
+
+
+def test_python(single: Cluster, tmp_path: Path) -> None:
+    for code in blocks("python"):
+        work = "os._exit(0)" if ENDLESS.search(code) else "None"
+        start = f"import asyncio, os, holdfast_client.aio\nwork = lambda *_: {work}\n"
+        start += "hf = holdfast_client.connect()\n"
+        if code.startswith("async with"):
+            start += f"async def main():\n{textwrap.indent(code, '    ')}asyncio.run(main())\n"
+        else:
+            start += code + "bill.apply([1]).get(); pay(1)" * ("celery" in code)
+        (tmp_path / "example.py").write_text(code if code.startswith("import holdf") else start)
+        tests = ["-m", "pytest", "-p", "holdfast_client._pytest"] * ("def test_" in code)
+        run(single, tmp_path, sys.executable, *tests, "example.py", **SOURCE)
+
+
+def test_go(single: Cluster, tmp_path: Path) -> None:
+    (lines,) = blocks("text", ROOT / "docs/guide/go.md")
+    (tmp_path / "go.mod").write_text(
+        "module example\ngo 1.24\n" + lines.replace("/path/to/holdfast", str(ROOT))
+    )
+    for code in blocks("go"):
+        whole = f"""package main
+            import ("context"; "errors"; "log"; "os"; "os/exec"; "holdfast.invalid/holdfast")
+            var _, _, _ = errors.Is, exec.Command, os.Exit
+            func work(...any) error {{ {"os.Exit(0)" if ENDLESS.search(code) else ""}; return nil }}
+            func example(ctx context.Context, hf *holdfast.Client) error {{ {code} }}
+            func main() {{
+                hf, err := holdfast.Connect(context.Background(), holdfast.FromEnv())
+                if err == nil {{ err = errors.Join(example(context.Background(), hf), hf.Close()) }}
+                if err != nil {{ log.Fatal(err) }}
+            }}"""
+        verb, name = ("test", "a_test.go") if "func Test" in code else ("run", "main.go")
+        (tmp_path / name).write_text(code if code.startswith("package") else whole)
+        run(single, tmp_path, "go", verb, name)
+
+
+def test_rust(single: Cluster, tmp_path: Path) -> None:
+    """Uses the libraries of the driver's build, because a crate of its own would take minutes."""
+    build = "cargo build --workspace --features holdfast-client/defects --example driver"
+    # With the CC that Go needs, cargo would compile its C libraries again.
+    env = {name: value for name, value in os.environ.items() if name != "CC"}
+    built = subprocess.check_output([*build.split(), "--message-format=json"], cwd=ROOT, env=env)
+    flags = [
+        f"--extern={it['target']['name']}={it['filenames'][0]}"
+        for it in map(json.loads, built.splitlines())
+        if "filenames" in it and it["target"]["name"] in ("tokio", "holdfast_client")
+    ]
+    modules = []
+    for code in blocks("rust"):
+        whole = f"""use std::time::Duration;
+            async fn work<T>(_: T) {{ {"std::process::exit(0)" if ENDLESS.search(code) else ""} }}
+            #[tokio::test] async fn example() -> Result<(), Box<dyn std::error::Error>> {{
+                let hf = holdfast_client::Client::from_env().await?;
+                {code}
+                hf.close().await?;
+                Ok(())
+            }}"""
+        text = code.replace("tokio::main", "tokio::test") if "#[tokio::" in code else whole
+        modules.append(f"mod m{len(modules)} {{ {text} }}")
+    (tmp_path / "examples.rs").write_text("\n".join(modules))
+    flags += ["--edition=2024", "--test", "-Aunused", f"-Ldependency={TARGET}/debug/deps"]
+    run(single, tmp_path, "rustc", *flags, "examples.rs")
+    for number in range(len(modules)):
+        assert "running 1 test" in run(single, tmp_path, "./examples", f"m{number}::")
+
+
+@pytest.mark.parametrize(("page", "shown"), [("shell", "exit code 0"), ("http", '"revision"')])
+def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> None:
+    script = "".join(blocks("sh", ROOT / f"docs/guide/{page}.md"))
+    assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
+
+
+def test_the_tutorial(single: Cluster, tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "clients/python", tmp_path / "clients/python")
+    script = "ip link set lo up\n" + "".join(blocks("sh", ROOT / "docs/guide/tutorial.md"))
+    offline = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(TARGET / "clients/wheels")}
+    alone = ["unshare", "--net", "--map-root-user", "bash", "-ec", script]
+    output = run(single, tmp_path, *alone, **offline)
+    for expected, times in {
+        "tolerates 1 more failure": 1,
+        "report +alice .* holder": 2,
+        "report +bob .*waits": 2,
+        "'config/color': b'green'": 1,
+        "bob works with token": 1,
+        "stale fencing token\nrefused\nalice has stopped": 1,
+    }.items():
+        assert len(re.findall(expected, output)) == times, output
+
+
+def test_a_killed_test_leaves_no_member(single: Cluster) -> None:
+    script = "from holdfast_client.testing import *; import time; member = Member(); "
+    script += "print(member._process.pid, flush=True); time.sleep(600)"
+    test = single.spawn(sys.executable, "-c", script, HOLDFAST_BIN=PROGRAM, **SOURCE)
+    program = Path(f"/proc/{int(test.stdout.readline())}/exe")
+    assert program.exists()
+    test.kill()
+    eventually("the member has ended", lambda: not program.exists())
+
+
+def missing(page: str, names: list[str]) -> set[str]:
+    assert names
+    text = (ROOT / f"docs/reference/{page}.md").read_text()
+    return set(names) - set(re.findall(r"[\w-]+", text))
+
+
+def test_the_reference_has_every_flag_command_exit_code_and_metric(single: Cluster) -> None:
+    flags = re.findall(r"^ +(--[\w-]+)", single.holdfast("server", "--help").stdout, re.M)
+    commands = re.findall(r"^  (?!help)([a-z][a-z-]+)  ", single.holdfast("--help").stdout, re.M)
+    source = "".join(file.read_text() for file in ROOT.glob("src/cli/**/*.rs"))
+    codes = re.findall(r"(?:const EXIT_\w+: u8 = |ExitCode::from\()(\d+)", source)
+    with urlopen(f"{single.endpoints[0]}/metrics") as page:
+        metrics = re.findall(r"# TYPE (holdfast_\w+)", page.read().decode())
+    assert not (
+        missing("flags", flags)
+        | missing("commands", commands + codes)
+        | missing("metrics", metrics)
+    )
