@@ -173,3 +173,11 @@ def test_only_stored_backups_count_and_only_own_ones_are_removed(
 
     both = f"--endpoints {cluster.endpoints[0]},{single.endpoints[0]}"
     assert "different clusters" in says(single, f"status {both}", 1)
+
+
+def test_each_kind_of_holder_fences_its_writes(single: Cluster) -> None:
+    for kind, flag in (("", "--fence"), ("--limit 2", "--fence-shared")):
+        for change in ("put k v", "del k"):
+            job = f"{PROGRAM} {change} {flag} $HOLDFAST_FENCE"
+            says(single, f"lock l {kind} -- sh -c '{job}'")
+            assert "stale" in says(single, f"{change} {flag} l=2", 1)

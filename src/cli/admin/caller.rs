@@ -74,21 +74,21 @@ impl Caller {
         self.write(method, message, &[]).await
     }
 
-    /// Makes a change, if the locks of all `fences` are held.
+    /// Makes a change, if the locks of all `fences` are held. Each one comes with its metadata key.
     pub async fn write<A: Message + Default + 'static>(
         &mut self,
         method: &str,
         message: impl Message + Clone + 'static,
-        fences: &[String],
+        fences: &[(&'static str, String)],
     ) -> Result<A> {
         let (began, limit) = (Instant::now(), self.endpoints.time_limit());
         loop {
             self.find_member().await?;
             let mut request = self.request(message.clone());
-            for fence in fences {
+            for (header, fence) in fences {
                 request
                     .metadata_mut()
-                    .append_bin(FENCE_BINARY, MetadataValue::from_bytes(fence.as_bytes()));
+                    .append_bin(*header, MetadataValue::from_bytes(fence.as_bytes()));
             }
             if !fences.is_empty() {
                 self.require_fences().await?;

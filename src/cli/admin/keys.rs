@@ -8,6 +8,7 @@ use clap::{Arg, ArgAction, Args};
 
 use super::print::{self, Form, header, line, list, object};
 use super::{Connected, Error, Result, wrong};
+use crate::api::etcd::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
@@ -77,11 +78,21 @@ pub struct Change {
     /// Print what the keys had before
     #[arg(long)]
     prev_kv: bool,
-    /// Only while this lock is held with this token, as in "$HOLDFAST_FENCE". Repeatable
+    /// Only while this exclusive lock is held with this token, as in "$HOLDFAST_FENCE". Repeatable
     #[arg(long, value_name = "NAME=TOKEN")]
     fence: Vec<String>,
+    /// The same for a semaphore or a shared lock
+    #[arg(long, value_name = "NAME=TOKEN")]
+    fence_shared: Vec<String>,
     #[command(flatten)]
     form: Form,
+}
+
+impl Change {
+    fn fences(&self) -> Vec<(&'static str, String)> {
+        let shared = self.fence_shared.iter().map(|it| (SHARED_FENCE_BINARY, it.clone()));
+        self.fence.iter().map(|it| (FENCE_BINARY, it.clone())).chain(shared).collect()
+    }
 }
 
 #[derive(Debug, Args)]
@@ -118,7 +129,7 @@ pub(super) async fn put(command: Connected<Put>) -> Result {
     };
     let (lease, prev_kv) = (super::upkeep::lease_id(&lease)?, change.prev_kv);
     let request = PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease };
-    let answer: PutResponse = caller.write("KV/Put", request, &change.fence).await?;
+    let answer: PutResponse = caller.write("KV/Put", request, &change.fences()).await?;
     if change.form.is_json() {
         let previous = answer.prev_kv.as_ref().map(print::pair).unwrap_or_default();
         return line(object(&[("header", &header(answer.header)), ("prev_kv", &previous)]));
@@ -220,8 +231,9 @@ pub struct Del {
 }
 
 pub(super) async fn del(command: Connected<Del>) -> Result {
-    let (Del { span, change: Change { prev_kv, fence, form } }, mut caller) =
-        command.open().await?;
+    let (Del { span, change }, mut caller) = command.open().await?;
+    let fence = change.fences();
+    let Change { prev_kv, form, .. } = change;
     let (key, range_end) = span.range()?;
     let answer: DeleteRangeResponse = caller
         .write("KV/DeleteRange", DeleteRangeRequest { key, range_end, prev_kv }, &fence)
