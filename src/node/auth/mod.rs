@@ -148,7 +148,7 @@ pub struct AuthState {
     table: ArcSwap<Auth>,
     tokens: Mutex<Tokens>,
     /// Limits the number of passwords hashed at the same time, to keep the other cores available.
-    hashing: Semaphore,
+    hashing: Arc<Semaphore>,
     hashing_or_waiting: Semaphore,
 }
 
@@ -161,7 +161,7 @@ impl AuthState {
             enabled: AtomicBool::new(machine.auth().is_enabled()),
             table: ArcSwap::new(machine.auth().clone()),
             tokens: Mutex::default(),
-            hashing: Semaphore::new((cores / 2).max(1)),
+            hashing: Arc::new(Semaphore::new((cores / 2).max(1))),
             hashing_or_waiting: Semaphore::new(MAX_WAITING),
         }
     }
@@ -518,9 +518,15 @@ impl Node {
         let Ok(_queue_permit) = state.hashing_or_waiting.try_acquire() else {
             return Err(Failure::TooManyRequests);
         };
-        let permit = async { state.hashing.acquire().await.map_err(|_| Failure::Stopping) };
-        let _permit = self.with_timeout(permit).await?;
-        blocking(false, move || Ok(work())).await.map_err(|_| Failure::Stopping)
+        let permit =
+            async { state.hashing.clone().acquire_owned().await.map_err(|_| Failure::Stopping) };
+        let permit = self.with_timeout(permit).await?;
+        // The work keeps the permit, because it continues if its caller gives up.
+        let work = move || {
+            let _permit = permit;
+            Ok(work())
+        };
+        blocking(false, work).await.map_err(|_| Failure::Stopping)
     }
 }
 
