@@ -29,6 +29,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 6
+      # A Pod that is never scheduled must not hold back all later backups.
+      activeDeadlineSeconds: 7200
       template:
         metadata:
           labels: {app: holdfast-backup}

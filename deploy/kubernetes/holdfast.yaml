@@ -182,8 +182,13 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]

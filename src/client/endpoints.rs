@@ -452,7 +452,9 @@ pub fn rejection_message(status: &Status) -> String {
 
 /// The text for [`NO_USER`], for people.
 pub fn login_required() -> String {
-    format!("the cluster requires a login ({NO_USER}): give --user, or set ETCDCTL_USER")
+    let in_job = std::env::var_os("HOLDFAST_FENCE")
+        .map_or("", |_| ". A job inherits it only with --keep-login");
+    format!("the cluster requires a login ({NO_USER}): give --user, or set ETCDCTL_USER{in_job}")
 }
 
 pub fn root_cause(error: &dyn Error) -> String {

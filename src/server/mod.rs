@@ -62,6 +62,8 @@ use crate::vfs::{OsVfs, UnsyncedVfs, Vfs};
 
 /// The limit of connections to `--listen-metrics-urls`. A few monitoring systems poll it.
 const METRICS_CONNECTIONS: usize = 50;
+/// In the data directory: the names of the listed peers that a lone member has found in other clusters.
+const RAN_ALONE_FILE: &str = "ran-alone";
 
 /// Runs a member until a signal (SIGTERM, SIGINT) or a fault. SIGHUP reloads its files.
 ///
@@ -136,7 +138,19 @@ async fn start(
         estranged = node.estranged_peers(&listed, &dial, is_restored) => estranged,
         reason = server.faults.wait() => return Err(ServerError::Fault(reason)),
     };
-    if estranged.is_empty() { Ok(server) } else { Err(ServerError::RanAlone(estranged.join(", "))) }
+    // The refusal is stored, or such members would serve in turns, each while the others are down.
+    let mark = config.data_dir.join(RAN_ALONE_FILE);
+    let names = match estranged {
+        Some(names) if names.is_empty() => std::fs::read_to_string(&mark).ok(),
+        names => names.map(|names| names.join(", ")),
+    };
+    let stored = match &names {
+        Some(names) => std::fs::write(&mark, names),
+        None if mark.exists() => std::fs::remove_file(&mark),
+        None => Ok(()),
+    };
+    stored.map_err(bootstrap::StartError::Disk)?;
+    names.map_or(Ok(server), |names| Err(ServerError::RanAlone(names)))
 }
 
 fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {

@@ -28,12 +28,15 @@ fn items<T: PemObject>(path: &Path, kind: &str) -> Result<Vec<T>, TlsError> {
 fn parse<T: PemObject>(bytes: &[u8], kind: &str) -> Result<Vec<T>, String> {
     let text = decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
     let text = text.replace("\\r", "\n").replace("\\n", "\n");
-    // A certificate that is commented out must stay untrusted.
-    let lines = text.split(['\r', '\n']).filter(|line| !line.trim_start().starts_with(['#', ';']));
-    let text = Vec::from_iter(lines).join("\n");
     let (mut items, sections) = (Vec::new(), text.split("-----BEGIN ").skip(1));
     let mut is_encrypted = false;
-    for (number, section) in (1..).zip(sections.clone()) {
+    for ((number, section), before) in (1..).zip(sections.clone()).zip(text.split("-----BEGIN ")) {
+        // A certificate that is commented out, in whatever way, must stay untrusted.
+        let prefix = before.rsplit(['\r', '\n']).next().unwrap_or_default();
+        let prefix = prefix.trim_matches([' ', '\t', '"', '\'', '\u{feff}']);
+        if !prefix.is_empty() && !prefix.ends_with("-----") {
+            continue;
+        }
         let damaged =
             || format!("its PEM section {number} is cut off or damaged; copy the file again");
         let (label, rest) = section.split_once("-----").ok_or_else(damaged)?;

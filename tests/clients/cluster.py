@@ -8,7 +8,7 @@ import subprocess
 import threading
 from contextlib import ExitStack, suppress
 from typing import Any
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
 from drivers import CLIENTS, PROGRAM, TARGET, Driver, environment
 from inbox import PATIENCE, eventually
@@ -179,10 +179,10 @@ class Cluster(ExitStack):
         return subprocess.run([PROGRAM, *arguments], env=env, capture_output=True, text=True)
 
     def post(self, path: str, body: Any, member: int = 0) -> Any:
-        """Makes a call of etcd's API in JSON."""
-        with urlopen(
-            self.endpoints[member] + path, json.dumps(body).encode(), PATIENCE.get()
-        ) as answer:
+        """Makes a call in JSON."""
+        url, headers = self.endpoints[member] + path, {"Content-Type": "application/json"}
+        request = Request(url, json.dumps(body).encode(), headers)
+        with urlopen(request, timeout=PATIENCE.get()) as answer:
             return json.load(answer)
 
     def add_user(self, name: str, password: str, prefix: str) -> None:

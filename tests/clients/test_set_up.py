@@ -139,6 +139,8 @@ def test_files_as_people_save_them(site: Site) -> None:
         json.dumps(own).encode(): "no fault",
         own.replace("\n", "\r    ").encode(): "no fault",
         (other + "# " + own.replace("\n", "\n# ")).encode(): "UnknownIssuer",
+        ("OLD " + own + other).encode(): "UnknownIssuer",
+        ("#" + other + own).encode(): "no fault",
         (own + other[:200]).encode(): "section 2 is cut off",
         (own + other[200:]).encode(): "lacks the line",
         ssl.PEM_cert_to_DER_cert(own): "DER",
@@ -154,8 +156,9 @@ def test_of_members_that_once_ran_alone_only_one_starts(site: Site) -> None:
     for name in "ab":
         site.start(name, f"--initial-cluster={name}=https://{site.hosts[name]}:2480")
         site.logs(name, "ready to serve")
-    site.stop("b")
-    assert "once ran alone" in site.run("--config-file=b/holdfast.yaml", code=2)
+    for name in "ba":
+        site.stop(name)
+        assert "once ran alone" in site.run("--config-file=b/holdfast.yaml", code=2)
 
 
 def test_a_member_that_was_forced_anew_starts_beside_its_former_peers(site: Site) -> None:

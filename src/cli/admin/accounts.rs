@@ -200,7 +200,8 @@ async fn add(command: Connected<Add>) -> Result {
     // An existing role could give far more than the prefix.
     if !prefix.is_empty() && (name == "root" || roles(&mut caller).await?.contains(&name)) {
         return Err(format!(
-            "the role {name} exists: delete it, or add the user without --prefix and grant a role"
+            "the role {name} exists: extend it with `holdfast role grant-permission`, or add the user without --prefix \
+             and grant a role"
         )
         .into());
     }

@@ -187,7 +187,11 @@ async fn replace(command: Connected<Named>) -> Result {
             format!("{given} is running and takes part in the cluster; stop it first").into()
         );
     }
-    let rest = format!("holdfast member add {given} --peer-urls {}", peer_ur_ls.join(","));
+    let rest = format!(
+        "holdfast member add {given} --peer-urls {}{}",
+        peer_ur_ls.join(","),
+        if is_learner { " --learner" } else { "" }
+    );
     let replaced = async {
         caller.change("Cluster/MemberRemove", pb::MemberRemoveRequest { id }).await?;
         caller.change("Cluster/MemberAdd", pb::MemberAddRequest { peer_ur_ls, is_learner }).await
@@ -196,7 +200,7 @@ async fn replace(command: Connected<Named>) -> Result {
         format!("{}; if `holdfast member list` no longer has it, finish with `{rest}`", error.0)
     })?;
     line(format!(
-        "Member {given} replaced. Start it with an empty data directory and its usual settings."
+        "Member {given} replaced. Start it with an empty data directory and its usual settings, which must list the other members."
     ))
 }
 

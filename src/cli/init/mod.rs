@@ -117,6 +117,10 @@ fn change(Options { members, out, renew, client_host, days, .. }: &Options) -> R
     let mut plan: Plan = stored.map_err(|error| {
         at(&file)(error) + "; --out must be the folder that `holdfast init` made"
     })?;
+    if plan.members.len() == 1 && !members.is_empty() {
+        return Err("a cluster of one cannot grow this way, because its member would begin a second cluster after losing its \
+                    data: run `holdfast init` for all members, and restore a snapshot on each".into());
+    }
     plan.client_hosts.extend(client_host.iter().cloned());
     let mut plans = Vec::new();
     for member in members {

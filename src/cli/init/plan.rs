@@ -188,6 +188,7 @@ pub fn host(text: &str) -> std::result::Result<String, String> {
         .map(|it| it.to_str().to_ascii_lowercase())
     {
         Ok(host) if !["0.0.0.0", "::"].contains(&host.as_str()) => Ok(host),
+        _ if text.contains(',') => Err("separate the members by spaces, not by commas".to_owned()),
         _ => Err("give a host name or an address at which other machines reach it".to_owned()),
     }
 }

@@ -83,15 +83,19 @@ impl Node {
                     }
                     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
                     let progress = metrics.replication.iter().flatten();
-                    // Prefer reachable members, then those that want to lead, then the longest log.
+                    // Prefer members that answer and keep up, then those that want to lead, then the longest log.
                     let is_reachable = |id| self.shared.contacts.since(MemberId(id)).is_some();
                     progress
                         .filter(|(id, _)| **id != me.0 && voters.contains(id) && is_eligible(**id))
                         .max_by_key(|(id, matched)| {
+                            let index = matched.as_ref().map(|log_id| log_id.index);
+                            let is_near =
+                                index.map(|it| it + MAX_LAG_ENTRIES) >= metrics.last_log_index;
                             (
                                 is_reachable(**id),
+                                is_near,
                                 Reverse(self.leadership.reluctance.of(**id)),
-                                matched.as_ref().map(|log_id| log_id.index),
+                                index,
                             )
                         })
                         .map(|(id, _)| *id)

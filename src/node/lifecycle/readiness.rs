@@ -73,11 +73,8 @@ impl Node {
         let mut stopping = self.stopping.subscribe();
         let me = self.identity.member_id;
         let attempts = async {
-            while let Some(hash) = &root
-                && let Err(failure) = self.create_root(hash).await
-            {
-                tracing::debug!(%failure, "the user root is not created yet; trying again");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+            if let Some(hash) = &root {
+                self.create_root(hash).await;
             }
             loop {
                 let known = self.machine().published_members().get(&me).cloned();

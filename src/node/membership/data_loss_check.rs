@@ -243,7 +243,7 @@ impl DataLossCheck {
     async fn wait_until_safe(&self) -> Result<Participation, StartError> {
         let started_at = self.clock.monotonic();
         // The time when a majority without data was first found.
-        let mut majority_since = None;
+        let (mut majority_since, mut has_met_other) = (None, false);
         let mut reported: Option<(Blocker, Duration)> = None;
         let mut absent = BTreeMap::new();
         while !mutant::is("newcomer-at-once") {
@@ -254,6 +254,10 @@ impl DataLossCheck {
             self.check(&others)?;
             self.report_refusals(&others, &mut absent);
             let now = self.clock.monotonic();
+            // This member may be about to be added to that cluster, so its absence must not begin a second one.
+            has_met_other |=
+                others.values().any(|it| *it == ProbeResult::Missing(Absence::OtherCluster));
+            majority_since = majority_since.filter(|_| !has_met_other);
             let waited = majority_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
             let responses: Vec<ProbeResult> = others.values().cloned().collect();
             let Some(blocker) = find_blocker(&responses, waited, self.max_wait) else { break };
@@ -383,7 +387,7 @@ impl DataLossCheck {
                     "a member of another cluster is at this founder's address: stop that one, or correct \
                      --initial-cluster or --initial-cluster-token; where a cluster was restored from a snapshot, \
                      restore all its members from the same one. To replace a member of that cluster, add this one \
-                     as a new member"
+                     as a new member. If you have added it, stop nothing: compare its peer URL with `holdfast member list`"
                 ),
             }
         }

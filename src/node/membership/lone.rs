@@ -12,23 +12,20 @@ use crate::dial::Dial;
 use crate::node::{Node, Settings};
 
 impl Node {
-    /// The names of the listed peers that are in other clusters, if this member has always been alone.
+    /// The names of the listed peers that are in other clusters. `None` unless it lists some, and has always been alone.
     pub(crate) async fn estranged_peers(
         &self,
         settings: &Settings,
         dial: &Arc<dyn Dial>,
         is_restored: bool,
-    ) -> Vec<String> {
+    ) -> Option<Vec<String>> {
         let is_alone = settings.initial_members.len() > 1
             && self.voters_in_log() == [self.identity.member_id]
             && self.recovered().await.is_ok()
             && self.members().len() == 1
             && self.machine().retired_members().is_empty();
-        let Some(own) =
-            settings.initial_members.get(&settings.identity.member_id.0).filter(|_| is_alone)
-        else {
-            return Vec::new();
-        };
+        let own =
+            settings.initial_members.get(&settings.identity.member_id.0).filter(|_| is_alone)?;
         // Ids say nothing here: members that ran alone with the default flags all have the same.
         let answers =
             settings.initial_members.values().filter(|peer| *peer != own).map(async |peer| {
@@ -38,6 +35,6 @@ impl Node {
                     is_restored && answer.members.iter().any(|it| it.peer_urls == own.peer_urls);
                 (!is_former).then(|| peer.name.clone())
             });
-        join_all(answers).await.into_iter().flatten().collect()
+        Some(join_all(answers).await.into_iter().flatten().collect())
     }
 }

@@ -55,7 +55,7 @@ impl Resolver {
         let mut servers = Vec::new();
         for server in config.get_nameservers_or_local() {
             // This asks no name server. It translates the interface in `fe80::1%eth0`.
-            match tokio::net::lookup_host((server.to_string(), DNS_PORT)).await {
+            match tokio::net::lookup_host((without_needless_zone(&server), DNS_PORT)).await {
                 Ok(addresses) => servers.extend(addresses),
                 Err(error) => tracing::warn!(%server, %error, "cannot use this name server"),
             }
@@ -146,5 +146,15 @@ impl Resolver {
         let mut response = vec![0; usize::from(stream.read_u16().await?)];
         stream.read_exact(&mut response).await?;
         message::targets(question, &response).map_err(io::Error::other)
+    }
+}
+
+/// The C library accepts the name of an interface only behind a link-local address.
+fn without_needless_zone(server: &resolv_conf::ScopedIp) -> String {
+    match server {
+        resolv_conf::ScopedIp::V6(address, _) if !address.is_unicast_link_local() => {
+            address.to_string()
+        }
+        other => other.to_string(),
     }
 }

@@ -227,7 +227,11 @@ async fn run_on(
     limit: usize,
     terminated: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    start(config, listeners, limit, metrics_ports(config, Vec::new())).await?.run(terminated).await
+    let hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
+    start(config, listeners, limit, metrics_ports(config, Vec::new()), hangups)
+        .await?
+        .run(terminated)
+        .await
 }
 
 /// Waits until the cluster has the latest version that this release supports.

@@ -51,6 +51,9 @@
 {{- if and $installed (not .Values.restore.enabled) }}
 {{- range $installed.spec.template.spec.containers }}
 {{- range .env }}
+{{- if and (eq .name "ETCD_INITIAL_CLUSTER") (gt (int $.Values.members) (mul 2 (len (splitList "," .value)))) }}
+{{- fail "so many new members could begin a cluster of their own: grow from 3 to 5 and then to 7, and from 1 by a restore" }}
+{{- end }}
 {{- if and (eq .name "ETCD_INITIAL_CLUSTER") (not (hasPrefix .value (include "holdfast.initialCluster" $))) }}
 {{- fail (printf "members cannot fall and tls.peers.enabled cannot change, because the cluster was founded as %s. To change them, save a snapshot and restore it with restore.enabled=true" .value) }}
 {{- end }}

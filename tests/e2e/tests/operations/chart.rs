@@ -199,7 +199,8 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
     assert_has_the_key(&pods, 2);
 
     run(&mut pods.exec(0, &["holdfast", "health"]));
-    attempt(&mut pods.exec(0, &["holdfast", "get", "key", "--user="])).expect_err("a login is required");
+    attempt(&mut pods.exec(0, &["holdfast", "get", "key", "--user="]))
+        .expect_err("a login is required");
     pods.back_up(program());
     run(&mut pods.exec(0, &["holdfast", "user", "add", "saver:for a test"]));
     run(&mut pods.exec(0, &["holdfast", "user", "grant-role", "saver", "root"]));

@@ -147,7 +147,8 @@ impl<'a> Pods<'a> {
 
     fn launch(&self, pod: &str, names: &[String], spec: &Value, container: &Value, program: &Path) {
         let security = &spec["securityContext"];
-        let mut command = docker(&["run", "--detach", "--read-only", "--no-healthcheck", "--cap-drop=ALL"]);
+        let mut command =
+            docker(&["run", "--detach", "--read-only", "--no-healthcheck", "--cap-drop=ALL"]);
         command
             .args(["--name", &self.container(pod), "--label", &self.id, "--network", &self.id])
             // The name of a Pod that is down is not looked up anywhere else.

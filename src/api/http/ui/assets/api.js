@@ -35,6 +35,7 @@ export class CallError extends Error {
 
 // A new tab asks the others for their login, so that none is stored on the disk.
 const tabs = new BroadcastChannel(location.pathname);
+/** @param {MessageEvent} event */
 tabs.onmessage = ({ data }) => {
   const token = sessionStorage.getItem(TOKEN);
   if (token && data.asks) tabs.postMessage({ token });

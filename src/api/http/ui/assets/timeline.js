@@ -67,7 +67,12 @@ export function timeline(route, lock, past, elapsedMs, scale) {
 
   const rows = lanes.map(({ label, key, stays }) => {
     const bars = stays.flatMap((it) => drawStay(it, windowMs));
-    return h("div.lane", { key }, h("div.owner", {}, words(distinct(label, lanes))), h("div.track", {}, bars));
+    return h(
+      "div.lane",
+      { key },
+      h("div.owner", {}, words(distinct(label, lanes))),
+      h("div.track", {}, bars),
+    );
   });
   const ticks = Array.from({ length: STEPS }, (_, step) =>
     h("span", {}, `−${duration(windowMs - (step * windowMs) / STEPS)}`),

@@ -4,7 +4,18 @@ import { typed } from "./bytes.js";
 import { h } from "./dom.js";
 import { Feed } from "./feed.js";
 import { count, counted } from "./format.js";
-import { badge, card, choices, empty, faint, figures, NONE, pager, search, table } from "./parts.js";
+import {
+  badge,
+  card,
+  choices,
+  empty,
+  faint,
+  figures,
+  NONE,
+  pager,
+  search,
+  table,
+} from "./parts.js";
 import { ending, kindBadge, lease, running, who } from "./places.js";
 import { readLocks, readRecent } from "./read-locks.js";
 import { address } from "./route.js";
