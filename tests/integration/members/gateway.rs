@@ -143,7 +143,8 @@ async fn a_caller_can_set_a_timeout() {
     let member = &cluster[0];
     let name = json!({ "name": LOCK });
     ask(member, "/v3/lock/lock", name.clone()).await;
-    let error = json!({ "code": 4, "message": "context deadline exceeded" });
+    let text = "context deadline exceeded";
+    let error = json!({ "code": 4, "message": text, "error": text });
     for (path, name, expected) in [
         ("/v3/lock/lock", name, error.clone()),
         ("/v3/election/observe", json!({ "name": "bm9uZQ==" }), json!({ "error": error })),
@@ -195,6 +196,6 @@ async fn a_large_pair_is_accepted_and_a_larger_one_refused() {
     ] {
         let put = json!({ "key": "aw==", "value": "YWFh".repeat(count) });
         let refusal = ask(&cluster[0], "/v3/kv/put", put).await;
-        assert_eq!(refusal, json!({ "code": code, "message": text }));
+        assert_eq!(refusal, json!({ "code": code, "message": text, "error": text }));
     }
 }

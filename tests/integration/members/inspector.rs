@@ -86,8 +86,7 @@ async fn our_own_calls_and_streams_work_in_json_and_errors_have_their_reason() {
     assert_eq!(refused["message"], "holdfast: stale fencing token");
 
     (held["token"], held["reason"]) = (json!(999), json!("why"));
-    let expected =
-        json!({ "code": 9, "message": "holdfast: stale token", "reason": "STALE_TOKEN" });
+    let expected = json!({ "code": 9, "message": "holdfast: stale token", "error": "holdfast: stale token", "reason": "STALE_TOKEN" });
     assert_eq!(call(member, "Locks/ForceRelease", held).await, expected);
     for (request, headers, status) in [
         (LIST, "Content-Type: Application/JSON; charset=utf-8\r\n", 200),
@@ -117,7 +116,12 @@ async fn the_new_routes_refuse_foreign_origins_and_hosts() {
             assert!(status == 200 && !own.contains("access-control-allow"), "{own}");
             for foreign in ["https://other.example", "http://here:2", "null"] {
                 let (status, refused) = from(member, "here:1", foreign).await;
-                assert!(status == 403 && !refused.contains("access-control-allow"), "{refused}");
+                // The page's files are public, but no other site may read them.
+                let expected = if request == "GET /ui/" { 200 } else { 403 };
+                assert!(
+                    status == expected && !refused.contains("access-control-allow"),
+                    "{refused}"
+                );
             }
         }
         let (status, listed) = from(&narrow[0], "here", "https://admin.example").await;
@@ -136,7 +140,7 @@ async fn only_browsers_are_led_to_the_page_and_a_flag_turns_it_off() {
     let (on, off) = tokio::join!(cluster(1, &[]), cluster(1, &["--holdfast-ui=false"]));
     let browser = "Accept: text/html,*/*\r\n";
     let (status, led) = send(&on[0], "GET /", browser).await;
-    assert!(status == 307 && led.contains("location: /ui/\r\n"), "{led}");
+    assert!(status == 307 && led.contains("location: ui/\r\n"), "{led}");
     let (_, page) = send(&on[0], "GET /ui/", browser).await;
     for part in ["text/html", "script-src 'self';", "frame-ancestors 'none'", "nosniff", "<html"] {
         assert!(page.contains(part), "{part}: {page}");

@@ -26,7 +26,8 @@ fn records(program: &str) -> bool {
 async fn holdfast_answers_json_as_the_scripts_say() {
     let mut failures = Vec::new();
     for mut script in all() {
-        let found = answers(program(), &script).await;
+        let mut found = answers(program(), &script).await;
+        found.iter_mut().flatten().for_each(remove_repeated_message);
         if records("holdfast") {
             script.record(found, |step| &mut step.ours);
         } else {
@@ -50,6 +51,15 @@ async fn etcd_answers_json_as_the_scripts_say() {
         }
     }
     assert!(failures.is_empty(), "etcd differs:\n\n{}", failures.join("\n"));
+}
+
+/// For clients of etcd 3.5, each error of Holdfast repeats its message as `error`. The scripts leave that out.
+fn remove_repeated_message(line: &mut String) {
+    let Some(code) = line.find(r#""code":"#) else { return };
+    let start = line.find(r#""error":""#).expect(line);
+    let message = line[start..code - 1].replacen("error", "message", 1);
+    assert!(line.contains(&message), "{line}");
+    line.replace_range(start..code, "");
 }
 
 /// What a lone member of `program` answers to each step.
