@@ -28,6 +28,7 @@ use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Far above the window of a stream, so that unread streams stall no other.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+pub(crate) const LOGIN_EXPIRED: &str = "the login has expired";
 const SPENT: &str = "the connection takes no more calls";
 /// The beginning of the name of a cluster that does not have Holdfast's API.
 pub(crate) const ETCD: &str = "etcd";
@@ -196,7 +197,7 @@ impl Link {
         metadata.insert("holdfast-heartbeat", AsciiMetadataValue::from_static("true"));
         let request = self.connection.request(messages.boxed(), metadata);
         let retryable = move |status: Status| match link.forget(&token, &status) {
-            true => Status::unavailable("the login has expired"),
+            true => Status::unavailable(LOGIN_EXPIRED),
             false => status,
         };
         let mut grpc = self.connection.ready().await?;

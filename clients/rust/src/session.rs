@@ -20,7 +20,7 @@ use crate::events::{Events, Reporter};
 use crate::fallback::Fallback;
 use crate::flight::locked;
 use crate::keys::Published;
-use crate::link::Link;
+use crate::link::{LOGIN_EXPIRED, Link};
 use crate::login::Login;
 use crate::machine::{Action, Asked, Event, Machine, Settings, Status, Ticket, Update, Wish};
 use crate::pb::holdfast::session_response::{Granted, Response};
@@ -377,6 +377,7 @@ impl Session {
     ) {
         let mut link =
             self.core().kept.take().filter(|(at, _)| *at == endpoint).map(|(_, link)| link);
+        let is_new = link.is_none();
         let ended = async {
             let link = match &mut link {
                 Some(kept) => kept,
@@ -397,7 +398,11 @@ impl Session {
             Ok::<(), tonic::Status>(())
         };
         let event = match ended.await {
-            Err(status) if status.metadata().contains_key(ATTACH_HERE) => {
+            // An expired login is no reason to leave a member that answers: the next one may be silent.
+            Err(status)
+                if status.metadata().contains_key(ATTACH_HERE)
+                    || is_new && status.message() == LOGIN_EXPIRED =>
+            {
                 self.core().kept = link.map(|link| (endpoint, link));
                 Event::Moved(attempt, Error::from_status(&status))
             }
