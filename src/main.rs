@@ -37,8 +37,7 @@ struct Arguments {
 }
 
 const HELP: &str = "\
-Without a command it runs a server, as etcd does: without any flag a cluster of one on
-127.0.0.1:2379, which keeps its data in default.holdfast/.
+Without a command it runs a server, by default a cluster of one on 127.0.0.1:2379 in default.holdfast/.
 
 Examples:
   holdfast demo                          a temporary cluster to watch in a browser
@@ -57,6 +56,7 @@ enum Command {
     Client(cli::Command),
     /// Run a member without files until standard input ends; the libraries start it for your tests
     #[command(
+        hide = true,
         after_help = "It prints its endpoint, and reads the lines `take NAME_IN_HEX`, `interrupt` and `resume`.\n\n\
         Example:\n  holdfast test-member"
     )]

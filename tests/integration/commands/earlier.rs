@@ -88,6 +88,7 @@ async fn tasks_of_one_client_exclude_each_other_and_lose_their_locks_singly() {
     }
     let written = other.put("k", "v").await;
     assert_eq!(written.err().map(|it| it.reason()), is_etcd().then_some(Reason::ClusterVersion));
+    drop((first, other));
     client.close().await.unwrap();
     assert_eq!(code(&run(&at, &["lock", "b", "--try", "--", "true"]).await), Some(0));
 }

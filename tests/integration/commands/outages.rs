@@ -192,29 +192,40 @@ async fn waiters_and_watches_leave_a_member_that_falls_silent() {
     join_all(COMMANDS.map(moves)).await;
 }
 
-/// The second endpoint is another cluster, which is all that a command can tell from a healthy member.
 #[tokio::test]
 async fn waiters_and_watches_leave_a_member_without_a_leader() {
-    let (mut lost, (_healthy, other)) = (crate::cluster_of(2, &[]).await, member().await);
-    let at = format!("127.0.0.1:{}", lost.client_port(0));
-    let endpoints = format!("{at},{other}");
-    let mut commands = Vec::new();
-    for command in COMMANDS {
-        let mut holder =
-            Running::spawn(&at, &[command, &["--ttl=1m", "--", "sh", "-c", WAITS]].concat());
-        let key = holder.line().await.expect("the key");
-        let waiter =
-            Running::spawn(&endpoints, &[command, &["--ttl=1h", "--", "echo", "mine"]].concat());
-        queued(&lost.channel(0), command[1], &[key.into()]).await;
-        commands.push((holder, waiter));
-    }
-    let mut watch = Running::spawn(&endpoints, &["locks", "watch", "a", "--json"]);
+    let (cluster, proxies) = behind_peer_proxies(3, &[]).await;
+    let leader = cluster.leader().await;
+    let lost = (leader + 1) % 3;
+    let [at, follower] =
+        [leader, lost].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
+    let (both, channel) = (format!("{follower},{at}"), cluster.channel(leader));
+    let queues =
+        COMMANDS.map(|command| Queue::start(&channel, [&at, &both, &at], command, &["--ttl=1h"]));
+    let queues = join_all(queues).await;
+    let mut watch = Running::spawn(&both, &["locks", "watch", "a", "--json"]);
     let first = watch.line().await.expect("the present state");
-    lost.kill(1);
-    for (_, waiter) in &mut commands {
-        waiter.expect_line("mine").await;
+    proxies[lost].silence();
+    if is_etcd() {
+        // Its members also receive over the connections that they have opened.
+        cluster.pause(lost);
     }
+    join_all(queues.into_iter().map(Queue::expect_turns)).await;
     assert_ne!(watch.line().await.expect("it follows the other endpoint"), first);
+}
+
+/// A cluster, and for each member the proxy through which its peers reach it.
+async fn behind_peer_proxies(size: usize, flags: &[&str]) -> (Cluster, Vec<Proxy>) {
+    let program = if is_etcd() { crate::etcd() } else { crate::program() };
+    let mut cluster = Cluster::prepare_program(program, size, flags);
+    let mut proxies = Vec::new();
+    for member in 0..size {
+        let proxy = Proxy::start(&format!("127.0.0.1:{}", cluster.peer_port(member))).await;
+        cluster.advertise_peer(member, &proxy.url());
+        proxies.push(proxy);
+    }
+    cluster.start_all().await;
+    (cluster, proxies)
 }
 
 /// The followers still receive the leader's messages, so they have a leader.
@@ -224,14 +235,7 @@ async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
     if is_etcd() {
         return;
     }
-    let mut cluster = Cluster::prepare(2, &["--election-timeout=3000"]);
-    let mut proxies = Vec::new();
-    for member in 0..2 {
-        let proxy = Proxy::start(&format!("127.0.0.1:{}", cluster.peer_port(member))).await;
-        cluster.advertise_peer(member, &proxy.url());
-        proxies.push(proxy);
-    }
-    cluster.start_all().await;
+    let (cluster, proxies) = behind_peer_proxies(2, &["--election-timeout=3000"]).await;
     let leader = cluster.leader().await;
     let [at, follower] =
         [leader, 1 - leader].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
