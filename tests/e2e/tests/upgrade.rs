@@ -255,7 +255,7 @@ async fn upgrade_watched_members(release: Release) {
         replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
     }
     // No release supports more.
-    wait_for_version_above(&cluster, 1.0).await;
+    wait_for_version_above(&cluster, 2.0).await;
     watchers.wait_for_revisions(REVISIONS).await;
     let reported = watchers.stop().await;
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
