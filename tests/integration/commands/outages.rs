@@ -194,7 +194,7 @@ async fn waiters_and_watches_leave_a_member_that_falls_silent() {
 
 #[tokio::test]
 async fn waiters_and_watches_leave_a_member_without_a_leader() {
-    let (cluster, proxies) = behind_peer_proxies(3, &[]).await;
+    let (mut cluster, proxies) = behind_peer_proxies(3, &[]).await;
     let leader = cluster.leader().await;
     let lost = (leader + 1) % 3;
     let [at, follower] =
@@ -235,7 +235,7 @@ async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
     if is_etcd() {
         return;
     }
-    let (cluster, proxies) = behind_peer_proxies(2, &["--election-timeout=3000"]).await;
+    let (mut cluster, proxies) = behind_peer_proxies(2, &["--election-timeout=3000"]).await;
     let leader = cluster.leader().await;
     let [at, follower] =
         [leader, 1 - leader].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
