@@ -1,11 +1,14 @@
 """Keys, watches and insight on real members."""
 
 import random
+import time
 from base64 import b64decode, b64encode
 from itertools import pairwise
 from typing import Any
 
 import holdfast_client
+import pytest
+from holdfast_client import _http2, _loop
 
 from cluster import Cluster
 from drivers import Call, lock, semaphore
@@ -170,3 +173,22 @@ def test_a_watch_outlasts_its_login_and_ends_without_the_right() -> None:
             await_update(watch, changes={"app/k": "v"})
             watch.driver.run("close")
             watch.fails("closed")
+
+
+def test_a_delayed_python_thread_finishes_large_writes(
+    single: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = _http2.Connection._read
+
+    def read_late(connection: _http2.Connection) -> None:
+        time.sleep(0.02)
+        read(connection)
+
+    # Each write now seems slow, so the read after it finds the member's new window.
+    monkeypatch.setattr(_loop, "_LONGEST_STEP_SECONDS", 0)
+    monkeypatch.setattr(_loop, "_EXCUSED", 0.01)
+    monkeypatch.setattr(_http2.Connection, "_read", read_late)
+    with holdfast_client.connect(single.endpoints, timeout=20) as hf:
+        for number in range(3):
+            hf.put(f"large/{number}", bytes(1_400_000))
+        assert hf.get("large/2") == bytes(1_400_000)

@@ -57,7 +57,9 @@ class Call:
     def emit(self, event: str, **fields: object) -> None:
         with printing:
             at = time.clock_gettime(time.CLOCK_BOOTTIME)
-            print(json.dumps({"event": event, "id": self.command["id"], "at": at, **fields}))
+            line = json.dumps({"event": event, "id": self.command["id"], "at": at, **fields})
+            # One write, because a forked child can end between two.
+            sys.stdout.write(line + "\n")
             sys.stdout.flush()
 
     @contextmanager

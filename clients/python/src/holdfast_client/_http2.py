@@ -127,7 +127,11 @@ class Connection:
             self._close("")
         elif self.loop.excused > excused:
             # The write has cost the GIL for so long that its answer is probably there.
+            heard_at = self.heard_at
             self._read()
+            if self.heard_at != heard_at:
+                # A window may have opened, or a ping needs its answer.
+                self.flush_soon()
 
     def _on_ready(self) -> None:
         self._read()
