@@ -151,6 +151,8 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
     let clients = format!("*.locks-holdfast-peers.{}.svc", namespace.name);
     create_tls_secret(namespace, "peers", &["*.locks-holdfast-peers"]);
     create_tls_secret(namespace, "clients", &["locks-holdfast", &clients]);
+    // The Pod that reads backups needs it, and no controller runs here that would make it.
+    run(namespace.kubectl().args(["create", "serviceaccount", "default"]));
     let login = ["--from-literal=username=saver", "--from-literal=password=for a test"];
     run(namespace.kubectl().args(["create", "secret", "generic", "login"]).args(login));
     let values = "tls.peers.secretName=peers,tls.clients.secretName=clients,tls.clients.requireCertificate=true,\
