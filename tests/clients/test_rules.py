@@ -151,3 +151,13 @@ def test_the_client_keeps_the_rule(client: str, defect: str) -> None:
 def test_the_deliberate_defect_is_found(client: str, defect: str) -> None:
     with Scene(client, defect) as scene, pytest.raises(BrokenRuleError):
         RULES[defect](scene)
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_an_expired_login_is_renewed_at_the_same_member_once(client: str) -> None:
+    with Scene(client) as scene:
+        scene.connect(login=True)
+        scene.hold("a", token=5)
+        member = scene.interrupt().endpoint
+        assert scene.interrupt(UNAUTHENTICATED).endpoint == member
+        assert scene.interrupt(UNAUTHENTICATED).endpoint != member

@@ -245,6 +245,7 @@ class Machine:
         self._renewed_at = -inf
         self._stream = _Stream(0, None)
         self._endpoint = self._failures = self._silences = 0
+        self._stays = False
         self._retry_at = -inf
         self._reenter_at = inf
         #: Since when the application has been waiting without any message from the member.
@@ -426,10 +427,12 @@ class Machine:
 
     def _fail(self, error: HoldfastError) -> None:
         if self._now - self._stream.attached_at >= _LONGEST_PAUSE_SECONDS:
-            self._failures = 0
+            self._failures, self._stays = 0, False
         self._disconnect(error)
         endpoints = len(self._settings.endpoints)
-        self._endpoint = (self._endpoint + 1) % endpoints
+        # A member that only refuses the token gets one more attempt: the next may be silent.
+        self._stays = isinstance(error, errors.TokenRefused) and not self._stays
+        self._endpoint = (self._endpoint + (0 if self._stays else 1)) % endpoints
         self._failures += 1
         self.phase, self._retry_at = Phase.PAUSED, self._now
         if self._failures > endpoints:
