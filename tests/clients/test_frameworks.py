@@ -130,7 +130,7 @@ def test_calls_that_keep_the_gil_for_a_tenth_of_the_ttl(
     import ctypes, time, holdfast_client
     with holdfast_client.connect(ttl=10, timeout=60).lock("a") as held:
         # The calls begin at the worst moment, just before a renewal.
-        time.sleep(3.2)
+        time.sleep(2.4)
         for _ in range(15):
             ctypes.PyDLL(None).sleep(1)
             held.check()

@@ -125,11 +125,13 @@ class Loop:
 
     def turn(self, timeout: float) -> None:
         """Writes, sleeps for at most `timeout` seconds, and handles what has happened."""
-        flushes, self.flushes = self.flushes, {}
-        for flush in flushes:
-            flush()
-            if self._run_tasks():
-                timeout = 0
+        # A late write reads its answer too, and the next renewal must not age during the sleep.
+        for _ in range(2):
+            flushes, self.flushes = self.flushes, {}
+            for flush in flushes:
+                flush()
+                if self._run_tasks():
+                    timeout = 0
         due = min(self.tasks.values(), default=inf)
         timeout = max(min(timeout, due - self.time(), _LONGEST_SLEEP_SECONDS), 0)
         self._is_asleep = True

@@ -36,10 +36,13 @@ _MOST_DOUBLINGS = 2
 _CROWDED_SECONDS = 4.0
 #: The same with waiters, which are removed if their client stays away for 3 s.
 _CROWDED_WITH_WAITERS_SECONDS = 2.5
-#: While the application waits, a long TTL is renewed as often as the default one.
+#: While the application waits, a long TTL is renewed this often.
 _WAITING_PING_SECONDS = 10 / 3
 #: The pause before a loop enters again after a refusal that passes.
 _REENTER_SECONDS = 0.5
+#: One more than the protocol asks for. A renewal waits three times for the GIL, and once more
+#: whenever a busy machine interrupts it. This leaves time for five waits of a tenth of the TTL.
+_RENEWALS_PER_TTL = 4
 #: A thread that was kept from running renews earlier, by this multiple of that time.
 _HURRY = 4
 #: How long a closed client tries to revoke its lease.
@@ -318,7 +321,7 @@ class Machine:
         return self._until() - min(self._settings.grace, self._ttl / 2)
 
     def _ping_at(self) -> float:
-        usual = self._renewed_at + self._ttl / 3 - _HURRY * self._stream.starved
+        usual = self._renewed_at + self._ttl / _RENEWALS_PER_TTL - _HURRY * self._stream.starved
         quiet_at = self._expecting_since + self._settings.patience / 2
         return min(usual, max(self._renewed_at + _WAITING_PING_SECONDS, quiet_at))
 
