@@ -162,6 +162,15 @@ stage_faults() {
         --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
 }
 
+overload() {
+    needs root cgroups protoc optimized
+    cargo build "${asserting[@]}" --workspace --bin faults
+    (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 "$@")
+}
+
+stage change overload "holders on members with a tenth of a core, beside four noisy neighbours and in a failover"
+stage_overload() { overload pages scanning-txns logins sessions failover; }
+
 stage change e2e "etcd's clients and the manual, while members are killed, upgraded or lose power"
 stage_e2e() {
     needs nextest protoc etcd curl optimized
@@ -257,6 +266,9 @@ stage_e2e_of_etcd() {
 
 stage release all-faults "every workload under every real fault"
 stage_all_faults() { faults all-faults matrix --all --seconds 45 --at-once 2; }
+
+stage release all-neighbours "the same as overload, with a neighbour for each method and route"
+stage_all_neighbours() { overload; }
 
 stage release soak "one cluster under all faults for ${SOAK_SECONDS:=7200} s, with level memory, files and disk"
 stage_soak() { faults soak soak --seconds "$SOAK_SECONDS"; }

@@ -68,6 +68,9 @@ conda() {
 
 # What the machine must offer.
 tool_root() { [ "$(id -u)" = 0 ]; }
+tool_cgroups() {
+    [ -w /sys/fs/cgroup/cpu/cpu.cfs_quota_us ] || { [ -w /sys/fs/cgroup ] && grep -qsw cpu /sys/fs/cgroup/cgroup.subtree_control; }
+}
 tool_micromamba() { exists micromamba; }
 tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }

@@ -14,6 +14,7 @@ mod codec;
 pub mod concurrency;
 pub mod config;
 pub mod dial;
+mod fair;
 mod former_paths;
 #[cfg(test)]
 mod fuzz;

@@ -51,7 +51,6 @@ use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
 use crate::pb::v3electionpb::election_server::ElectionServer;
 use crate::pb::v3lockpb::lock_server::LockServer;
 
-use self::grpc::call_turns::CallTurns;
 use self::grpc::callers;
 use self::grpc::dispatch::{Dispatch, GatedCall, Services};
 use self::grpc::gate::{Gate, GateState};
@@ -170,7 +169,6 @@ impl Api {
             election_timeout: self.node.limits().election_timeout,
             learner: self.node.learner(),
             calls: self.calls.clone(),
-            turns: CallTurns::default(),
             limits: RequestLimits {
                 max_message_bytes: self.receive_bytes(),
                 max_txn_ops: self.node.limits().max_txn_ops,

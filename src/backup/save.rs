@@ -83,7 +83,7 @@ impl SnapshotStreamer {
         let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
         let (end, ended) = oneshot::channel();
         let node = node.clone();
-        node.background().clone().spawn(async move {
+        node.clone().spawn(async move {
             let pieces = PieceSender::new(pieces, send_timeout);
             let sent = async {
                 match in_etcd_format {

@@ -98,7 +98,7 @@ impl GrantUndo {
             }
         };
         if !mutant::is("late-grant-stays") {
-            node.background().spawn(undoing);
+            node.spawn(undoing);
         }
     }
 }
@@ -134,7 +134,7 @@ pub async fn enter(
     if needs_leader && *leaderless.borrow() {
         return Err(EnterFailure::Failed(Failure::NoLeader));
     }
-    node.background().spawn(task.run(request, response));
+    node.spawn(task.run(request, response));
     let stopped = |_| Err(EnterFailure::Failed(Failure::Stopping));
     let (granted, undo, ack) = tokio::select! {
         biased;
@@ -302,7 +302,7 @@ impl Task {
         let (left, _) = share.grant(place.create_revision);
         if !left.is_empty() {
             let node = self.node.clone();
-            self.node.background().spawn(async move { withdraw(&node, left).await });
+            self.node.spawn(async move { withdraw(&node, left).await });
         }
     }
 

@@ -37,23 +37,22 @@ struct Candidates {
 }
 
 impl Candidates {
-    /// The current candidates, and their revision.
-    fn now(node: &Node, name: Bytes) -> (Candidates, i64) {
-        let query = Range::all(queue_range(&name));
-        loop {
-            let view = node.view();
-            // Fails only if the view's revision has just been compacted. Retry with a newer view.
-            let Ok(reply) = view.range(&query) else { continue };
-            if let Some(candidates) = Candidates::from_range(node, name.clone(), reply) {
-                return (candidates, view.revision());
+    /// The candidates at `revision` or, for zero, now; and the revision of the store. `None` if they are unreadable.
+    async fn at(
+        node: &Node,
+        name: &Bytes,
+        revision: i64,
+    ) -> Result<Option<(Candidates, i64)>, Failure> {
+        match node
+            .long_range(node.view(), Range { revision, ..Range::all(queue_range(name)) })
+            .await
+        {
+            Ok((reply, now)) => {
+                Ok(Candidates::from_range(node, name.clone(), reply).map(|it| (it, now)))
             }
+            Err(Failure::Rejected(_)) => Ok(None),
+            Err(failure) => Err(failure),
         }
-    }
-
-    /// The candidates at `revision`; `None` if that is unreadable.
-    fn at(node: &Node, name: Bytes, revision: i64) -> Option<Candidates> {
-        let query = Range { revision, ..Range::all(queue_range(&name)) };
-        Candidates::from_range(node, name, node.view().range(&query).ok()?)
     }
 
     fn from_range(node: &Node, name: Bytes, reply: RangeReply) -> Option<Candidates> {
@@ -147,14 +146,19 @@ impl Observer {
     pub async fn begin_after(node: &Node, name: Bytes, revision: i64) -> Result<Observer, Failure> {
         node.read_barrier().await?;
         let known = match revision {
-            1.. => Candidates::at(node, name.clone(), revision),
+            1.. => Candidates::at(node, &name, revision).await?,
             _ => None,
         };
         let mut pending = VecDeque::new();
         let (candidates, revision) = match known {
-            Some(candidates) => (candidates, revision),
+            Some((candidates, _)) => (candidates, revision),
             None => {
-                let (candidates, revision) = Candidates::now(node, name.clone());
+                let (candidates, revision) = loop {
+                    // This fails only if a compaction has just overtaken the read.
+                    if let Some(present) = Candidates::at(node, &name, 0).await? {
+                        break present;
+                    }
+                };
                 let leader = candidates.leader().cloned();
                 pending.push_back(ElectionState { leader, is_new: true, revision });
                 (candidates, revision)

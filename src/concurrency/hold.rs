@@ -450,7 +450,7 @@ fn renew(node: &Arc<Node>, granted: &Granted, ping: u64, pause: Duration) -> Pen
 fn report_delivery(node: &Arc<Node>, granted: &Granted) {
     let Granted { key, create_revision, .. } = granted.clone();
     let proposing = node.clone();
-    node.background().spawn(async move {
+    node.spawn(async move {
         let command = Command::AckReleaseRequest { key, create_revision };
         if let Err(failure) = proposing.propose(None, command).await {
             tracing::debug!(%failure, "the receipt of a release request was not recorded");

@@ -13,8 +13,8 @@ use super::election::is_attached;
 use super::request::{IfTaken, JoinInfo, Request};
 use crate::budget::Charge;
 use crate::machine::{
-    Command, ForcedRelease, QueueKey, Range, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
-    queue_key, queue_name, queue_range,
+    Command, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease, queue_key,
+    queue_name, queue_range,
 };
 use crate::node::{Caller, Failure, LockQuery, Node, QueueFront, QueuePosition};
 use crate::types::{KeyRange, LeaseId, Timestamp};
@@ -240,16 +240,8 @@ pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus,
         return Ok(TokenStatus::Future);
     }
     // No key in the queue has this token. Check the uncompacted history for one that did.
-    let created_at_token = Range {
-        revision: token,
-        min_create_revision: token,
-        max_create_revision: token,
-        ..Range::all(queue_range(name))
-    };
-    let existed = view.range(&created_at_token).is_ok_and(|reply| {
-        let mut records = reply.records.iter();
-        records.any(|it| queue_name(it.key()) == Some(&name[..]) && is_attached(it))
-    });
+    let existed =
+        view.has_created(token, |it| queue_name(it.key()) == Some(&name[..]) && is_attached(it));
     Ok(if existed { TokenStatus::Stale } else { TokenStatus::Unknown })
 }
 

@@ -73,7 +73,7 @@ impl Polled {
         permit: impl Send + 'static,
     ) -> Result<Acquired, Failure> {
         let (answer, answered) = oneshot::channel();
-        self.node.background().clone().spawn(async move {
+        self.node.clone().spawn(async move {
             self.serve(&wish, answer).await;
             drop(permit);
         });
@@ -123,6 +123,9 @@ impl Polled {
                 let Some(epoch) = self.node.session_epoch(self.lease) else {
                     return (first, Err(refused));
                 };
+                if let Err(denied) = self.node.check_lease(&self.caller, Right::Write, self.lease) {
+                    return (first, Err(denied));
+                }
                 let (epoch, client) = (epoch.saturating_add(1), wish.client.clone());
                 (epoch, self.propose(epoch, SessionAction::Attach { client }).await)
             }

@@ -125,6 +125,22 @@ impl Command {
         let Enqueue { name, lease, value, rewrite } = join.enqueue();
         get(&queue_key(name, *lease)).is_some_and(|record| !rewrite || record.value() == value)
     }
+
+    /// Whether this is a downgrade that a full store allows, because it advances a queue like a release.
+    pub(crate) fn is_downgrade(&self, get: impl FnOnce(&[u8]) -> Option<Record>) -> bool {
+        /// Each one writes the value of its place again.
+        const MAX_VERSION: i64 = 8;
+        let Command::Session(super::SessionCommand {
+            lease,
+            action: super::SessionAction::Relax(relax),
+            ..
+        }) = self
+        else {
+            return false;
+        };
+        get(&relax.key(*lease)).is_none_or(|record| record.version() <= MAX_VERSION)
+            && !crate::mutant::is("downgrade-needs-space")
+    }
 }
 
 impl Edit<'_> {
@@ -134,9 +150,10 @@ impl Edit<'_> {
             return None;
         }
         let rejection = self.alarms.kinds().refusal(command)?;
+        let (version, get) = (self.version.number, |key: &[u8]| self.writer.get(key));
         let is_exempt = rejection == Rejection::NoSpace
-            && self.version.number >= REPEAT_WITHOUT_SPACE_SINCE
-            && command.repeats_place(|key| self.writer.get(key));
+            && (version >= REPEAT_WITHOUT_SPACE_SINCE && command.repeats_place(get)
+                || version >= super::LASTING_SESSIONS_SINCE && command.is_downgrade(get));
         (!is_exempt).then_some(rejection)
     }
 

@@ -8,9 +8,13 @@ use bytes::Bytes;
 use super::alarm::Alarms;
 use super::auth::Auth;
 use super::lease::{self, Lease};
-use super::locks::{End, JoiningClient, Name, Place, Places, Queues, Sessions};
+use super::locks::{
+    End, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
+    names_request,
+};
 use super::mvcc::Writer;
 use super::notes::Notes;
+use super::record::FormerRole;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
 use super::{
@@ -397,8 +401,12 @@ impl<'m> Edit<'m> {
     /// Deletes an existing pair, and updates lease attachments and queues.
     pub(super) fn delete(&mut self, record: Record) {
         self.leases.detach(record.lease(), record.key());
-        self.remove_from_queue(&record);
-        self.writer.delete(record);
+        let role = match self.remove_from_queue(&record) {
+            _ if self.version.number < LASTING_SESSIONS_SINCE => None,
+            Some(share) => Some(FormerRole::Place { shared_since: share.shared_since }),
+            None => names_request(record.key(), record.lease()).then_some(FormerRole::Data),
+        };
+        self.writer.delete(record, role);
     }
 
     /// Publishes the changes. The order of effects is: leases; keys that left their queues, in the order of

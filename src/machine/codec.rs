@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::lease::{Lease, LeaseTerms};
-use super::locks::{ForcedRelease, MAX_HOLDERS, PlaceInfo, Registration, Session, Share};
+use super::locks::{ForcedRelease, MAX_HOLDERS, PlaceInfo, Registration, SessionRow, Share};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
@@ -33,6 +33,10 @@ const FORMAT_VERSIONED_COMMAND: u8 = 3;
 const FORMAT_WITH_TRAILER: u8 = 2;
 /// The [`PlaceInfo`] of a session: the registration and the share follow the rest.
 const FORMAT_WITH_SHARE: u8 = 3;
+/// A tombstone as its key and former role.
+const FORMAT_WITH_ROLE: u8 = 2;
+/// A session, followed by the hash of its login.
+const FORMAT_WITH_LOGIN: u8 = 2;
 /// The meta record with a digest.
 const FORMAT_WITH_DIGEST: u8 = 2;
 /// The meta record from cluster version 1 on. In this format and all later ones the version follows the
@@ -146,6 +150,10 @@ struct StoredRecord<'a> {
 }
 
 pub(super) fn encode_record(record: &Record) -> Vec<u8> {
+    if let Some(role) = record.former_role() {
+        let key = serde_bytes::Bytes::new(record.key());
+        return encode_as(FORMAT_WITH_ROLE, &(key, role), key.len() + 20);
+    }
     let stored = StoredRecord {
         key: record.key(),
         value: record.value(),
@@ -158,8 +166,13 @@ pub(super) fn encode_record(record: &Record) -> Vec<u8> {
 }
 
 pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, Fault> {
-    let stored: StoredRecord<'_> = decode_borrowed(bytes)
-        .map_err(|reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason))?;
+    let corrupt = |reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason);
+    if bytes.first() == Some(&FORMAT_WITH_ROLE) {
+        let (key, role): (serde_bytes::ByteBuf, _) =
+            decode_as(FORMAT_WITH_ROLE, bytes).map_err(corrupt)?;
+        return Ok(Record::tombstone_with(&key, revision, role));
+    }
+    let stored: StoredRecord<'_> = decode_borrowed(bytes).map_err(corrupt)?;
     Ok(Record::new(RecordParts {
         key: stored.key,
         value: stored.value,
@@ -298,12 +311,20 @@ pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
     decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
 }
 
-pub(super) fn encode_session(session: &Session) -> Vec<u8> {
-    encode(session, 96)
+pub(super) fn encode_session(row: &SessionRow) -> Vec<u8> {
+    match &row.login {
+        Some(login) => encode_as(FORMAT_WITH_LOGIN, &(&row.session, login), 128),
+        None => encode(&row.session, 96),
+    }
 }
 
-pub(super) fn decode_session(bytes: &[u8]) -> Result<Session, Fault> {
-    decode(bytes).map_err(|reason| corrupt("session".into(), reason))
+pub(super) fn decode_session(bytes: &[u8]) -> Result<SessionRow, Fault> {
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_LOGIN) => decode_as(FORMAT_WITH_LOGIN, bytes)
+            .map(|(session, login)| SessionRow { session, login: Some(login) }),
+        _ => decode(bytes).map(|session| SessionRow { session, login: None }),
+    };
+    decoded.map_err(|reason| corrupt("session".into(), reason))
 }
 
 pub(super) fn encode_claims(claims: &BTreeSet<Claim>) -> Vec<u8> {

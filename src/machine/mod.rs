@@ -68,7 +68,7 @@ pub use locks::{
     SESSIONS_SINCE, Session, SessionAction, SessionCommand, SessionRejection, Share, Taker, Want,
     names_lease, names_request, queue_key, queue_name, queue_range,
 };
-pub(crate) use locks::{PackedPlace, PastJob, PlaceChange};
+pub(crate) use locks::{LASTING_SESSIONS_SINCE, PackedPlace, PastJob, PlaceChange};
 pub(crate) use mvcc::Turnover;
 pub use mvcc::{
     Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,

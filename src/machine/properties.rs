@@ -82,6 +82,9 @@ impl Command {
                 let properties = match &command.action {
                     SessionAction::Open { .. } => write(Operation::LeaseGrant, 2 * ROW_BYTES),
                     SessionAction::Attach { .. } | SessionAction::Detach => internal,
+                    SessionAction::RememberLogin { .. } => {
+                        return Properties { since: super::LASTING_SESSIONS_SINCE, ..internal };
+                    }
                     SessionAction::Enter(enter) => {
                         let wants = enter.wants.iter();
                         let growth =

@@ -47,6 +47,14 @@ pub struct RecordParts<'a> {
     pub lease: LeaseId,
 }
 
+/// What a deleted key was that has the form of a session's place. Observers of elections read the history, whose pairs do
+/// not show it. The order of the variants is part of the stored format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(super) enum FormerRole {
+    Data,
+    Place { shared_since: Option<i64> },
+}
+
 /// Flags for the numbers that are stored before the key and value, eight bytes each in this order. A number
 /// is stored only if it differs from its default.
 const CREATED_EARLIER: u32 = 1;
@@ -54,6 +62,8 @@ const LATER_VERSION: u32 = 2;
 const HAS_LEASE: u32 = 4;
 /// All numbers are zero, and none is stored.
 const TOMBSTONE: u32 = 8;
+/// A tombstone that stores [`Record::former_role`].
+const WITH_ROLE: u32 = TOMBSTONE | CREATED_EARLIER;
 
 const FLAG_BITS: u32 = 4;
 const NUMBER_BYTES: usize = 8;
@@ -92,6 +102,30 @@ impl Record {
     pub fn tombstone(key: &[u8], mod_revision: Revision) -> Record {
         let (create_revision, version, lease) = (0, 0, LeaseId::NONE);
         Record::new(RecordParts { key, value: &[], create_revision, mod_revision, version, lease })
+    }
+
+    /// A tombstone that remembers what its key was. No read, event or hash shows that.
+    pub(super) fn tombstone_with(
+        key: &[u8],
+        Revision { main, sub }: Revision,
+        role: FormerRole,
+    ) -> Record {
+        let key_bytes =
+            u32::try_from(key.len() << FLAG_BITS).expect("a key is smaller than a request");
+        let number = match role {
+            FormerRole::Data => -1,
+            FormerRole::Place { shared_since } => shared_since.unwrap_or(0),
+        };
+        let head = Header { main, sub, key_bytes_and_flags: key_bytes | WITH_ROLE };
+        Record(allocate(head, [&number.to_ne_bytes(), key, &[]]))
+    }
+
+    pub(super) fn former_role(&self) -> Option<FormerRole> {
+        let number = self.0.slice.first_chunk().filter(|_| self.flags() == WITH_ROLE)?;
+        Some(match i64::from_ne_bytes(*number) {
+            ..0 => FormerRole::Data,
+            since => FormerRole::Place { shared_since: (since > 0).then_some(since) },
+        })
     }
 
     pub fn parts(&self) -> RecordParts<'_> {
@@ -170,8 +204,11 @@ impl Record {
 
     fn number(&self, flag: u32, default: i64) -> i64 {
         let flags = self.flags();
+        if flags & TOMBSTONE != 0 {
+            return 0;
+        }
         if flags & flag == 0 {
-            return if flags == TOMBSTONE { 0 } else { default };
+            return default;
         }
         let at = (flags & (flag - 1)).count_ones() as usize * NUMBER_BYTES;
         let number = self.0.slice[at..].first_chunk();
@@ -201,7 +238,7 @@ fn allocate(head: Header, parts: [&[u8]; 3]) -> ThinArc<Header, u8> {
 
 impl PartialEq for Record {
     fn eq(&self, other: &Record) -> bool {
-        self.head() == other.head() && self.0.slice == other.0.slice
+        self.parts() == other.parts()
     }
 }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::lease::LeaseTerms;
-use super::locks::PackedPlace;
+use super::locks::{PackedPlace, SessionRow};
 use super::table::Table;
-use super::{Claim, Machine, Pair, Session, codec, schema};
+use super::{Claim, Machine, Pair, codec, schema};
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -15,7 +15,7 @@ use crate::types::LeaseId;
 pub(super) struct Tables {
     meta: Pair,
     leases: Table<LeaseId, LeaseTerms>,
-    sessions: Table<LeaseId, Session>,
+    sessions: Table<LeaseId, SessionRow>,
     about_members: Vec<Pair>,
     places: Table<Bytes, PackedPlace>,
     claims: Table<Bytes, BTreeSet<Claim>>,

@@ -21,6 +21,9 @@
 //! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences; the command `ExpireRequests` |
 //! | | | the history of locks (`locks/history.rs`) |
 //! | 3 | 0.4.0 | the command `Note` (`notes.rs`); names and exit codes in the history of locks |
+//! | | | sessions remember their logins, and their streams continue at the next leader |
+//! | | | waiters that are absent or lack rights block no queue (`locks/holders.rs`); NOSPACE allows a downgrade |
+//! | | | the tombstone of a session's place remembers whether that was shared (`record.rs`) |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -63,7 +66,7 @@ impl ClusterVersion {
         ClusterVersion { number: 3, release: Release { major: 0, minor: 4, patch: 0 } };
 
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
-    /// notes and the history of locks.
+    /// notes, the roles in tombstones and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
             2 | 3 => {

@@ -72,6 +72,7 @@ pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
 pub(crate) use proposals::propose::OpenCall;
 pub use reads::lock_list::LockQuery;
+pub(crate) use reads::long::MAX_INLINE_STEPS;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub(crate) use session_changes::ChangedRequests;
@@ -84,6 +85,7 @@ use membership::contacts;
 use proposals::{calls, space};
 
 use crate::clock::{Clock, Entropy};
+use crate::fair::{self, Scheduler};
 use crate::machine::{ClusterVersion, Image, Machine, Rejection, Reply, Store, View};
 use crate::raft::applier::SharedMachine;
 use crate::raft::failover::FailoverCounts;
@@ -211,7 +213,7 @@ pub(crate) struct Shared {
     pub waiters: Waiters,
     sessions: session_changes::SessionChanges,
     lock_lister: reads::lock_list::LockLister,
-    pace: Mutex<reads::pace::Pace>,
+    scheduler: Arc<Scheduler>,
     pub meters: Arc<Meters>,
     /// As of the newest change applied here.
     pub membership: watch::Sender<Membership>,
@@ -253,7 +255,7 @@ impl Shared {
             waiters: Waiters::default(),
             sessions: Default::default(),
             lock_lister: Default::default(),
-            pace: Default::default(),
+            scheduler: Scheduler::new(clock.clone()),
             meters,
             membership: watch::Sender::new(state.membership.clone()),
             learner: watch::Sender::new(is_learner(&state.membership, me.0)),
@@ -408,6 +410,15 @@ impl Node {
     /// For tasks that may outlive the call that started them.
     pub fn background(&self) -> &TaskTracker {
         &self.background
+    }
+
+    /// Runs `task` in [`Node::background`], as work of the current client.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.background.spawn(fair::inherit(Box::pin(task)));
+    }
+
+    pub(crate) fn scheduler(&self) -> &Arc<Scheduler> {
+        &self.shared.scheduler
     }
 
     /// Becomes true when the member starts to stop: streams end, and calls are refused.

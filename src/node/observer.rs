@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
-use crate::machine::{Command, Effect};
+use crate::machine::{Command, Effect, SessionAction, SessionCommand};
 use crate::node::Shared;
 use crate::node::health::locks::LockLedger;
 use crate::raft::applier::{Observed, Observer};
@@ -31,6 +31,9 @@ pub(super) fn observer(
                 shared.hub.publish(outcome.revision, &outcome.events);
                 shared.lock_lister.on_outcome(&outcome);
                 shared.waiters.on_effects(&outcome.effects, outcome.revision);
+                if let Command::ExpireRequests(requests) = &entry.command {
+                    shared.sessions.on_expiry(machine, requests);
+                }
                 shared.sessions.on_effects(&outcome.effects);
                 if outcome.effects.iter().any(|effect| matches!(effect, Effect::LeaseHeld { .. })) {
                     shared.lessor.notify_one();
@@ -55,6 +58,13 @@ pub(super) fn observer(
                     }
                     Command::Auth(change) if outcome.reply.is_ok() => {
                         shared.auth.on_change(machine, change);
+                    }
+                    Command::Session(SessionCommand {
+                        lease,
+                        action: SessionAction::Enter(_),
+                        ..
+                    }) => {
+                        shared.auth.on_request(machine, *lease);
                     }
                     _ => {}
                 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 use super::{Node, locked};
-use crate::machine::Effect;
+use crate::machine::{Effect, ExpiredLease, Machine};
 use crate::types::LeaseId;
 
 /// The streams of sessions on this member, by lease and a number of their own.
@@ -21,6 +21,8 @@ pub(crate) struct SessionChanges {
 struct Inbox {
     /// Each request is here at most once, however often it has changed.
     ids: Mutex<BTreeSet<u64>>,
+    /// Those of them that were removed because the lease had run out.
+    expired: Mutex<BTreeSet<u64>>,
     filled: Notify,
     session_changed: Notify,
 }
@@ -33,6 +35,17 @@ pub(crate) struct ChangedRequests<'a> {
 }
 
 impl SessionChanges {
+    pub(super) fn on_expiry(&self, machine: &Machine, requests: &[(ExpiredLease, u64)]) {
+        let streams = locked(&self.streams);
+        for (lease, id) in
+            requests.iter().filter(|(lease, id)| machine.request(lease.id, *id).is_none())
+        {
+            for (_, inbox) in streams.range((lease.id, 0)..=(lease.id, u64::MAX)) {
+                locked(&inbox.expired).insert(*id);
+            }
+        }
+    }
+
     pub(super) fn on_effects(&self, effects: &[Effect]) {
         let mut streams = None;
         // Grants come last among the effects. Their streams go first, because the next holder waits for nothing else.
@@ -70,6 +83,11 @@ impl Node {
 impl ChangedRequests<'_> {
     pub fn take(&self) -> BTreeSet<u64> {
         std::mem::take(&mut locked(&self.inbox.ids))
+    }
+
+    /// Whether request `id` was removed because the lease had run out. True only once.
+    pub fn take_expiry(&self, id: u64) -> bool {
+        locked(&self.inbox.expired).remove(&id)
     }
 
     /// Returns when [`ChangedRequests::take`] may have something.

@@ -82,7 +82,8 @@ impl<S: Stream + 'static> Server<S> {
             urls: config.advertise_client_urls.join(","),
             grpc_ports: ports.clients,
             http_ports: ports.http,
-            transport: Transport::for_clients(config, member.node.client_budget().clone()),
+            transport: Transport::for_clients(config, member.node.client_budget().clone())
+                .with_scheduler(member.node.scheduler().clone()),
             is_ready: false,
         };
         Server { member, faults, clients, peers, metrics }

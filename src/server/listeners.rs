@@ -167,15 +167,22 @@ async fn bind(address: &Address) -> io::Result<Socket> {
         Address::Tcp(address) if address.ip().is_unspecified() => {
             let dual_stack = bind_dual_stack(address.port());
             let Err(error) = dual_stack else { return dual_stack.map(Socket::Tcp) };
-            let listener = TcpListener::bind(address).await?;
+            let listener = bind_one(address).await?;
             // A machine without IPv6 fails with another error, which needs no warning.
             if error.kind() == io::ErrorKind::AddrInUse {
                 tracing::warn!(%address, "another program uses this port on IPv6: listening on IPv4 only");
             }
             Ok(Socket::Tcp(listener))
         }
-        Address::Tcp(address) => Ok(Socket::Tcp(TcpListener::bind(address).await?)),
+        Address::Tcp(address) => Ok(Socket::Tcp(bind_one(address).await?)),
     }
+}
+
+async fn bind_one(address: &SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    // Listening again only changes the backlog.
+    socket2::SockRef::from(&listener).listen(BACKLOG)?;
+    Ok(listener)
 }
 
 /// Listens on all IPv4 and IPv6 addresses, regardless of `net.ipv6.bindv6only`.

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, future};
 use http::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -29,9 +30,12 @@ use crate::api::grpc_timeout;
 use crate::budget::{Account, Budget, CallMemory};
 use crate::config::Config;
 use crate::dial::Stream;
+use crate::fair::{self, Purpose, Scheduler};
 use crate::server::coalesce::CoalescedWrites;
 use crate::server::metered::{ConnectionMeter, MeteredRequest, MeteredResponse, head_bytes};
 
+/// After this many new connections, all other tasks run. A crowd waits in the kernel, where it costs nothing.
+const ACCEPTS_PER_TURN: usize = 4;
 /// Concurrent calls from one member to another.
 const PEER_STREAMS: u32 = 100_000;
 /// Flow-control windows: how many bytes a client may send on one stream, and on a whole connection, before the
@@ -64,11 +68,23 @@ pub type Incoming<S> = BoxStream<'static, io::Result<Tracked<S>>>;
 
 /// A group of listeners that have the same limits and stop together. Dropping it closes the listeners.
 pub struct Transport {
-    builder: Builder<TokioExecutor>,
+    builder: Builder<Executor>,
     listeners: JoinSet<()>,
     closing: CancellationToken,
     /// `None` for other members, whose messages have their own limits.
     budget: Option<Arc<Budget>>,
+    /// `None` for other members, which never wait for clients, and for the ports of metrics and probes.
+    scheduler: Option<Arc<Scheduler>>,
+}
+
+/// Runs the calls of a connection as its work.
+#[derive(Clone)]
+struct Executor;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, call: F) {
+        tokio::spawn(fair::inherit(Box::pin(call)));
+    }
 }
 
 impl Transport {
@@ -88,6 +104,10 @@ impl Transport {
         transport
     }
 
+    pub fn with_scheduler(self, scheduler: Arc<Scheduler>) -> Transport {
+        Transport { scheduler: Some(scheduler), ..self }
+    }
+
     pub fn for_peers() -> Transport {
         let mut transport = Transport::new();
         transport
@@ -102,7 +122,7 @@ impl Transport {
     }
 
     fn new() -> Transport {
-        let mut builder = Builder::new(TokioExecutor::new());
+        let mut builder = Builder::new(Executor);
         builder.http1().timer(TokioTimer::new());
         builder
             .http2()
@@ -116,6 +136,7 @@ impl Transport {
             listeners: JoinSet::new(),
             closing: CancellationToken::new(),
             budget: None,
+            scheduler: None,
         }
     }
 
@@ -134,10 +155,12 @@ impl Transport {
         for mut incoming in listeners {
             let (builder, services) = (self.builder.clone(), services.clone());
             let (closing, budget) = (self.closing.child_token(), self.budget.clone());
+            let scheduler = self.scheduler.clone();
             self.listeners.spawn(async move {
                 // The guard closes the connections even if this task is aborted.
                 let close_connections = closing.clone().drop_guard();
                 let connections = TaskTracker::new();
+                let mut count = 0;
                 while let Some(Some(accepted)) = closing.run_until_cancelled(incoming.next()).await
                 {
                     match accepted {
@@ -148,8 +171,16 @@ impl Transport {
                             let peer = stream.connection().peer;
                             let account =
                                 budget.as_ref().map(|it| Account::open(it, peer, stream.backlog()));
+                            let flow = scheduler
+                                .as_ref()
+                                .map(|it| it.flow(&stream.connection().peer_address()));
                             let serving =
-                                serve_connection(builder, stream, services, closing, account);
+                                serve_connection(builder, stream, services, closing, account)
+                                    .boxed();
+                            let serving = match flow {
+                                Some(flow) => flow.run(Purpose::Keeping, serving).boxed(),
+                                None => serving,
+                            };
                             match eviction {
                                 Some(it) => {
                                     _ = connections.spawn(it.run_until_cancelled_owned(serving))
@@ -158,6 +189,10 @@ impl Transport {
                             }
                         }
                         Err(error) => tracing::debug!(%error, "cannot accept a connection"),
+                    }
+                    count = (count + 1) % ACCEPTS_PER_TURN;
+                    if count == 0 {
+                        tokio::task::yield_now().await;
                     }
                 }
                 drop((incoming, close_connections));
@@ -187,7 +222,7 @@ impl Transport {
 /// Serves one connection until it ends. After `closing` it accepts no more calls. Drops it if the
 /// budget closes its `account`.
 async fn serve_connection<S, T, B>(
-    builder: Builder<TokioExecutor>,
+    builder: Builder<Executor>,
     stream: Tracked<S>,
     services: T,
     closing: CancellationToken,
@@ -202,9 +237,15 @@ async fn serve_connection<S, T, B>(
     let backlog = account.is_some().then(|| stream.backlog());
     let mut meter =
         account.as_ref().map(|it| ConnectionMeter::new(it, stream.backlog(), connection.is_secure));
+    let has_ended = Arc::new(AtomicBool::new(false));
+    let ending = has_ended.clone();
     let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
         let begin = |account| CallMemory::begin(account, head_bytes(&request));
         let mut memory = account.as_ref().map(begin).unwrap_or_default();
+        // hyper starts the task of this call next.
+        let purpose = request_head::purpose(request.uri().path());
+        fair::set_purpose(purpose);
+        let has_ended = (account.is_some() && purpose == Purpose::Other).then(|| has_ended.clone());
         let is_grpc = request_head::is_grpc(request.headers());
         if let Some(refusal) = request_head::refusal(&request) {
             let refusal = refusal.map(|body| MeteredResponse::new(body, memory, is_grpc));
@@ -220,6 +261,13 @@ async fn serve_connection<S, T, B>(
         // Set after the call has begun, so that it does not expire before the service's own deadline.
         let mut deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         std::future::poll_fn(move |context| {
+            // hyper would notice only after the next step, and thousands of calls may wait for theirs.
+            if has_ended.as_ref().is_some_and(|it| it.load(Ordering::Relaxed)) {
+                let refusal = Status::cancelled("the connection has ended").into_http();
+                return Poll::Ready(Ok(
+                    refusal.map(|body| MeteredResponse::new(body, CallMemory::default(), is_grpc))
+                ));
+            }
             // Poll the service first, so that its own deadline error takes precedence.
             let Ok(response) = ready!(match (response.poll_unpin(context), &mut deadline) {
                 (Poll::Pending, Some(deadline)) => deadline
@@ -248,6 +296,7 @@ async fn serve_connection<S, T, B>(
         }
     });
     let served = served.await;
+    ending.store(true, Ordering::Relaxed);
     if let Err(error) = served {
         tracing::debug!(%error, "a connection has failed");
     }

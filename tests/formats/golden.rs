@@ -265,6 +265,7 @@ fn session_commands() -> Vec<(&'static str, Command)> {
                 5,
             )]),
         ),
+        ("28-session-login", of(2, SessionAction::RememberLogin { token_sha256: [7; 32] })),
         ("31-note-clock", Command::Note(Note::Clock { since: Timestamp(300), offset_ms: -2 })),
         ("31-note-backup", Command::Note(Note::Backup { unix_seconds: 300 })),
         ("31-note-exit", Command::Note(Note::Exit { name: bytes("lock"), token: 2, code: 3 })),
@@ -299,6 +300,14 @@ fn a_session_and_its_place() {
 }
 
 #[test]
+fn the_tombstone_of_a_place() {
+    let key = holdfast::machine::schema::record_key(holdfast::types::Revision::first_of(3));
+    let values =
+        [2, 3].map(|version| (format!("r-value-{version}"), stored_history(version, &key)));
+    compare("stored_tombstones.txt", &values.into());
+}
+
+#[test]
 fn a_place_in_the_history_of_its_lock() {
     let row = b"e\0\0\0\0\0\0\0\0";
     let values = [("e-value", 2, &row[..]), ("e-value-3", 3, row), ("n-value", 3, b"n")];
@@ -321,7 +330,7 @@ fn stored_history(number: u32, key: &[u8]) -> Vec<u8> {
             session_commands()
                 .into_iter()
                 .map(|(_, it)| it)
-                .filter(|it| (3..=number).contains(&it.since())),
+                .filter(|it| number >= 3 && matches!(it, Command::Note(_))),
         );
     for (command, index) in commands.zip(1..) {
         let mut batch = Batch::default();

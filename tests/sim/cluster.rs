@@ -192,6 +192,8 @@ pub enum Scenario {
     Holds,
     /// The client library in all modes beside all other clients of locks, under faults of members and of its own.
     Sessions,
+    /// Sessions with many places expire together. With odd seeds the leader dies at about that time.
+    Expiry,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -294,6 +296,7 @@ impl Run {
             Scenario::Leases => self.run_leases(sim, seed)?,
             Scenario::Holds => self.run_holds(sim)?,
             Scenario::Sessions => self.run_sessions(sim)?,
+            Scenario::Expiry => self.run_expiry(sim, seed)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();
@@ -388,6 +391,31 @@ impl Run {
             grants @ ..10 => {
                 Err(format!("only {grants} grants to sessions: the run proved nothing"))
             }
+            _ => Ok(()),
+        }
+    }
+
+    fn run_expiry(&mut self, sim: &mut Sim<'_>, seed: u64) -> Result<(), String> {
+        let (progress, members) = (Rc::<workloads::Expiry>::default(), self.cluster.members());
+        let shared = progress.clone();
+        self.spawn_client(sim, "reader", workloads::reads);
+        self.spawn_client(sim, "expiring", move |client| {
+            workloads::expire_together(client, members, shared)
+        });
+        self.wait(sim, "taking the locks", STARTUP_TIMEOUT, || progress.due.get().is_some())?;
+        let at = progress.due.get().unwrap_or_default()
+            + Duration::from_millis(self.rng.random_range(0..100));
+        self.advance(sim, at.saturating_sub(sim.elapsed()))?;
+        let victim = self.cluster.record.leader.get().filter(|_| seed % 2 == 1);
+        if let Some(leader) = victim {
+            let fault = Fault::Crash(vec![leader], crate::faults::CrashKind::Kill);
+            self.inject(sim, &TimedFault { fault, duration: Duration::from_secs(2) })?;
+        }
+        self.wait(sim, "the grants to waiters", RECOVERY_TIMEOUT, || {
+            progress.told.get().is_some()
+        })?;
+        match (victim, progress.told.get()) {
+            (None, Some(0)) => Err("no contended request expired before its lease".to_owned()),
             _ => Ok(()),
         }
     }

@@ -9,7 +9,8 @@
 //! cargo test --test sim -- --leases N      the same for leases on a lagging member, or without a majority
 //! cargo test --test sim -- --holds N       the same for clients of Hold and Acquire
 //! cargo test --test sim -- --sessions N    the same for the client library in all its modes
-//! cargo test --test sim -- --only-sessions runs that scenario for each of the seeds below, and no other
+//! cargo test --test sim -- --expiry N      the same for many sessions that expire together
+//! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
@@ -50,7 +51,7 @@ const REPLAY_EVERY: u64 = 20;
 const LEASE_SEEDS: [u64; 5] = [2, 3, 4, 5, faults::DISTANT_SEED];
 /// Seeds that are multiples of this also run [`Scenario::Holds`].
 const HOLDS_EVERY: u64 = 5;
-/// Seeds that are multiples of this also run [`Scenario::Sessions`].
+/// Seeds that are multiples of this also run [`Scenario::Sessions`] and [`Scenario::Expiry`].
 const SESSIONS_EVERY: u64 = 15;
 
 fn main() -> ExitCode {
@@ -86,8 +87,12 @@ fn main() -> ExitCode {
         .chain(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
     let runs =
         runs.chain(seeds.clone().filter(|seed| seed.is_multiple_of(HOLDS_EVERY)).map(Run::Holds));
-    let runs = runs
-        .chain(seeds.clone().filter(|seed| seed.is_multiple_of(SESSIONS_EVERY)).map(Run::Sessions));
+    let runs = runs.chain(
+        seeds
+            .clone()
+            .filter(|seed| seed.is_multiple_of(SESSIONS_EVERY))
+            .flat_map(|seed| [Run::Sessions(seed), Run::Expiry(seed)]),
+    );
     let runs = runs.chain(seeds.step_by(10).map(Run::Founders));
     report(&corpus_seeds.map(Run::Faults).chain(runs).collect::<Vec<_>>())
 }
@@ -106,6 +111,7 @@ enum Run {
     Leases(u64),
     Holds(u64),
     Sessions(u64),
+    Expiry(u64),
 }
 
 impl Run {
@@ -117,6 +123,7 @@ impl Run {
             "--leases" => Some(Run::Leases as fn(u64) -> Run),
             "--holds" => Some(Run::Holds as fn(u64) -> Run),
             "--sessions" => Some(Run::Sessions as fn(u64) -> Run),
+            "--expiry" => Some(Run::Expiry as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -128,7 +135,8 @@ impl Run {
         | Run::Founders(seed)
         | Run::Leases(seed)
         | Run::Holds(seed)
-        | Run::Sessions(seed)) = self;
+        | Run::Sessions(seed)
+        | Run::Expiry(seed)) = self;
         seed
     }
 }
@@ -141,6 +149,7 @@ impl fmt::Display for Run {
             Run::Leases(seed) => write!(f, "--leases {seed}"),
             Run::Holds(seed) => write!(f, "--holds {seed}"),
             Run::Sessions(seed) => write!(f, "--sessions {seed}"),
+            Run::Expiry(seed) => write!(f, "--expiry {seed}"),
         }
     }
 }
@@ -171,6 +180,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Leases(seed) => cluster::run(seed, Scenario::Leases),
         Run::Holds(seed) => cluster::run(seed, Scenario::Holds),
         Run::Sessions(seed) => cluster::run(seed, Scenario::Sessions),
+        Run::Expiry(seed) => cluster::run(seed, Scenario::Expiry),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: [&[&str]; 12] = [
     &["mutant", "types"],
     &["blocking", "clock", "codec", "dial", "metrics", "pb", "vfs"],
-    &["budget", "fuzz", "storage"],
+    &["budget", "fair", "fuzz", "storage"],
     &["machine"],
     &["raft", "watch"],
     &["node"],

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use crate::budget::CallMemory;
 use crate::machine::{Command, KvWrite, Reply, Right, SortTarget, Txn, TxnOp, TxnReply, View};
-use crate::node::{Applied, Caller, Failure, Node};
+use crate::node::{Applied, Caller, Failure, MAX_INLINE_STEPS, Node};
 use crate::pb::etcdserverpb::kv_server::Kv;
 use crate::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -268,11 +268,11 @@ impl KvService {
         // Returns a number of steps that suffices, and is at most four times as high as necessary.
         let estimate_cost = |view: &View, max: usize, txn: &Arc<Txn>| {
             let more = |steps: &usize| (*steps < max).then(|| steps.saturating_mul(4).min(max));
-            std::iter::successors(Some(large::MAX_INLINE_STEPS.min(max)), more)
+            std::iter::successors(Some(MAX_INLINE_STEPS.min(max)), more)
                 .find_map(|steps| Some(view.check_txn_cost(steps, txn)?.map(|()| steps)))
         };
         let (steps, _) = self.pool.read(view, max, txn.clone(), estimate_cost).await?;
-        if steps > large::MAX_INLINE_STEPS {
+        if steps > MAX_INLINE_STEPS {
             // Boxed to keep the futures of other transactions small.
             Box::pin(memory.reserve_work(steps * large::KEPT_PAIR_BYTES)).await?;
         }

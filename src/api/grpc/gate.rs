@@ -29,7 +29,6 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::call_turns::CallTurns;
 use super::callers;
 use super::connection::call_memory;
 use super::large;
@@ -70,7 +69,6 @@ pub struct GateState {
     /// Whether this member is a learner.
     pub learner: watch::Receiver<bool>,
     pub calls: Arc<CallMetrics>,
-    pub turns: CallTurns,
     pub limits: RequestLimits,
 }
 
@@ -117,30 +115,16 @@ where
         if let Err(exhausted) = memory.admit(call_kind(path, is_stream)) {
             return refused(call, exhausted);
         }
-        let turn = if is_throttled(path) { self.state.turns.next() } else { Ok(()) };
         let request = self.wrap_body(request, call.as_ref(), memory);
         if !requires_leader(request.headers()) {
-            return match turn {
-                Ok(()) => self.forward(request, call, None),
-                Err(turn) => self.forward_after(turn.map(|()| true).boxed(), request, call, None),
-            };
+            return self.forward(request, call, None);
         }
         let leader_loss = is_stream.then(|| leader_lost(self.state.leaderless.clone()));
-        let elected = (!*self.state.has_leader.borrow()).then(|| elected(&self.state));
-        let ready = match (turn, elected) {
-            (Ok(()), None) => return self.forward(request, call, leader_loss),
-            (Ok(()), Some(elected)) => elected,
-            (Err(turn), None) => turn.map(|()| true).boxed(),
-            (Err(turn), Some(elected)) => turn.then(|()| elected).boxed(),
-        };
-        self.forward_after(ready, request, call, leader_loss)
+        if *self.state.has_leader.borrow() {
+            return self.forward(request, call, leader_loss);
+        }
+        self.forward_after(elected(&self.state), request, call, leader_loss)
     }
-}
-
-/// Whether the call may be delayed during a burst. Streams, and calls that renew or release something, never are.
-fn is_throttled(path: &str) -> bool {
-    let method = path.strip_prefix("/etcdserverpb.KV/");
-    method.is_some_and(|method| matches!(method, "Range" | "Put" | "Txn"))
 }
 
 impl<S> Gate<S>
@@ -243,7 +227,7 @@ type StartCall<F> = Box<dyn FnOnce(Option<Call>) -> GateFuture<F> + Send>;
 /// The future response of a [`Gate`].
 pub enum GateFuture<F> {
     Refused(Option<Response<Body>>),
-    /// Many other calls are starting, or the call requires a leader and an election is running.
+    /// The call requires a leader, and an election is running.
     Waiting {
         ready: BoxFuture<'static, bool>,
         call: Option<Call>,
@@ -521,7 +505,6 @@ mod tests {
                 election_timeout: self.election_timeout,
                 learner: watch::channel(false).1,
                 calls: self.calls.clone(),
-                turns: CallTurns::default(),
                 limits: RequestLimits { max_message_bytes: 100, max_txn_ops: 1 },
             };
             let server = HealthServer::new(HealthService).max_decoding_message_size(100);

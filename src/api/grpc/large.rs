@@ -8,25 +8,21 @@
 //! A transaction that writes runs on every member as part of the log, including its ranges. For these, only the
 //! encoding and the check of their cost run here.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use prost::Message;
-use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::status::{self, Refusal};
-use crate::blocking::blocking;
 use crate::budget::CallMemory;
 use crate::codec::unary::UnaryBody;
+use crate::fair::{self, Resource};
 use crate::machine::{Page, Pages, Record, Rejection, TxnOpReply, TxnReply, View};
-use crate::node::Failure;
+use crate::node::{Failure, MAX_INLINE_STEPS};
 
-/// How many keys a read may scan on the runtime. After that it starts again on another thread.
-pub const MAX_INLINE_STEPS: usize = 2_000;
-/// The same limit for one page of a range stream. It exceeds the 5,500 pairs that a page can hold.
+/// How many keys one page of a range stream may scan on the runtime. It exceeds the 5,500 pairs that a page can hold.
 const MAX_INLINE_PAGE_STEPS: usize = 6_000;
 
 /// The largest response that is encoded on the runtime. Each pair counts as its size plus [`PAIR_OVERHEAD_BYTES`].
@@ -40,20 +36,9 @@ const ITEMS_PER_PAIR: usize = 4;
 /// The memory for a pair in a reply, whose list may have twice the necessary capacity.
 pub const KEPT_PAIR_BYTES: usize = 2 * size_of::<Record>();
 
-/// A bounded set of threads for expensive work. Excess work waits until a thread is free or its caller is
-/// cancelled.
-#[derive(Clone)]
-pub struct BlockingPool {
-    permits: Arc<Semaphore>,
-}
-
-impl Default for BlockingPool {
-    /// Uses half of the processors.
-    fn default() -> BlockingPool {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        BlockingPool { permits: Arc::new(Semaphore::new((cores / 2).max(1))) }
-    }
-}
+/// The scheduler's threads for reading. Work waits for the turn of its client, or until its caller is cancelled.
+#[derive(Clone, Default)]
+pub struct BlockingPool(());
 
 impl BlockingPool {
     /// Runs `read` for `query` on `view`. Returns its result and the revision. The second argument of `read`
@@ -116,17 +101,9 @@ impl BlockingPool {
         &self,
         work: impl FnOnce(&Arc<AtomicBool>) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let permit = self.permits.clone().acquire_owned().await.map_err(|_| Failure::Stopping)?;
         let mut guard = CancelOnDrop::default();
         let cancelled = guard.cancelled.clone();
-        let done = blocking(false, move || {
-            let _permit = permit;
-            if cancelled.load(Ordering::Relaxed) {
-                return Err(io::Error::other("the caller has stopped waiting"));
-            }
-            Ok(work(&cancelled))
-        });
-        let done = done.await;
+        let done = fair::on_thread(Resource::Reading, move || work(&cancelled)).await;
         guard.is_finished = true;
         Ok(done.map_err(|_| Failure::Stopping)?)
     }
@@ -241,13 +218,9 @@ mod tests {
         (0..100_000_000).try_for_each(|_| view.range_within(steps, &nothing).map(drop)).map(Ok)
     }
 
-    fn short(_: &View, steps: usize, _: &()) -> Option<Result<(), Rejection>> {
-        (steps > MAX_INLINE_STEPS).then_some(Ok(()))
-    }
-
     #[tokio::test]
-    async fn an_abandoned_read_releases_its_permit() {
-        let pool = BlockingPool { permits: Arc::new(Semaphore::new(1)) };
+    async fn an_abandoned_read_stops() {
+        let pool = BlockingPool::default();
         let store = Machine::new().store();
         let (started, mut starts) = unbounded_channel();
         let abandoned = pool.read(store.view(), usize::MAX, started, endless);
@@ -255,8 +228,7 @@ mod tests {
             _ = abandoned => panic!("the read never ends"),
             started = starts.recv() => started.expect("the read starts"),
         }
-        let next = pool.read(store.view(), usize::MAX, (), short);
-        let next = tokio::time::timeout(Duration::from_secs(20), next).await;
-        next.expect("the next read gets a permit").expect("it is read");
+        let stopped = tokio::time::timeout(Duration::from_secs(20), starts.recv()).await;
+        assert_eq!(stopped, Ok(None), "the read has dropped its query");
     }
 }

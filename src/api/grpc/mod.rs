@@ -2,7 +2,7 @@
 //!
 //! | module | |
 //! | --- | --- |
-//! | [`request_head`], [`dispatch`], [`gate`], [`call_turns`] | from a request to its service |
+//! | [`request_head`], [`dispatch`], [`gate`] | from a request to its service |
 //! | [`request_memory`] | memory for a request, before it is decoded |
 //! | [`connection`], [`callers`] | where a call comes from, and its user |
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
@@ -11,7 +11,6 @@
 //! | [`status`] | codes and texts of all errors |
 //! | [`health`], [`reflection`] | gRPC's standard services |
 
-pub(crate) mod call_turns;
 pub(crate) mod callers;
 pub mod connection;
 pub(crate) mod deadline;

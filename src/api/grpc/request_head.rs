@@ -7,6 +7,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Versio
 
 use super::status;
 use crate::api::metrics::calls;
+use crate::fair::Purpose;
 
 /// The limit of a request's headers, counted as in HTTP/2: names, values, and [`FIELD_OVERHEAD_BYTES`] for each.
 pub const MAX_METADATA_BYTES: usize = 512 << 10;
@@ -55,4 +56,15 @@ fn is_timeout(value: &HeaderValue) -> bool {
     calls::timeout(text).is_some()
         && text[0].is_ascii_digit()
         && text.len() <= MAX_TIMEOUT_DIGITS + 1
+}
+
+/// Whether a call of gRPC or plain HTTP may renew, attach or release, and so goes first.
+pub fn purpose(path: &str) -> Purpose {
+    match path.rsplit_once('/').map_or(path, |(_, method)| method) {
+        "Session" | "Hold" | "LeaseKeepAlive" | "LeaseRevoke" | "Unlock" | "Resign" | "Release" => {
+            Purpose::Keeping
+        }
+        "keepalive" | "renew" | "revoke" | "unlock" | "resign" | "release" => Purpose::Keeping,
+        _ => Purpose::Other,
+    }
 }

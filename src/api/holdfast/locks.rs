@@ -61,11 +61,17 @@ pub struct LocksService {
     queues: QueueServices,
     streams: Arc<AtomicUsize>,
     pool: BlockingPool,
+    uplink: Arc<super::session::Uplink>,
 }
 
 impl LocksService {
     pub fn new(queues: QueueServices) -> LocksService {
-        LocksService { queues, streams: Arc::default(), pool: BlockingPool::default() }
+        LocksService {
+            queues,
+            streams: Arc::default(),
+            pool: BlockingPool::default(),
+            uplink: Arc::default(),
+        }
     }
 
     fn stream(&self) -> Result<StreamPermit, Status> {
@@ -238,9 +244,14 @@ impl Locks for LocksService {
         &self,
         request: Request<Streaming<pb::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        super::session::start(self.queues.node.clone(), request, self.stream()?)
-            .await
-            .map(Response::new)
+        super::session::start(
+            self.queues.node.clone(),
+            self.uplink.clone(),
+            request,
+            self.stream()?,
+        )
+        .await
+        .map(Response::new)
     }
 
     async fn acquire(
@@ -292,7 +303,7 @@ impl Locks for LocksService {
         let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let (failed, failure) = tokio::sync::oneshot::channel();
         let queues = self.queues.clone();
-        self.queues.node.background().spawn(async move {
+        self.queues.node.spawn(async move {
             let _permit = permit;
             let read_open = read_open(&queues.node, &metadata, &mut requests, connection);
             let open = tokio::select! {

@@ -98,6 +98,18 @@ async fn collect(
         Some(overview) => overview,
         None => by_etcd_api::collect(cluster, &others, limit, now_unix_seconds).await?,
     };
+    let mut overloads =
+        overview.members.iter().filter_map(|it| it.report.as_ref()?.overload.as_ref());
+    if overloads.any(|it| it.is_hidden) {
+        // Only now, because a login needs a quorum and adds to the load. If it fails, the note asks for one.
+        let mut members = cluster.open()?.with_timeout(limit);
+        members.switch_to_healthy().await;
+        if let Ok(named) =
+            within(limit, MonitorClient::new(members.channel()).overview(OverviewRequest {})).await
+        {
+            overview = named.into_inner();
+        }
+    }
     overview.problems.extend(failures);
     Ok(overview)
 }

@@ -51,7 +51,7 @@ pub(super) fn text(overview: &OverviewResponse, now_unix_seconds: u64) -> String
 }
 
 /// Risks that do not change the exit code.
-fn notes(overview: &OverviewResponse, now: u64) -> Vec<&'static str> {
+fn notes(overview: &OverviewResponse, now: u64) -> Vec<String> {
     /// As in the alert.
     const MAX_BACKUP_AGE_SECONDS: u64 = 25 * 3600;
     let reports_backups = overview.newest.as_ref().is_some_and(|it| it.locks_held.is_some());
@@ -63,7 +63,24 @@ fn notes(overview: &OverviewResponse, now: u64) -> Vec<&'static str> {
             .then_some("no backup was saved in the last day: run `holdfast snapshot save`"),
         (voters == 2).then_some("a cluster of two stops when either member fails: add a third"),
     ];
-    notes.into_iter().flatten().collect()
+    let overloads = overview.members.iter().filter_map(overload);
+    overloads.chain(notes.into_iter().flatten().map(str::to_owned)).collect()
+}
+
+fn overload(member: &MemberOverview) -> Option<String> {
+    let largest = member.report.as_ref()?.overload.as_ref()?;
+    let client = if largest.client.is_empty() { "a Unix socket" } else { &largest.client };
+    let connection =
+        format!("connection from {client} causes {} % of its work", largest.client_percent);
+    let cause = match largest.user.as_str() {
+        _ if largest.is_hidden => "log in as an administrator to see by whom".to_owned(),
+        "" => format!("the {connection}"),
+        user => format!(
+            "the {connection}, and all of the user {user} together {} %",
+            largest.user_percent
+        ),
+    };
+    Some(printable(&format!("{} is overloaded: {cause}", member.label())))
 }
 
 fn row(overview: &OverviewResponse, member: &MemberOverview, now: u64) -> Vec<String> {

@@ -19,6 +19,12 @@ pub enum Begin {
         epoch: u64,
         granted: Vec<u64>,
     },
+    /// As Attach, for a stream that has `epoch` already and whose leader has changed. It renews nothing.
+    Resume {
+        lease: LeaseId,
+        epoch: u64,
+        granted: Vec<u64>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,4 +100,20 @@ pub enum ToClient {
     Lost { id: u64, loss: Loss },
     Left { id: u64 },
     Closed,
+}
+
+impl ToClient {
+    /// About the memory that it keeps.
+    pub fn size_bytes(&self) -> usize {
+        let variable = match self {
+            ToClient::Attached { granted, .. } => size_of_val(&granted[..]),
+            ToClient::Granted { places, .. } => places.iter().map(|it| 2 * it.key.len()).sum(),
+            ToClient::Busy { name, queue, .. } => {
+                2 * name.len() + queue.holder.as_ref().map_or(0, |it| it.record.value().len())
+            }
+            ToClient::Relaxed(relax) => relax.name.len(),
+            _ => 0,
+        };
+        2 * size_of::<ToClient>() + variable
+    }
 }

@@ -1,19 +1,23 @@
 //! The stream of a session, on the leader: proposes the client's commands, and reports from the applied state.
 //!
-//! The stream keeps nothing that a later one needs. So it ends after any doubt (an unknown outcome, a change of leader),
-//! and the client attaches again with a higher epoch.
+//! The stream keeps nothing that a later one needs. So it ends after any doubt, and the client attaches again with a higher
+//! epoch. Its commands enter the log in one term only, so the next leader can also resume it with the same epoch.
 //!
 //! Invariant: a loss that was applied before a renewal is sent before the answer to that renewal.
 //!
 //! - [`messages`]: what is sent and received;
+//! - [`attachment`]: how a stream begins, and who may use it;
 //! - [`orders`]: when a command may be proposed;
 //! - [`proposed`]: the commands in the log;
-//! - [`reports`]: which message follows from the state of a request.
+//! - [`reports`]: which message follows from the state of a request;
+//! - [`unsent`]: the messages that wait for the client.
 
+mod attachment;
 pub mod messages;
 mod orders;
 mod proposed;
 mod reports;
+mod unsent;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,21 +27,27 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::sync::mpsc;
 
+use self::attachment::Attachment;
 use self::messages::{Begin, FromClient, Order, ToClient};
 use self::orders::Orders;
 use self::proposed::Proposed;
 use self::reports::Reports;
+pub use self::unsent::Messages;
+use self::unsent::Unsent;
 use super::locks::NotGranted;
+use crate::budget::{Charge, Level};
 use crate::machine::{
-    AuthRejection, Command, Enter, Rejection, Reply, RequestSummary, SessionAction, SessionCommand,
-    SessionRejection,
+    AuthRejection, Enter, Rejection, Reply, RequestSummary, SessionAction, SessionRejection,
 };
 use crate::mutant;
-use crate::node::{Applied, Caller, ChangedRequests, Credentials, Failure, Node, until_true};
-use crate::types::LeaseId;
+use crate::node::{Applied, ChangedRequests, Credentials, Failure, Node, Role};
 
-/// While this many messages wait for the client, the stream takes no commands and renews nothing.
-const MAX_UNSENT: usize = 64;
+/// A stream is read until its open orders and unsent messages have this size. That is more than an Enter and a Leave for each
+/// place of a session, so a Ping behind them is answered. The smaller size applies while the client budget is short.
+const MAX_BYTES: usize = 8 << 20;
+const MAX_BYTES_IF_SHORT: usize = 512 << 10;
+/// While this many orders have had to wait for room in the log, further requests wait here, which costs less.
+const MAX_PATIENT: usize = 256;
 /// An idle stream keeps room for this many orders and messages.
 const IDLE_CAPACITY: usize = 4;
 /// How much cluster time a client that has closed its stream has to attach again, before its waiters get no turn.
@@ -50,9 +60,14 @@ const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 pub struct Client<'a> {
     pub credentials: Credentials<'a>,
     pub address: &'a str,
+    /// An empty charge to its connection.
+    pub memory: &'a Charge,
+    /// The term in which its stream is served.
+    pub term: u64,
 }
 
-/// Serves a stream while this member leads. `from_client` ends early if the connection to a forwarding member breaks.
+/// Serves a stream while this member leads. The caller ends it when the member stops. `from_client` ends
+/// early if a message cannot be read.
 ///
 /// # Errors
 ///
@@ -62,27 +77,25 @@ pub async fn serve(
     client: Client<'_>,
     begin: Begin,
     from_client: impl Stream<Item = FromClient> + Unpin,
-    to_client: mpsc::Sender<Vec<ToClient>>,
+    to_client: mpsc::Sender<Messages<ToClient>>,
 ) -> Result<(), Failure> {
-    let role = node.role();
-    let mut stopping = node.stopping();
-    let serve = async {
-        if !node.wait_until_leading(role.term).await {
-            return Err(Failure::NoLeader);
-        }
-        // The rare steps are boxed, so that an idle stream does not keep room for them.
-        let mut stream = Box::pin(SessionStream::begin(node, client, begin)).await?;
-        let end = stream.run(from_client, to_client).await?;
-        if end == End::ClientGone && stream.reports.has_waiter() {
-            Box::pin(stream.detach_later()).await?;
-        }
-        Ok(())
-    };
+    let role =
+        Role { term: client.term, leader: Some(node.identity().member_id), ..Role::default() };
+    if !Box::pin(node.wait_until_leading(role.term)).await {
+        return Err(Failure::NoLeader);
+    }
     tokio::select! {
         biased;
-        result = serve => result,
+        result = async {
+            // The rare steps are boxed, so that an idle stream does not keep room for them.
+            let mut stream = Box::pin(SessionStream::begin(node, client, begin)).await?;
+            let end = stream.run(from_client, to_client).await?;
+            if end == End::ClientGone && stream.reports.has_waiter() {
+                Box::pin(stream.detach_later()).await?;
+            }
+            Ok(())
+        } => result,
         () = node.other_leader_than(role) => Err(Failure::NoLeader),
-        () = until_true(&mut stopping) => Err(Failure::Stopping),
     }
 }
 
@@ -96,17 +109,15 @@ enum End {
 
 /// The outcome of something that the stream has proposed.
 enum Done {
-    Order(Order, Result<Applied, Failure>),
+    Order(u64, Result<Applied, Failure>),
     Renewal { ping: u64, ttl_seconds: Result<Option<i64>, Failure> },
+    Login(Result<Applied, Failure>),
     Delivery { id: u64, recorded: Result<Applied, Failure> },
 }
 
 struct SessionStream<'a> {
     node: &'a Node,
-    client: Client<'a>,
-    lease: LeaseId,
-    epoch: u64,
-    term: u64,
+    session: Attachment<'a>,
     changes: ChangedRequests<'a>,
     orders: Orders,
     reports: Reports,
@@ -120,7 +131,9 @@ struct SessionStream<'a> {
     is_renewing: bool,
     /// The latest Ping that waits for the renewal before it.
     ping: Option<u64>,
-    unsent: Vec<ToClient>,
+    unsent: Unsent,
+    /// For `orders` and `unsent`.
+    memory: Charge,
 }
 
 impl<'a> SessionStream<'a> {
@@ -129,32 +142,14 @@ impl<'a> SessionStream<'a> {
         client: Client<'a>,
         begin: Begin,
     ) -> Result<SessionStream<'a>, Failure> {
-        let term = node.role().term;
-        let address = client.address.to_owned();
-        let mut known = Vec::new();
-        let (lease, epoch, action) = match begin {
-            Begin::Open { owner, ttl_seconds } => {
-                let ttl_seconds = ttl_seconds.max(node.limits().min_lease_ttl_seconds);
-                (
-                    node.new_lease_id(),
-                    1,
-                    SessionAction::Open { ttl_seconds, owner, client: address },
-                )
-            }
-            Begin::Attach { lease, epoch, granted } => {
-                known = granted;
-                (lease, epoch, SessionAction::Attach { client: address })
-            }
-        };
+        let mut session = Attachment::new(node, client, &begin);
+        let Attachment { lease, epoch, .. } = session;
         let changes = node.changed_requests(lease);
-        let caller = node.caller(client.credentials).await?;
-        let command = Command::Session(SessionCommand { lease, epoch, action });
-        let ttl_seconds = match node.propose_for(caller, command).await?.reply {
-            Reply::LeaseGranted { ttl_seconds, .. } => ttl_seconds,
-            Reply::LeaseRenewed(ttls) => ttls[0].expect("a session has a lease"),
-            other => unreachable!("a session began with {other:?}"),
+        let ttl_seconds = session.begin(&begin).await?;
+        let known = match begin {
+            Begin::Open { .. } => Vec::new(),
+            Begin::Attach { granted, .. } | Begin::Resume { granted, .. } => granted,
         };
-        let ttl_seconds = if mutant::is("ttl-overstated") { 2 * ttl_seconds } else { ttl_seconds };
         let requests = node.requests(lease);
         let is_granted = |it: &RequestSummary| it.only_holds && known.binary_search(&it.id).is_ok();
         let reports = Reports::resume(&requests, is_granted);
@@ -163,10 +158,7 @@ impl<'a> SessionStream<'a> {
             requests.iter().filter(|it| !is_granted(it)).map(|it| it.id).collect();
         Ok(SessionStream {
             node,
-            client,
-            lease,
-            epoch,
-            term,
+            session,
             changes,
             orders: Orders::default(),
             reports,
@@ -177,7 +169,8 @@ impl<'a> SessionStream<'a> {
             confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds, granted }, ids)),
             is_renewing: false,
             ping: None,
-            unsent: Vec::new(),
+            unsent: Unsent::default(),
+            memory: client.memory.sibling(),
         })
     }
 
@@ -185,21 +178,21 @@ impl<'a> SessionStream<'a> {
     async fn run(
         &mut self,
         mut from_client: impl Stream<Item = FromClient> + Unpin,
-        to_client: mpsc::Sender<Vec<ToClient>>,
+        to_client: mpsc::Sender<Messages<ToClient>>,
     ) -> Result<End, Failure> {
         let mut end = None;
         while end.is_none() || !self.orders.is_empty() {
             self.start_orders()?;
             self.report()?;
+            self.renew()?;
+            self.memory.resize(self.size_bytes());
+            let has_room = self.has_room();
             tokio::select! {
                 biased;
-                () = self.changes.session_changed() => self.check_session()?,
+                () = self.changes.session_changed() => self.session.check_epoch()?,
                 room = to_client.reserve(), if !self.unsent.is_empty() => {
                     // Without room the client is gone, which the other direction reports.
-                    let messages = self.unsent.drain(..self.unsent.len().min(MAX_UNSENT)).collect();
-                    if self.unsent.is_empty() {
-                        self.unsent.shrink_to(IDLE_CAPACITY);
-                    }
+                    let messages = self.unsent.take(self.memory.sibling());
                     _ = room.map(|room| room.send(messages));
                 }
                 Some(answer) = self.proposed.next() => {
@@ -213,7 +206,7 @@ impl<'a> SessionStream<'a> {
                 () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
                     self.changed.extend(self.changes.take());
                 }
-                message = from_client.next(), if end.is_none() && self.has_room() => {
+                message = from_client.next(), if end.is_none() && has_room => {
                     // What has arrived together is proposed together.
                     let mut next = Some(message);
                     while let Some(message) = next {
@@ -229,26 +222,35 @@ impl<'a> SessionStream<'a> {
         // Acknowledgements that no longer matter must not hold up other writes.
         self.in_flight.clear();
         if end == Some(End::Closed) {
-            let close = self.command(SessionAction::Close);
-            Box::pin(self.node.propose_for(self.caller()?, close)).await?;
+            Box::pin(propose(self.session, SessionAction::Close)).await?;
             self.unsent.push(ToClient::Closed);
         }
-        if !self.unsent.is_empty() {
-            let flush = to_client.send(std::mem::take(&mut self.unsent));
-            // A client that reads nothing misses only answers.
-            let _ = tokio::time::timeout(self.node.limits().call_timeout, flush).await;
-        }
+        let flush = async {
+            while !self.unsent.is_empty()
+                && to_client.send(self.unsent.take(self.memory.sibling())).await.is_ok()
+            {
+            }
+        };
+        // A client that reads nothing misses only answers.
+        let _ = Box::pin(tokio::time::timeout(self.node.limits().call_timeout, flush)).await;
         Ok(end.unwrap_or(End::Interrupted))
     }
 
-    fn has_room(&self) -> bool {
-        !self.orders.is_full() && self.unsent.len() < MAX_UNSENT
+    fn size_bytes(&self) -> usize {
+        self.orders.size_bytes() + self.unsent.size_bytes()
+    }
+
+    fn has_room(&mut self) -> bool {
+        let bytes = self.size_bytes();
+        bytes < MAX_BYTES_IF_SHORT || bytes < MAX_BYTES && self.memory.grow_within(Level::Half, 0)
     }
 
     fn receive(&mut self, message: FromClient) -> Option<End> {
         match message {
             FromClient::Ping(ping) => self.ping = Some(ping),
-            FromClient::Order(order) => self.orders.push(order),
+            FromClient::Order(order) => {
+                self.orders.push(order, |id| self.node.request_names(self.session.lease, id))
+            }
             FromClient::Invalid { id, kind, text } => {
                 self.unsent.push(ToClient::Invalid { id, kind, text });
             }
@@ -258,77 +260,67 @@ impl<'a> SessionStream<'a> {
         None
     }
 
-    fn command_for(&self, order: &Order) -> Command {
-        self.command(match order.clone() {
+    fn action(&self, order: u64) -> SessionAction {
+        match self.orders.get(order).clone() {
             Order::Enter(enter) => SessionAction::Enter(enter),
             Order::Leave { id } => SessionAction::Leave { id },
             Order::Relax(relax) => SessionAction::Relax(relax),
-        })
-    }
-
-    fn command(&self, action: SessionAction) -> Command {
-        Command::Session(SessionCommand { lease: self.lease, epoch: self.epoch, action })
-    }
-
-    /// A token can expire while the stream lasts, so it is checked for each command.
-    fn caller(&self) -> Result<Caller, Failure> {
-        self.node.caller_now(self.client.credentials)
-    }
-
-    fn check_session(&self) -> Result<(), Failure> {
-        match self.node.session_epoch(self.lease) {
-            Some(epoch) if epoch == self.epoch || mutant::is("epoch-unchecked") => Ok(()),
-            Some(_) => Err(Rejection::from(SessionRejection::Superseded).into()),
-            None => Err(Rejection::from(SessionRejection::Ended).into()),
         }
     }
 
-    fn start_orders(&mut self) -> Result<(), Failure> {
-        let (node, lease) = (self.node, self.lease);
+    /// Begins the next renewal when the previous one is answered. So a client that does not read is not renewed.
+    fn renew(&mut self) -> Result<(), Failure> {
         if !self.is_renewing
             && self.confirmation.is_none()
             && let Some(ping) = self.ping.take()
         {
+            self.session.renewer()?;
+            // The stream may be older than the cluster version that remembers logins.
+            if let Some(action) = self.session.new_login() {
+                self.in_flight.push(propose(self.session, action).map(Done::Login).boxed());
+            }
             self.is_renewing = true;
-            let renewal = node.lease_renew(lease);
+            let renewal = self.node.lease_renew(self.session.lease);
             self.in_flight
                 .push(renewal.map(move |ttl_seconds| Done::Renewal { ping, ttl_seconds }).boxed());
         }
-        while let Some(order) =
-            self.orders.start(|id, want| node.request_has_name(lease, id, &want.name))
+        Ok(())
+    }
+
+    fn start_orders(&mut self) -> Result<(), Failure> {
+        while self.unsent.has_room()
+            && let Some(order) = self.orders.start(self.in_flight.len() < MAX_PATIENT)
         {
-            let principal = self.caller()?.principal().cloned();
-            match node.propose_at_once(principal, self.command_for(&order)) {
+            let (session, action) = (&self.session, self.action(order));
+            let principal = session.caller_for(&action)?.principal().cloned();
+            match self.node.propose_at_once(session.client.term, principal, session.command(action))
+            {
                 Some(call) => self.proposed.push(order, call),
-                None => self.propose_patiently(order)?,
+                None => self.propose_patiently(order),
             }
         }
         Ok(())
     }
 
     /// Proposes an order that may have to wait or be repeated.
-    fn propose_patiently(&mut self, order: Order) -> Result<(), Failure> {
-        let (node, caller, command) = (self.node, self.caller()?, self.command_for(&order));
-        self.in_flight.push(Box::pin(async move {
-            let applied = match order {
-                Order::Leave { .. } => propose_leave(node, caller, command).await,
-                _ => node.propose_for(caller, command).await,
-            };
-            Done::Order(order, applied)
-        }));
-        Ok(())
+    fn propose_patiently(&mut self, order: u64) {
+        let applied = propose(self.session, self.action(order));
+        self.in_flight.push(applied.map(move |applied| Done::Order(order, applied)).boxed());
     }
 
     fn on_proposed(
         &mut self,
-        order: Order,
+        order: u64,
         applied: Result<Applied, Failure>,
     ) -> Result<(), Failure> {
         match applied {
             // Rights or alarms have changed since it was proposed.
             Err(Failure::Rejected(
                 Rejection::Auth(AuthRejection::OldRevision) | Rejection::Corrupt,
-            )) => self.propose_patiently(order),
+            )) => {
+                self.propose_patiently(order);
+                Ok(())
+            }
             applied => self.on_done(Done::Order(order, applied)),
         }
     }
@@ -336,13 +328,13 @@ impl<'a> SessionStream<'a> {
     fn on_done(&mut self, done: Done) -> Result<(), Failure> {
         match done {
             Done::Order(order, applied) => {
-                self.orders.finish(&order);
+                let order = self.orders.finish(order);
                 self.on_answer(order, applied)?;
             }
             Done::Renewal { ping, ttl_seconds } => {
                 ttl_seconds?.ok_or(Rejection::from(SessionRejection::Ended))?;
                 // In another term, a new leader may have answered for entries that are not applied here yet.
-                if self.node.role().term != self.term {
+                if self.node.role().term != self.session.client.term {
                     return Err(Failure::NoLeader);
                 }
                 self.is_renewing = false;
@@ -351,6 +343,7 @@ impl<'a> SessionStream<'a> {
                 let before = if overtakes { BTreeSet::new() } else { self.changed.clone() };
                 self.confirmation = Some((ToClient::Renewed { ping }, before));
             }
+            Done::Login(stored) => _ = stored?,
             Done::Delivery { id, recorded } => {
                 recorded?;
                 self.reports.delivery_recorded(id);
@@ -400,7 +393,7 @@ impl<'a> SessionStream<'a> {
 
     /// Reads changed requests while there is room for messages. Those that a confirmation waits for go first.
     fn report(&mut self) -> Result<(), Failure> {
-        while self.unsent.len() < MAX_UNSENT {
+        while self.unsent.has_room() {
             let (id, may_ask) = match self.confirmation.take() {
                 Some((message, mut before)) => match before.pop_first() {
                     Some(id) => {
@@ -421,12 +414,16 @@ impl<'a> SessionStream<'a> {
             if !self.reports.contains(id) || self.orders.is_leaving(id) {
                 continue;
             }
-            let state = self.node.request_state(self.lease, id);
+            let state = self.node.request_state(self.session.lease, id);
             if state.is_none() {
                 // The end of the lease, or a Leave on a newer stream, is no loss of this request alone.
-                self.check_session()?;
+                self.session.check_epoch()?;
             }
-            self.unsent.extend(self.reports.standing(self.node, id, state.as_ref()));
+            let has_expired = state.is_none() && self.changes.take_expiry(id);
+            if let Some(message) = self.reports.standing(self.node, id, state.as_ref(), has_expired)
+            {
+                self.unsent.push(message);
+            }
             let asked = state.filter(|_| may_ask).and_then(|state| self.reports.asked(id, &state));
             if let Some((message, record)) = asked {
                 self.unsent.push(message);
@@ -445,19 +442,25 @@ impl<'a> SessionStream<'a> {
         while let Some(now) = now().filter(|now| *now < due) {
             tokio::select! {
                 biased;
-                () = self.changes.session_changed() => self.check_session()?,
+                () = self.changes.session_changed() => self.session.check_epoch()?,
                 () = tokio::time::sleep(due.since(now).max(ABSENT_AFTER / 30)) => {}
             }
         }
-        self.node.propose(None, self.command(SessionAction::Detach)).await.map(drop)
+        self.node.propose(None, self.session.command(SessionAction::Detach)).await.map(drop)
     }
 }
 
-/// A client forgets a request once it has sent Leave, so a Leave must not be refused while its places exist.
-async fn propose_leave(node: &Node, caller: Caller, command: Command) -> Result<Applied, Failure> {
+async fn propose(session: Attachment<'_>, action: SessionAction) -> Result<Applied, Failure> {
     loop {
-        match node.propose_for(caller.clone(), command.clone()).await {
-            Err(Failure::Rejected(Rejection::Corrupt) | Failure::TooManyRequests) => {
+        let (principal, command) =
+            (session.caller_for(&action)?.principal().cloned(), session.command(action.clone()));
+        match session.node.propose_in_term(session.client.term, principal, command).await {
+            // Users or roles have changed meanwhile.
+            Err(Failure::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {}
+            // A client forgets a request once it has sent Leave, so that must not be refused while its places exist.
+            Err(Failure::Rejected(Rejection::Corrupt) | Failure::TooManyRequests)
+                if matches!(action, SessionAction::Leave { .. }) =>
+            {
                 tokio::time::sleep(LEAVE_PAUSE).await;
             }
             result => return result,

@@ -34,6 +34,8 @@ struct Request {
     token: i64,
     sent: Sent,
     asked: Asked,
+    /// The checksum of the request to release that was sent last. The record of its delivery may mark a later one.
+    wish: u32,
 }
 
 /// The requests that have places, as far as the stream has reported them.
@@ -47,7 +49,7 @@ impl Reports {
     ) -> Self {
         let report = |request: &RequestSummary| {
             let sent = if is_granted(request) { Sent::Granted } else { Sent::Nothing };
-            (request.id, Request { token: request.token, sent, asked: Asked::Never })
+            (request.id, Request { token: request.token, sent, asked: Asked::Never, wish: 0 })
         };
         Reports(requests.iter().map(report).collect())
     }
@@ -58,7 +60,7 @@ impl Reports {
 
     /// Begins to report on a request.
     pub fn add(&mut self, id: u64, token: i64) {
-        self.0.insert(id, Request { token, sent: Sent::Nothing, asked: Asked::Never });
+        self.0.insert(id, Request { token, sent: Sent::Nothing, asked: Asked::Never, wish: 0 });
     }
 
     pub fn remove(&mut self, id: u64) {
@@ -79,6 +81,7 @@ impl Reports {
         node: &Node,
         id: u64,
         state: Option<&RequestState>,
+        has_expired: bool,
     ) -> Option<ToClient> {
         let request = self.0.get_mut(&id)?;
         let (token, sent) = (request.token, request.sent);
@@ -92,6 +95,9 @@ impl Reports {
             (Sent::Lost, _)
             | (Sent::Queued | Sent::Granted, Some(RequestStanding::Waiting))
             | (Sent::Granted, Some(RequestStanding::Granted { .. })) => None,
+            (_, None) if has_expired => {
+                Some(lost(Cause::LeaseEnded, "the lease was not renewed in time"))
+            }
             (_, None | Some(RequestStanding::Incomplete)) => {
                 Some(lost(Cause::KeyDeleted, "the key was deleted"))
             }
@@ -118,11 +124,13 @@ impl Reports {
     pub fn asked(&mut self, id: u64, state: &RequestState) -> Option<(ToClient, Command)> {
         let request = self.0.get_mut(&id).filter(|request| request.sent != Sent::Lost)?;
         let (key, wish) = state.asked.as_ref()?;
-        if request.asked == Asked::Recording || request.asked == Asked::Delivered && wish.delivered
-        {
+        let checksum =
+            crc32fast::hash(format!("{:?}", (&wish.by, &wish.reason, wish.at)).as_bytes());
+        let was_sent = wish.delivered && request.wish == checksum;
+        if request.asked == Asked::Recording || request.asked == Asked::Delivered && was_sent {
             return None;
         }
-        request.asked = Asked::Recording;
+        (request.asked, request.wish) = (Asked::Recording, checksum);
         let message = ToClient::Asked { id, by: wish.by.clone(), reason: wish.reason.clone() };
         Some((
             message,

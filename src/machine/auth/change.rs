@@ -70,6 +70,7 @@ impl Edit<'_> {
         let before = (self.auth.enabled, self.auth.revision);
         let mut editor = AuthEditor { auth: self.auth, batch: self.writer.batch() };
         editor.apply(change)?;
+        self.forget_logins(change);
         if (self.auth.enabled, self.auth.revision) != before {
             let meta = self.auth.encode_meta();
             self.writer.batch().put(schema::AUTH_KEY, meta);

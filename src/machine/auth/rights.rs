@@ -302,6 +302,7 @@ impl Auth {
                 SessionAction::Close => access()?.lease(Right::Write, leases, *lease),
                 SessionAction::Open { .. }
                 | SessionAction::Attach { .. }
+                | SessionAction::RememberLogin { .. }
                 | SessionAction::Leave { .. } => access().map(drop),
             },
             Command::LeaseGrant { .. } => self.check_user(principal),

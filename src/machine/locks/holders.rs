@@ -7,7 +7,7 @@
 //! A place that has its turn *holds* the lock if its key is also attached to the lease that it names. Without that lease
 //! it holds nothing, but still blocks the queue, as it does for the lock recipes of etcd's clients.
 
-use super::{End, Place, PlaceInfo, Places, Queues, Standing, queue_name};
+use super::{End, LASTING_SESSIONS_SINCE, Place, PlaceInfo, Places, Queues, Standing, queue_name};
 use crate::machine::apply::Edit;
 use crate::machine::{Effect, Machine, Record};
 use crate::mutant;
@@ -74,7 +74,8 @@ impl Edit<'_> {
     /// Gives their turn to the waiters of the queue `name` that fit now. `previous_head` was its first place before
     /// the changes.
     ///
-    /// If the turn comes to a waiter whose session is absent, its request is removed instead. That changes queues again.
+    /// A waiter whose session is absent, or whose user has lost its rights, is removed when its turn comes or a smaller
+    /// place would fit. That changes queues again.
     pub(in crate::machine) fn extend_turns(&mut self, name: &[u8], previous_head: &Place) {
         loop {
             let prefix = self.places.shares.prefix(name);
@@ -89,13 +90,22 @@ impl Edit<'_> {
                 }
                 return;
             };
+            if share.slot.is_some() {
+                return;
+            }
             let slot = prefix.admits(share.weight, share.limit);
-            let Some(slot) = slot.filter(|_| share.slot.is_none()) else { return };
-            if self.sessions.is_absent(lease) {
+            let is_lasting = self.version.number >= LASTING_SESSIONS_SINCE;
+            let is_in_the_way =
+                slot.is_some() || is_lasting && prefix.admits(1, u32::MAX).is_some();
+            if is_in_the_way
+                && (self.sessions.is_absent(lease)
+                    || is_lasting && self.has_lost_rights(lease, share.id))
+            {
                 self.end = End::Abandoned;
                 self.delete_request(lease, share.id);
                 return;
             }
+            let Some(slot) = slot else { return };
             self.give_turn(place, Some(slot));
             if mutant::is("one-successor-only") {
                 return;

@@ -53,7 +53,8 @@ pub(crate) use places::PlaceChange;
 pub(super) use places::Places;
 pub(super) use queue::{Name, Place, Queues};
 pub(super) use registration::JoiningClient;
-pub(super) use sessions::Sessions;
+pub(crate) use sessions::LASTING_SESSIONS_SINCE;
+pub(super) use sessions::{SessionRow, Sessions};
 pub(super) use shares::MAX_HOLDERS;
 
 use packed_place::{PlaceRow, Standing};

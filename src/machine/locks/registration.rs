@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{is_attached_v0, names_lease, names_request, parse_v0, queue_name};
 use super::shares::Shares;
-use super::{PackedPlace, Place, PlaceInfo, Places};
+use super::{LASTING_SESSIONS_SINCE, PackedPlace, Place, PlaceInfo, Places, Share};
 use crate::machine::apply::Edit;
 use crate::machine::{ClusterVersion, Effect, Machine, Record};
 use crate::mutant;
@@ -163,19 +163,23 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes a key from its queue, if it is in one: because it is deleted or is no longer a place.
-    pub fn remove_from_queue(&mut self, record: &Record) {
+    /// Removes a key from its queue, if it is in one: because it is deleted or is no longer a place. Returns its share.
+    pub fn remove_from_queue(&mut self, record: &Record) -> Option<Share> {
         let (key, create_revision) = (record.key(), record.create_revision());
         if !self.places.has_registrations && !self.places.is_place(key) {
-            return;
+            return None;
         }
         // Most keys are in no queue and return early here.
         let (shared_key, info) = self.places.remove(key, self.writer.batch()).unzip();
         if self.places.has_registrations && info.is_none() {
-            return;
+            return None;
         }
+        let share = info.as_ref().and_then(|info| info.share);
         if let Some((lease, share)) = info.as_ref().and_then(PlaceInfo::session_share) {
-            self.places.shares.remember_ended(key, create_revision, &share);
+            // Otherwise a tombstone follows that remembers it.
+            if self.version.number < LASTING_SESSIONS_SINCE || record.lease() != lease {
+                self.places.shares.remember_ended(key, create_revision, &share);
+            }
             self.effects.push(Effect::RequestChanged { lease, id: share.id });
         }
         if let Some(info) = info {
@@ -187,6 +191,7 @@ impl Edit<'_> {
             self.removed_places.push((create_revision, key));
             self.previous_heads.entry(name).or_insert(first);
         }
+        share
     }
 
     /// Ends the places for `lease` whose keys are no longer attached to it. The keys stay.

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 
-use super::shares::{Ended, Placed};
+use super::shares::Placed;
 use super::{ReleaseRequest, Session, Share, Want, names_lease, names_request, queue_name};
+use crate::machine::record::FormerRole;
 use crate::machine::{Machine, Record};
 use crate::mutant;
 use crate::types::LeaseId;
@@ -63,7 +64,18 @@ pub enum Candidacy {
 
 impl Machine {
     pub fn session(&self, lease: LeaseId) -> Option<&Session> {
-        self.sessions.by_lease.get(&lease)
+        self.sessions.get(lease)
+    }
+
+    /// The hash of the token that may keep the session on `lease`, and its user.
+    pub(crate) fn session_login(&self, lease: LeaseId) -> Option<(&[u8; 32], &str)> {
+        let row = self.sessions.by_lease.get(&lease)?;
+        Some((row.login.as_ref()?, &row.session.user))
+    }
+
+    pub(crate) fn request_names(&self, lease: LeaseId, id: u64) -> Vec<Bytes> {
+        let keys = self.places.shares.request(lease, id).map(|place| &place.row.0);
+        keys.filter_map(|key| Some(key.slice_ref(queue_name(key)?))).collect()
     }
 
     /// The requests on `lease` that have places, by id. This is several times as fast as [`Machine::request`] for each.
@@ -142,10 +154,11 @@ impl Machine {
             let share = self.places.share(key).filter(|_| !names_lease(key, record.lease()));
             share.and_then(|(_, share)| share.shared_since)
         } else {
-            match self.places.shares.ended(key, create_revision) {
-                Ended::Place { shared_since } => shared_since,
-                Ended::Data => return Some(Candidacy::Data),
-                Ended::Forgotten => return None,
+            let stored = self.history.tombstone_of(record)?.former_role();
+            let stored = stored.filter(|_| !mutant::is("ended-role-forgotten"));
+            match stored.or_else(|| self.places.shares.ended(key, create_revision))? {
+                FormerRole::Place { shared_since } => shared_since,
+                FormerRole::Data => return Some(Candidacy::Data),
             }
         };
         let is_shared = shared_since.is_some_and(|since| since <= record.mod_revision().main);

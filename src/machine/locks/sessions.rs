@@ -9,18 +9,20 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::key::{queue_key, request_key};
-use super::{PlaceInfo, Registration, Share, names_lease};
+use super::key::{queue_key, queue_name, request_key};
+use super::{End, PlaceInfo, Registration, Share, names_lease};
 use crate::machine::apply::Edit;
 use crate::machine::{
-    AuthRejection, CommandEntry, Effect, ExpiredLease, Rejection, Reply, Right, Table, codec,
-    schema,
+    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, Principal, Rejection, Reply,
+    Right, Table, codec, schema,
 };
 use crate::mutant;
-use crate::types::LeaseId;
+use crate::types::{KeyRange, LeaseId};
 
 /// The first cluster version with sessions.
 pub const SESSIONS_SINCE: u32 = 2;
+/// The first cluster version in which sessions remember their logins and streams outlive leaders. `version.rs` lists its rules.
+pub(crate) const LASTING_SESSIONS_SINCE: u32 = 3;
 /// The most keys on the lease of a session after an [`Enter`].
 pub const MAX_SESSION_PLACES: usize = 10_000;
 
@@ -53,6 +55,10 @@ pub enum SessionAction {
     Detach,
     /// Revokes the lease.
     Close,
+    /// Lets the token with this hash attach, renew and release, until the user is deleted or its password changes.
+    RememberLogin {
+        token_sha256: [u8; 32],
+    },
 }
 
 /// Creates all places of a request, or none.
@@ -95,7 +101,7 @@ impl Enter {
 
 impl Relax {
     /// The key that it writes, if it has an effect.
-    pub(in crate::machine) fn key(&self, lease: LeaseId) -> Bytes {
+    pub(crate) fn key(&self, lease: LeaseId) -> Bytes {
         request_key(&self.name, lease, self.id)
     }
 }
@@ -131,16 +137,27 @@ pub struct Session {
     pub client: String,
 }
 
+#[derive(Debug, Clone)]
+pub struct SessionRow {
+    pub session: Session,
+    /// See [`SessionAction::RememberLogin`].
+    pub login: Option<[u8; 32]>,
+}
+
 #[derive(Debug, Default)]
 pub struct Sessions {
-    pub by_lease: Table<LeaseId, Session>,
+    pub by_lease: Table<LeaseId, SessionRow>,
 }
 
 impl Sessions {
+    pub(super) fn get(&self, lease: LeaseId) -> Option<&Session> {
+        self.by_lease.get(&lease).map(|row| &row.session)
+    }
+
     /// A restored cluster has no sessions, and none counts as absent: the client of a waiter may have been granted
     /// the lock after the backup, and may still work.
     pub(super) fn is_absent(&self, lease: LeaseId) -> bool {
-        self.by_lease.get(&lease).is_some_and(|session| session.is_absent)
+        self.get(lease).is_some_and(|session| session.is_absent)
     }
 }
 
@@ -156,7 +173,7 @@ impl Edit<'_> {
             self.store_session(lease, Session { epoch, is_absent: false, user, owner, client });
             return Ok(granted);
         }
-        let session = self.sessions.by_lease.get(&lease).ok_or(SessionRejection::Ended)?;
+        let session = self.sessions.get(lease).ok_or(SessionRejection::Ended)?;
         let is_current = match action {
             SessionAction::Attach { .. } => epoch > session.epoch,
             _ => epoch == session.epoch && !session.is_absent || mutant::is("epoch-unchecked"),
@@ -181,6 +198,16 @@ impl Edit<'_> {
             SessionAction::Relax(relax) => self.relax(lease, relax),
             SessionAction::Detach => {
                 self.store_session(lease, Session { is_absent: true, ..session.clone() });
+                if self.version.number >= LASTING_SESSIONS_SINCE
+                    && !mutant::is("absent-waiter-blocks")
+                {
+                    self.remove_blocking_waiters(lease);
+                }
+                Ok(Reply::Done)
+            }
+            SessionAction::RememberLogin { token_sha256 } => {
+                let login = self.auth.is_enabled().then_some(*token_sha256);
+                self.store_row(lease, SessionRow { session: session.clone(), login });
                 Ok(Reply::Done)
             }
             SessionAction::Close => {
@@ -197,7 +224,7 @@ impl Edit<'_> {
         entry: &CommandEntry,
         command: &SessionCommand,
     ) -> Result<(), Rejection> {
-        let session = self.sessions.by_lease.get(&command.lease).filter(|_| self.auth.is_enabled());
+        let session = self.sessions.get(command.lease).filter(|_| self.auth.is_enabled());
         let Some(session) = session else { return Ok(()) };
         match &command.action {
             SessionAction::Open { .. } | SessionAction::Detach => Ok(()),
@@ -212,8 +239,64 @@ impl Edit<'_> {
     }
 
     fn store_session(&mut self, lease: LeaseId, session: Session) {
-        self.writer.batch().put(schema::session_key(lease), codec::encode_session(&session));
-        self.sessions.by_lease.insert(lease, session);
+        let login = self.sessions.by_lease.get(&lease).and_then(|row| row.login);
+        self.store_row(lease, SessionRow { session, login });
+    }
+
+    fn store_row(&mut self, lease: LeaseId, row: SessionRow) {
+        self.writer.batch().put(schema::session_key(lease), codec::encode_session(&row));
+        self.sessions.by_lease.insert(lease, row);
+    }
+
+    /// Forgets the logins that `change` has ended.
+    pub(in crate::machine) fn forget_logins(&mut self, change: &AuthChange) {
+        let user = match change {
+            _ if mutant::is("login-outlives-password") => return,
+            AuthChange::UserDelete { name } | AuthChange::UserChangePassword { name, .. } => {
+                Some(name)
+            }
+            AuthChange::Disable => None,
+            _ => return,
+        };
+        let mut ended = self.sessions.by_lease.sorted();
+        ended.retain(|(_, row)| {
+            row.login.is_some() && user.is_none_or(|user| *user == row.session.user)
+        });
+        for (lease, row) in Vec::from_iter(ended.into_iter().cloned()) {
+            self.store_row(lease, SessionRow { login: None, ..row });
+        }
+    }
+
+    /// Removes the requests of an absent session that occupy one name while they wait for another, and lets
+    /// [`Edit::extend_turns`] look at its other waiters.
+    fn remove_blocking_waiters(&mut self, lease: LeaseId) {
+        let places = self.places.shares.places(lease).into_iter();
+        let waiting = places.filter(|(_, place)| !self.places.has_slot(&place.row.0));
+        for (id, key) in Vec::from_iter(waiting.map(|(id, place)| (id, place.row.0.clone()))) {
+            if self.places.shares.request(lease, id).any(|it| self.places.has_slot(&it.row.0)) {
+                self.end = End::Abandoned;
+                self.delete_request(lease, id);
+            } else if self.places.is_place(&key) {
+                self.note_changed_queue(queue_name(&key).unwrap_or_default());
+            }
+        }
+    }
+
+    /// Whether the user of a session could no longer enter its request `id`.
+    pub(super) fn has_lost_rights(&self, lease: LeaseId, id: u64) -> bool {
+        if !self.auth.is_enabled() || mutant::is("granted-without-rights") {
+            return false;
+        }
+        let Some(session) = self.sessions.get(lease).filter(|it| !it.user.is_empty()) else {
+            return false;
+        };
+        let user =
+            Principal::User { name: session.user.clone(), auth_revision: self.auth.revision() };
+        let Ok(access) = self.auth.access(Some(&user)) else { return true };
+        self.places.shares.request(lease, id).map(|place| &place.row.0).any(|key| {
+            access.range(Right::Write, &KeyRange::One(key.clone())).is_err()
+                || access.queue(Right::Read, queue_name(key).unwrap_or_default()).is_err()
+        })
     }
 
     /// Ends the session of a lease that ends, if it has one.
@@ -260,7 +343,7 @@ impl Edit<'_> {
         let (id, places) = (enter.id, enter.wants.len() as u8);
         let shared_since = (limit > 1).then_some(create_revision);
         let share = Share { id, places, weight, limit, slot: is_alone.then_some(0), shared_since };
-        let session = self.sessions.by_lease.get(&lease).expect("the command has a session");
+        let session = self.sessions.get(lease).expect("the command has a session");
         let user = self.user.to_owned();
         let registration = Registration { lease, user, is_retroactive: false, shares_token: false };
         let info = PlaceInfo {

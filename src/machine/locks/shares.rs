@@ -11,6 +11,7 @@ use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 
 use super::{PlaceRow, queue_name};
+use crate::machine::record::FormerRole;
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -100,14 +101,6 @@ static EMPTY: Prefix = Prefix {
     slots_end: 0,
 };
 
-/// What this member can say about a deleted key that has the form of a place of a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
-    Place { shared_since: Option<i64> },
-    Data,
-    Forgotten,
-}
-
 /// A place of a request.
 #[derive(Debug)]
 pub(super) struct Placed {
@@ -129,8 +122,8 @@ pub struct Shares {
     pub(super) contended: BTreeSet<(LeaseId, u64)>,
     /// Never contains an empty prefix.
     prefixes: BTreeMap<Bytes, Prefix>,
-    /// [`Share::shared_since`] of the newest ended places, by create revision and checksum of the key. Observers of
-    /// elections read the key history, which does not show this. It differs between members, and apply never reads it.
+    /// [`Share::shared_since`] of the newest ended places whose tombstones lack it, by create revision and checksum
+    /// of the key. It differs between members, and apply never reads it.
     ended: BTreeMap<(i64, u32), Option<i64>>,
     /// `ended` is complete for the create revisions after this one.
     forgotten_up_to: i64,
@@ -234,11 +227,11 @@ impl Shares {
         }
     }
 
-    pub(super) fn ended(&self, key: &[u8], create_revision: i64) -> Ended {
+    /// `None` if it is forgotten.
+    pub(super) fn ended(&self, key: &[u8], create_revision: i64) -> Option<FormerRole> {
         match self.ended.get(&(create_revision, crc32fast::hash(key))) {
-            Some(shared_since) => Ended::Place { shared_since: *shared_since },
-            None if create_revision <= self.forgotten_up_to => Ended::Forgotten,
-            None => Ended::Data,
+            Some(shared_since) => Some(FormerRole::Place { shared_since: *shared_since }),
+            None => (create_revision > self.forgotten_up_to).then_some(FormerRole::Data),
         }
     }
 }

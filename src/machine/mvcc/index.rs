@@ -71,21 +71,21 @@ impl Index {
         self.newest(record.key(), record.mod_revision().before()?)
     }
 
-    /// Calls `visit` for each key in `range` that has a history, in key order, until it returns false: with
-    /// the pair at `at`, or with `None` if the key did not exist then.
+    /// Calls `visit` with each key in `range` that has a history, in key order, until it returns false. It also
+    /// gets the pair at `at`, or `None` if the key did not exist then.
     pub fn scan(
         &self,
         range: &KeyRange,
         at: Revision,
-        mut visit: impl FnMut(Option<&Record>) -> bool,
+        mut visit: impl FnMut(&[u8], Option<&Record>) -> bool,
     ) {
         let is_pair = |record: &Record| !record.is_tombstone();
         if let KeyRange::One(key) = range {
-            visit(self.newest(key, at).filter(is_pair).as_ref());
+            visit(key, self.newest(key, at).filter(is_pair).as_ref());
             return;
         }
         for entry in self.chains(range) {
-            if !visit(entry.value().newest_at(at).filter(is_pair).as_ref()) {
+            if !visit(entry.value().key(), entry.value().newest_at(at).filter(is_pair).as_ref()) {
                 return;
             }
         }
@@ -154,7 +154,7 @@ mod tests {
 
     fn scan(index: &Index, range: &KeyRange, at: i64) -> Vec<(String, i64)> {
         let mut seen = Vec::new();
-        index.scan(range, Revision::last_of(at), |pair| {
+        index.scan(range, Revision::last_of(at), |_, pair| {
             seen.extend(pair.map(|record| {
                 let key = String::from_utf8(record.key().to_vec()).unwrap();
                 (key, record.mod_revision().main)

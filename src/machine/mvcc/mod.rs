@@ -21,6 +21,7 @@ mod current_keys;
 mod hash;
 mod index;
 mod journal;
+mod living;
 mod pages;
 mod prefixed_keys;
 mod range;
@@ -220,6 +221,20 @@ impl History {
     /// and that are not removed yet.
     pub fn records(&self, from: Revision, to: Revision) -> impl Iterator<Item = Record> {
         self.journal.records(from, to)
+    }
+
+    /// The tombstone that has ended the life of `record`'s key.
+    pub fn tombstone_of(&self, record: &Record) -> Option<Record> {
+        let mut newest = self.index.newest(record.key(), Revision::last_of(self.published()))?;
+        loop {
+            let pair =
+                if newest.is_tombstone() { self.index.previous(&newest)? } else { newest.clone() };
+            if pair.create_revision() == record.create_revision() {
+                return newest.is_tombstone().then_some(newest);
+            }
+            newest =
+                self.index.newest(record.key(), Revision::last_of(pair.create_revision() - 1))?;
+        }
     }
 
     /// Whether `record` is still part of the state after a compaction at `compacted`: it is newer, or it is

@@ -3,10 +3,12 @@
 //! With a limit of L, a range in key order costs one seek and L steps, from either end. Any other order
 //! scans every pair and keeps about 2 L of them at a time.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 
+use super::living::LivingKeys;
 use super::{CountedKeys, History, StepBudget};
 use crate::machine::{Range, RangeReply, Record, Rejection, SortOrder, SortTarget};
 use crate::types::{KeyRange, Revision};
@@ -15,6 +17,9 @@ use crate::types::{KeyRange, Revision};
 /// needs more pairs.
 const MIN_PART_KEYS: usize = 64;
 const MAX_PART_KEYS: usize = 4096;
+
+/// After this many deleted keys in a row, a scan searches for the next existing one, which costs about as much.
+const JUMP_AFTER: usize = 16;
 
 /// The state at one revision. The creator must make sure that the revision stays readable.
 #[derive(Clone, Copy)]
@@ -64,9 +69,37 @@ impl<'a> Snapshot<'a> {
 
     /// Calls `visit` with each pair in `range`, in key order, until it returns false.
     pub fn scan(&self, range: &KeyRange, mut visit: impl FnMut(&Record) -> bool) {
-        self.history.index.scan(range, Revision::last_of(self.revision), |pair| {
-            self.step() && pair.is_none_or(&mut visit)
-        });
+        let (mut rest, mut living, mut deleted) = (Cow::Borrowed(range), None, 0_usize);
+        loop {
+            let (mut in_a_row, mut next) = (0, None);
+            self.history.index.scan(&rest, Revision::last_of(self.revision), |key, pair| {
+                if let Some(pair) = pair {
+                    in_a_row = 0;
+                    return self.step() && visit(pair);
+                }
+                (in_a_row, deleted) = (in_a_row + 1, deleted + 1);
+                if !self.step() {
+                    return false;
+                }
+                // Each attempt may cost about as much as the deleted keys so far.
+                if living.is_none() && deleted >= JUMP_AFTER && deleted.is_power_of_two() {
+                    living = match self.keys {
+                        Some(keys) => Some(LivingKeys::exactly(keys)),
+                        None => LivingKeys::at(self.history, range, self.revision, 4 * deleted),
+                    };
+                }
+                let Some(living) = living.as_ref().filter(|_| in_a_row >= JUMP_AFTER) else {
+                    return true;
+                };
+                next = living.after(key);
+                false
+            });
+            let Some(start) = next.map(Bytes::from) else { return };
+            rest = Cow::Owned(match range {
+                KeyRange::Span { end, .. } => KeyRange::Span { start, end: end.clone() },
+                _ => KeyRange::From(start),
+            });
+        }
     }
 
     /// Takes one step; false if that was the last.

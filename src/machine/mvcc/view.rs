@@ -7,7 +7,9 @@ use arc_swap::ArcSwap;
 
 use super::{HashKv, History, Snapshot, StepBudget, hash};
 use crate::machine::txn;
-use crate::machine::{ClusterVersion, Event, Range, RangeReply, Record, Rejection, Txn, TxnReply};
+use crate::machine::{
+    ClusterVersion, Event, Range, RangeReply, Record, Rejection, Txn, TxnOp, TxnReply,
+};
 use crate::mutant;
 use crate::types::{KeyRange, Revision};
 
@@ -97,7 +99,7 @@ impl View {
     }
 
     /// As [`View::range`], but `None` if that takes `steps` steps or more. Each visited key takes one,
-    /// including deleted keys, and so does each later change by which a count is corrected.
+    /// including the first of many deleted keys, and so does each later change by which a count is corrected.
     pub fn range_within(
         &self,
         steps: usize,
@@ -147,6 +149,42 @@ impl View {
         self.read_within(steps, |state| {
             txn::count_steps(state, txn, max);
             (Ok(()), i64::MAX)
+        })
+    }
+
+    /// About how many keys `txn` visits if it is applied now, in both branches together. This visits none.
+    pub(crate) fn keys_visited_by(&self, txn: &Txn) -> usize {
+        let count = |range: &KeyRange| match range {
+            KeyRange::One(_) => 1,
+            _ => 1 + self.history.with_newest_keys(|keys| keys.count(range)),
+        };
+        let operations = txn.success.iter().chain(&txn.failure).map(|op| match op {
+            TxnOp::Range(query)
+                if query.revision > 0 && !matches!(query.range, KeyRange::One(_)) =>
+            {
+                let changes = usize::try_from(self.revision() - query.revision).unwrap_or(0);
+                self.history.max_keys(&query.range).min(count(&query.range) + 2 * changes)
+            }
+            TxnOp::Range(query) => count(&query.range),
+            TxnOp::DeleteRange(delete) => count(&delete.range),
+            TxnOp::Put(_) => 1,
+            TxnOp::Txn(nested) => self.keys_visited_by(nested),
+        });
+        txn.compares.iter().map(|it| count(&it.range)).chain(operations).sum()
+    }
+
+    /// Whether a key that `revision` has created matches. False if that revision is unreadable.
+    pub(crate) fn has_created(&self, revision: i64, matches: impl Fn(&Record) -> bool) -> bool {
+        self.read(|state| {
+            if !(self.history.compacted().max(1)..=state.revision()).contains(&revision) {
+                return (false, i64::MAX);
+            }
+            // A larger revision is a mass delete, which would take too long.
+            let mut records = self
+                .history
+                .records(Revision::first_of(revision), Revision::last_of(revision))
+                .take(PART_RECORDS);
+            (records.any(|it| it.version() == 1 && matches(&it)), revision)
         })
     }
 

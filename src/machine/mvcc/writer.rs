@@ -1,6 +1,7 @@
 //! The changes of one entry to the key history.
 
 use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapshot, Space};
+use crate::machine::record::FormerRole;
 use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Revision};
@@ -122,8 +123,11 @@ impl<'a> Writer<'a> {
     }
 
     /// Deletes `prev`, the current pair of its key.
-    pub fn delete(&mut self, prev: Record) {
-        let tombstone = Record::tombstone(prev.key(), self.next_revision());
+    pub(in crate::machine) fn delete(&mut self, prev: Record, role: Option<FormerRole>) {
+        let tombstone = match role {
+            Some(role) => Record::tombstone_with(prev.key(), self.next_revision(), role),
+            None => Record::tombstone(prev.key(), self.next_revision()),
+        };
         self.add(tombstone, Some(prev));
     }
 

@@ -475,3 +475,24 @@ fn a_range_is_covered_if_each_of_its_keys_is() {
     }
     assert!(covered > asked / 20 && covered < asked / 20 * 19, "{covered} of {asked}");
 }
+
+#[test]
+fn the_login_of_a_session_outlasts_restarts_but_not_its_user() {
+    let (name, login) = ("u".to_owned(), SessionAction::RememberLogin { token_sha256: [7; 32] });
+    for end in [AuthChange::UserDelete { name }, AuthChange::Disable] {
+        let mut member = guarded();
+        member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+        for command in
+            [sessions::open(1), sessions::command(1, 1, login.clone()), sessions::attach(1, 2)]
+        {
+            let by = user(&member, "u");
+            apply_as(&mut member, by, command).reply.unwrap();
+        }
+        member.restart();
+        member.install(member.machine.image());
+        assert_eq!(member.machine.session_login(LeaseId(1)), Some((&[7; 32], "u")));
+        apply_as(&mut member, Some(Principal::Server), change(end)).reply.unwrap();
+        member.restart();
+        assert_eq!(member.machine.session_login(LeaseId(1)), None);
+    }
+}

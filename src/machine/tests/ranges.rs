@@ -285,7 +285,7 @@ fn pages_refuse_the_revisions_a_range_refuses() {
 }
 
 #[test]
-fn a_range_with_too_few_steps_returns_nothing_and_deleted_keys_take_steps() {
+fn a_range_with_too_few_steps_returns_nothing_and_some_deleted_keys_take_steps() {
     let mut member = Member::new();
     for number in 0..300 {
         member.ok(Command::Put(put(&format!("{number:03}"), "x")));
@@ -299,13 +299,47 @@ fn a_range_with_too_few_steps_returns_nothing_and_deleted_keys_take_steps() {
     // There are so many later changes that the count scans the range, after 76 corrections.
     let before = Range { revision: 301, limit: 150, ..all.clone() };
     for (query, steps) in
-        [(all, 300), (backwards, 300), (first, 100), (past_deleted, 201), (before, 527)]
+        [(all, 216), (backwards, 216), (first, 100), (past_deleted, 117), (before, 527)]
     {
         assert_eq!(view.range_within(steps + 1, &query), Some(view.range(&query)), "{query:?}");
         assert_eq!(view.range_within(steps, &query), None, "{query:?}");
         let read = txn(vec![], vec![TxnOp::Range(query)], vec![]);
         assert_eq!(view.read_txn_within(steps + 1, &read), Some(view.read_txn(&read)));
         assert_eq!(view.read_txn_within(steps, &read), None);
+    }
+}
+
+#[test]
+fn a_scan_costs_by_the_living_keys_and_finds_them_at_every_revision() {
+    let (mut member, mut random) = (Member::new(), Random::new(5));
+    let (mut living, mut states) = (Vec::new(), Vec::new());
+    let all = Range::all(KeyRange::prefix(b"n/"));
+    let keys = |reply: &RangeReply| {
+        Vec::from_iter(reply.records.iter().map(|it| it.key().escape_ascii().to_string()))
+    };
+    member.ok(Command::Put(put("other", "")));
+    for number in 0..3_000 {
+        living.push(format!("n/{}.{number}", random.below(1_000)));
+        let mut ops = vec![TxnOp::Put(put(&living[living.len() - 1], ""))];
+        if living.len() > 3 {
+            ops.push(TxnOp::DeleteRange(delete(one(&living.remove(random.below(3) as usize)))));
+        }
+        ops.push(TxnOp::Range(all.clone()));
+        living.sort();
+        let Reply::Txn(reply) = member.ok(Command::Txn(txn(vec![], ops, vec![]))) else { panic!() };
+        assert!(
+            matches!(reply.responses.last(), Some(TxnOpReply::Range { reply, .. }) if keys(reply) == living)
+        );
+        if number % 29 == 0 {
+            assert_eq!(
+                keys(&member.view().range_within(700, &all).expect("few steps").unwrap()),
+                living
+            );
+            states.push((member.view().revision(), living.clone()));
+        }
+    }
+    for (revision, living) in states {
+        assert_eq!(keys(&member.view().range(&Range { revision, ..all.clone() }).unwrap()), living);
     }
 }
 

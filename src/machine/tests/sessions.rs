@@ -299,7 +299,7 @@ fn a_session_and_the_holders_of_a_queue_are_limited() {
 #[test]
 fn an_absent_session_keeps_what_it_holds_and_its_waiters_until_their_turn() {
     let mut member = with_sessions();
-    member.ok(enter(1, 1, &[("n", WRITE)]));
+    member.ok(enter(1, 1, &[("m", WRITE), ("n", WRITE)]));
     member.ok(enter(2, 1, &[("held", WRITE)]));
     member.ok(enter(2, 2, &[("m", WRITE), ("n", WRITE)]));
     member.ok(enter(3, 1, &[("m", WRITE)]));
@@ -312,6 +312,28 @@ fn an_absent_session_keeps_what_it_holds_and_its_waiters_until_their_turn() {
     member.ok(leave(1, 1));
     assert_eq!(member.pairs(), "held/2.1=v m/3.1=v n/3.2=v");
     assert_eq!([holders(&member, "m"), holders(&member, "n")], [["m/3.1"], ["n/3.2"]]);
+}
+
+#[test]
+fn an_absent_waiter_keeps_no_other_waiting_in_any_mode() {
+    for (held, waited, wanted) in [
+        (READ, &[("n", WRITE)][..], ("n", READ)),
+        ((1, 5), &[("n", (5, 5))], ("n", (1, 5))),
+        (WRITE, &[("n", WRITE), ("free", WRITE)], ("free", WRITE)),
+    ] {
+        for is_wanted_first in [false, true] {
+            let mut member = with_sessions();
+            member.ok(enter(1, 1, &[("n", held)]));
+            member.ok(enter(2, 1, waited));
+            let mut commands = [command(2, 1, SessionAction::Detach), enter(3, 1, &[wanted])];
+            commands.rotate_left(usize::from(is_wanted_first));
+            commands.into_iter().for_each(|it| _ = member.ok(it));
+            assert!(
+                matches!(standing(&member, 3, 1), Some(RequestStanding::Granted { .. })),
+                "{waited:?}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -344,20 +366,27 @@ fn only_an_exclusive_holder_passes_the_plain_fence_or_proclaims() {
 
 #[test]
 fn the_role_of_a_deleted_key_is_remembered_or_reported_as_forgotten() {
-    let mut member = with_sessions();
-    let commands = [
-        enter(1, 1, &[("n", WRITE)]),
-        relax(1, 1, "n", READ),
-        Command::Put(put_on("n/1.2", "", 1)),
-    ];
-    let records = commands.map(|command| member.apply(command).events[0].record.clone());
-    let roles = |member: &Member| records.each_ref().map(|record| member.machine.candidacy(record));
-    let expected = [Candidacy::Exclusive, Candidacy::Shared, Candidacy::Data].map(Some);
-    assert_eq!(roles(&member), expected);
-    member.ok(command(1, 1, SessionAction::Close));
-    assert_eq!(roles(&member), expected);
-    member.restart();
-    assert_eq!(roles(&member), [None; 3]);
+    for number in [SESSIONS_SINCE, LASTING_SESSIONS_SINCE] {
+        let mut member = Member::new();
+        member.ok(Command::RaiseVersion(ClusterVersion { number, ..ClusterVersion::SUPPORTED }));
+        member.ok(open(1));
+        let commands = [
+            enter(1, 1, &[("n", WRITE)]),
+            relax(1, 1, "n", READ),
+            Command::Put(put_on("n/1.2", "", 1)),
+        ];
+        let records = commands.map(|command| member.apply(command).events[0].record.clone());
+        let roles =
+            |member: &Member| records.each_ref().map(|record| member.machine.candidacy(record));
+        let expected = [Candidacy::Exclusive, Candidacy::Shared, Candidacy::Data].map(Some);
+        assert_eq!(roles(&member), expected);
+        member.ok(command(1, 1, SessionAction::Close));
+        assert_eq!(roles(&member), expected);
+        member.ok(Command::Put(put("n/1.1", "a later life")));
+        member.restart();
+        member.install(member.machine.image());
+        assert_eq!(roles(&member), if number == SESSIONS_SINCE { [None; 3] } else { expected });
+    }
 }
 
 #[test]
@@ -380,7 +409,7 @@ fn a_request_to_release_reaches_all_holders_or_one_waiter() {
 }
 
 #[test]
-fn a_full_store_lets_a_session_attach_and_leave() {
+fn a_full_store_lets_a_session_attach_downgrade_and_leave() {
     let mut member = with_sessions();
     member.ok(enter(1, 1, &[("n", WRITE)]));
     member.ok(Command::Alarm(AlarmAction::Raise(Alarm {
@@ -388,6 +417,8 @@ fn a_full_store_lets_a_session_attach_and_leave() {
         kind: AlarmKind::NoSpace,
     })));
     assert_eq!(member.rejected(enter(1, 2, &[("m", WRITE)])), Rejection::NoSpace);
+    (2..10).for_each(|limit| _ = member.ok(relax(1, 1, "n", (1, limit))));
+    assert_eq!(member.rejected(relax(1, 1, "n", READ)), Rejection::NoSpace);
     member.ok(leave(1, 1));
     member.ok(attach(1, 2));
 }

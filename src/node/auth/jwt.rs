@@ -26,6 +26,8 @@ use x509_cert::der::{Decode as _, Encode as _};
 
 use crate::vfs::read_key_file;
 
+use crate::node::locked;
+
 /// How tokens are signed, by the names of RFC 7518.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
@@ -116,6 +118,8 @@ pub enum JwtError {
 pub struct Jwt {
     options: JwtOptions,
     key: Key,
+    /// The SHA-256 of tokens whose signatures are right. A stream presents its token with each message.
+    verified: std::sync::Mutex<std::collections::BTreeSet<[u8; 32]>>,
 }
 
 enum Key {
@@ -183,7 +187,7 @@ impl Jwt {
             }
             method => load_key_pair(method, options)?,
         };
-        let jwt = Jwt { options: options.clone(), key };
+        let jwt = Jwt { options: options.clone(), key, verified: Default::default() };
         if let (Some(public), Some(private)) = (&options.public_key, &options.private_key)
             && let Some(signature) = jwt.signature(b"a pair")
             && !jwt.verify_signature(b"a pair", &signature)
@@ -213,11 +217,17 @@ impl Jwt {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok();
         let header: Header = serde_json::from_slice(&decode(header)?).ok()?;
         // The header must not choose the algorithm.
-        if header.alg != self.options.method.to_string()
-            || header.crit.is_some()
-            || !self.verify_signature(signed.as_bytes(), &decode(signature)?)
-        {
+        if header.alg != self.options.method.to_string() || header.crit.is_some() {
             return None;
+        }
+        let hash = super::hash_token(token);
+        if !locked(&self.verified).contains(&hash) {
+            self.verify_signature(signed.as_bytes(), &decode(signature)?).then_some(())?;
+            let mut verified = locked(&self.verified);
+            if verified.len() >= super::MAX_TOKENS {
+                verified.clear();
+            }
+            verified.insert(hash);
         }
         let claims: Claims = serde_json::from_slice(&decode(claims)?).ok()?;
         let now_s = now_ms as f64 / 1_000.0;

@@ -12,6 +12,7 @@
 
 mod first_user;
 pub mod jwt;
+mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,12 +21,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::Semaphore;
 
 use self::jwt::{Bearer, Jwt};
 use super::{Applied, Failure, Node, locked};
-use crate::blocking::blocking;
 use crate::clock::{Clock, Entropy};
+use crate::fair::{self, Resource};
 use crate::machine::{
     Access, Auth, AuthChange, AuthRejection, Command, Machine, PasswordHash, Principal, Rejection,
     Right, Txn,
@@ -37,9 +37,6 @@ use crate::types::LeaseId;
 const MAX_TOKENS: usize = 100_000;
 /// The expiry of a token is not updated more often than this.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of passwords that wait to be hashed or verified. Each takes a core for a tenth of a
-/// second. Beyond that, callers get the error "too many requests".
-const MAX_WAITING: usize = 1_000;
 /// How often a login or a command is tried if users or roles change in the meantime.
 const ATTEMPTS: usize = 5;
 /// bcrypt ignores all further bytes.
@@ -147,22 +144,16 @@ pub struct AuthState {
     enabled: AtomicBool,
     table: ArcSwap<Auth>,
     tokens: Mutex<Tokens>,
-    /// Limits the number of passwords hashed at the same time, to keep the other cores available.
-    hashing: Arc<Semaphore>,
-    hashing_or_waiting: Semaphore,
 }
 
 impl AuthState {
     pub fn new(settings: AuthSettings, clock: Arc<dyn Clock>, machine: &Machine) -> AuthState {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         AuthState {
             settings,
             clock,
             enabled: AtomicBool::new(machine.auth().is_enabled()),
             table: ArcSwap::new(machine.auth().clone()),
             tokens: Mutex::default(),
-            hashing: Arc::new(Semaphore::new((cores / 2).max(1))),
-            hashing_or_waiting: Semaphore::new(MAX_WAITING),
         }
     }
 
@@ -173,8 +164,9 @@ impl AuthState {
 
     /// Applies the effect of an entry: a change of users or roles, or a login.
     pub fn on_change(&self, machine: &Machine, change: &AuthChange) {
-        self.publish(machine);
+        // Locked first, so that no caller combines a token that ends here with the new revision.
         let mut tokens = locked(&self.tokens);
+        self.publish(machine);
         match change {
             AuthChange::Authenticate { user, token_sha256, auth_revision: _ } => {
                 let now = self.clock.monotonic();
@@ -230,6 +222,8 @@ enum Proof {
     Token(TokenHash),
     Signed(Bearer),
     Certificate(String),
+    /// A token that the session on this lease remembers.
+    Remembered(LeaseId, TokenHash),
 }
 
 impl Caller {
@@ -305,7 +299,7 @@ impl Node {
     }
 
     /// After an error of [`Node::read_barrier`] the token may be valid, and another member may accept it.
-    async fn catch_up_with_token(&self, token: Option<&str>) -> Result<(), Failure> {
+    pub(crate) async fn catch_up_with_token(&self, token: Option<&str>) -> Result<(), Failure> {
         let index = token.and_then(|token| token.rsplit_once('.')?.1.parse().ok());
         if let Some(index) = index
             && self.auth_enabled()
@@ -363,7 +357,11 @@ impl Node {
             }
             Proof::Signed(bearer) => bearer.user.clone(),
             Proof::Certificate(name) => name.clone(),
+            Proof::Remembered(lease, token) => {
+                self.remembered_user(*lease, token).ok_or(Failure::InvalidToken)?
+            }
         };
+        fair::set_user(&name);
         let principal = Principal::User { name, auth_revision: auth.revision() };
         Ok(Caller { auth: Some(auth), session: Some(Session { principal, proof }) })
     }
@@ -453,6 +451,10 @@ impl Node {
                 Some(Some(hash)) => Some(hash),
                 None => None,
             };
+            if hash.is_some() {
+                // Not the user's own share, because the password may be wrong.
+                fair::set_user(&format!("{name} (logging in)"));
+            }
             if !self.verify_password(password.clone(), hash).await.map_err(failed)? {
                 return Err(LoginFailure::Wrong);
             }
@@ -514,19 +516,8 @@ impl Node {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let state = &self.shared.auth;
-        let Ok(_queue_permit) = state.hashing_or_waiting.try_acquire() else {
-            return Err(Failure::TooManyRequests);
-        };
-        let permit =
-            async { state.hashing.clone().acquire_owned().await.map_err(|_| Failure::Stopping) };
-        let permit = self.with_timeout(permit).await?;
-        // The work keeps the permit, because it continues if its caller gives up.
-        let work = move || {
-            let _permit = permit;
-            Ok(work())
-        };
-        blocking(false, work).await.map_err(|_| Failure::Stopping)
+        let done = fair::on_thread(Resource::Passwords, work);
+        self.with_timeout(async { done.await.map_err(|_| Failure::Stopping) }).await
     }
 }
 

@@ -52,6 +52,8 @@ struct Call {
     permit: Option<Permit>,
     /// The caller has stopped waiting.
     is_abandoned: bool,
+    /// If set, it is sent in no other term.
+    only_term: Option<u64>,
 }
 
 #[derive(Default)]
@@ -90,13 +92,38 @@ impl Calls {
         sent: Option<Sent>,
         permit: Option<Permit>,
     ) -> Result<AnswerReceiver, Failure> {
+        self.insert(id, payload, sent, permit, None)
+    }
+
+    /// As [`Calls::open`], for a call that the leader of `term` appends. It fails where others are sent to the next leader.
+    pub fn open_in_term(
+        &self,
+        id: u64,
+        payload: Bytes,
+        term: u64,
+        permit: Option<Permit>,
+    ) -> Result<AnswerReceiver, Failure> {
+        let only_term = Some(term).filter(|_| !crate::mutant::is("order-outlives-term"));
+        self.insert(id, payload, Some(Sent { term, stream: 0 }), permit, only_term)
+    }
+
+    fn insert(
+        &self,
+        id: u64,
+        payload: Bytes,
+        sent: Option<Sent>,
+        permit: Option<Permit>,
+        only_term: Option<u64>,
+    ) -> Result<AnswerReceiver, Failure> {
         let (answer, receiver) = oneshot::channel();
         let mut inner = self.lock();
         if inner.calls.len() >= MAX_CALLS || inner.bytes + payload.len() > MAX_BYTES {
             return Err(Failure::TooManyRequests);
         }
         inner.bytes += payload.len();
-        inner.calls.insert(id, Call { answer, payload, sent, permit, is_abandoned: false });
+        inner
+            .calls
+            .insert(id, Call { answer, payload, sent, permit, is_abandoned: false, only_term });
         Ok(receiver)
     }
 
@@ -140,6 +167,11 @@ impl Calls {
         let mut inner = self.lock();
         let call = inner.calls.get_mut(&id)?;
         if call.sent.is_some() {
+            return None;
+        }
+        if call.only_term.is_some_and(|term| term != sent.term) {
+            // Fails if the caller has stopped waiting.
+            let _ = inner.remove(id)?.answer.send(Err(Failure::NoLeader));
             return None;
         }
         call.sent = Some(sent);
@@ -202,9 +234,9 @@ impl Calls {
 mod tests {
     use std::sync::Arc;
 
-    use tokio::sync::Semaphore;
-
     use super::*;
+    use crate::clock::ManualClock;
+    use crate::fair::{Resource, Scheduler};
 
     fn sent(term: u64, stream: u64) -> Option<Sent> {
         Some(Sent { term, stream })
@@ -225,19 +257,20 @@ mod tests {
     #[test]
     fn an_abandoned_proposal_counts_until_it_is_applied_or_lost() {
         let calls = Calls::default();
-        let limit = Arc::new(Semaphore::new(3));
+        let flow = Scheduler::new(Arc::new(ManualClock::default())).flow("");
+        let permits = || Arc::strong_count(&flow) - 1;
         for id in 1..=3 {
-            let permit = limit.clone().try_acquire_owned().ok().map(Permit::from);
+            let permit = flow.try_take(Resource::Log, 1, false).map(Permit::from);
             let how = if id == 3 { None } else { sent(3, 1) };
             drop(calls.open(id, Bytes::from_static(b"x"), how, permit).expect("open"));
             calls.abandon(id);
         }
-        assert_eq!((calls.len(), limit.available_permits()), (2, 1), "one was never sent");
+        assert_eq!((calls.len(), permits()), (2, 2), "one was never sent");
         let reply = Ok(Reply::Compacted);
         calls.answer(1, Outcome { revision: 1, reply, events: Vec::new(), effects: Vec::new() });
-        assert_eq!(limit.available_permits(), 2);
+        assert_eq!(permits(), 1);
         calls.mark_unsent_if(|sent| sent.term == 3);
-        assert_eq!((calls.len(), limit.available_permits()), (0, 3));
+        assert_eq!((calls.len(), permits()), (0, 0));
         assert_eq!(calls.unsent(), Vec::<u64>::new());
     }
 
@@ -249,6 +282,17 @@ mod tests {
         calls.fail_sent();
         assert!(matches!(in_flight.await, Ok(Err(Failure::Unknown))));
         assert_eq!(calls.unsent(), vec![2]);
+    }
+
+    #[test]
+    fn a_call_for_one_term_is_resent_only_in_that_term() {
+        let calls = Calls::default();
+        let mut answer = calls.open_in_term(1, Bytes::new(), 3, None).expect("open");
+        for term in [3, 4] {
+            calls.mark_unsent_if(|_| true);
+            assert_eq!(calls.send(1, Sent { term, stream: 0 }).is_some(), term == 3);
+        }
+        assert!(matches!(answer.try_recv(), Ok(Err(Failure::NoLeader))));
     }
 
     #[test]

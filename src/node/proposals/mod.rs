@@ -23,7 +23,6 @@ use crate::raft::types::OnRefused;
 
 pub(super) struct ProposalState {
     next_call: AtomicU64,
-    write_limit: write_limit::WriteLimit,
     window: Arc<window::Window>,
     outbox: append::Outbox,
     /// Called with each of this member's own proposals that openraft refused.
@@ -37,7 +36,6 @@ impl ProposalState {
     pub fn new(first_call: u64, on_refused: OnRefused) -> ProposalState {
         ProposalState {
             next_call: AtomicU64::new(first_call),
-            write_limit: Default::default(),
             window: Arc::default(),
             outbox: Default::default(),
             on_refused,

@@ -81,27 +81,55 @@ impl Node {
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
-    /// Appends `command` if this member leads and nothing would make it wait or refuse it. `None` if it has not:
-    /// [`Node::propose`] then handles the reason.
+    /// As [`Node::propose_untimed`] on the leader of `term`, but the command never enters the log in a later term. So
+    /// the state of the next leader shows its outcome. It waits for room in the log as long as that takes.
+    pub(crate) async fn propose_in_term(
+        &self,
+        term: u64,
+        principal: Option<Principal>,
+        command: Command,
+    ) -> Result<Applied, Failure> {
+        self.check_disk_space(&command).and(self.check_version(&command))?;
+        self.check_space(&command).await?;
+        let permit = self.admit(principal.as_ref(), &command, true).await?;
+        self.append_in_term(term, principal, command, permit)?.applied().await
+    }
+
+    /// Begins [`Node::propose_in_term`], if nothing would make it wait or refuse it.
     pub(crate) fn propose_at_once(
         &self,
+        term: u64,
         principal: Option<Principal>,
         command: Command,
     ) -> Option<OpenCall<'_>> {
-        let role = self.shared.role.get();
-        let leading =
-            role.leading.filter(|_| !*self.stopping.borrow() && self.has_space(&command))?;
         self.check_disk_space(&command).and(self.check_version(&command)).ok()?;
-        let permit = self.admit_at_once(&command)?;
-        let (at, sent) = (leading.now(self.clock.as_ref()), Sent { term: role.term, stream: 0 });
-        let (call, payload) = self.open(principal, command, at, Some(sent), permit).ok()?;
-        self.append(call.id, role.term, payload).ok().map(|()| call)
+        let permit = self.has_space(&command).then(|| self.admit_at_once(&command))??;
+        self.append_in_term(term, principal, command, Some(permit)).ok()
+    }
+
+    fn append_in_term(
+        &self,
+        term: u64,
+        principal: Option<Principal>,
+        command: Command,
+        permit: Option<Permit>,
+    ) -> Result<OpenCall<'_>, Failure> {
+        let role = self.shared.role.get();
+        let at = role
+            .leading
+            .filter(|_| role.term == term)
+            .ok_or(Failure::NoLeader)?
+            .now(self.clock.as_ref());
+        let (id, payload) = self.encode(principal, command, at)?;
+        let receiver = self.shared.calls.open_in_term(id, payload.clone(), term, permit)?;
+        let call = OpenCall { node: self, id, receiver };
+        self.append(id, term, payload).map(|()| call)
     }
 
     fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
         let refused = self.disk().room < DiskSpace::Enough
             && command.growth_bytes() > 0
-            && !self.repeats_place(command);
+            && !self.needs_no_space(command);
         if refused { Err(Failure::DiskFull) } else { Ok(()) }
     }
 
@@ -113,7 +141,7 @@ impl Node {
     ) -> Result<Answer, Failure> {
         self.check_version(&command)?;
         self.check_space(&command).await?;
-        let permit = self.admit(&command).await?;
+        let permit = self.admit(principal.as_ref(), &command, false).await?;
         let role = self.shared.role.get();
         let Some(leading) = role.leading else {
             let (mut call, _) = self.open(principal, command, Timestamp(0), None, permit)?;
@@ -142,6 +170,18 @@ impl Node {
         sent: Option<Sent>,
         permit: Option<Permit>,
     ) -> Result<(OpenCall<'_>, Bytes), Failure> {
+        let (id, payload) = self.encode(principal, command, at)?;
+        let receiver = self.shared.calls.open(id, payload.clone(), sent, permit)?;
+        Ok((OpenCall { node: self, id, receiver }, payload))
+    }
+
+    /// The number of a new call, and its entry.
+    fn encode(
+        &self,
+        principal: Option<Principal>,
+        command: Command,
+        at: Timestamp,
+    ) -> Result<(u64, Bytes), Failure> {
         let id = self.proposals.next_call();
         let origin = Origin { member: self.identity.member_id, call: id };
         let payload = CommandEntry { at, origin, command, principal }.encode();
@@ -149,8 +189,7 @@ impl Node {
             // If committed, this entry would stop every member, and stop it again on every restart.
             return Err(Failure::RequestTooLarge);
         }
-        let receiver = self.shared.calls.open(id, payload.clone(), sent, permit)?;
-        Ok((OpenCall { node: self, id, receiver }, payload))
+        Ok((id, payload))
     }
 
     /// Sends call `id`, unless it is closed or already sent: to the log if this member leads, otherwise over the stream

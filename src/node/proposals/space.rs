@@ -88,9 +88,9 @@ impl Node {
         self.read_barrier().await?;
         match space.obstacle(command, limit_bytes) {
             None => Ok(()),
-            // The state machine decides: it refuses this in cluster versions 0 and 1 while the alarm is raised.
+            // The state machine decides: it refuses this in earlier cluster versions while the alarm is raised.
             Some(Obstacle::Alarm(Rejection::NoSpace) | Obstacle::Quota { .. })
-                if self.repeats_place(command) =>
+                if self.needs_no_space(command) =>
             {
                 Ok(())
             }
@@ -102,9 +102,10 @@ impl Node {
         }
     }
 
-    /// [`Command::repeats_place`] in the state of this member.
-    pub(super) fn repeats_place(&self, command: &Command) -> bool {
-        command.repeats_place(|key| self.view().get(key))
+    /// [`Command::repeats_place`] or [`Command::is_downgrade`], in the state of this member.
+    pub(super) fn needs_no_space(&self, command: &Command) -> bool {
+        let get = |key: &[u8]| self.view().get(key);
+        command.repeats_place(get) || command.is_downgrade(get)
     }
 }
 

@@ -1,129 +1,37 @@
-//! Admission control: limits the number of writes in flight.
+//! What a write costs in the log, and whether it waits for room there.
 //!
 //! Entries are applied in order, so a renewal or an unlock takes as long as everything that was proposed before it. That
-//! is why only [`CAPACITY`] writes are in flight at once, and all others wait here in the order of their arrival.
-//! Commands that renew or release something do not wait:
+//! is why the scheduler limits the writes in flight. The member's own commands, such as renewals, never wait. Neither do
+//! the first few with which a client releases something.
 //!
-//! ```text
-//! put, txn, grant, lock ---> [ wait in order ] ---> [ CAPACITY ] ---> log ---> applied
-//! renew, revoke, unlock ------------------------------------------> log ---> applied
-//! ```
-//!
-//! Leases are therefore renewed in time under any write load. A write that would time out in the queue is
-//! rejected up front, while it is still certain to have had no effect.
+//! A write that waits too long is rejected while it is still certain to have had no effect.
 
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use std::sync::Arc;
 
 use super::window::Share;
+use crate::fair::{self, Flow, Resource};
 use crate::machine::{
-    Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Txn, TxnOp, View, WriteFrom,
+    Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Principal, SessionAction, SessionCommand,
+    Txn, TxnOp, View, WriteFrom,
 };
 use crate::mutant;
-use crate::node::{Failure, Node, locked};
+use crate::node::{Failure, Node};
 use crate::types::{KeyRange, LeaseId};
 
-/// The limit of writes in flight: 1,024 small writes, or 8 MiB. It is enough to keep disk and network busy, and takes
-/// a tenth of a second on a slow machine.
-const CAPACITY: u32 = 1024;
-/// A write takes one unit of [`CAPACITY`], plus one per this many bytes.
+/// A write takes one unit, and one more for this many bytes or visited keys.
 const BYTES_PER_UNIT: u64 = 8 << 10;
-
-/// Writes that may wait, and their bytes. At either limit, further ones are rejected.
-const MAX_WAITING: usize = 100_000;
-const MAX_WAITING_BYTES: u64 = 256 << 20;
-
-/// The pace of the queue is measured over at least this time.
-const WINDOW: Duration = Duration::from_millis(250);
-/// A longer gap between admissions indicates a leader change rather than a slow queue, and restarts the
-/// measurement.
-const MAX_ADMISSION_GAP: Duration = Duration::from_secs(2);
-
-/// Rejections are delayed by this long, because many clients retry immediately and each rejection has a cost.
-const REJECTION_PAUSE: Duration = Duration::from_millis(100);
+const KEYS_PER_UNIT: u64 = 32;
 
 /// Counts a write as in flight until it is dropped.
 pub(crate) struct Permit {
-    _units: OwnedSemaphorePermit,
+    _units: fair::Permit,
     _bytes: Option<Share>,
 }
 
 #[cfg(test)]
-impl From<OwnedSemaphorePermit> for Permit {
-    fn from(units: OwnedSemaphorePermit) -> Permit {
+impl From<fair::Permit> for Permit {
+    fn from(units: fair::Permit) -> Permit {
         Permit { _units: units, _bytes: None }
-    }
-}
-
-pub(in crate::node) struct WriteLimit {
-    capacity: Arc<Semaphore>,
-    queue: Mutex<Queue>,
-}
-
-impl Default for WriteLimit {
-    fn default() -> WriteLimit {
-        WriteLimit {
-            capacity: Arc::new(Semaphore::new(CAPACITY as usize)),
-            queue: Mutex::default(),
-        }
-    }
-}
-
-/// The writes that wait, and how fast they are admitted. Times are on the monotonic clock.
-#[derive(Debug, Default)]
-struct Queue {
-    calls: usize,
-    bytes: u64,
-    /// Time from one admission to the next in the last window; zero if not known.
-    pace: Duration,
-    window_start: Duration,
-    admitted_in_window: u32,
-    last_admitted: Duration,
-    /// Whether the operator was warned since the queue was last empty.
-    is_reported: bool,
-}
-
-impl Queue {
-    fn join(&mut self, bytes: u64, now: Duration) {
-        if self.calls == 0 {
-            *self = Queue { window_start: now, last_admitted: now, ..Queue::default() };
-        }
-        self.calls += 1;
-        self.bytes += bytes;
-    }
-
-    fn on_admitted(&mut self, now: Duration) {
-        if now.saturating_sub(self.last_admitted) > MAX_ADMISSION_GAP {
-            (self.window_start, self.admitted_in_window) = (now, 0);
-        }
-        self.last_admitted = now;
-        self.admitted_in_window += 1;
-        let took = now.saturating_sub(self.window_start);
-        if took >= WINDOW {
-            self.pace = took / self.admitted_in_window;
-            (self.window_start, self.admitted_in_window) = (now, 0);
-        }
-    }
-
-    /// How long a write that arrives now will probably wait.
-    fn expected_wait(&self) -> Duration {
-        self.pace.saturating_mul(u32::try_from(self.calls).unwrap_or(u32::MAX))
-    }
-}
-
-/// A write in the queue, until it is admitted or its caller gives up.
-struct QueueSlot<'a> {
-    queue: &'a Mutex<Queue>,
-    bytes: u64,
-}
-
-impl Drop for QueueSlot<'_> {
-    fn drop(&mut self) {
-        let mut queue = locked(self.queue);
-        queue.calls -= 1;
-        queue.bytes -= self.bytes;
     }
 }
 
@@ -132,92 +40,117 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Failure::TooManyRequests`] if it would wait for more than half of the time that a call may take.
-    pub(super) async fn admit(&self, command: &Command) -> Result<Option<Permit>, Failure> {
-        let bytes = command.growth_bytes();
-        let Some(units) = self.take_units(command, bytes).await? else { return Ok(None) };
+    /// [`Failure::TooManyRequests`] after half of the time that a call may take, unless it releases something or `is_patient`.
+    pub(super) async fn admit(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+        is_patient: bool,
+    ) -> Result<Option<Permit>, Failure> {
+        let waits = || must_wait(command, || self.view()) || mutant::is("renewals-queue");
+        let Some(flow) = fair::current().or_else(|| waits().then(|| self.scheduler().flow("")))
+        else {
+            return Ok(None);
+        };
+        let (bytes, units) = self.cost(command);
+        let units = units + self.checked_keys(principal, command) / KEYS_PER_UNIT;
+        let units = match try_take(&flow, units, waits) {
+            Some(units) => units,
+            None if is_patient || !waits() => {
+                flow.request(Resource::Log, units, !waits()).granted().await
+            }
+            None => {
+                let granted = flow.request(Resource::Log, units, false).granted();
+                // Boxed, so that the future of every write stays small.
+                let granted =
+                    Box::pin(tokio::time::timeout(self.limits.call_timeout / 2, granted)).await;
+                granted
+                    .inspect_err(|_| self.meters().writes_rejected.increment())
+                    .or(Err(Failure::TooManyRequests))?
+            }
+        };
         let window = &self.proposals.window;
         let share = match window.try_enter(bytes) {
-            None if must_wait(command, || self.view()) => Some(window.enter(bytes).await),
+            None if waits() => Some(window.enter(bytes).await),
             share => share,
         };
         Ok(Some(Permit { _units: units, _bytes: share }))
     }
 
-    /// The result of [`Node::admit`], unless `command` would have to wait.
-    pub(super) fn admit_at_once(&self, command: &Command) -> Option<Option<Permit>> {
-        let (bytes, capacity) = (command.growth_bytes(), &self.proposals.write_limit.capacity);
-        let units = capacity.clone().try_acquire_many_owned(units_of(bytes)).ok();
-        match units.and_then(|units| Some((units, self.proposals.window.try_enter(bytes)?))) {
-            Some((units, share)) => Some(Some(Permit { _units: units, _bytes: Some(share) })),
-            None => (!must_wait(command, || self.view())).then_some(None),
-        }
+    /// The result of [`Node::admit`] for a client, unless `command` would have to wait.
+    pub(super) fn admit_at_once(&self, command: &Command) -> Option<Permit> {
+        let (bytes, units) = self.cost(command);
+        let units = try_take(&fair::current()?, units, || must_wait(command, || self.view()))?;
+        Some(Permit { _units: units, _bytes: Some(self.proposals.window.try_enter(bytes)?) })
     }
 
-    async fn take_units(
-        &self,
-        command: &Command,
-        bytes: u64,
-    ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-        let units = units_of(bytes);
-        let limit = &self.proposals.write_limit;
-        if let Ok(permit) = limit.capacity.clone().try_acquire_many_owned(units) {
-            return Ok(Some(permit));
-        }
-        if !must_wait(command, || self.view()) && !mutant::is("renewals-queue") {
-            return Ok(None);
-        }
-        let Some(place) = self.join_queue(bytes) else {
-            tokio::time::sleep(REJECTION_PAUSE).await;
-            return Err(Failure::TooManyRequests);
-        };
-        let permit = limit.capacity.clone().acquire_many_owned(units).await;
-        let permit = permit.expect("the semaphore is never closed");
-        locked(&limit.queue).on_admitted(self.clock.monotonic());
-        drop(place);
-        Ok(Some(permit))
-    }
-
-    fn join_queue(&self, bytes: u64) -> Option<QueueSlot<'_>> {
-        let mut queue = locked(&self.proposals.write_limit.queue);
-        let wait = queue.expected_wait();
-        if wait > self.limits.call_timeout / 2
-            || queue.calls >= MAX_WAITING
-            || queue.bytes + bytes > MAX_WAITING_BYTES
-        {
-            self.meters().writes_rejected.increment();
-            if !std::mem::replace(&mut queue.is_reported, true) {
-                tracing::warn!(
-                    waiting = queue.calls,
-                    expected_wait_ms = wait.as_millis() as u64,
-                    "this member is overloaded: rejecting writes that would wait too long; leases are still renewed"
-                );
+    /// The bytes and the units of `command`.
+    fn cost(&self, command: &Command) -> (u64, u64) {
+        let bytes = command.growth_bytes();
+        let applying = match command {
+            Command::Txn(txn)
+            | Command::Fenced(Fenced { write: KvWrite::Txn(txn), .. })
+            | Command::WriteFrom(WriteFrom {
+                write: Fenced { write: KvWrite::Txn(txn), .. },
+                ..
+            })
+            | Command::FencedShared {
+                write: WriteFrom { write: Fenced { write: KvWrite::Txn(txn), .. }, .. },
+                ..
+            } => {
+                self.view().keys_visited_by(txn) as u64 / KEYS_PER_UNIT
+                    + txn.success.len().max(txn.failure.len()) as u64 / 4
             }
-            return None;
-        }
-        queue.join(bytes, self.clock.monotonic());
-        Some(QueueSlot { queue: &self.proposals.write_limit.queue, bytes })
+            Command::Session(SessionCommand { action: SessionAction::Enter(enter), .. }) => {
+                enter.wants.len().saturating_sub(1) as u64
+            }
+            // It writes its value again.
+            Command::Session(SessionCommand {
+                lease, action: SessionAction::Relax(relax), ..
+            }) => self
+                .view()
+                .get(&relax.key(*lease))
+                .map_or(0, |it| it.value().len() as u64 / BYTES_PER_UNIT),
+            _ => 0,
+        };
+        (bytes, 1 + bytes / BYTES_PER_UNIT + applying)
+    }
+
+    /// A user who adds a key to a lease needs the right to all its keys, which apply checks one by one.
+    fn checked_keys(&self, principal: Option<&Principal>, command: &Command) -> u64 {
+        let lease = match command {
+            _ if principal.is_none() => None,
+            Command::Put(put)
+            | Command::Fenced(Fenced { write: KvWrite::Put(put), .. })
+            | Command::WriteFrom(WriteFrom {
+                write: Fenced { write: KvWrite::Put(put), .. },
+                ..
+            }) => put.lease,
+            Command::JoinWithClaim(join) => Some(join.enqueue().lease),
+            _ => None,
+        };
+        let lease = lease.filter(|it| !it.is_none() && self.auth().check_admin(principal).is_err());
+        lease.and_then(|id| Some(self.machine().leases().get(id)?.keys.len() as u64)).unwrap_or(0)
     }
 
     /// Takes the entire write capacity until the permit is dropped.
-    #[cfg(test)]
-    pub fn occupy_write_limit(&self) -> OwnedSemaphorePermit {
-        self.proposals
-            .write_limit
-            .capacity
-            .clone()
-            .try_acquire_many_owned(CAPACITY)
-            .expect("no write is in flight")
+    #[cfg(all(test, feature = "integration"))]
+    pub(crate) fn occupy_write_limit(&self) -> fair::Permit {
+        self.scheduler()
+            .flow("")
+            .try_take(Resource::Log, fair::WRITE_UNITS, false)
+            .expect("there is room")
     }
 
     /// How many writes wait to be proposed.
     pub(in crate::node) fn writes_waiting(&self) -> usize {
-        locked(&self.proposals.write_limit.queue).calls
+        self.scheduler().waiting(Resource::Log)
     }
 }
 
-fn units_of(bytes: u64) -> u32 {
-    u32::try_from(1 + bytes / BYTES_PER_UNIT).unwrap_or(CAPACITY).min(CAPACITY)
+fn try_take(flow: &Arc<Flow>, units: u64, waits: impl Fn() -> bool) -> Option<fair::Permit> {
+    let ordinary = flow.try_take(Resource::Log, units, false);
+    ordinary.or_else(|| flow.try_take(Resource::Log, units, units == 1 && !waits()))
 }
 
 /// Whether `command` must queue when the limit is reached. Renewals and releases bypass the queue, because
@@ -256,43 +189,5 @@ fn releases(txn: &Txn, has_lease: &impl Fn(&[u8]) -> bool) -> bool {
     match (writes.next(), writes.next()) {
         (Some(TxnOp::DeleteRange(delete)), None) => deletes_one(delete, has_lease),
         _ => false,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MS: Duration = Duration::from_millis(1);
-
-    /// A queue of `calls` that has admitted one call each millisecond for a while.
-    fn steady(calls: usize) -> Queue {
-        let mut queue = Queue::default();
-        (0..calls).for_each(|_| queue.join(1, Duration::ZERO));
-        (1..=300).for_each(|nth| queue.on_admitted(MS * nth));
-        queue
-    }
-
-    #[test]
-    fn the_expected_wait_grows_with_the_queue() {
-        assert_eq!(
-            [steady(10), steady(2_000)].map(|queue| queue.expected_wait()),
-            [10 * MS, 2_000 * MS]
-        );
-    }
-
-    #[test]
-    fn a_change_of_leader_does_not_count_as_a_slow_queue() {
-        let mut queue = steady(1_000);
-        (0..200).for_each(|nth| queue.on_admitted(MS * (9_000 + nth)));
-        assert_eq!(queue.expected_wait(), 1_000 * MS);
-    }
-
-    #[test]
-    fn an_earlier_overload_is_forgotten_once_nothing_waits() {
-        let mut queue = steady(0);
-        assert_ne!(queue.pace, Duration::ZERO);
-        queue.join(1, 400 * MS);
-        assert_eq!(queue.expected_wait(), Duration::ZERO);
     }
 }

@@ -3,11 +3,11 @@
 //! - [`read_index`]: the barrier that makes a read linearizable;
 //! - [`lock_list`]: pages of locks;
 //! - [`survey`]: totals of locks, and the longest waits;
-//! - [`pace`]: the pauses of long reads;
+//! - [`long`]: reads that leave the runtime or pause;
 //! - [`queries`]: reads of queues, alarms and cluster time. Keys are read from a [`crate::machine::View`].
 
 pub(super) mod lock_list;
-pub(super) mod pace;
+pub(super) mod long;
 pub(super) mod queries;
 pub(super) mod read_index;
 pub(super) mod survey;

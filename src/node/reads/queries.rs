@@ -4,7 +4,7 @@
 //! read would delay applies, with or without the lock. Each query here copies a bounded amount under the lock.
 //! What one query returns belongs to one state of the machine.
 
-use crate::blocking::blocking;
+use crate::fair::{self, Resource};
 use crate::machine::{
     Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastJob, PastPlace, QueueKey, Record,
     ReleaseRequest, RequestState, RequestSummary, View, Want,
@@ -69,7 +69,8 @@ impl Node {
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
         let (view, version) = (self.view(), self.cluster_version());
         // Runs on a blocking thread, because it reads the whole store.
-        let hashed = blocking(false, move || Ok(view.hash_kv(revision, version))).await;
+        let hashed =
+            fair::on_thread(Resource::Reading, move || view.hash_kv(revision, version)).await;
         Ok(hashed.map_err(|_| Failure::Stopping)??)
     }
 
@@ -150,8 +151,8 @@ impl Node {
         self.machine().request(lease, id)
     }
 
-    pub(crate) fn request_has_name(&self, lease: LeaseId, id: u64, name: &[u8]) -> bool {
-        self.machine().request_has_name(lease, id, name)
+    pub(crate) fn request_names(&self, lease: LeaseId, id: u64) -> Vec<bytes::Bytes> {
+        self.machine().request_names(lease, id)
     }
 
     pub(crate) fn is_busy_for(&self, want: &Want) -> bool {

@@ -6,6 +6,7 @@
 //! faults matrix --cells "lock:partition-leader register:kill@5" --seconds 45 --out DIR
 //! faults matrix --turn 17 --seconds 45 --least-operations 100000 --out DIR
 //! faults matrix --cells election:none --binary /usr/bin/etcd --expect-violated election:NoPhantom --out DIR
+//! faults overload --cores 0.1 pages sessions failover
 //! faults soak --seconds 7200 --out DIR
 //! faults check DIR
 //! faults report DIR
@@ -25,6 +26,7 @@ mod members;
 mod namespaces;
 mod nemesis;
 mod net;
+mod overload;
 mod packet_delay;
 mod record;
 mod report;
@@ -83,6 +85,8 @@ enum Command {
     Matrix(Matrix),
     /// One long cell under all faults, and the cells of the rotation beside it; a table of both.
     Soak(Soak),
+    /// Holders and a modest client beside each noisy neighbour, on members with little processor time.
+    Overload(overload::Overload),
     /// Checks a record again.
     Check { dir: PathBuf },
     /// Regenerates the HTML report of a record.
@@ -138,6 +142,7 @@ fn execute(command: Command) -> Result<u8, String> {
             run_cell(Cell { workload, fault, members, mixed }, &out, &options)
         }
         Command::Matrix(matrix) => matrix::run(&matrix),
+        Command::Overload(options) => overload::run(&options),
         Command::Soak(soak) => soak::run(&soak),
         Command::Work { notes, millis } => {
             let worked = workloads::command::work(&notes, std::time::Duration::from_millis(millis));

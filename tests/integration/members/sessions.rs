@@ -8,7 +8,7 @@ use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
 use crate::api::grpc::status::reason_of;
-use crate::machine::{Alarm, AlarmAction, AlarmKind, Command};
+use crate::machine::{Alarm, AlarmAction, AlarmKind, AuthChange, Command, PasswordHash, Principal};
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -231,18 +231,8 @@ async fn a_session_continues_on_another_member_after_the_leader_dies() {
     assert_eq!(old.end().await, (Code::Aborted, Reason::Superseded));
 
     members.remove(0).kill().await;
-    assert_eq!(stream.end().await.0, Code::Unavailable);
-    let mut epoch = 2;
-    let (mut stream, states) = within("a new leader", async {
-        loop {
-            epoch += 1;
-            match Stream::attach(&members[0], "", old.lease, epoch).await {
-                Ok(attached) => return attached,
-                Err(status) => assert_eq!(status.code(), Code::Unavailable),
-            }
-        }
-    })
-    .await;
+    assert!(matches!(stream.ask(Request::Ping(Ping { id: 1 })).await, Response::Renewed(_)));
+    let (mut stream, states) = Stream::attach(&members[0], "", old.lease, 3).await.unwrap();
     let [Response::Granted(granted), Response::Queued(queued)] = &states[..] else {
         panic!("{states:?}")
     };
@@ -258,6 +248,139 @@ async fn a_session_continues_on_another_member_after_the_leader_dies() {
 }
 
 #[tokio::test]
+async fn streams_outlive_their_leaders_and_each_command_takes_effect_once() {
+    let members = three().await;
+    let mut streams = futures::future::join_all(members.iter().map(Stream::open)).await;
+    for round in 0..4 {
+        let leader = leader_of(&members).await;
+        let target_id = members[(leader + 1) % 3].node().identity().member_id.0;
+        let mut leader = MaintenanceClient::new(members[leader].connect().await);
+        let cycles = streams.iter_mut().map(async |stream| {
+            for id in 10 * round + 1..=10 * round + 10 {
+                assert_eq!(stream.take(id, &[("n", READ)]).await.id, id);
+                stream.leave(id).await;
+            }
+        });
+        tokio::join!(
+            futures::future::join_all(cycles),
+            leader.move_leader(MoveLeaderRequest { target_id })
+        )
+        .1
+        .unwrap();
+    }
+    members[0].node().read_barrier().await.unwrap();
+    assert_eq!(members[0].node().store().revision(), 1 + 3 * 40 * 2);
+}
+
+#[tokio::test]
+async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
+    let members = cluster(1, &[]).await;
+    let mut stream = Stream::open(&members[0]).await;
+    stream.take(1, &[("held", WRITE)]).await;
+    let _full = members[0].node().occupy_write_limit();
+    (2..5_000).for_each(|id| stream.send(Request::Enter(enter(id, &[("n", READ)]))));
+    assert!(matches!(stream.ask(Request::Ping(Ping { id: 1 })).await, Response::Renewed(_)));
+    stream.leave(1).await;
+}
+
+#[tokio::test]
+async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
+    let members = three().await;
+    let (mut stream, name) = (Stream::open(&members[1]).await, "n".repeat(500_000));
+    stream.take(1, &[(&name, WRITE)]).await;
+    (2..60).for_each(|id| {
+        stream.send(Request::Enter(Enter { only_if_free: true, ..enter(id, &[(&name, WRITE)]) }))
+    });
+    let are_counted =
+        || members[..2].iter().all(|it| it.node().client_budget().used_bytes() > 4 << 20);
+    within("both budgets count them", async {
+        while !are_counted() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    for _ in 2..60 {
+        assert!(matches!(stream.next().await, Response::Busy(_)));
+    }
+}
+
+#[tokio::test]
+async fn the_latest_of_several_requests_to_release_is_sent() {
+    let members = cluster(1, &[]).await;
+    let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
+    let held = stream.take(1, &[("n", WRITE)]).await;
+    for by in ["first", "second"] {
+        let ask = crate::machine::RequestRelease {
+            name: "n".into(),
+            token: 0,
+            by: by.into(),
+            reason: String::new(),
+        };
+        // As if the record of an earlier delivery came late.
+        let late = Command::AckReleaseRequest {
+            key: held.places[0].key.clone(),
+            create_revision: held.token,
+        };
+        tokio::try_join!(
+            node.propose(None, Command::RequestRelease(ask)),
+            node.propose(None, late)
+        )
+        .unwrap();
+        assert!(matches!(stream.next().await, Response::Asked(it) if it.by == by));
+    }
+}
+
+#[tokio::test]
+async fn the_last_token_of_a_session_only_keeps_it_until_the_password_changes() {
+    let members = cluster(1, &FLAGS).await;
+    let (member, node) = (&members[0], members[0].node());
+    let (root, user) = guard(&member.connect().await).await;
+    let mut first = Stream::open_as(member, &user).await;
+    first.take(1, &[("rw", WRITE)]).await;
+    node.expire_tokens();
+    let refused = (Code::Unauthenticated, Reason::Unauthenticated);
+    for other in [&root, ""] {
+        assert_eq!(code_and_reason(Stream::attach(member, other, first.lease, 2).await), refused);
+    }
+    let (mut stream, _) = Stream::attach(member, &user, first.lease, 2).await.unwrap();
+    assert!(matches!(stream.ask(Request::Ping(Ping { id: 1 })).await, Response::Renewed(_)));
+    stream.leave(1).await;
+    stream.send(Request::Enter(enter(2, &[("rw", WRITE)])));
+    assert_eq!(stream.end().await, refused);
+
+    let (mut stream, _) = Stream::attach(member, &user, first.lease, 3).await.unwrap();
+    let change = AuthChange::UserChangePassword {
+        name: "u".into(),
+        password_hash: PasswordHash(String::new()),
+    };
+    node.propose(Some(Principal::Server), Command::Auth(change)).await.unwrap();
+    stream.send(Request::Ping(Ping { id: 2 }));
+    assert_eq!(stream.end().await, refused);
+    assert_eq!(code_and_reason(Stream::attach(member, &user, first.lease, 4).await), refused);
+}
+
+#[tokio::test]
+async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_its_lease_ends() {
+    let members = cluster(1, &FLAGS).await;
+    let member = &members[0];
+    let (root, user) = guard(&member.connect().await).await;
+    let (mut admin, mut stream) =
+        (Stream::open_as(member, &root).await, Stream::open_as(member, &user).await);
+    admin.take(1, &[("rw later", WRITE)]).await;
+    stream.take(1, &[("rw held", WRITE)]).await;
+    stream.queue(2, &[("rw later", WRITE)]).await;
+    let revoke = AuthChange::UserRevokeRole { user: "u".into(), role: "r".into() };
+    member.node().propose(Some(Principal::Server), Command::Auth(revoke)).await.unwrap();
+    admin.leave(1).await;
+    assert!(matches!(stream.next().await, Response::Lost(it) if it.id == 2));
+    stream.send(Request::Ping(Ping { id: 1 }));
+    let denied = (Code::PermissionDenied, Reason::PermissionDenied);
+    assert_eq!(stream.end().await, denied);
+    assert_eq!(code_and_reason(Stream::attach(member, &user, stream.lease, 2).await), denied);
+    admin.queue(2, &[("rw held", WRITE)]).await;
+}
+
+#[tokio::test]
 async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
     let mut members = three().await;
     let is_invited = async |stream: &mut Stream| {
@@ -266,6 +389,9 @@ async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
         status.metadata().contains_key("holdfast-attach-here")
     };
     let mut on_leader = Stream::open(&members[0]).await;
+    // After a repeated id, the state no longer shows which commands were answered.
+    on_leader.take(1, &[("n", WRITE)]).await;
+    on_leader.refusal(Request::Enter(enter(1, &[("n", WRITE)]))).await;
     let target_id = members[1].node().identity().member_id.0;
     let mut leader = MaintenanceClient::new(members[0].connect().await);
     leader.move_leader(MoveLeaderRequest { target_id }).await.unwrap();

@@ -2,6 +2,7 @@
 
 mod compact;
 mod election;
+mod expiry;
 mod hold;
 mod kv;
 mod lease;
@@ -14,6 +15,7 @@ mod witness;
 
 pub use compact::compact;
 pub use election::{candidates, observers, win_free_election};
+pub use expiry::{Expiry, expire_together};
 pub use hold::{acquirers, holders};
 pub use kv::{bulk, kv, put, put_request, reads};
 pub use lease::{leases, renew_late, renew_on_time, renew_once};

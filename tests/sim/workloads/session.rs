@@ -51,7 +51,7 @@ pub fn sessions(sim: &mut Sim<'_>, record: Rc<Record>, members: usize, seed: u64
     hosts.collect()
 }
 
-fn config(process: usize, members: usize) -> Config {
+pub(super) fn config(process: usize, members: usize) -> Config {
     let addresses = (process..process + members).map(|n| member::address(n % members));
     Config::default()
         .endpoints(addresses.map(|address| format!("http://{address}:{CLIENT_PORT}")))
@@ -62,7 +62,7 @@ fn config(process: usize, members: usize) -> Config {
 }
 
 /// The destructors of a killed process run outside its host.
-fn now() -> Duration {
+pub(super) fn now() -> Duration {
     turmoil::sim_elapsed().unwrap_or_else(determinism::elapsed)
 }
 

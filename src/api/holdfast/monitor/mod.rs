@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 pub(crate) use report::ReportService;
 pub(crate) use verdict::{overview, usage};
 
+use crate::api::grpc::callers;
 use crate::machine::{AlarmKind, Command};
 use crate::node::{DiskSpace, Failure, Node};
 use crate::pb::holdfastpb as pb;
@@ -80,7 +81,7 @@ impl Monitor for MonitorService {
 
     async fn overview(
         &self,
-        _: Request<pb::OverviewRequest>,
+        request: Request<pb::OverviewRequest>,
     ) -> Result<Response<pb::OverviewResponse>, Status> {
         let _turn = self.overviews.acquire().await.expect("it is never closed");
         let voters = self.node.voters_in_log();
@@ -90,7 +91,17 @@ impl Monitor for MonitorService {
             is_voter: voters.contains(&member.id),
             ..report::ask(&self.node, member.id).await
         });
-        let members = join_all(members).await;
+        let mut members = join_all(members).await;
+        if callers::caller_now(&self.node, request.metadata())
+            .and_then(|it| it.check_admin())
+            .is_err()
+        {
+            for largest in members.iter_mut().filter_map(|it| it.report.as_mut()?.overload.as_mut())
+            {
+                (largest.user, largest.client, largest.is_hidden) =
+                    (String::new(), String::new(), true);
+            }
+        }
         Ok(Response::new(overview(members, self.node.clock().wall_ms() / 1_000)))
     }
 }

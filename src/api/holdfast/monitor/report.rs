@@ -53,6 +53,13 @@ fn own_report(node: &Node) -> pb::MemberReport {
         certificates: certificates.collect(),
         last_backup_unix_seconds: node.last_backup_of_cluster().unwrap_or(0),
         has_refused_files: node.has_refused_files(),
+        overload: node.scheduler().largest_consumer().map(|it| pb::LargestConsumer {
+            user: it.user,
+            client: it.client,
+            user_percent: it.user_percent,
+            client_percent: it.client_percent,
+            is_hidden: false,
+        }),
         locks_held: Some(locks.held),
         lock_waiters: Some(locks.waiters),
     }

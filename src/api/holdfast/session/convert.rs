@@ -19,7 +19,7 @@ const DEFAULT_TTL_SECONDS: i64 = 10;
 /// The most names in one request. A fenced write can name as many.
 const MAX_NAMES: usize = 16;
 
-pub(super) fn begin(first: Option<pb::SessionRequest>) -> Result<Begin, Status> {
+pub(super) fn begin(first: Option<pb::SessionRequest>, is_resumed: bool) -> Result<Begin, Status> {
     match first.and_then(|first| first.request) {
         Some(Request::Open(session_request::Open { owner, ttl_seconds })) => Ok(Begin::Open {
             owner: checked_text("owner", owner)?,
@@ -33,7 +33,12 @@ pub(super) fn begin(first: Option<pb::SessionRequest>) -> Result<Begin, Status> 
             // The others are reported one by one.
             granted.truncate(MAX_SESSION_PLACES);
             granted.sort_unstable();
-            Ok(Begin::Attach { lease: LeaseId(lease), epoch, granted })
+            let lease = LeaseId(lease);
+            Ok(if is_resumed {
+                Begin::Resume { lease, epoch, granted }
+            } else {
+                Begin::Attach { lease, epoch, granted }
+            })
         }
         _ => Err(LockRefusal::Session("the first message must be open or attach").into()),
     }

@@ -1,100 +1,130 @@
 //! Forwards the stream of a session from a follower to the leader, message by message and in order.
 //!
-//! The follower reads nothing of its own state, so its lag delays nothing. It ends the stream when the leader changes.
+//! The follower reads nothing of its own state, so its lag delays nothing.
 
-use std::sync::Arc;
+use std::future::{poll_fn, ready};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll};
 
-use futures::StreamExt;
-use futures::stream::BoxStream;
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, Stream, StreamExt};
+use prost::Message;
+use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::link::{Forwarded, Link};
-use super::{Incoming, Responses, SessionClient, StreamPermit, serve, with_end};
+use super::trunk::Trunk;
+use super::{Downstream, Incoming, Leg, convert, serve};
 use crate::api::grpc::status::{self, LockRefusal};
-use crate::node::{Node, Role, until_true};
-use crate::pb::holdfastpb as pb;
+use crate::budget::{Account, Charge};
+use crate::fair::Purpose;
+use crate::machine::LASTING_SESSIONS_SINCE;
+use crate::node::{Failure, Node, Role, locked, until_true};
 use crate::pb::peer::{Frame, sessions_server};
 use crate::raft::frame;
 
-/// How many messages wait between the task of a stream and its client's connection.
-const MAX_QUEUED_MESSAGES: usize = 32;
+/// The most messages that go to the client's connection together.
+const LIST_LENGTH: usize = 64;
 
-/// Starts the task that connects a client with the leader of `role`.
-pub(super) fn to_leader(
-    node: Arc<Node>,
-    role: Role,
-    client: SessionClient,
-    incoming: BoxStream<'static, Incoming>,
-    permit: StreamPermit,
-) -> Responses {
-    let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
-    let (ended, end) = oneshot::channel();
-    node.background().clone().spawn(async move {
-        let _open = (permit, node.meters().sessions.enter());
-        let mut stopping = node.stopping();
-        let result = tokio::select! {
-            biased;
-            () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
-            result = relay(&node, role, client, incoming, to_client) => result,
-            () = node.other_leader_than(role) => Err(LockRefusal::NoLeader.into()),
-        };
-        // Fails if the client no longer reads.
-        let _ = ended.send(result);
-    });
-    with_end(ReceiverStream::new(messages).map(|message| *message), end)
-}
+/// The stream that the sessions of this member share, with its term and the number of its last link.
+#[derive(Default)]
+pub(in crate::api::holdfast) struct Uplink(Mutex<(Weak<Trunk>, u64, u64)>);
 
-/// Continues after the client is gone until the leader ends the stream, so that the leader receives everything.
-async fn relay(
-    node: &Node,
-    role: Role,
-    client: SessionClient,
-    mut incoming: BoxStream<'static, Incoming>,
-    // Boxed, because even an idle channel has room for 64 messages.
-    to_client: mpsc::Sender<Box<pb::SessionResponse>>,
-) -> Result<(), Status> {
-    let leader =
-        role.leader.and_then(|leader| node.links_to(leader)).ok_or(LockRefusal::NoLeader)?;
-    let (link, frames) = Link::new();
-    let (inbox, mut from_leader) = mpsc::unbounded_channel();
-    link.send(&Forwarded::Client(Box::new(client)));
-    let send = async {
-        while let Some(Incoming::Message(message)) = incoming.next().await {
-            link.send_message(message).await;
+impl Uplink {
+    /// Begins `leg` at the leader of `role`.
+    fn link(&self, node: &Arc<Node>, role: Role, leg: &Leg, memory: Charge) -> Link {
+        if !node.supports(LASTING_SESSIONS_SINCE) {
+            return Link::new(
+                connect(node, role, Forwarded::Client(Box::new(leg.client.clone()))),
+                0,
+                memory,
+            );
         }
-        link.send(&Forwarded::Gone);
-        std::future::pending().await
-    };
-    let receive = async {
-        let responses = Box::pin(leader.sessions().serve(frames)).await?.into_inner();
-        link.receive(responses, inbox).await
-    };
-    let deliver = async {
-        while let Some(Forwarded::Message(message)) = from_leader.recv().await {
-            let message = link.take(&message).ok_or(LockRefusal::OutcomeUnknown)?;
-            // Fails if the client is gone, which the other direction reports.
-            let _ = to_client.send(message).await;
-        }
-        Ok::<(), Status>(())
-    };
-    let respond = async {
-        let (received, ()) = tokio::try_join!(biased; async { Ok(receive.await) }, deliver)?;
-        received.map_err(for_client)
-    };
-    tokio::select! {
-        biased;
-        never = send => never,
-        result = respond => result,
+        let (shared, term, number) = &mut *locked(&self.0);
+        let open = shared.upgrade().filter(|it| *term == role.term && it.is_open());
+        let trunk = open.unwrap_or_else(|| connect(node, role, Forwarded::Trunk));
+        (*shared, *term, *number) = (Arc::downgrade(&trunk), role.term, *number + 1);
+        let link = Link::new(trunk, *number, memory);
+        link.send(Forwarded::Leg(Box::new(leg.clone())));
+        link
     }
 }
 
-/// The leader's own errors have a reason, and are meant for the client. Any other is one of the connection.
-fn for_client(error: Status) -> Status {
-    match status::reason_of(&error) {
-        Some(reason) => status::with_reason(Status::new(error.code(), error.message()), reason),
-        None => LockRefusal::OutcomeUnknown.into(),
+/// Opens a stream to the leader of `role`, which ends when another member leads.
+fn connect(node: &Arc<Node>, role: Role, first: Forwarded) -> Arc<Trunk> {
+    let (trunk, frames) = Trunk::new(matches!(first, Forwarded::Trunk));
+    let frames =
+        stream::iter([frame::encode(&first)]).chain(frames).scan((), |(), frame| ready(frame.ok()));
+    let (node, mailboxes) = (node.clone(), trunk.incoming.clone());
+    let leader = role.leader.and_then(|it| node.links_to(it));
+    let frames = Frames(frames.boxed());
+    tokio::spawn(async move {
+        let receive = async {
+            let leader = leader.ok_or(LockRefusal::NoLeader)?;
+            mailboxes
+                .fill(Box::pin(leader.sessions().serve(frames)).await?.into_inner(), |_, _| {})
+                .await
+        };
+        let mut stopping = node.stopping();
+        mailboxes.close(&tokio::select! {
+            biased;
+            ended = receive => ended,
+            () = node.other_leader_than(role) => Err(LockRefusal::NoLeader.into()),
+            () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
+        });
+    });
+    trunk
+}
+
+/// Hides the lifetime of the box, with which the compiler cannot prove that the call is `Send`.
+struct Frames(BoxStream<'static, Frame>);
+
+impl Stream for Frames {
+    type Item = Frame;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Frame>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+/// Connects a client with the leader of `role`. Continues after the client is gone until the leader ends the link, so that
+/// the leader receives everything.
+pub(super) async fn to_leader(
+    node: &Arc<Node>,
+    uplink: &Uplink,
+    role: Role,
+    leg: &Leg,
+    downstream: &Downstream,
+) -> Result<(), Status> {
+    // This only finds the user for the scheduler. The leader decides what the client may do.
+    _ = node.caller_now(leg.client.credentials());
+    let link = uplink.link(node, role, leg, downstream.memory());
+    let send = async {
+        let mut incoming = downstream.requests();
+        while let Some(Incoming::Message(message)) = incoming.next().await {
+            link.send_message(message).await;
+        }
+        link.send(Forwarded::Gone);
+        std::future::pending().await
+    };
+    let deliver = async {
+        let next = || poll_fn(|context| link.poll_message(context));
+        while let Some(first) = next().await {
+            let (mut list, mut memory) = (Vec::new(), downstream.memory());
+            let others = std::iter::from_fn(|| next().now_or_never().flatten());
+            for message in std::iter::once(first).chain(others).take(LIST_LENGTH) {
+                list.push(Message::decode(&message[..]).or(Err(LockRefusal::OutcomeUnknown))?);
+                memory.resize(memory.bytes() + message.len());
+            }
+            downstream.deliver(list.into_iter(), memory).await;
+        }
+        link.ended().await
+    };
+    tokio::select! {
+        biased;
+        ended = deliver => ended,
+        never = send => never,
     }
 }
 
@@ -113,42 +143,77 @@ impl sessions_server::Sessions for ForwardedSessions {
     ) -> Result<Response<Self::ServeStream>, Status> {
         let mut received = request.into_inner();
         let first = received.message().await?.map(|first| frame::decode(&first)).transpose()?;
-        let Some(Forwarded::Client(client)) = first else {
-            return Err(LockRefusal::OutcomeUnknown.into());
-        };
-        if self.node.role().leader != Some(self.node.identity().member_id) {
-            return Err(LockRefusal::NoLeader.into());
+        let (node, role) = (self.node.clone(), self.node.role());
+        let (trunk, frames) = Trunk::new(matches!(first, Some(Forwarded::Trunk)));
+        match first {
+            Some(Forwarded::Trunk) => {}
+            Some(Forwarded::Client(client)) if role.leader == Some(node.identity().member_id) => {
+                begin(
+                    &node,
+                    &trunk,
+                    0,
+                    Leg { client: *client, term: role.term, is_resumed: false },
+                );
+            }
+            Some(Forwarded::Client(_)) => return Err(LockRefusal::NoLeader.into()),
+            _ => return Err(LockRefusal::OutcomeUnknown.into()),
         }
-        let (link, frames) = Link::new();
-        let link = Arc::new(link);
-        let (inbox, from_follower) = mpsc::unbounded_channel();
-        let incoming =
-            UnboundedReceiverStream::new(from_follower).scan(link.clone(), |link, forwarded| {
-                std::future::ready(match forwarded {
-                    Forwarded::Message(message) => link.take(&message).map(Incoming::Message),
-                    Forwarded::Gone => Some(Incoming::Gone),
-                    Forwarded::Client(_) | Forwarded::Room(_) => None,
-                })
-            });
-        let mut responses = serve(self.node.clone(), *client, incoming.boxed(), None);
-        let (ended, end) = oneshot::channel();
-        let mut stopping = self.node.stopping();
-        self.node.background().spawn(async move {
-            let respond = async {
-                while let Some(response) = responses.next().await {
-                    link.send_message(response?).await;
-                }
-                Ok(())
-            };
-            let result = tokio::select! {
+        tokio::spawn(async move {
+            let mut stopping = node.stopping();
+            let ended = tokio::select! {
                 biased;
-                _ = link.receive(received, inbox) => Err(LockRefusal::OutcomeUnknown.into()),
-                result = respond => result,
+                ended = trunk.incoming.fill(received, |number, leg| begin(&node, &trunk, number, leg)) => ended,
                 () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
             };
-            // Fails if the follower is gone.
-            let _ = ended.send(result);
+            trunk.incoming.close(&ended);
+            // A follower of release 0.3.0 would take a plain end for that of the session. No link of a shared stream has this number.
+            trunk.send(0, Forwarded::end(&ended.and(Err(LockRefusal::OutcomeUnknown.into()))));
         });
-        Ok(Response::new(with_end(frames, end)))
+        Ok(Response::new(frames))
+    }
+}
+
+/// Starts the task that serves a forwarded `leg`, as work and memory of its client.
+fn begin(node: &Arc<Node>, trunk: &Arc<Trunk>, number: u64, leg: Leg) {
+    let account =
+        Account::open(node.client_budget(), leg.client.address.parse().ok(), Arc::default());
+    let link = Link::new(trunk.clone(), number, account.charge());
+    let (flow, background, node) =
+        (node.scheduler().flow(&leg.client.address), node.background(), node.clone());
+    let task = async move {
+        let result = serve_forwarded(&node, &leg, &link, &account).await;
+        link.end(result);
+    };
+    background.spawn(flow.run(Purpose::Keeping, Box::pin(task)));
+}
+
+async fn serve_forwarded(
+    node: &Node,
+    leg: &Leg,
+    link: &Link,
+    account: &Arc<Account>,
+) -> Result<(), Status> {
+    let incoming = stream::poll_fn(|context| {
+        link.poll_message(context).map(|message| match message {
+            Some(message) => Message::decode(&message[..]).ok().map(Incoming::Message),
+            None => Some(Incoming::Gone),
+        })
+    });
+    let (to_client, mut lists) = mpsc::channel(1);
+    // Boxed, or each enclosing future would have room for it.
+    let serving = serve(node, leg, incoming.boxed(), to_client, account.charge()).boxed();
+    let respond = async {
+        while let Some((messages, _charge)) = lists.recv().await {
+            for message in messages {
+                link.send_message(convert::to_client(node, message)).await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        (result, ()) = futures::future::join(serving, respond) => result,
+        // Nothing is known about the client then, so its session does not become absent.
+        _ = link.ended() => Ok(()),
+        () = poll_fn(|context| account.poll_closed(context)) => Err(status::session_status(Failure::TooManyRequests)),
     }
 }

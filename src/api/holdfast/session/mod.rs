@@ -1,17 +1,21 @@
-//! `Locks/Session` on the member that receives it: serves the stream if it leads, and else forwards it.
+//! `Locks/Session` on the member that receives it: connects the stream with each leader in turn, which may be this member.
 //!
 //! - [`convert`]: the messages;
-//! - [`forward`], [`link`]: the way from a follower to the leader.
+//! - [`downstream`], [`ledger`]: the client's end, which outlasts leaders;
+//! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader.
 
 mod convert;
+mod downstream;
 mod forward;
+mod ledger;
 mod link;
+mod trunk;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,23 +23,35 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
 pub(crate) use forward::ForwardedSessions;
+pub(super) use forward::Uplink;
 
+use self::downstream::Downstream;
 use super::locks::StreamPermit;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::{self, LockRefusal};
+use crate::budget::Charge;
 use crate::concurrency::session::messages::{FromClient, ToClient};
-use crate::concurrency::session::{self, Client};
-use crate::machine::SESSIONS_SINCE;
-use crate::node::{Credentials, Node, until_true};
-use crate::pb::holdfastpb as pb;
+use crate::concurrency::session::{self, Client, Messages};
+use crate::machine::{LASTING_SESSIONS_SINCE, SESSIONS_SINCE};
+use crate::node::{Credentials, Node, Role, until_true};
+use crate::pb::holdfastpb::{self as pb, Reason};
 
 /// How long a new stream may take to send its first message.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the end of a stream waits for the next leader. A failover takes a tenth of it, unless members are overloaded.
-const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The trailer that [`invite_back`] sets.
+/// How long a stream waits for the next leader. A failover takes far less, even on members with a tenth of a core.
+const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
+
+/// The part of a stream that one leader serves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Leg {
+    client: SessionClient,
+    term: u64,
+    /// Its first message is no Attach of the client, but asks to resume with the present epoch.
+    is_resumed: bool,
+}
 
 /// The client of a stream, as the member that it is connected to sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +59,12 @@ struct SessionClient {
     token: Option<String>,
     certified: Option<String>,
     address: String,
+}
+
+impl SessionClient {
+    fn credentials(&self) -> Credentials<'_> {
+        Credentials { token: self.token.as_deref(), certified: self.certified.as_deref() }
+    }
 }
 
 /// What arrives from a client. The stream of these ends without `Gone` if nothing is known about the client.
@@ -56,13 +78,15 @@ type Responses = BoxStream<'static, Result<pb::SessionResponse, Status>>;
 /// Starts the task of a client's stream, which keeps `permit`.
 pub(super) async fn start(
     node: Arc<Node>,
+    uplink: Arc<Uplink>,
     request: Request<Streaming<pb::SessionRequest>>,
     permit: StreamPermit,
 ) -> Result<Responses, Status> {
     if !node.supports_soon(SESSIONS_SINCE).await {
         return Err(LockRefusal::NoSessions.into());
     }
-    let address = Connection::from_extensions(request.extensions()).peer_address();
+    let connection = Connection::from_extensions(request.extensions());
+    let address = connection.peer_address();
     let (metadata, _, requests) = request.into_parts();
     let Credentials { token, certified } = callers::credentials(&metadata);
     let (token, certified) = (token.map(str::to_owned), certified.map(str::to_owned));
@@ -78,29 +102,76 @@ pub(super) async fn start(
         Ok(role) = roles.wait_for(|role| role.leader.is_some()) => *role,
         () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
     };
-    let responses = match role.leader == Some(node.identity().member_id) {
-        true => serve(node.clone(), client, incoming, Some(permit)),
-        false => forward::to_leader(node.clone(), role, client, incoming, permit),
-    };
-    let responses = responses
-        .or_else(move |status| invite_back(node.clone(), role.term, status).map(Err).boxed());
+    let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
+    let (ended, end) = oneshot::channel();
+    // The task outlives the client's connection.
+    node.clone().spawn(async move {
+        let _open = (permit, node.meters().sessions.enter());
+        let result = tokio::select! {
+            biased;
+            result = follow_leaders(&node, &uplink, role, client, &downstream) => result,
+            () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
+        };
+        // Fails if the client no longer reads.
+        let _ = ended.send(result);
+    });
     // If a message could not be read, the task has taken that for the client's end.
-    Ok(responses.chain(ReceiverStream::new(failure).take(1).map(Err)).boxed())
+    Ok(with_end(responses, end).chain(ReceiverStream::new(failure).take(1).map(Err)).boxed())
 }
 
-/// Marks the end of a stream that has lost the leader of `term`, if this member follows the next one in time. The
-/// client can then attach over the same connection, which saves both sides most of the work of a failover.
-async fn invite_back(node: Arc<Node>, term: u64, mut status: Status) -> Status {
-    if matches!(status::reason_of(&status), Some(pb::Reason::NoLeader | pb::Reason::OutcomeUnknown))
-    {
-        let mut roles = node.watch_role();
-        let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
-        let has_next = matches!(tokio::time::timeout(NEXT_LEADER_TIMEOUT, next).await, Ok(Ok(_)));
-        if has_next && !*node.stopping().borrow() {
-            status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
+/// Connects the client with the leader of `role`, and then with its successors.
+async fn follow_leaders(
+    node: &Arc<Node>,
+    uplink: &Uplink,
+    mut role: Role,
+    client: SessionClient,
+    downstream: &Downstream,
+) -> Result<(), Status> {
+    let (mut leg, first_term) = (Leg { client, term: role.term, is_resumed: false }, role.term);
+    loop {
+        // A leader of an earlier release may pass commands on to its successor.
+        let may_resume = node.supports(LASTING_SESSIONS_SINCE);
+        // Boxed, so that a stream keeps room for only one of them.
+        let served = match role.leader == Some(node.identity().member_id) {
+            true => serve_here(node, &leg, downstream).boxed(),
+            false => forward::to_leader(node, uplink, role, &leg, downstream).boxed(),
+        };
+        let Err(mut status) = served.await else { return Ok(()) };
+        match status::reason_of(&status) {
+            Some(Reason::NoLeader | Reason::OutcomeUnknown | Reason::Stopping) => {}
+            // The former leader may have committed the Attach that was repeated.
+            Some(Reason::Superseded) if role.term > first_term && downstream.is_beginning() => {
+                return Err(LockRefusal::OutcomeUnknown.into());
+            }
+            _ => return Err(status),
         }
+        let Some(next) = Box::pin(next_leader(node, role.term)).await else { return Err(status) };
+        let Some(is_resumed) = downstream.resume().filter(|_| may_resume) else {
+            status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
+            return Err(status);
+        };
+        (role, leg.term, leg.is_resumed) = (next, next.term, is_resumed);
     }
-    status
+}
+
+async fn next_leader(node: &Node, term: u64) -> Option<Role> {
+    let mut roles = node.watch_role();
+    let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
+    let next = *tokio::time::timeout(NEXT_LEADER_TIMEOUT, next).await.ok()?.ok()?;
+    Some(next).filter(|_| !*node.stopping().borrow())
+}
+
+async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(), Status> {
+    let (to_client, mut lists) = mpsc::channel(1);
+    let serving = serve(node, leg, downstream.requests(), to_client, downstream.memory()).boxed();
+    let delivering = async {
+        while let Some((messages, charge)) = lists.recv().await {
+            downstream
+                .deliver(messages.into_iter().map(|it| convert::to_client(node, it)), charge)
+                .await;
+        }
+    };
+    tokio::join!(biased; serving, delivering).0
 }
 
 /// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`.
@@ -123,44 +194,19 @@ fn from_connection(
     futures::stream::unfold(Some((requests, failed)), next).boxed()
 }
 
-/// Serves a stream on the leader, in a task that outlives the client's connection. A forwarded stream has no
-/// permit, because the follower has counted it.
-fn serve(
-    node: Arc<Node>,
-    client: SessionClient,
-    incoming: BoxStream<'static, Incoming>,
-    permit: Option<StreamPermit>,
-) -> Responses {
-    // Messages go in lists, because even an idle channel has room for 64 items.
-    let (to_client, messages) = mpsc::channel(1);
-    let (ended, end) = oneshot::channel();
-    let responder = node.clone();
-    node.background().clone().spawn(async move {
-        let _open = permit.map(|permit| (permit, node.meters().sessions.enter()));
-        let mut stopping = node.stopping();
-        let result = tokio::select! {
-            biased;
-            result = run(&node, &client, incoming, to_client) => result,
-            () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
-        };
-        // Fails if the client no longer reads.
-        let _ = ended.send(result);
-    });
-    let messages = ReceiverStream::new(messages).flat_map(futures::stream::iter);
-    with_end(messages.map(move |message| convert::to_client(&responder, message)), end)
-}
-
-async fn run(
+/// Serves `leg` on the leader.
+async fn serve(
     node: &Node,
-    client: &SessionClient,
-    mut incoming: BoxStream<'static, Incoming>,
-    to_client: mpsc::Sender<Vec<ToClient>>,
+    leg: &Leg,
+    mut incoming: BoxStream<'_, Incoming>,
+    to_client: mpsc::Sender<Messages<ToClient>>,
+    memory: Charge,
 ) -> Result<(), Status> {
     let first = match tokio::time::timeout(BEGIN_TIMEOUT, incoming.next()).await {
         Ok(Some(Incoming::Message(message))) => Some(message),
         _ => None,
     };
-    let begin = convert::begin(first)?;
+    let begin = convert::begin(first, leg.is_resumed)?;
     let mut refusal = None;
     let from_client = incoming.map(|incoming| match incoming {
         Incoming::Message(message) => convert::from_client(node, message),
@@ -169,10 +215,9 @@ async fn run(
     let from_client = from_client
         .scan((), |(), message| std::future::ready(message.map_err(|it| refusal = Some(it)).ok()))
         .filter_map(std::future::ready);
-    let SessionClient { token, certified, address } = client;
-    let credentials = Credentials { token: token.as_deref(), certified: certified.as_deref() };
-    let served =
-        session::serve(node, Client { credentials, address }, begin, from_client, to_client).await;
+    let (credentials, address) = (leg.client.credentials(), &leg.client.address);
+    let client = Client { credentials, address, memory: &memory, term: leg.term };
+    let served = session::serve(node, client, begin, from_client, to_client).await;
     served.map_err(status::session_status)?;
     refusal.map_or(Ok(()), Err)
 }

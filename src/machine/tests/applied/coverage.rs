@@ -21,6 +21,7 @@ const SINCE: &[(u32, &str)] = &[
     (2, "rejection Session"),
     (2, "effect RequestChanged"),
     (3, "command Note"),
+    (3, "command Session RememberLogin"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -90,6 +91,7 @@ kinds!(command, COMMANDS: Command {
     Command::Session(SessionCommand { action: SessionAction::Relax(_), .. }) => "command Session Relax",
     Command::Session(SessionCommand { action: SessionAction::Detach, .. }) => "command Session Detach",
     Command::Session(SessionCommand { action: SessionAction::Close, .. }) => "command Session Close",
+    Command::Session(SessionCommand { action: SessionAction::RememberLogin { .. }, .. }) => "command Session RememberLogin",
     Command::FencedShared { .. } => "command FencedShared",
     Command::ExpireRequests(_) => "command ExpireRequests",
     Command::Note(Note::Clock { .. }) => "command Note Clock",

@@ -72,6 +72,10 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
             tokens.map(|token| Command::Note(Note::Exit { name: key("n"), token, code: 3 })),
         );
     }
+    if machine.version().number >= LASTING_SESSIONS_SINCE {
+        let login = || SessionAction::RememberLogin { token_sha256: [7; 32] };
+        all.extend([OWNED, UNOWNED].map(|lease| sessions::command(lease, 1, login())));
+    }
     all
 }
 

@@ -12,7 +12,11 @@ const CLAIMS: &[u8] = br#"{"username":"alice","revision":7,"exp":1700000300,"nbf
 fn jwt() -> Jwt {
     let (method, ttl) = (Method::Hs(Hash::Sha256), Duration::from_secs(300));
     let options = JwtOptions { method, public_key: None, private_key: None, ttl };
-    Jwt { options, key: Key::Shared(hmac::Key::new(hmac::HMAC_SHA256, b"secret")) }
+    Jwt {
+        verified: Default::default(),
+        options,
+        key: Key::Shared(hmac::Key::new(hmac::HMAC_SHA256, b"secret")),
+    }
 }
 
 fn signed(header: &[u8], claims: &[u8]) -> String {

@@ -1,27 +1,26 @@
-//! Lets long reads give way to writes.
+//! Lets listings, backups and the removal of history give way to writes.
 //!
-//! Even on another thread, a read that runs without a pause takes a processor from the log and the runtime. So while
-//! entries are applied, it pauses after each step. An idle member reads at full speed.
+//! Even on another thread, work that runs without a pause takes a processor from the log and the runtime. So while
+//! entries are applied, it pauses after each step. An idle member does it at full speed.
 
 use std::time::Duration;
 
-use crate::blocking::blocking;
-use crate::node::{Failure, Node, locked};
+use super::{Scheduler, lock};
 
 /// The pause after a step, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 2;
 const MAX_PAUSE: Duration = Duration::from_millis(20);
-/// A member is busy for this long after a read has noticed a write.
+/// A member is busy for this long after a step has noticed a write.
 const BUSY_FOR: Duration = Duration::from_millis(10);
 
 /// The runtime's timers last at least this long, so shorter pauses are added up.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
-/// Shared by all long reads of a member.
+/// Shared by all long work of a member.
 #[derive(Default)]
-pub(in crate::node) struct Pace {
+pub(super) struct Pace {
     revision: i64,
-    /// When a read noticed that revision.
+    /// When a step noticed that revision.
     noticed_at: Duration,
     owed: Duration,
 }
@@ -39,26 +38,14 @@ impl Pace {
     }
 }
 
-impl Node {
-    /// Ends a step that began at `began`, on the monotonic clock.
-    pub(crate) async fn give_way(&self, began: Duration) {
-        let (now, revision) = (self.clock.monotonic(), self.view().revision());
-        let pause = locked(&self.shared.pace).after(now.saturating_sub(began), now, revision);
+impl Scheduler {
+    /// Ends a step that `took` this long. `revision` is that of the store.
+    pub async fn give_way(&self, took: Duration, revision: i64) {
+        let pause = lock(&self.pace).after(took, self.clock.monotonic(), revision);
         match pause {
             Some(pause) => tokio::time::sleep(pause).await,
             None => tokio::task::yield_now().await,
         }
-    }
-
-    /// Runs a step outside the runtime, and gives way.
-    pub(crate) async fn in_background<T: Send + 'static>(
-        &self,
-        step: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Failure> {
-        let began = self.clock.monotonic();
-        let done = blocking(self.writer.is_inline(), move || Ok(step())).await;
-        self.give_way(began).await;
-        done.map_err(|_| Failure::Stopping)
     }
 }
 

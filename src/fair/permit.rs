@@ -1,0 +1,205 @@
+//! Permits for a part of a resource.
+//!
+//! A permit is granted as soon as anything is free, also if it takes more. So every size passes, and delays only what
+//! follows it. Each waiting permit belongs to a call or an order, whose number the client budget limits.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use futures::FutureExt;
+use tokio::sync::oneshot;
+
+use super::queue::{FairQueue, Item, Payers};
+use super::{Flow, Resource, Scheduler, WRITE_NANOS, WRITE_UNITS};
+
+/// How many permits a connection may have beyond a supply, to keep or release its locks.
+const MAX_OVERDRAFTS: u64 = 16;
+/// The writes in flight on a member that was lately stopped, as under a container's limit. It applies them that much more
+/// slowly. All connections together may have as many overdrafts.
+const UNITS_IF_STOPPED: u64 = 128;
+const SHRUNK_NANOS: u64 = 2_000_000_000;
+
+/// The state of one resource. Invariant: nothing waits while something is free.
+pub(super) struct Supply {
+    pub capacity: u64,
+    free: i64,
+    /// Permits beyond the supply. They take nothing from it, so that the queue still advances.
+    overdrafts: u64,
+    /// Until when only [`UNITS_IF_STOPPED`] are offered.
+    shrunk_until: Option<u64>,
+    /// The expected cost of one unit.
+    unit_nanos: u64,
+    queue: FairQueue<(u64, oneshot::Sender<()>)>,
+    pub waiting: usize,
+    /// Items of the queue whose permits were dropped.
+    cancelled: usize,
+    /// Of the runtime's time: what the present turn has used, and whether a task is about to end the turn.
+    pub spent: u64,
+    pub is_turn_ending: bool,
+}
+
+impl Supply {
+    pub fn new(resource: Resource, capacity: u64, unit_nanos: u64) -> Supply {
+        let (free, queue) = (capacity.cast_signed(), FairQueue::new(resource));
+        Supply {
+            capacity,
+            free,
+            unit_nanos,
+            queue,
+            overdrafts: 0,
+            shrunk_until: None,
+            waiting: 0,
+            cancelled: 0,
+            spent: 0,
+            is_turn_ending: false,
+        }
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.free > self.shrunk_until.map_or(0, |_| WRITE_UNITS - UNITS_IF_STOPPED).cast_signed()
+    }
+
+    /// Changes what is free, and grants permits for it.
+    pub fn add(&mut self, units: i64) {
+        self.free += units;
+        while self.has_room()
+            && let Some((units, grant)) = self.queue.pop()
+        {
+            match grant.send(()) {
+                Ok(()) => {
+                    (self.free, self.waiting) = (self.free - units.cast_signed(), self.waiting - 1)
+                }
+                Err(()) => self.cancelled -= 1,
+            }
+        }
+    }
+
+    fn cancel(&mut self) {
+        (self.waiting, self.cancelled) = (self.waiting - 1, self.cancelled + 1);
+        if self.cancelled > self.waiting {
+            self.queue.retain(|(_, grant)| !grant.is_closed());
+            self.cancelled = 0;
+        }
+    }
+}
+
+/// A part of a resource until this is dropped, or a place in its queue until it is granted.
+pub struct Permit {
+    flow: Arc<Flow>,
+    pub(super) resource: Resource,
+    units: u64,
+    /// Its grant, and since when it waits.
+    waiting: Option<(oneshot::Receiver<()>, u64)>,
+    /// Set if it has been in the queue, which has charged them.
+    payers: Option<Payers>,
+    is_overdraft: bool,
+    /// The measured cost of its work.
+    pub(super) cost: Option<u64>,
+}
+
+impl Scheduler {
+    /// A thread of the runtime was kept from running.
+    pub(super) fn note_stop(&self) {
+        self.supply(Resource::Log).shrunk_until = Some(self.now() + SHRUNK_NANOS);
+    }
+}
+
+impl Flow {
+    /// A permit that is granted at once. A few urgent ones may exceed the supply.
+    pub fn try_take(
+        self: &Arc<Self>,
+        resource: Resource,
+        units: u64,
+        is_urgent: bool,
+    ) -> Option<Permit> {
+        let mut supply = self.scheduler.supply(resource);
+        let is_overdraft = !supply.has_room();
+        if is_overdraft {
+            let is_limited = !crate::mutant::is("priority-unbounded");
+            let has_most = self.overdrafts.load(Relaxed) >= MAX_OVERDRAFTS
+                || supply.overdrafts >= UNITS_IF_STOPPED;
+            if !is_urgent || is_limited && has_most {
+                return None;
+            }
+            self.overdrafts.fetch_add(1, Relaxed);
+            supply.overdrafts += 1;
+        } else {
+            supply.free -= units.cast_signed();
+        }
+        Some(Permit {
+            flow: self.clone(),
+            resource,
+            units,
+            waiting: None,
+            payers: None,
+            is_overdraft,
+            cost: None,
+        })
+    }
+
+    /// A place in the queue. An urgent one passes the ordinary ones of its connection.
+    pub fn request(self: &Arc<Self>, resource: Resource, units: u64, is_urgent: bool) -> Permit {
+        let ((grant, granted), now, payers) =
+            (oneshot::channel(), self.scheduler.now(), self.payers());
+        let mut supply = self.scheduler.supply(resource);
+        let item = Item { cost: units * supply.unit_nanos, value: (units, grant) };
+        supply.queue.push(&payers, is_urgent, now, item);
+        supply.waiting += 1;
+        supply.add(0);
+        let waiting = Some((granted, now));
+        Permit {
+            flow: self.clone(),
+            resource,
+            units,
+            waiting,
+            payers: Some(payers),
+            is_overdraft: false,
+            cost: None,
+        }
+    }
+}
+
+impl Permit {
+    pub async fn granted(mut self) -> Permit {
+        std::future::poll_fn(|context| self.poll_granted(context)).await;
+        self
+    }
+
+    pub(super) fn poll_granted(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Some((granted, since)) = &mut self.waiting {
+            ready!(granted.poll_unpin(context))
+                .expect("the queue keeps a permit until it is granted");
+            self.flow.scheduler.note_wait(*since);
+            self.waiting = None;
+        }
+        Poll::Ready(())
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let (flow, resource, units) = (&self.flow, self.resource, self.units);
+        let mut supply = flow.scheduler.supply(resource);
+        if self.waiting.take().is_some_and(|(mut granted, _)| granted.try_recv().is_err()) {
+            return supply.cancel();
+        }
+        let cost =
+            self.cost.unwrap_or(if resource == Resource::Log { units * WRITE_NANOS } else { 0 });
+        flow.count(cost);
+        if self.is_overdraft {
+            flow.overdrafts.fetch_sub(1, Relaxed);
+            return supply.overdrafts -= 1;
+        }
+        let excess = cost.cast_signed() - (units * supply.unit_nanos).cast_signed();
+        self.payers.iter().flatten().for_each(|it| it.charge(resource, excess));
+        if matches!(resource, Resource::Keeping | Resource::Runtime) {
+            return flow.scheduler.spend(resource, supply, units, cost);
+        }
+        if let Some([user, _]) = &self.payers {
+            supply.queue.advance(user, cost);
+        }
+        supply.shrunk_until.take_if(|until| *until < flow.scheduler.now());
+        supply.add(units.cast_signed());
+    }
+}

@@ -1,0 +1,64 @@
+//! Keeping a session needs no password check.
+//!
+//! A token expires on each member that does not see it, so after a failover all holders would have to log in at once.
+//! Instead a session stores the hash of its last token, which may attach, renew and release as long as the session lasts.
+
+use super::{AuthState, Caller, Credentials, Proof, TokenHash, hash_token};
+use crate::machine::{LASTING_SESSIONS_SINCE, Machine};
+use crate::mutant;
+use crate::node::{Failure, Node, locked};
+use crate::types::LeaseId;
+
+impl Node {
+    /// As [`Node::caller_now`], for a call that attaches, renews or releases in the session on `lease`.
+    pub(crate) fn keeper(
+        &self,
+        credentials: Credentials<'_>,
+        lease: LeaseId,
+    ) -> Result<Caller, Failure> {
+        let remembered = self.token_hash(credentials).map(|token| Proof::Remembered(lease, token));
+        let keeper = remembered.and_then(|proof| self.caller_with(Some(proof)).ok());
+        keeper.map_or_else(|| self.caller_now(credentials), Ok)
+    }
+
+    /// The hash of the token in `credentials`, if the session on `lease` should remember it and does not yet.
+    pub(crate) fn new_login(
+        &self,
+        credentials: Credentials<'_>,
+        lease: LeaseId,
+    ) -> Option<TokenHash> {
+        let token = self.token_hash(credentials).filter(|_| self.supports(LASTING_SESSIONS_SINCE));
+        token.filter(|token| self.remembered_user(lease, token).is_none())
+    }
+
+    pub(super) fn remembered_user(&self, lease: LeaseId, token: &TokenHash) -> Option<String> {
+        let machine = self.machine();
+        let (remembered, user) = machine.session_login(lease)?;
+        (remembered == token || mutant::is("any-token-attaches")).then(|| user.to_owned())
+    }
+
+    #[cfg(all(test, feature = "integration"))]
+    pub(crate) fn expire_tokens(&self) {
+        *locked(&self.shared.auth.tokens) = Default::default();
+    }
+
+    /// `None` also for a signed token that has expired.
+    fn token_hash(&self, credentials: Credentials<'_>) -> Option<TokenHash> {
+        let token = credentials.token.filter(|_| self.auth_enabled())?;
+        if let Some(jwt) = &self.shared.auth.settings.jwt {
+            jwt.bearer(token, self.clock.wall_ms())?;
+        }
+        Some(hash_token(token.rsplit_once('.')?.0))
+    }
+}
+
+impl AuthState {
+    /// Counts a request of a session as a use of its token here too, so that the next leader accepts further ones.
+    pub fn on_request(&self, machine: &Machine, lease: LeaseId) {
+        if self.is_enabled()
+            && let Some((token, _)) = machine.session_login(lease)
+        {
+            locked(&self.tokens).use_token(token, self.clock.monotonic(), self.settings.token_ttl);
+        }
+    }
+}
