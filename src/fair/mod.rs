@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 pub use permit::Permit;
-pub use task::{Purpose, current, inherit, on_thread, set_purpose, set_user};
+pub use task::{Purpose, current, end_step, inherit, is_starved, on_thread, set_purpose, set_user};
 
 use self::permit::Supply;
 use self::queue::{Payers, Share};
@@ -35,7 +35,7 @@ use crate::clock::Clock;
 pub const WRITE_UNITS: u64 = 1_024;
 /// What a member spends on one of them.
 const WRITE_NANOS: u64 = 10_000;
-/// How long ordinary work may occupy each thread of the runtime, before consensus runs again.
+/// Clients occupy each thread of the runtime for a few times this long, before consensus runs again.
 const TURN_NANOS: u64 = 1_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,11 +71,11 @@ impl Scheduler {
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
         let threads = (cores / 2).max(1);
         let supplies = [
-            Supply::new(Resource::Keeping, 3 * turn, 1),
-            Supply::new(Resource::Runtime, turn, 1),
-            Supply::new(Resource::Log, WRITE_UNITS, WRITE_NANOS),
-            Supply::new(Resource::Reading, threads, TURN_NANOS),
-            Supply::new(Resource::Passwords, threads, TURN_NANOS),
+            Supply::new(Resource::Keeping, 3 * turn..=3 * turn, 1),
+            Supply::new(Resource::Runtime, turn..=2 * turn, 1),
+            Supply::new(Resource::Log, WRITE_UNITS / 8..=WRITE_UNITS, WRITE_NANOS),
+            Supply::new(Resource::Reading, threads..=threads, TURN_NANOS),
+            Supply::new(Resource::Passwords, threads..=threads, TURN_NANOS),
         ];
         let (flows, users, pace, overload) = Default::default();
         Arc::new(Scheduler {
@@ -95,6 +95,8 @@ impl Scheduler {
             scheduler: self.clone(),
             payers: Mutex::new([user, Arc::new(Share::new(id, address, self.now()))]),
             step_nanos: AtomicU64::new(0),
+            starts_paid_at: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
             overdrafts: AtomicU64::new(0),
         })
     }
@@ -124,9 +126,12 @@ pub struct Flow {
     /// The user of its latest call, and the connection as a part of that user. Callers without a login count as one
     /// user, whose name is empty.
     payers: Mutex<Payers>,
-    /// What its tasks have lately taken for a step.
+    /// What its ordinary calls have lately taken for a step.
     step_nanos: AtomicU64,
-    /// Its permits that exceed a supply.
+    /// When it will have earned the priority of the tasks that it has begun.
+    starts_paid_at: AtomicU64,
+    /// Its permits for the log, and those of them that exceed the supply.
+    writes: AtomicU64,
     overdrafts: AtomicU64,
 }
 

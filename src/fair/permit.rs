@@ -3,6 +3,7 @@
 //! A permit is granted as soon as anything is free, also if it takes more. So every size passes, and delays only what
 //! follows it. Each waiting permit belongs to a call or an order, whose number the client budget limits.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
@@ -11,22 +12,23 @@ use futures::FutureExt;
 use tokio::sync::oneshot;
 
 use super::queue::{FairQueue, Item, Payers};
-use super::{Flow, Resource, Scheduler, WRITE_NANOS, WRITE_UNITS};
+use super::{Flow, Resource, Scheduler, WRITE_NANOS};
 
 /// How many permits a connection may have beyond a supply, to keep or release its locks.
 const MAX_OVERDRAFTS: u64 = 16;
-/// The writes in flight on a member that was lately stopped, as under a container's limit. It applies them that much more
-/// slowly. All connections together may have as many overdrafts.
-const UNITS_IF_STOPPED: u64 = 128;
+/// How many all connections may have together.
+const MAX_ALL_OVERDRAFTS: u64 = 128;
+/// Supplies stay small for this long after the member was stopped, because all work in them then takes much longer.
 const SHRUNK_NANOS: u64 = 2_000_000_000;
 
 /// The state of one resource. Invariant: nothing waits while something is free.
 pub(super) struct Supply {
     pub capacity: u64,
+    pub least: u64,
     free: i64,
     /// Permits beyond the supply. They take nothing from it, so that the queue still advances.
     overdrafts: u64,
-    /// Until when only [`UNITS_IF_STOPPED`] are offered.
+    /// Until when only `least` is offered.
     shrunk_until: Option<u64>,
     /// The expected cost of one unit.
     unit_nanos: u64,
@@ -40,10 +42,12 @@ pub(super) struct Supply {
 }
 
 impl Supply {
-    pub fn new(resource: Resource, capacity: u64, unit_nanos: u64) -> Supply {
+    pub fn new(resource: Resource, sizes: RangeInclusive<u64>, unit_nanos: u64) -> Supply {
+        let (least, capacity) = sizes.into_inner();
         let (free, queue) = (capacity.cast_signed(), FairQueue::new(resource));
         Supply {
             capacity,
+            least,
             free,
             unit_nanos,
             queue,
@@ -56,8 +60,17 @@ impl Supply {
         }
     }
 
+    pub fn offered(&self) -> u64 {
+        if self.shrunk_until.is_some() { self.least } else { self.capacity }
+    }
+
     pub fn has_room(&self) -> bool {
-        self.free > self.shrunk_until.map_or(0, |_| WRITE_UNITS - UNITS_IF_STOPPED).cast_signed()
+        self.free > (self.capacity - self.offered()).cast_signed()
+    }
+
+    /// Call [`Supply::add`] next.
+    pub fn grow_if_due(&mut self, scheduler: &Scheduler) {
+        self.shrunk_until.take_if(|until| *until < scheduler.now());
     }
 
     /// Changes what is free, and grants permits for it.
@@ -99,14 +112,20 @@ pub struct Permit {
 }
 
 impl Scheduler {
+    pub(super) fn was_stopped(&self) -> bool {
+        self.supply(Resource::Log).shrunk_until.is_some_and(|until| self.now() <= until)
+    }
+
     /// A thread of the runtime was kept from running.
     pub(super) fn note_stop(&self) {
-        self.supply(Resource::Log).shrunk_until = Some(self.now() + SHRUNK_NANOS);
+        for resource in [Resource::Runtime, Resource::Log] {
+            self.supply(resource).shrunk_until = Some(self.now() + SHRUNK_NANOS);
+        }
     }
 }
 
 impl Flow {
-    /// A permit that is granted at once. A few urgent ones may exceed the supply.
+    /// A permit that is granted at once. A small write may exceed the supply if it is urgent, or the connection's only one.
     pub fn try_take(
         self: &Arc<Self>,
         resource: Resource,
@@ -116,10 +135,17 @@ impl Flow {
         let mut supply = self.scheduler.supply(resource);
         let is_overdraft = !supply.has_room();
         if is_overdraft {
-            let is_limited = !crate::mutant::is("priority-unbounded");
-            let has_most = self.overdrafts.load(Relaxed) >= MAX_OVERDRAFTS
-                || supply.overdrafts >= UNITS_IF_STOPPED;
-            if !is_urgent || is_limited && has_most {
+            let may_exceed = match is_urgent {
+                true if crate::mutant::is("priority-unbounded") => true,
+                true => {
+                    self.overdrafts.load(Relaxed) < MAX_OVERDRAFTS
+                        && supply.overdrafts < MAX_ALL_OVERDRAFTS
+                }
+                false => {
+                    self.writes.load(Relaxed) == 0 && supply.overdrafts < MAX_ALL_OVERDRAFTS / 2
+                }
+            };
+            if !(may_exceed && resource == Resource::Log && units == 1) {
                 return None;
             }
             self.overdrafts.fetch_add(1, Relaxed);
@@ -127,6 +153,7 @@ impl Flow {
         } else {
             supply.free -= units.cast_signed();
         }
+        self.writes.fetch_add((resource == Resource::Log).into(), Relaxed);
         Some(Permit {
             flow: self.clone(),
             resource,
@@ -145,6 +172,7 @@ impl Flow {
         let mut supply = self.scheduler.supply(resource);
         let item = Item { cost: units * supply.unit_nanos, value: (units, grant) };
         supply.queue.push(&payers, is_urgent, now, item);
+        self.writes.fetch_add((resource == Resource::Log).into(), Relaxed);
         supply.waiting += 1;
         supply.add(0);
         let waiting = Some((granted, now));
@@ -181,6 +209,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let (flow, resource, units) = (&self.flow, self.resource, self.units);
         let mut supply = flow.scheduler.supply(resource);
+        flow.writes.fetch_sub((resource == Resource::Log).into(), Relaxed);
         if self.waiting.take().is_some_and(|(mut granted, _)| granted.try_recv().is_err()) {
             return supply.cancel();
         }
@@ -199,7 +228,7 @@ impl Drop for Permit {
         if let Some([user, _]) = &self.payers {
             supply.queue.advance(user, cost);
         }
-        supply.shrunk_until.take_if(|until| *until < flow.scheduler.now());
+        supply.grow_if_due(&flow.scheduler);
         supply.add(units.cast_signed());
     }
 }

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, ready};
 
@@ -23,6 +23,7 @@ use crate::mutant;
 
 /// The least cost of a step. On a simulated clock every step costs this.
 const MIN_STEP_NANOS: u64 = 2_000;
+const FIRST_STEP_NANOS: u64 = 10_000;
 /// During a longer step the thread may have been stopped, as under a container's limit. Then its processor time counts.
 const LONG_STEP_NANOS: u64 = 500_000;
 /// Other processes rarely keep a thread from running for this long, but a container's limit does.
@@ -30,6 +31,8 @@ const STOP_NANOS: u64 = 40_000_000;
 /// A task goes first for one part in this many of the time, and saves that up for [`SAVED_NANOS`]. A renewal takes far less.
 const KEEPING_DIVISOR: u64 = 200;
 const SAVED_NANOS: u64 = 1_000_000_000;
+/// A connection may begin one such task in this time. Further ones have to earn their priority first.
+const START_NANOS: u64 = 10_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
@@ -51,6 +54,11 @@ thread_local! {
 /// `None` in the member's own tasks.
 pub fn current() -> Option<Arc<Flow>> {
     CURRENT.try_with(|(flow, _)| flow.clone()).ok()
+}
+
+/// Whether the current task should keep its steps short, because each takes many times as long as usual.
+pub fn is_starved() -> bool {
+    CURRENT.try_with(|(flow, _)| flow.scheduler.was_stopped()).unwrap_or(false)
 }
 
 /// Counts the current flow, if there is one, for this user.
@@ -96,6 +104,19 @@ pub async fn on_thread<T: Send + 'static>(
     AbortOnDropHandle::new(tokio::spawn(run.boxed())).await?
 }
 
+/// Lets other tasks have their turns. Unlike the runtime's `yield_now`, this reads no sockets.
+pub async fn end_step() {
+    let mut has_paused = false;
+    let pause = std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_paused, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    });
+    pause.await;
+}
+
 fn thread_nanos() -> u64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
@@ -108,7 +129,21 @@ impl Flow {
         purpose: Purpose,
         work: BoxFuture<'static, ()>,
     ) -> impl Future<Output = ()> + Send {
-        let task = Task { flow: self.clone(), purpose, work, permit: None, paid_at: 0 };
+        let mut paid_at = 0;
+        if purpose == Purpose::Keeping {
+            let now = self.scheduler.now();
+            paid_at = (self.starts_paid_at.load(Relaxed).max(now) + START_NANOS)
+                .min(now + 2 * SAVED_NANOS);
+            self.starts_paid_at.store(paid_at, Relaxed);
+        }
+        let task = Task {
+            flow: self.clone(),
+            purpose,
+            work,
+            permit: None,
+            paid_at,
+            step_nanos: AtomicU64::new(FIRST_STEP_NANOS),
+        };
         CURRENT.scope((self, Cell::new(purpose)), task)
     }
 }
@@ -121,13 +156,19 @@ struct Task {
     permit: Option<Permit>,
     /// When it will have earned the time in which it went first.
     paid_at: u64,
+    step_nanos: AtomicU64,
 }
 
 impl Task {
+    /// What such a step has lately taken. The long steps of a connection say nothing about those of its calls.
+    fn step_nanos(&self) -> &AtomicU64 {
+        if self.purpose == Purpose::Keeping { &self.step_nanos } else { &self.flow.step_nanos }
+    }
+
     /// The resource for the next step, when that may run.
     fn poll_turn(&mut self, context: &mut Context<'_>, now: u64) -> Poll<Resource> {
+        let expected = self.step_nanos().load(Relaxed).max(MIN_STEP_NANOS);
         let Task { flow, permit, .. } = self;
-        let expected = flow.step_nanos.load(Relaxed).max(MIN_STEP_NANOS);
         let is_keeping = self.purpose == Purpose::Keeping && !mutant::is("keeping-waits");
         if permit.is_none() {
             let goes_first = is_keeping && self.paid_at <= now + SAVED_NANOS;
@@ -141,7 +182,7 @@ impl Task {
         loop {
             ready!(permit.poll_granted(context));
             let supply = flow.scheduler.supply(permit.resource);
-            if supply.spent < 2 * supply.capacity {
+            if supply.spent < 2 * supply.offered() {
                 return Poll::Ready(permit.resource);
             }
             drop(supply);
@@ -162,7 +203,7 @@ impl Future for Task {
             LAST_READING.set((began, thread_nanos()));
         }
         let polled = task.work.poll_unpin(context);
-        let Flow { scheduler, step_nanos, .. } = &*task.flow;
+        let (scheduler, step_nanos) = (&task.flow.scheduler, task.step_nanos());
         let mut cost = scheduler.now().saturating_sub(began).max(MIN_STEP_NANOS);
         if cost > LONG_STEP_NANOS {
             let used = thread_nanos() - LAST_READING.get().1;
@@ -197,7 +238,7 @@ impl Scheduler {
     ) {
         supply.spent += cost;
         supply.add(reserved.cast_signed() - cost.cast_signed());
-        let is_over = supply.spent >= supply.capacity / 2 || supply.waiting > 0;
+        let is_over = supply.spent >= supply.least / 2 || supply.waiting > 0;
         if cost == 0 || !is_over || std::mem::replace(&mut supply.is_turn_ending, true) {
             return;
         }
@@ -208,6 +249,7 @@ impl Scheduler {
             let mut supply = scheduler.supply(resource);
             let spent = std::mem::take(&mut supply.spent);
             supply.is_turn_ending = false;
+            supply.grow_if_due(&scheduler);
             supply.add(spent.cast_signed());
         });
     }

@@ -85,14 +85,14 @@ fn a_connection_passes_a_full_log_with_only_a_few_releases() {
     for _ in 0..2 {
         let passed = Vec::from_iter((0..100).filter_map(|_| flow.try_take(Resource::Log, 1, true)));
         assert_eq!(passed.len(), 16);
-        assert!(scheduler.flow("b").try_take(Resource::Log, 1, true).is_some());
+        assert!(scheduler.flow("b").try_take(Resource::Log, 1, false).is_some(), "its only write");
     }
 }
 
-/// Starts 10,000 calls on `flows`, then `task`. Returns how many of the calls have run when the task has taken three steps.
+/// Starts 20,000 calls on `flows`, then `task`. Returns how many of the calls have run when the task has taken three steps.
 async fn calls_before(flows: &[Arc<Flow>], task: Option<(Arc<Flow>, Purpose)>) -> usize {
     let (ran, (done, seen)) = (Arc::new(AtomicUsize::new(0)), tokio::sync::oneshot::channel());
-    let calls = Vec::from_iter(flows.iter().cycle().take(10_000).map(|flow| {
+    let calls = Vec::from_iter(flows.iter().cycle().take(20_000).map(|flow| {
         let ran = ran.clone();
         tokio::spawn(
             flow.clone().run(Purpose::Other, async move { _ = ran.fetch_add(1, Relaxed) }.boxed()),
@@ -117,11 +117,11 @@ async fn consensus_renewals_and_modest_clients_pass_a_flood() {
     let (scheduler, clock) = scheduler();
     let (greedy, modest) = ([scheduler.flow("greedy")], scheduler.flow("modest"));
     clock.advance(Duration::from_secs(10));
-    assert!(calls_before(&greedy, None).await < 2_000);
-    assert!(calls_before(&greedy, Some((greedy[0].clone(), Purpose::Keeping))).await < 2_000);
-    assert!(calls_before(&greedy, Some((modest.clone(), Purpose::Other))).await < 4_000);
-    let crowd = Vec::from_iter((0..10_000).map(|it| scheduler.flow(&it.to_string())));
-    assert!(calls_before(&crowd, Some((modest, Purpose::Other))).await < 4_000);
+    assert!(calls_before(&greedy, None).await < 4_000);
+    assert!(calls_before(&greedy, Some((greedy[0].clone(), Purpose::Keeping))).await < 4_000);
+    assert!(calls_before(&greedy, Some((modest.clone(), Purpose::Other))).await < 8_000);
+    let crowd = Vec::from_iter((0..20_000).map(|it| scheduler.flow(&it.to_string())));
+    assert!(calls_before(&crowd, Some((modest, Purpose::Other))).await < 8_000);
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
@@ -227,6 +228,9 @@ async fn accept(socket: &Socket, keep_alive: KeepAlive) -> Plain {
         let configured = socket.accept().await.and_then(|stream| {
             // A Unix socket closes with its process, so it needs no keep-alive.
             if let Either::Left(stream) = &stream {
+                if has_given_up(stream) {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
                 stream.set_nodelay(true)?;
                 keep_alive.apply(stream)?;
             }
@@ -243,6 +247,23 @@ async fn accept(socket: &Socket, keep_alive: KeepAlive) -> Plain {
             }
         }
     }
+}
+
+/// Whether a client of HTTP/2 or TLS has closed its connection while that waited in the kernel. Serving such connections
+/// would keep the next ones waiting until they give up too. A client of HTTP/1 may close its side and still read.
+fn has_given_up(stream: &TcpStream) -> bool {
+    #[cfg(target_os = "linux")]
+    const CLOSED: PollFlags = PollFlags::RDHUP;
+    #[cfg(not(target_os = "linux"))]
+    const CLOSED: PollFlags = PollFlags::HUP;
+    let mut first = [MaybeUninit::new(0); 3];
+    let is_closed = poll(&mut [PollFd::new(stream, CLOSED)], Some(&Timespec::default())) == Ok(1);
+    if !is_closed || SockRef::from(stream).peek(&mut first).is_err() {
+        return false;
+    }
+    // SAFETY: all bytes were initialized above.
+    let first = first.map(|byte| unsafe { byte.assume_init() });
+    first[0] == TLS_HANDSHAKE || first == *b"PRI"
 }
 
 /// Whether the error concerns only this attempt, as when the client disconnected before the accept.
@@ -373,5 +394,20 @@ mod tests {
         assert_eq!(clients_within(Some(449)), Err(TooFewFiles(449)));
         let refusal = TooFewFiles(64).to_string();
         assert!(refusal.starts_with("this process may open 64 files, a member needs 450"));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn only_closed_connections_of_http2_and_tls_count_as_given_up() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (first, expected) in [(b"PRI", true), (b"\x16\x03\x01", true), (b"POS", false)] {
+            let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            io::Write::write_all(&mut client, first).unwrap();
+            let (accepted, _) = listener.accept().await.unwrap();
+            assert!(!has_given_up(&accepted));
+            drop(client);
+            poll(&mut [PollFd::new(&accepted, PollFlags::RDHUP)], None).unwrap();
+            assert_eq!(has_given_up(&accepted), expected);
+        }
     }
 }

@@ -26,6 +26,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use self::attachment::Attachment;
 use self::messages::{Begin, FromClient, Order, ToClient};
@@ -39,15 +40,19 @@ use crate::budget::{Charge, Level};
 use crate::machine::{
     AuthRejection, Enter, Rejection, Reply, RequestSummary, SessionAction, SessionRejection,
 };
-use crate::mutant;
 use crate::node::{Applied, ChangedRequests, Credentials, Failure, Node, Role};
+use crate::{fair, mutant};
 
-/// A stream is read until its open orders and unsent messages have this size. That is more than an Enter and a Leave for each
+/// A stream is read until its open orders and unsent messages have this size. That is about an Enter for each
 /// place of a session, so a Ping behind them is answered. The smaller size applies while the client budget is short.
-const MAX_BYTES: usize = 8 << 20;
+const MAX_BYTES: usize = 4 << 20;
 const MAX_BYTES_IF_SHORT: usize = 512 << 10;
 /// While this many orders have had to wait for room in the log, further requests wait here, which costs less.
 const MAX_PATIENT: usize = 256;
+/// After about this many messages, orders or answers, other tasks run.
+const WORK_PER_STEP: usize = 256;
+/// The orders of a client that is gone are carried out for this long. After that only its releases are.
+const LAST_ORDERS: Duration = Duration::from_millis(500);
 /// An idle stream keeps room for this many orders and messages.
 const IDLE_CAPACITY: usize = 4;
 /// How much cluster time a client that has closed its stream has to attach again, before its waiters get no turn.
@@ -128,6 +133,9 @@ struct SessionStream<'a> {
     changed: BTreeSet<u64>,
     /// Attached or Renewed, with the requests that have to be read before it is sent.
     confirmation: Option<(ToClient, BTreeSet<u64>)>,
+    /// Since the last pause.
+    work: usize,
+    gone_at: Option<Instant>,
     is_renewing: bool,
     /// The latest Ping that waits for the renewal before it.
     ping: Option<u64>,
@@ -167,6 +175,8 @@ impl<'a> SessionStream<'a> {
             // Read again after Attached, for the requests to release.
             changed: ids.clone(),
             confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds, granted }, ids)),
+            work: 0,
+            gone_at: None,
             is_renewing: false,
             ping: None,
             unsent: Unsent::default(),
@@ -182,41 +192,47 @@ impl<'a> SessionStream<'a> {
     ) -> Result<End, Failure> {
         let mut end = None;
         while end.is_none() || !self.orders.is_empty() {
-            self.start_orders()?;
+            if self.work >= WORK_PER_STEP {
+                self.work = 0;
+                fair::end_step().await;
+            }
+            let has_more = self.start_orders()?;
             self.report()?;
             self.renew()?;
             self.memory.resize(self.size_bytes());
             let has_room = self.has_room();
             tokio::select! {
-                biased;
-                () = self.changes.session_changed() => self.session.check_epoch()?,
-                room = to_client.reserve(), if !self.unsent.is_empty() => {
-                    // Without room the client is gone, which the other direction reports.
-                    let messages = self.unsent.take(self.memory.sibling());
-                    _ = room.map(|room| room.send(messages));
-                }
-                Some(answer) = self.proposed.next() => {
-                    let mut next = Some(answer);
-                    while let Some((order, applied)) = next {
-                        self.on_proposed(order, applied)?;
-                        next = self.proposed.next_ready();
-                    }
-                }
-                Some(done) = self.in_flight.next() => self.on_done(done)?,
-                () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
-                    self.changed.extend(self.changes.take());
-                }
-                message = from_client.next(), if end.is_none() && has_room => {
-                    // What has arrived together is proposed together.
-                    let mut next = Some(message);
-                    while let Some(message) = next {
-                        let Some(message) = message else { return Ok(End::Interrupted) };
-                        end = self.receive(message);
-                        let reads = end.is_none() && self.has_room();
-                        next = reads.then(|| from_client.next().now_or_never()).flatten();
-                    }
-                }
-            }
+                            biased;
+                            () = self.changes.session_changed() => self.session.check_epoch()?,
+                            room = to_client.reserve(), if !self.unsent.is_empty() => {
+                                // Without room the client is gone, which the other direction reports.
+                                let messages = self.unsent.take(self.memory.sibling());
+                                _ = room.map(|room| room.send(messages));
+                            }
+                            Some(answer) = self.proposed.next() => {
+                                let mut next = Some(answer);
+                                while let Some((order, applied)) = next {
+                                    self.on_proposed(order, applied)?;
+                                    next = self.proposed.next_ready();
+                                }
+                            }
+                            Some(done) = self.in_flight.next() => self.on_done(done)?,
+                            () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
+                                self.changed.extend(self.changes.take());
+                            }
+                            message = from_client.next(), if end.is_none() && has_room => {
+                                // What has arrived together is proposed together.
+                                let mut next = Some(message);
+                                while let Some(message) = next {
+                                    let Some(message) = message else { return Ok(End::Interrupted) };
+                                    end = self.receive(message);
+                                    self.work += 1;
+            let reads = end.is_none() && self.work < WORK_PER_STEP && self.has_room();
+                                    next = reads.then(|| from_client.next().now_or_never()).flatten();
+                                }
+                            }
+                            () = std::future::ready(()), if has_more => {}
+                        }
         }
         self.report()?;
         // Acknowledgements that no longer matter must not hold up other writes.
@@ -255,7 +271,10 @@ impl<'a> SessionStream<'a> {
                 self.unsent.push(ToClient::Invalid { id, kind, text });
             }
             FromClient::Close => return Some(End::Closed),
-            FromClient::Gone => return Some(End::ClientGone),
+            FromClient::Gone => {
+                self.gone_at = Some(Instant::now());
+                return Some(End::ClientGone);
+            }
         }
         None
     }
@@ -287,10 +306,23 @@ impl<'a> SessionStream<'a> {
         Ok(())
     }
 
-    fn start_orders(&mut self) -> Result<(), Failure> {
-        while self.unsent.has_room()
-            && let Some(order) = self.orders.start(self.in_flight.len() < MAX_PATIENT)
-        {
+    /// Returns whether further ones may be ready.
+    fn start_orders(&mut self) -> Result<bool, Failure> {
+        let is_abandoned = self.gone_at.is_some_and(|at| at.elapsed() > LAST_ORDERS);
+        for _ in 0..WORK_PER_STEP {
+            let may_enter = is_abandoned || self.in_flight.len() < MAX_PATIENT;
+            let Some(order) =
+                self.unsent.has_room().then(|| self.orders.start(may_enter)).flatten()
+            else {
+                return Ok(is_abandoned && self.orders.is_empty());
+            };
+            self.work += 1;
+            if is_abandoned
+                && !matches!(self.orders.get(order), Order::Leave { id } if self.reports.contains(*id))
+            {
+                self.orders.finish(order);
+                continue;
+            }
             let (session, action) = (&self.session, self.action(order));
             let principal = session.caller_for(&action)?.principal().cloned();
             match self.node.propose_at_once(session.client.term, principal, session.command(action))
@@ -299,7 +331,7 @@ impl<'a> SessionStream<'a> {
                 None => self.propose_patiently(order),
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Proposes an order that may have to wait or be repeated.
@@ -326,6 +358,7 @@ impl<'a> SessionStream<'a> {
     }
 
     fn on_done(&mut self, done: Done) -> Result<(), Failure> {
+        self.work += 1;
         match done {
             Done::Order(order, applied) => {
                 let order = self.orders.finish(order);

@@ -150,7 +150,7 @@ impl Node {
 
 fn try_take(flow: &Arc<Flow>, units: u64, waits: impl Fn() -> bool) -> Option<fair::Permit> {
     let ordinary = flow.try_take(Resource::Log, units, false);
-    ordinary.or_else(|| flow.try_take(Resource::Log, units, units == 1 && !waits()))
+    ordinary.or_else(|| flow.try_take(Resource::Log, units, !waits()))
 }
 
 /// Whether `command` must queue when the limit is reached. Renewals and releases bypass the queue, because

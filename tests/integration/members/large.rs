@@ -69,7 +69,8 @@ fn large_calls(client: &KvClient<Channel>, gone: i64) -> Vec<BoxFuture<'static, 
             last(d.txn(written).await.unwrap().into_inner())
         }
         .boxed(),
-        streamed(client.clone(), range("gone/", "gone0")).boxed(),
+        // Only at a distant revision does a scan visit all deleted keys.
+        streamed(client.clone(), RangeRequest { revision: 2, ..range("gone/", "gone0") }).boxed(),
         streamed(client.clone(), first).boxed(),
     ]
 }

@@ -278,7 +278,13 @@ async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
     let mut stream = Stream::open(&members[0]).await;
     stream.take(1, &[("held", WRITE)]).await;
     let _full = members[0].node().occupy_write_limit();
-    (2..5_000).for_each(|id| stream.send(Request::Enter(enter(id, &[("n", READ)]))));
+    // A connection's only write would pass the full log, unless it is large.
+    stream.send(Request::Enter(enter(2, &[("a", READ), ("b", READ)])));
+    let node = members[0].node();
+    while node.stats().writes_waiting == 0 {
+        tokio::task::yield_now().await;
+    }
+    (3..5_000).for_each(|id| stream.send(Request::Enter(enter(id, &[("n", READ)]))));
     assert!(matches!(stream.ask(Request::Ping(Ping { id: 1 })).await, Response::Renewed(_)));
     stream.leave(1).await;
 }
@@ -292,7 +298,7 @@ async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
         stream.send(Request::Enter(Enter { only_if_free: true, ..enter(id, &[(&name, WRITE)]) }))
     });
     let are_counted =
-        || members[..2].iter().all(|it| it.node().client_budget().used_bytes() > 4 << 20);
+        || members[..2].iter().all(|it| it.node().client_budget().used_bytes() > 3 << 20);
     within("both budgets count them", async {
         while !are_counted() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;

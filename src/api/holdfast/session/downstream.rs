@@ -1,12 +1,13 @@
 //! The client's end of a stream. Every message passes through the [`Ledger`] in the step that passes it on, so a
 //! leader's part can be dropped at any time.
 
-use std::sync::Mutex;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker, ready};
 
-use futures::stream::{self, BoxStream};
+use futures::stream::{self, BoxStream, Peekable};
 use futures::{Stream, StreamExt};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Incoming;
@@ -27,9 +28,10 @@ struct State {
     ledger: Ledger,
     /// For the ledger.
     memory: Charge,
-    incoming: BoxStream<'static, Incoming>,
+    incoming: Peekable<BoxStream<'static, Incoming>>,
     /// Waits for the end of the next leader's report.
     reader: Option<Waker>,
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 impl Downstream {
@@ -45,7 +47,13 @@ impl Downstream {
                 SessionResponse { response: Some(response) }
             })
         });
-        let state = Mutex::new(State { ledger: Ledger::default(), memory, incoming, reader: None });
+        let state = Mutex::new(State {
+            ledger: Ledger::default(),
+            memory,
+            incoming: incoming.peekable(),
+            reader: None,
+            turn: None,
+        });
         (Downstream { state, to_client }, responses)
     }
 
@@ -58,6 +66,24 @@ impl Downstream {
         locked(&self.state).ledger.is_beginning()
     }
 
+    /// Waits for one of the `turns`, but not while the client expects an answer. Keeps it until the next leader has answered.
+    pub async fn await_turn(&self, turns: Arc<Semaphore>) {
+        locked(&self.state).turn = None;
+        let expects = std::future::poll_fn(|context| {
+            let State { ledger, incoming, .. } = &mut *locked(&self.state);
+            if ledger.is_idle() {
+                Pin::new(incoming).poll_peek(context).map(drop)
+            } else {
+                Poll::Ready(())
+            }
+        });
+        tokio::select! {
+            biased;
+            () = expects => {}
+            turn = turns.acquire_owned() => locked(&self.state).turn = turn.ok(),
+        }
+    }
+
     /// Prepares for the next leader, and returns whether the session is attached already. `None` if the stream has to end.
     pub fn resume(&self) -> Option<bool> {
         let ledger = &mut locked(&self.state).ledger;
@@ -67,7 +93,7 @@ impl Downstream {
     /// What the present leader receives.
     pub fn requests(&self) -> BoxStream<'_, Incoming> {
         let next = stream::poll_fn(|context| {
-            let State { ledger, memory, incoming, reader } = &mut *locked(&self.state);
+            let State { ledger, memory, incoming, reader, .. } = &mut *locked(&self.state);
             if let request @ Some(_) = ledger.next_repeated() {
                 return Poll::Ready(Some(Incoming::Message(SessionRequest { request })));
             }
@@ -90,6 +116,7 @@ impl Downstream {
 
     /// Passes on messages of the present leader, when the client has read the earlier ones.
     pub async fn deliver(&self, messages: impl Iterator<Item = SessionResponse>, charge: Charge) {
+        locked(&self.state).turn = None;
         let room = self.to_client.reserve().await;
         let State { ledger, memory, reader, .. } = &mut *locked(&self.state);
         let mut list = Vec::with_capacity(messages.size_hint().0);

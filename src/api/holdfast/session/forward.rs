@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use prost::Message;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::link::{Forwarded, Link};
@@ -26,10 +26,22 @@ use crate::raft::frame;
 
 /// The most messages that go to the client's connection together.
 const LIST_LENGTH: usize = 64;
+/// How many sessions that expect no answer move to the next leader at a time. A client would give up if its Ping waited
+/// behind thousands of them.
+const IDLE_MOVES: usize = 8;
 
-/// The stream that the sessions of this member share, with its term and the number of its last link.
-#[derive(Default)]
-pub(in crate::api::holdfast) struct Uplink(Mutex<(Weak<Trunk>, u64, u64)>);
+/// What the sessions of this member share on their way to the leader.
+pub(in crate::api::holdfast) struct Uplink {
+    /// The stream, its term, and the number of its last link.
+    trunk: Mutex<(Weak<Trunk>, u64, u64)>,
+    pub(super) idle_moves: Arc<Semaphore>,
+}
+
+impl Default for Uplink {
+    fn default() -> Uplink {
+        Uplink { trunk: Mutex::default(), idle_moves: Arc::new(Semaphore::new(IDLE_MOVES)) }
+    }
+}
 
 impl Uplink {
     /// Begins `leg` at the leader of `role`.
@@ -41,7 +53,7 @@ impl Uplink {
                 memory,
             );
         }
-        let (shared, term, number) = &mut *locked(&self.0);
+        let (shared, term, number) = &mut *locked(&self.trunk);
         let open = shared.upgrade().filter(|it| *term == role.term && it.is_open());
         let trunk = open.unwrap_or_else(|| connect(node, role, Forwarded::Trunk));
         (*shared, *term, *number) = (Arc::downgrade(&trunk), role.term, *number + 1);

@@ -61,6 +61,12 @@ impl Ledger {
         matches!(self.phase, Phase::Beginning(_))
     }
 
+    /// Whether all that the client has sent is answered.
+    pub fn is_idle(&self) -> bool {
+        let open = self.enters.len() + self.leaves.len() + self.relaxes;
+        matches!(self.phase, Phase::Attached { .. }) && open == 0 && self.ping.is_none()
+    }
+
     /// While this holds, the client's messages must wait.
     pub fn is_resuming(&self) -> bool {
         matches!(self.phase, Phase::Attached { named: Some(_), .. })

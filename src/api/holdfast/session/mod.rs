@@ -145,7 +145,9 @@ async fn follow_leaders(
             }
             _ => return Err(status),
         }
-        let Some(next) = Box::pin(next_leader(node, role.term)).await else { return Err(status) };
+        let Some(next) = Box::pin(next_leader(node, uplink, downstream, role.term)).await else {
+            return Err(status);
+        };
         let Some(is_resumed) = downstream.resume().filter(|_| may_resume) else {
             status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
             return Err(status);
@@ -154,10 +156,17 @@ async fn follow_leaders(
     }
 }
 
-async fn next_leader(node: &Node, term: u64) -> Option<Role> {
+async fn next_leader(
+    node: &Node,
+    uplink: &Uplink,
+    downstream: &Downstream,
+    term: u64,
+) -> Option<Role> {
+    let deadline = tokio::time::Instant::now() + NEXT_LEADER_TIMEOUT;
+    downstream.await_turn(uplink.idle_moves.clone()).await;
     let mut roles = node.watch_role();
     let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
-    let next = *tokio::time::timeout(NEXT_LEADER_TIMEOUT, next).await.ok()?.ok()?;
+    let next = *tokio::time::timeout_at(deadline, next).await.ok()?.ok()?;
     Some(next).filter(|_| !*node.stopping().borrow())
 }
 
