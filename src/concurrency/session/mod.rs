@@ -184,7 +184,7 @@ impl<'a> SessionStream<'a> {
         })
     }
 
-    /// After Close or the client's end, the orders before that are still carried out.
+    /// After Close or the client's end, the orders before that are still carried out, but see [`LAST_ORDERS`].
     async fn run(
         &mut self,
         mut from_client: impl Stream<Item = FromClient> + Unpin,
@@ -202,37 +202,37 @@ impl<'a> SessionStream<'a> {
             self.memory.resize(self.size_bytes());
             let has_room = self.has_room();
             tokio::select! {
-                            biased;
-                            () = self.changes.session_changed() => self.session.check_epoch()?,
-                            room = to_client.reserve(), if !self.unsent.is_empty() => {
-                                // Without room the client is gone, which the other direction reports.
-                                let messages = self.unsent.take(self.memory.sibling());
-                                _ = room.map(|room| room.send(messages));
-                            }
-                            Some(answer) = self.proposed.next() => {
-                                let mut next = Some(answer);
-                                while let Some((order, applied)) = next {
-                                    self.on_proposed(order, applied)?;
-                                    next = self.proposed.next_ready();
-                                }
-                            }
-                            Some(done) = self.in_flight.next() => self.on_done(done)?,
-                            () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
-                                self.changed.extend(self.changes.take());
-                            }
-                            message = from_client.next(), if end.is_none() && has_room => {
-                                // What has arrived together is proposed together.
-                                let mut next = Some(message);
-                                while let Some(message) = next {
-                                    let Some(message) = message else { return Ok(End::Interrupted) };
-                                    end = self.receive(message);
-                                    self.work += 1;
-            let reads = end.is_none() && self.work < WORK_PER_STEP && self.has_room();
-                                    next = reads.then(|| from_client.next().now_or_never()).flatten();
-                                }
-                            }
-                            () = std::future::ready(()), if has_more => {}
-                        }
+                biased;
+                () = self.changes.session_changed() => self.session.check_epoch()?,
+                room = to_client.reserve(), if !self.unsent.is_empty() => {
+                    // Without room the client is gone, which the other direction reports.
+                    let messages = self.unsent.take(self.memory.sibling());
+                    _ = room.map(|room| room.send(messages));
+                }
+                Some(answer) = self.proposed.next() => {
+                    let mut next = Some(answer);
+                    while let Some((order, applied)) = next {
+                        self.on_proposed(order, applied)?;
+                        next = self.proposed.next_ready();
+                    }
+                }
+                Some(done) = self.in_flight.next() => self.on_done(done)?,
+                () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
+                    self.changed.extend(self.changes.take());
+                }
+                message = from_client.next(), if end.is_none() && has_room => {
+                    // What has arrived together is proposed together.
+                    let mut next = Some(message);
+                    while let Some(message) = next {
+                        let Some(message) = message else { return Ok(End::Interrupted) };
+                        end = self.receive(message);
+                        self.work += 1;
+                        let reads = end.is_none() && self.work < WORK_PER_STEP && self.has_room();
+                        next = reads.then(|| from_client.next().now_or_never()).flatten();
+                    }
+                }
+                () = std::future::ready(()), if has_more => {}
+            }
         }
         self.report()?;
         // Acknowledgements that no longer matter must not hold up other writes.
@@ -242,9 +242,9 @@ impl<'a> SessionStream<'a> {
             self.unsent.push(ToClient::Closed);
         }
         let flush = async {
-            while !self.unsent.is_empty()
-                && to_client.send(self.unsent.take(self.memory.sibling())).await.is_ok()
-            {
+            while !self.unsent.is_empty() {
+                // Fails if the client is gone.
+                let _ = to_client.send(self.unsent.take(self.memory.sibling())).await;
             }
         };
         // A client that reads nothing misses only answers.
