@@ -36,8 +36,9 @@ pub(super) struct Supply {
     pub waiting: usize,
     /// Items of the queue whose permits were dropped.
     cancelled: usize,
-    /// Of the runtime's time: what the present turn has used, and whether a task is about to end the turn.
+    /// The nanoseconds that the present turn has used. Only the runtime's resources have turns.
     pub spent: u64,
+    /// Whether a task was spawned to end the turn.
     pub is_turn_ending: bool,
 }
 

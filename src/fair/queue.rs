@@ -2,7 +2,7 @@
 //!
 //! Each has a *position* that advances by the cost of its work, and the smallest position is next. The *front* is the
 //! position that was served last. One that has not waited lately rejoins a little before the front. So a modest client is
-//! served at once, but nobody saves up a share, or pays for what it used while no other wanted it.
+//! served at once, but an idle client earns no credit, and work is free while no other client waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -122,8 +122,8 @@ pub struct Shares {
     pub(super) contended: BTreeSet<(LeaseId, u64)>,
     /// Never contains an empty prefix.
     prefixes: BTreeMap<Bytes, Prefix>,
-    /// [`Share::shared_since`] of the newest ended places whose tombstones lack it, by create revision and checksum
-    /// of the key. It differs between members, and apply never reads it.
+    /// [`Share::shared_since`] of the newest ended places whose tombstones lack it, by create revision and
+    /// the key's checksum. It differs between members, and apply never reads it.
     ended: BTreeMap<(i64, u32), Option<i64>>,
     /// `ended` is complete for the create revisions after this one.
     forgotten_up_to: i64,
