@@ -11,7 +11,7 @@ use crate::error::Cause;
 use crate::flight::locked;
 use crate::machine::{Status, Update};
 use crate::pb::holdfast::session_response::Granted;
-use crate::session::State;
+use crate::state::State;
 
 /// While the logger is blocked, further events are dropped.
 const MAX_UNLOGGED: usize = 16_384;

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures::future::pending;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::client::Client;
 use crate::error::{Cause, Error, Loss};
 use crate::machine::{self, Asked, Event, Wish};
 use crate::pb::holdfast::session_request::Relax;
 use crate::pb::holdfast::session_response::Held as Place;
-use crate::session::{Session, State};
+use crate::session::Session;
+use crate::state::{SharedState, State};
 
 /// Holds the locks of a request. It has all methods of [`Grant`].
 ///
@@ -78,7 +79,7 @@ pub(crate) struct Ticket {
 pub(crate) struct View {
     pub session: Arc<Session>,
     ticket: machine::Ticket,
-    state: watch::Sender<State>,
+    state: SharedState,
 }
 
 impl Held {
@@ -146,7 +147,7 @@ impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         let View { session, state, .. } = &self.held.view;
         if !self.has_returned && !session.is_inherited() {
-            state.send_modify(|state| state.was_interrupted = true);
+            state.modify(|state| state.was_interrupted = true);
             // What the work has started runs until its callbacks have stopped it.
             if state.borrow().aborts > 0 {
                 let held = self.held.clone();
@@ -247,13 +248,13 @@ impl Grant {
             return abort(Loss::new(Cause::Forked));
         }
         let grant = self.clone();
-        self.view.state.send_modify(|state| state.aborts += 1);
+        self.view.state.modify(|state| state.aborts += 1);
         self.view.session.runtime.spawn(async move {
             let loss = grant.lost().await;
             let is_due = loss.cause != Cause::Released || grant.view.state.borrow().was_interrupted;
             // The closure is dropped there too, because that can run code of the application. Its panic is printed.
             _ = tokio::task::spawn_blocking(move || is_due.then(|| abort(loss))).await;
-            grant.view.state.send_modify(|state| state.aborts -= 1);
+            grant.view.state.modify(|state| state.aborts -= 1);
         });
     }
 
@@ -310,8 +311,7 @@ impl Grant {
         let View { session, ticket, state } = &self.view;
         let (caller, answer) = oneshot::channel();
         let register = || {
-            state
-                .send_modify(|state| state.relaxing.extend(state.loss.is_none().then_some(caller)));
+            state.modify(|state| state.relaxing.extend(state.loss.is_none().then_some(caller)));
         };
         let relax = Relax { id: 0, name: name.as_ref().to_vec().into(), weight, limit };
         session.handle_after(register, Event::Relax(*ticket, relax));
@@ -341,7 +341,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let View { session, ticket, state } = &self.view;
-        let mark = || state.send_modify(|state| state.is_dropped = true);
+        let mark = || state.modify(|state| state.is_dropped = true);
         session.handle_after(mark, Event::Leave(*ticket));
     }
 }
@@ -362,13 +362,7 @@ impl View {
         if self.session.is_inherited() {
             return pending().await;
         }
-        let mut state = self.state.subscribe();
-        loop {
-            if let Some(found) = read(&state.borrow_and_update()) {
-                return found;
-            }
-            state.changed().await.expect("this view has a sender");
-        }
+        self.state.wait_for(read).await
     }
 
     /// Waits until the last guard is dropped. In a forked child that is at once.
@@ -382,7 +376,7 @@ impl View {
         loop {
             self.wait_for(|state| state.asked.front().map(drop)).await;
             let mut oldest = None;
-            self.state.send_modify(|state| oldest = state.asked.pop_front());
+            self.state.modify(|state| oldest = state.asked.pop_front());
             if let Some(asked) = oldest {
                 return asked;
             }

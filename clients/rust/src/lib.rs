@@ -69,6 +69,7 @@ pub mod pb;
 mod request;
 mod route;
 mod session;
+mod state;
 mod system;
 mod tasks;
 pub mod testing;

@@ -3,7 +3,7 @@
 //! Guards and the session's task both step the machine, under one mutex that also covers reading the clock. So a
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -11,26 +11,25 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::Uri;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::calls::Calls;
 use crate::dial::Connector;
-use crate::error::{Error, Loss};
+use crate::error::Error;
 use crate::events::{Events, Reporter};
 use crate::fallback::Fallback;
 use crate::flight::locked;
 use crate::keys::Published;
 use crate::link::{LOGIN_EXPIRED, Link};
 use crate::login::Login;
-use crate::machine::{Action, Asked, Event, Machine, Settings, Status, Ticket, Update, Wish};
-use crate::pb::holdfast::session_response::{Granted, Response};
+use crate::machine::{Action, Event, Machine, Settings, Status, Ticket, Update, Wish};
+use crate::pb::holdfast::session_response::Response;
 use crate::pb::holdfast::{Reason, SessionRequest};
 use crate::route::Route;
+use crate::state::SharedState;
 
 /// Timers stand still while the system is suspended, so the task reads the clock at least this often.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
-/// A request keeps this many unread requests to leave. Further ones replace the oldest.
-const MAX_ASKED: usize = 16;
 
 /// The trailer by which a member asks for the next Attach on the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
@@ -66,7 +65,8 @@ pub(crate) struct Session {
     pub published: Published,
     pub events: Events,
     is_closing: watch::Sender<bool>,
-    pid: u32,
+    /// Unlike the id of the process, this is read without a system call.
+    forks: forkguard::Guard,
     core: Mutex<Core>,
     wake: Notify,
 }
@@ -77,7 +77,7 @@ struct Core {
     /// That of the user who has opened the session.
     login: Option<Login>,
     last_ticket: Ticket,
-    requests: BTreeMap<Ticket, watch::Sender<State>>,
+    requests: BTreeMap<Ticket, SharedState>,
     /// The stream's messages. The machine bounds them: one Ping, and a few for each request.
     outgoing: Option<mpsc::UnboundedSender<SessionRequest>>,
     /// What the task must do with its stream.
@@ -91,25 +91,6 @@ struct Core {
 enum Change {
     Connect { attempt: u64, endpoint: usize, requests: mpsc::UnboundedReceiver<SessionRequest> },
     Disconnect,
-}
-
-/// What the caller of a request can see.
-#[derive(Default)]
-pub(crate) struct State {
-    /// The lease and the grant, or why there is none.
-    pub outcome: Option<Result<(i64, Granted), Error>>,
-    pub loss: Option<Loss>,
-    pub asked: VecDeque<Asked>,
-    pub was_asked: bool,
-    /// The work was dropped before it had returned.
-    pub was_interrupted: bool,
-    /// The callbacks of `on_lost` that have not ended.
-    pub aborts: usize,
-    /// No guard is left.
-    pub is_dropped: bool,
-    pub relaxing: VecDeque<oneshot::Sender<Result<(), Error>>>,
-    /// The places are gone, with the loss if that came first.
-    pub left: Option<Option<Loss>>,
 }
 
 impl Session {
@@ -137,7 +118,7 @@ impl Session {
             published: Published::default(),
             events: Events::default(),
             is_closing: watch::Sender::default(),
-            pid: std::process::id(),
+            forks: forkguard::Guard::default(),
             core: Mutex::new(core),
             wake: Notify::new(),
         })
@@ -145,7 +126,8 @@ impl Session {
 
     /// Whether this process is a forked child of the one that has the session.
     pub fn is_inherited(&self) -> bool {
-        self.pid != std::process::id()
+        // A guard reports each fork only once.
+        self.forks.clone().detected_fork()
     }
 
     pub fn urls(&self) -> Vec<Uri> {
@@ -227,8 +209,8 @@ impl Session {
         }
     }
 
-    pub fn enter(&self, wish: Wish) -> (Ticket, watch::Sender<State>) {
-        let (mut core, state) = (self.core(), watch::Sender::default());
+    pub fn enter(&self, wish: Wish) -> (Ticket, SharedState) {
+        let (mut core, state) = (self.core(), SharedState::default());
         core.last_ticket += 1;
         let ticket = core.last_ticket;
         core.requests.insert(ticket, state.clone());
@@ -254,15 +236,16 @@ impl Session {
     }
 
     fn step(&self, core: &mut Core, event: Event) {
-        let actions = core.machine.handle((self.setup.clock)(), event);
+        let mut actions = core.machine.handle((self.setup.clock)(), event);
         // Before the updates, so that a caller finds the renewal on which its grant rests.
         if *self.status.borrow() != *core.machine.status() {
             let before = self.status.send_replace(core.machine.status().clone());
             core.reporter.status(&self.events, &before, core.machine.status());
         }
-        for action in actions {
+        for action in actions.drain(..) {
             self.perform(core, action);
         }
+        core.machine.reuse(actions);
         let is_due_sooner = core.machine.deadline().is_some_and(|at| at < core.wake_at);
         if core.change.is_some() || is_due_sooner || core.machine.status().closed.is_some() {
             self.wake.notify_one();
@@ -292,7 +275,7 @@ impl Session {
             Action::Update(ticket, update) => {
                 let is_last = matches!(update, Update::Failed(_) | Update::Left(_));
                 if let Some(state) = core.requests.get(&ticket) {
-                    state.send_modify(|state| {
+                    state.modify(|state| {
                         core.reporter.update(&self.events, state, &update);
                         state.apply(update);
                     });
@@ -413,36 +396,6 @@ impl Session {
             }
         };
         self.handle(event);
-    }
-}
-
-impl State {
-    fn apply(&mut self, update: Update) {
-        match update {
-            Update::Granted { lease, granted } => self.outcome = Some(Ok((lease, granted))),
-            Update::Failed(error) => self.outcome = Some(Err(error)),
-            Update::Asked(asked) => {
-                if self.asked.len() == MAX_ASKED {
-                    self.asked.pop_front();
-                }
-                self.asked.push_back(asked);
-                self.was_asked = true;
-            }
-            Update::Lost(loss) => {
-                self.loss = Some(loss);
-                self.relaxing.clear();
-            }
-            Update::Relaxed(answer) => {
-                let answer = answer.map(|places| {
-                    if let Some(Ok((_, granted))) = &mut self.outcome {
-                        granted.places = places;
-                    }
-                });
-                // The caller may have stopped waiting.
-                _ = self.relaxing.pop_front().map(|caller| caller.send(answer));
-            }
-            Update::Left(loss) => self.left = Some(loss),
-        }
     }
 }
 

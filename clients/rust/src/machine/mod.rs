@@ -275,6 +275,12 @@ impl Machine {
         &self.status
     }
 
+    /// Takes back the emptied result of a step, which saves the next one an allocation.
+    pub(crate) fn reuse(&mut self, mut actions: Vec<Action>) {
+        actions.shrink_to(4);
+        self.actions = actions;
+    }
+
     pub(crate) fn set_cluster(&mut self, cluster: Option<String>) {
         self.status.cluster = cluster;
     }

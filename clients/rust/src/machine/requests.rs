@@ -26,7 +26,8 @@ const MIN_ANSWER_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    entries: BTreeMap<Ticket, Entry>,
+    /// Boxed, because removing an entry moves its neighbours.
+    entries: BTreeMap<Ticket, Box<Entry>>,
     tickets: BTreeMap<u64, Ticket>,
     last_id: u64,
     /// Waiters without an id.
@@ -169,7 +170,7 @@ impl Machine {
             if wait.is_zero() { self.settings.timeout } else { wait.max(MIN_ANSWER_TIME) }
         });
         let busy_at = wish.wait.filter(|it| !it.is_zero()).and_then(|it| self.now.checked_add(it));
-        let entry = Entry { wish, busy_at, ..Entry::default() };
+        let entry = Box::new(Entry { wish, busy_at, ..Entry::default() });
         assert!(self.requests.entries.insert(ticket, entry).is_none(), "ticket {ticket} is in use");
         self.requests.set_timer(ticket, limit.and_then(|limit| self.now.checked_add(limit)));
         self.requests.unsent.insert(ticket);
@@ -330,10 +331,10 @@ impl Machine {
             }
             Response::Granted(granted) => {
                 let Some(ticket) = self.named(granted.id) else { return };
-                let known = self.requests.entry(ticket).grant.replace(granted.clone());
-                match known {
+                let token = granted.token;
+                match self.requests.entry(ticket).grant.replace(granted) {
                     None => _ = self.requests.granted.insert(ticket),
-                    Some(known) if known.token == granted.token => {}
+                    Some(known) if known.token == token => {}
                     Some(_) => self.displace(ticket, Loss::new(Cause::Removed)),
                 }
             }
@@ -496,7 +497,7 @@ impl Machine {
     }
 
     fn timed_out(&self, ticket: Ticket) -> Error {
-        let Entry { wish, was_queued, .. } = &self.requests.entries[&ticket];
+        let Entry { wish, was_queued, .. } = &*self.requests.entries[&ticket];
         if !self.is_attached() || !was_queued {
             return self.status.unavailable();
         }
@@ -511,14 +512,14 @@ impl Machine {
         else {
             return;
         };
-        if self.requests.resend_at.is_none() {
+        if self.requests.resend_at.is_none() && !self.requests.unsent.is_empty() {
             for ticket in std::mem::take(&mut self.requests.unsent) {
                 self.send_enter(ticket);
             }
         }
         // Work that would be cancelled at once waits for the Ping, which is under way by then.
         if self.now < cancel_at.min(lease.confirmed_at + lease.ttl / 2) {
-            for ticket in std::mem::take(&mut self.requests.granted) {
+            while let Some(ticket) = self.requests.granted.pop_first() {
                 let granted = self.requests.entry(ticket).grant.clone().expect("it was granted");
                 self.requests.holding.insert(ticket);
                 self.progress(ticket);

@@ -1,0 +1,88 @@
+//! The state of one request, which its guards share with the session.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio::sync::{Notify, oneshot};
+
+use crate::error::{Error, Loss};
+use crate::flight::locked;
+use crate::machine::{Asked, Update};
+use crate::pb::holdfast::session_response::Granted;
+
+/// A request keeps this many unread requests to leave. Further ones replace the oldest.
+const MAX_ASKED: usize = 16;
+
+/// What the caller of a request can see.
+#[derive(Default)]
+pub(crate) struct State {
+    /// The lease and the grant, or why there is none.
+    pub outcome: Option<Result<(i64, Granted), Error>>,
+    pub loss: Option<Loss>,
+    pub asked: VecDeque<Asked>,
+    pub was_asked: bool,
+    /// The work was dropped before it had returned.
+    pub was_interrupted: bool,
+    /// The callbacks of `on_lost` that have not ended.
+    pub aborts: usize,
+    /// No guard is left.
+    pub is_dropped: bool,
+    pub relaxing: VecDeque<oneshot::Sender<Result<(), Error>>>,
+    /// The places are gone, with the loss if that came first.
+    pub left: Option<Option<Loss>>,
+}
+
+impl State {
+    pub fn apply(&mut self, update: Update) {
+        match update {
+            Update::Granted { lease, granted } => self.outcome = Some(Ok((lease, granted))),
+            Update::Failed(error) => self.outcome = Some(Err(error)),
+            Update::Asked(asked) => {
+                if self.asked.len() == MAX_ASKED {
+                    self.asked.pop_front();
+                }
+                self.asked.push_back(asked);
+                self.was_asked = true;
+            }
+            Update::Lost(loss) => {
+                self.loss = Some(loss);
+                self.relaxing.clear();
+            }
+            Update::Relaxed(answer) => {
+                let answer = answer.map(|places| {
+                    if let Some(Ok((_, granted))) = &mut self.outcome {
+                        granted.places = places;
+                    }
+                });
+                // The caller may have stopped waiting.
+                _ = self.relaxing.pop_front().map(|caller| caller.send(answer));
+            }
+            Update::Left(loss) => self.left = Some(loss),
+        }
+    }
+}
+
+/// A `watch` channel would do the same, with twice the memory and several times the work for a change.
+#[derive(Clone, Default)]
+pub(crate) struct SharedState(Arc<(Mutex<State>, Notify)>);
+
+impl SharedState {
+    pub fn borrow(&self) -> MutexGuard<'_, State> {
+        locked(&self.0.0)
+    }
+
+    pub fn modify(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.borrow());
+        self.0.1.notify_waiters();
+    }
+
+    pub async fn wait_for<T>(&self, read: impl Fn(&State) -> Option<T>) -> T {
+        loop {
+            let changed = self.0.1.notified();
+            if let Some(found) = read(&self.borrow()) {
+                return found;
+            }
+            changed.await;
+        }
+    }
+}
