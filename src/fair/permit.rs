@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::queue::{FairQueue, Item, Payers};
 use super::{Flow, Resource, Scheduler, WRITE_NANOS};
 
-/// How many permits a connection may have beyond a supply, to keep or release its locks.
+/// How many units a connection may have beyond a supply, to keep or release its locks.
 const MAX_OVERDRAFTS: u64 = 16;
 /// How many all connections may have together.
 const MAX_ALL_OVERDRAFTS: u64 = 128;
@@ -26,7 +26,7 @@ pub(super) struct Supply {
     pub capacity: u64,
     pub least: u64,
     free: i64,
-    /// Permits beyond the supply. They take nothing from it, so that the queue still advances.
+    /// Units beyond the supply. They take nothing from it, so that the queue still advances.
     overdrafts: u64,
     /// Until when only `least` is offered.
     shrunk_until: Option<u64>,
@@ -139,18 +139,20 @@ impl Flow {
             let may_exceed = match is_urgent {
                 true if crate::mutant::is("priority-unbounded") => true,
                 true => {
-                    self.overdrafts.load(Relaxed) < MAX_OVERDRAFTS
-                        && supply.overdrafts < MAX_ALL_OVERDRAFTS
+                    self.overdrafts.load(Relaxed) + units <= MAX_OVERDRAFTS
+                        && supply.overdrafts + units <= MAX_ALL_OVERDRAFTS
                 }
                 false => {
-                    self.writes.load(Relaxed) == 0 && supply.overdrafts < MAX_ALL_OVERDRAFTS / 2
+                    units == 1
+                        && self.writes.load(Relaxed) == 0
+                        && supply.overdrafts < MAX_ALL_OVERDRAFTS / 2
                 }
             };
-            if !(may_exceed && resource == Resource::Log && units == 1) {
+            if !(may_exceed && resource == Resource::Log) {
                 return None;
             }
-            self.overdrafts.fetch_add(1, Relaxed);
-            supply.overdrafts += 1;
+            self.overdrafts.fetch_add(units, Relaxed);
+            supply.overdrafts += units;
         } else {
             supply.free -= units.cast_signed();
         }
@@ -218,8 +220,8 @@ impl Drop for Permit {
             self.cost.unwrap_or(if resource == Resource::Log { units * WRITE_NANOS } else { 0 });
         flow.count(cost);
         if self.is_overdraft {
-            flow.overdrafts.fetch_sub(1, Relaxed);
-            return supply.overdrafts -= 1;
+            flow.overdrafts.fetch_sub(units, Relaxed);
+            return supply.overdrafts -= units;
         }
         let excess = cost.cast_signed() - (units * supply.unit_nanos).cast_signed();
         self.payers.iter().flatten().for_each(|it| it.charge(resource, excess));

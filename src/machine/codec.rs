@@ -110,7 +110,7 @@ impl CommandEntry {
 }
 
 /// Encodes `value` into a buffer of exactly its size.
-fn encode_exactly(format: u8, value: &impl Serialize) -> Bytes {
+pub(super) fn encode_exactly(format: u8, value: &impl Serialize) -> Bytes {
     let mut size = SizeWriter::default();
     bincode::serde::encode_into_writer(value, &mut size, config()).expect("counting never fails");
     encode_as(format, value, size.bytes_written).into()

@@ -59,6 +59,7 @@ pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
 pub use command::*;
 pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;
+pub(crate) use group::SERIES_SINCE;
 pub use lease::{Lease, LeaseTable};
 pub(crate) use lease_keys::LeaseKeys;
 pub use locks::{

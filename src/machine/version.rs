@@ -24,6 +24,7 @@
 //! | | | sessions remember their logins, and their streams continue at the next leader |
 //! | | | waiters that are absent or lack rights block no queue (`locks/holders.rs`); NOSPACE allows a downgrade |
 //! | | | the tombstone of a session's place remembers whether that was shared (`record.rs`) |
+//! | | | a series of a session's commands with one envelope (`group.rs`) |
 //!
 //! Changes of the replicated core depend on the version:
 //!

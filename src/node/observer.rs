@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use crate::machine::{Command, Effect, SessionAction, SessionCommand};
 use crate::node::Shared;
 use crate::node::health::locks::LockLedger;
+use crate::node::proposals::calls::Answer;
 use crate::raft::applier::{Observed, Observer};
 use crate::types::MemberId;
 
@@ -19,7 +20,7 @@ pub(super) fn observer(
     locks: Arc<LockLedger>,
 ) -> Observer {
     // Outcomes of local calls, held back until all commands of their log entry are applied.
-    let mut outcomes = Vec::new();
+    let mut outcomes = Vec::<(u64, Answer)>::new();
     Box::new(move |machine, applied| {
         shared.space.record(machine);
         let position = match applied {
@@ -69,7 +70,14 @@ pub(super) fn observer(
                     _ => {}
                 }
                 if entry.origin.member == me {
-                    outcomes.push((entry.origin.call, outcome));
+                    let (call, revision, reply) =
+                        (entry.origin.call, outcome.revision, outcome.reply);
+                    match outcomes.last_mut() {
+                        Some((last, answer)) if *last == call => {
+                            answer.further.push((revision, reply))
+                        }
+                        _ => outcomes.push((call, Answer { revision, reply, further: Vec::new() })),
+                    }
                 }
                 if !is_last {
                     shared.applying.store(position.index, Ordering::Relaxed);

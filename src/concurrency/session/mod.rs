@@ -8,14 +8,12 @@
 //! - [`messages`]: what is sent and received;
 //! - [`attachment`]: how a stream begins, and who may use it;
 //! - [`orders`]: when a command may be proposed;
-//! - [`proposed`]: the commands in the log;
 //! - [`reports`]: which message follows from the state of a request;
 //! - [`unsent`]: the messages that wait for the client.
 
 mod attachment;
 pub mod messages;
 mod orders;
-mod proposed;
 mod reports;
 mod unsent;
 
@@ -31,7 +29,6 @@ use tokio::time::Instant;
 use self::attachment::Attachment;
 use self::messages::{Begin, FromClient, Order, ToClient};
 use self::orders::Orders;
-use self::proposed::Proposed;
 use self::reports::Reports;
 pub use self::unsent::Messages;
 use self::unsent::Unsent;
@@ -47,8 +44,9 @@ use crate::{fair, mutant};
 /// place of a session, so a Ping behind them is answered. The smaller size applies while the client budget is short.
 const MAX_BYTES: usize = 4 << 20;
 const MAX_BYTES_IF_SHORT: usize = 512 << 10;
-/// While this many orders have had to wait for room in the log, further requests wait here, which costs less.
-const MAX_PATIENT: usize = 256;
+/// Orders that are proposed together have at most about this many names, and this size. Other clients' turns wait for that.
+const SERIES_NAMES: usize = 64;
+const SERIES_BYTES: usize = 32 << 10;
 /// After about this many messages, orders or answers, other tasks run.
 const WORK_PER_STEP: usize = 256;
 /// The orders of a client that is gone are carried out for this long. After that only its releases are.
@@ -115,9 +113,17 @@ enum End {
 /// The outcome of something that the stream has proposed.
 enum Done {
     Order(u64, Result<Applied, Failure>),
-    Renewal { ping: u64, ttl_seconds: Result<Option<i64>, Failure> },
+    /// See [`Node::propose_series`].
+    Series(Vec<u64>, Result<Option<Vec<Result<Applied, Failure>>>, Failure>),
+    Renewal {
+        ping: u64,
+        ttl_seconds: Result<Option<i64>, Failure>,
+    },
     Login(Result<Applied, Failure>),
-    Delivery { id: u64, recorded: Result<Applied, Failure> },
+    Delivery {
+        id: u64,
+        recorded: Result<Applied, Failure>,
+    },
 }
 
 struct SessionStream<'a> {
@@ -126,8 +132,6 @@ struct SessionStream<'a> {
     changes: ChangedRequests<'a>,
     orders: Orders,
     reports: Reports,
-    proposed: Proposed<'a>,
-    /// Everything else that the stream waits for.
     in_flight: FuturesUnordered<BoxFuture<'a, Done>>,
     /// Requests whose state is to be read.
     changed: BTreeSet<u64>,
@@ -170,7 +174,6 @@ impl<'a> SessionStream<'a> {
             changes,
             orders: Orders::default(),
             reports,
-            proposed: Proposed::default(),
             in_flight: FuturesUnordered::new(),
             // Read again after Attached, for the requests to release.
             changed: ids.clone(),
@@ -209,14 +212,14 @@ impl<'a> SessionStream<'a> {
                     let messages = self.unsent.take(self.memory.sibling());
                     _ = room.map(|room| room.send(messages));
                 }
-                Some(answer) = self.proposed.next() => {
-                    let mut next = Some(answer);
-                    while let Some((order, applied)) = next {
-                        self.on_proposed(order, applied)?;
-                        next = self.proposed.next_ready();
+                Some(done) = self.in_flight.next() => {
+                    // What was applied together is answered together.
+                    let mut next = Some(done);
+                    while let Some(done) = next {
+                        self.on_done(done)?;
+                        next = self.in_flight.next().now_or_never().flatten();
                     }
                 }
-                Some(done) = self.in_flight.next() => self.on_done(done)?,
                 () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
                     self.changed.extend(self.changes.take());
                 }
@@ -309,13 +312,15 @@ impl<'a> SessionStream<'a> {
     /// Returns whether further ones may be ready.
     fn start_orders(&mut self) -> Result<bool, Failure> {
         let is_abandoned = self.gone_at.is_some_and(|at| at.elapsed() > LAST_ORDERS);
-        for _ in 0..WORK_PER_STEP {
-            let may_enter = is_abandoned || self.in_flight.len() < MAX_PATIENT;
-            let Some(order) =
-                self.unsent.has_room().then(|| self.orders.start(may_enter)).flatten()
-            else {
-                return Ok(is_abandoned && self.orders.is_empty());
-            };
+        // Releases are a series of their own, because they need less room and no valid token.
+        let (mut ready, mut names, mut bytes) = ([Vec::new(), Vec::new()], [0, 0], 0);
+        let mut has_started = false;
+        while names.iter().all(|names| *names < SERIES_NAMES)
+            && bytes < SERIES_BYTES
+            && self.unsent.has_room()
+            && let Some(order) = self.orders.start()
+        {
+            has_started = true;
             self.work += 1;
             if is_abandoned
                 && !matches!(self.orders.get(order), Order::Leave { id } if self.reports.contains(*id))
@@ -323,38 +328,39 @@ impl<'a> SessionStream<'a> {
                 self.orders.finish(order);
                 continue;
             }
-            let (session, action) = (&self.session, self.action(order));
-            let principal = session.caller_for(&action)?.principal().cloned();
-            match self.node.propose_at_once(session.client.term, principal, session.command(action))
-            {
-                Some(call) => self.proposed.push(order, call),
-                None => self.propose_patiently(order),
-            }
+            let (kind, count) = match self.orders.get(order) {
+                Order::Leave { .. } => (0, 1),
+                Order::Enter(enter) => (1, enter.wants.len()),
+                Order::Relax(_) => {
+                    self.propose_alone(order);
+                    continue;
+                }
+            };
+            ready[kind].push(order);
+            names[kind] += count;
+            bytes += self.orders.get(order).size_bytes();
         }
-        Ok(true)
+        ready.into_iter().try_for_each(|orders| self.propose_series(orders))?;
+        Ok(has_started)
     }
 
-    /// Proposes an order that may have to wait or be repeated.
-    fn propose_patiently(&mut self, order: u64) {
+    fn propose_series(&mut self, orders: Vec<u64>) -> Result<(), Failure> {
+        let [first, _, ..] = orders[..] else {
+            orders.into_iter().for_each(|only| self.propose_alone(only));
+            return Ok(());
+        };
+        let principal = self.session.caller_for(&self.action(first))?.principal().cloned();
+        let commands = orders.iter().map(|order| self.session.command(self.action(*order)));
+        let applied =
+            self.node.propose_series(self.session.client.term, principal, commands.collect());
+        self.in_flight.push(applied.map(|applied| Done::Series(orders, applied)).boxed());
+        Ok(())
+    }
+
+    /// Unlike a series, this can wait for space or be repeated.
+    fn propose_alone(&mut self, order: u64) {
         let applied = propose(self.session, self.action(order));
         self.in_flight.push(applied.map(move |applied| Done::Order(order, applied)).boxed());
-    }
-
-    fn on_proposed(
-        &mut self,
-        order: u64,
-        applied: Result<Applied, Failure>,
-    ) -> Result<(), Failure> {
-        match applied {
-            // Rights or alarms have changed since it was proposed.
-            Err(Failure::Rejected(
-                Rejection::Auth(AuthRejection::OldRevision) | Rejection::Corrupt,
-            )) => {
-                self.propose_patiently(order);
-                Ok(())
-            }
-            applied => self.on_done(Done::Order(order, applied)),
-        }
     }
 
     fn on_done(&mut self, done: Done) -> Result<(), Failure> {
@@ -363,6 +369,25 @@ impl<'a> SessionStream<'a> {
             Done::Order(order, applied) => {
                 let order = self.orders.finish(order);
                 self.on_answer(order, applied)?;
+            }
+            Done::Series(orders, applied) => {
+                let mut results = applied?.into_iter().flatten();
+                for order in orders {
+                    match results.next() {
+                        // It was not proposed, or rights or alarms have changed since.
+                        None
+                        | Some(Err(Failure::Rejected(
+                            Rejection::Auth(AuthRejection::OldRevision) | Rejection::Corrupt,
+                        ))) => self.propose_alone(order),
+                        Some(applied) => self.on_done(Done::Order(order, applied))?,
+                    }
+                }
+                // Otherwise each request would be read again for its own command.
+                if !mutant::is("session-renewed-overtakes-loss") {
+                    self.changed.extend(
+                        self.changes.take().into_iter().filter(|id| self.reports.contains(*id)),
+                    );
+                }
             }
             Done::Renewal { ping, ttl_seconds } => {
                 ttl_seconds?.ok_or(Rejection::from(SessionRejection::Ended))?;

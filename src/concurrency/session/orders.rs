@@ -130,8 +130,8 @@ impl Orders {
     }
 
     /// The number of the next order that may be proposed now.
-    pub fn start(&mut self, may_enter: bool) -> Option<u64> {
-        let enter = self.enters.front().filter(|_| may_enter && self.in_flight < MAX_IN_FLIGHT);
+    pub fn start(&mut self) -> Option<u64> {
+        let enter = self.enters.front().filter(|_| self.in_flight < MAX_IN_FLIGHT);
         let release = self.releases.front().filter(|_| self.in_flight < 2 * MAX_IN_FLIGHT);
         let number = *enter.into_iter().chain(release).min()?;
         if enter == Some(&number) { &mut self.enters } else { &mut self.releases }.pop_front();
@@ -191,7 +191,7 @@ mod tests {
         all.into_iter()
             .for_each(|it| orders.push(it, |id| Vec::from_iter((id == 0).then(|| "held".into()))));
         while !orders.is_empty() {
-            let started = Vec::from_iter(std::iter::from_fn(|| orders.start(true)));
+            let started = Vec::from_iter(std::iter::from_fn(|| orders.start()));
             assert!(!started.is_empty());
             started.iter().for_each(|number| _ = orders.finish(*number));
             commits.push(started);

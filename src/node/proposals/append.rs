@@ -116,12 +116,13 @@ impl Node {
 
 /// How many of `entries` form the next entry of the log. At least one.
 fn group_length(entries: &[(u64, Bytes)], max: usize) -> usize {
-    let mut bytes = 0;
+    let (mut bytes, mut commands) = (0, 0);
     let fits = |(_, payload): &&(u64, Bytes)| {
         bytes += payload.len();
-        bytes <= ENTRY_BYTES
+        commands += CommandEntry::count(payload);
+        bytes <= ENTRY_BYTES && commands <= max
     };
-    entries.iter().take(max).take_while(fits).count().max(1)
+    entries.iter().take_while(fits).count().max(1)
 }
 
 /// When dropped, closes the outbox and ends the calls in it.

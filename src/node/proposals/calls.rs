@@ -15,7 +15,7 @@ use foldhash::HashMap;
 use tokio::sync::oneshot;
 
 use super::write_limit::Permit;
-use crate::machine::{Outcome, Rejection, Reply};
+use crate::machine::{Rejection, Reply};
 use crate::node::Failure;
 
 /// The maximum of open calls, and of the bytes of their proposals. Further calls fail with
@@ -28,6 +28,8 @@ const MAX_BYTES: usize = 256 << 20;
 pub struct Answer {
     pub revision: i64,
     pub reply: Result<Reply, Rejection>,
+    /// For the other commands of a series.
+    pub further: Vec<(i64, Result<Reply, Rejection>)>,
 }
 
 pub type AnswerSender = oneshot::Sender<Result<Answer, Failure>>;
@@ -153,10 +155,9 @@ impl Calls {
     }
 
     /// Answers call `id`, if it is still open.
-    pub fn answer(&self, id: u64, outcome: Outcome) {
+    pub fn answer(&self, id: u64, answer: Answer) {
         let call = self.lock().remove(id);
         if let Some(call) = call {
-            let answer = Answer { revision: outcome.revision, reply: outcome.reply };
             // Fails if the caller has stopped waiting.
             let _ = call.answer.send(Ok(answer));
         }
@@ -267,7 +268,7 @@ mod tests {
         }
         assert_eq!((calls.len(), permits()), (2, 2), "one was never sent");
         let reply = Ok(Reply::Compacted);
-        calls.answer(1, Outcome { revision: 1, reply, events: Vec::new(), effects: Vec::new() });
+        calls.answer(1, Answer { revision: 1, reply, further: Vec::new() });
         assert_eq!(permits(), 1);
         calls.mark_unsent_if(|sent| sent.term == 3);
         assert_eq!((calls.len(), permits()), (0, 0));

@@ -1,5 +1,6 @@
 //! Sends each command to the leader's log, and tracks it as a pending *call* until it is applied.
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 
 use super::calls::{Answer, AnswerReceiver, Sent};
 use super::write_limit::Permit;
-use crate::machine::{Command, CommandEntry, Origin, Principal};
+use crate::machine::{Command, CommandEntry, Origin, Principal, SERIES_SINCE};
 use crate::mutant;
 use crate::node::{Applied, DiskSpace, Failure, Node};
 use crate::types::Timestamp;
@@ -19,7 +20,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(20);
 const RESEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A call that waits for its outcome. Dropping it closes the call, but its command may still be applied.
-pub(crate) struct OpenCall<'a> {
+pub(in crate::node) struct OpenCall<'a> {
     node: &'a Node,
     pub(in crate::node) id: u64,
     receiver: AnswerReceiver,
@@ -31,12 +32,6 @@ impl OpenCall<'_> {
             Ok(result) => result,
             Err(_) => Err(Failure::Stopping),
         }
-    }
-
-    /// The result of [`Node::propose_untimed`].
-    pub async fn applied(&mut self) -> Result<Applied, Failure> {
-        let answer = self.answer().await?;
-        Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 }
 
@@ -91,36 +86,52 @@ impl Node {
     ) -> Result<Applied, Failure> {
         self.check_disk_space(&command).and(self.check_version(&command))?;
         self.check_space(&command).await?;
-        let permit = self.admit(principal.as_ref(), &command, true).await?;
-        self.append_in_term(term, principal, command, permit)?.applied().await
+        let permit = self.admit(principal.as_ref(), from_ref(&command), true).await?;
+        let (id, payload) = self.encode(principal, command, self.time_in(term)?)?;
+        let answer = self.append_in_term(term, id, payload, permit)?.answer().await?;
+        Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
-    /// Begins [`Node::propose_in_term`], if nothing would make it wait or refuse it.
-    pub(crate) fn propose_at_once(
+    /// As [`Node::propose_in_term`], for small commands of one session. Returns the result of each. With `None`, nothing
+    /// was proposed, and each has to be proposed alone.
+    pub(crate) async fn propose_series(
         &self,
         term: u64,
         principal: Option<Principal>,
-        command: Command,
-    ) -> Option<OpenCall<'_>> {
-        self.check_disk_space(&command).and(self.check_version(&command)).ok()?;
-        let permit = self.has_space(&command).then(|| self.admit_at_once(&command))??;
-        self.append_in_term(term, principal, command, Some(permit)).ok()
+        commands: Vec<Command>,
+    ) -> Result<Option<Vec<Result<Applied, Failure>>>, Failure> {
+        let passes = |it| self.has_space(it) && self.check_disk_space(it).is_ok();
+        if !self.supports(SERIES_SINCE) || !commands.iter().all(passes) {
+            return Ok(None);
+        }
+        let permit = self.admit(principal.as_ref(), &commands, true).await?;
+        let origin = Origin { member: self.identity.member_id, call: self.proposals.next_call() };
+        let payload = CommandEntry::series(self.time_in(term)?, origin, principal, &commands);
+        drop(commands);
+        let Some(Ok(mut call)) =
+            payload.map(|it| self.append_in_term(term, origin.call, it, permit))
+        else {
+            return Ok(None);
+        };
+        let Answer { revision, reply, further } = call.answer().await?;
+        let all = std::iter::once((revision, reply)).chain(further);
+        Ok(Some(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect()))
+    }
+
+    /// The cluster time, if this member leads `term`.
+    fn time_in(&self, term: u64) -> Result<Timestamp, Failure> {
+        let role = self.shared.role.get();
+        let leading = role.leading.filter(|_| role.term == term).ok_or(Failure::NoLeader)?;
+        Ok(leading.now(self.clock.as_ref()))
     }
 
     fn append_in_term(
         &self,
         term: u64,
-        principal: Option<Principal>,
-        command: Command,
+        id: u64,
+        payload: Bytes,
         permit: Option<Permit>,
     ) -> Result<OpenCall<'_>, Failure> {
-        let role = self.shared.role.get();
-        let at = role
-            .leading
-            .filter(|_| role.term == term)
-            .ok_or(Failure::NoLeader)?
-            .now(self.clock.as_ref());
-        let (id, payload) = self.encode(principal, command, at)?;
         let receiver = self.shared.calls.open_in_term(id, payload.clone(), term, permit)?;
         let call = OpenCall { node: self, id, receiver };
         self.append(id, term, payload).map(|()| call)
@@ -141,7 +152,7 @@ impl Node {
     ) -> Result<Answer, Failure> {
         self.check_version(&command)?;
         self.check_space(&command).await?;
-        let permit = self.admit(principal.as_ref(), &command, false).await?;
+        let permit = self.admit(principal.as_ref(), from_ref(&command), false).await?;
         let role = self.shared.role.get();
         let Some(leading) = role.leading else {
             let (mut call, _) = self.open(principal, command, Timestamp(0), None, permit)?;

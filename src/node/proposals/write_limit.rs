@@ -36,7 +36,7 @@ impl From<fair::Permit> for Permit {
 }
 
 impl Node {
-    /// Waits until `command` may be proposed. It counts as in flight until the permit is dropped.
+    /// Waits until `commands` may be proposed. They count as in flight until the permit is dropped.
     ///
     /// # Errors
     ///
@@ -44,16 +44,20 @@ impl Node {
     pub(super) async fn admit(
         &self,
         principal: Option<&Principal>,
-        command: &Command,
+        commands: &[Command],
         is_patient: bool,
     ) -> Result<Option<Permit>, Failure> {
-        let waits = || must_wait(command, || self.view()) || mutant::is("renewals-queue");
+        let waits = || {
+            commands.iter().any(|it| must_wait(it, || self.view())) || mutant::is("renewals-queue")
+        };
         let Some(flow) = fair::current().or_else(|| waits().then(|| self.scheduler().flow("")))
         else {
             return Ok(None);
         };
-        let (bytes, units) = self.cost(command);
-        let units = units + self.checked_keys(principal, command) / KEYS_PER_UNIT;
+        let (bytes, units) = commands.iter().fold((0, 0), |sum, command| {
+            let (bytes, units) = self.cost(command);
+            (sum.0 + bytes, sum.1 + units + self.checked_keys(principal, command) / KEYS_PER_UNIT)
+        });
         let units = match try_take(&flow, units, waits) {
             Some(units) => units,
             None if is_patient || !waits() => {
@@ -75,13 +79,6 @@ impl Node {
             share => share,
         };
         Ok(Some(Permit { _units: units, _bytes: share }))
-    }
-
-    /// The result of [`Node::admit`] for a client, unless `command` would have to wait.
-    pub(super) fn admit_at_once(&self, command: &Command) -> Option<Permit> {
-        let (bytes, units) = self.cost(command);
-        let units = try_take(&fair::current()?, units, || must_wait(command, || self.view()))?;
-        Some(Permit { _units: units, _bytes: Some(self.proposals.window.try_enter(bytes)?) })
     }
 
     /// The bytes and the units of `command`.
