@@ -23,7 +23,7 @@ use crate::clock::Clock;
 use crate::machine::{CommandEntry, Fault, Machine, Outcome, Position};
 use crate::metrics::{Counter, Gauge};
 use crate::mutant;
-use crate::storage::{Batch, Engine, StateDir, StateWriter};
+use crate::storage::{Batch, Engine, FlatBatch, StateDir, StateWriter};
 use crate::types::MemberId;
 
 /// The engine key of [`RaftState`]. The machine uses other keys.
@@ -31,6 +31,9 @@ pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
 
 /// The work after which the applier yields to other tasks. A command counts as its events, and at least as one.
 const WORK_PER_YIELD: usize = 256;
+
+/// About what a small command stores.
+const USUAL_CHANGE_BYTES: usize = 320;
 
 /// Entries that are decoded together, so that the machine can prefetch memory for them.
 const PREFETCH_ENTRIES: usize = 8;
@@ -98,6 +101,8 @@ pub struct Applier {
     writer: Arc<StateWriter>,
     home: Arc<StateDir>,
     state: RaftState,
+    /// The changes that precede those of the present batch.
+    unsent: FlatBatch,
     observer: Observer,
     timing: ApplyTiming,
     log_retention: Arc<LogRetention>,
@@ -128,8 +133,18 @@ impl Applier {
         observer: Observer,
         timing: ApplyTiming,
     ) -> Applier {
-        let (log_retention, memory_limit) = Default::default();
-        Applier { machine, writer, home, state, observer, timing, log_retention, memory_limit }
+        let (log_retention, memory_limit, unsent) = Default::default();
+        Applier {
+            machine,
+            writer,
+            home,
+            state,
+            unsent,
+            observer,
+            timing,
+            log_retention,
+            memory_limit,
+        }
     }
 
     /// Adds a memory limit for received states.
@@ -161,8 +176,19 @@ impl Applier {
         batch: &mut Batch,
     ) -> Result<usize, Fault> {
         let (position, mut work) = (position(entry.log_id), 0);
+        if self.unsent.keys() == 0 {
+            self.unsent = FlatBatch::with_capacity((1 + commands.len()) * USUAL_CHANGE_BYTES);
+        }
+        let mut started_at = self.timing.clock.monotonic();
         for (at, command) in commands.iter().enumerate() {
-            work += self.apply_timed(position, command, at + 1 == commands.len(), batch)?;
+            work += self.apply_timed(
+                position,
+                command,
+                at + 1 == commands.len(),
+                batch,
+                &mut started_at,
+            )?;
+            self.unsent.append(batch);
         }
         if commands.is_empty() {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
@@ -173,15 +199,15 @@ impl Applier {
         Ok(work.max(1))
     }
 
-    /// Applies one command, and logs a warning if it takes long. Returns its work.
+    /// Applies one command, and logs a warning if it takes long. Returns its work, and advances `started_at`.
     fn apply_timed(
         &mut self,
         position: Position,
         entry: &CommandEntry,
         is_last: bool,
         batch: &mut Batch,
+        started_at: &mut Duration,
     ) -> Result<usize, Fault> {
-        let started_at = self.timing.clock.monotonic();
         let (succeeded, work) = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let outcome = machine.apply_unfinished(position, entry, batch)?;
@@ -189,7 +215,8 @@ impl Applier {
             (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
             done
         };
-        let took = self.timing.clock.monotonic().saturating_sub(started_at);
+        let took = self.timing.clock.monotonic().saturating_sub(*started_at);
+        *started_at += took;
         if let Some(operation) = entry.command.operation() {
             self.timing.times.for_operation(operation).observe(took, succeeded);
         }
@@ -202,14 +229,19 @@ impl Applier {
     }
 
     /// Sends the changes to the state writer in one batch with the applied index.
-    async fn persist(&self, mut batch: Batch) -> io::Result<()> {
+    async fn persist(&mut self, mut batch: Batch) -> io::Result<()> {
         let Some(applied) = self.state.applied else { return Ok(()) };
         self.machine.lock().unwrap_or_else(PoisonError::into_inner).finish_batch(&mut batch);
         if mutant::is("applied-index-apart") {
-            self.writer.send(applied.index, std::mem::take(&mut batch)).await?;
+            self.send(applied.index, &mut batch).await?;
         }
         batch.put(RAFT_STATE_KEY, encode_state(&self.state)?);
-        self.writer.send(applied.index, batch).await
+        self.send(applied.index, &mut batch).await
+    }
+
+    async fn send(&mut self, index: u64, batch: &mut Batch) -> io::Result<()> {
+        self.unsent.append(batch);
+        self.writer.send_flat(index, std::mem::take(&mut self.unsent)).await
     }
 
     /// Removes up to about `budget` compacted records.

@@ -7,12 +7,13 @@
 //!
 //! | modules | |
 //! | --- | --- |
-//! | [`writer`] | passes batches to the engine on a thread of its own |
+//! | [`writer`], [`flat`] | passes batches to the engine on a thread of its own |
 //! | [`home`], [`migration`] | the directories of the state, and their replacement |
 //! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
 //! | [`sled`], [`sled_files`], [`flushed`], [`memory`] | the engine on disk, the checks of its files, and one for tests |
 
 mod blocks;
+mod flat;
 mod flushed;
 mod home;
 mod memory;
@@ -24,6 +25,7 @@ mod writer;
 
 use std::io;
 
+pub(crate) use flat::FlatBatch;
 pub use home::{Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
@@ -68,13 +70,6 @@ impl Batch {
         self.put(key, value);
     }
 
-    /// Adds the changes of `later`. This batch must have no garbage.
-    fn append(&mut self, mut later: Batch) {
-        self.created.extend(later.created.iter().map(|at| self.changes.len() + at));
-        self.changes.append(&mut later.changes);
-        self.garbage = later.garbage;
-    }
-
     pub fn remove(&mut self, key: impl Into<Vec<u8>>) {
         self.changes.push(Change::Remove { key: key.into() });
     }
@@ -107,6 +102,14 @@ pub trait Engine: Send {
     /// As [`Engine::write_batch`].
     fn apply(&mut self, mut batch: Batch) -> io::Result<()> {
         self.write_batch(&mut batch)
+    }
+
+    /// As [`Engine::write_batch`] for all of `parts` together.
+    #[doc(hidden)]
+    fn write_flat(&mut self, parts: &[FlatBatch]) -> io::Result<()> {
+        let mut batch = Batch::default();
+        parts.iter().flat_map(FlatBatch::items).for_each(|item| batch.push(item));
+        self.apply(batch)
     }
 
     /// Makes every batch applied before the call durable.

@@ -24,7 +24,8 @@ use super::blocks::{
     self, BLOCK_PREFIX, Block, REMOVED_PREFIX, block_key, decode_removed, encode_removed,
     first_revision, removed_key,
 };
-use super::{Batch, Change, Engine};
+use super::flat::{Item, Kind};
+use super::{Batch, Engine, FlatBatch};
 use crate::types::Revision;
 
 /// The prefix of record keys. A revision in the form of [`Revision::to_bytes`] follows.
@@ -223,42 +224,32 @@ impl Directory {
     }
 }
 
-impl Engine for Packed {
+impl Packed {
     /// # Errors
     ///
     /// Errors of the underlying engine; `InvalidInput` for a record that is not later than all others, and for
     /// keys that are reserved for this engine.
-    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+    fn write<'a>(&mut self, items: impl Iterator<Item = Item<'a>>) -> io::Result<()> {
         self.ensure_loaded()?;
         let Packed { engine, directory, inner_batch } = self;
         let directory = directory.get_mut().as_mut().expect("it was just read");
         let mut blocks = Batch::default();
         let mut removed = Vec::new();
         let mut appended = false;
-        let mut created = batch.created.drain(..).peekable();
-        let mut is_created = Vec::new();
-        for (at, change) in batch.changes.drain(..).enumerate() {
-            let creates = created.next_if_eq(&at).is_some();
-            match (classify_key(change.key())?, change) {
-                (KeyKind::Record(revision), Change::Put { value, .. }) => {
-                    directory.append(revision, &value, &mut blocks)?;
+        let mut others = LatestChanges::default();
+        for item @ (kind, key, value) in items {
+            match (classify_key(key)?, kind) {
+                (KeyKind::Record(revision), Kind::Put | Kind::Create) => {
+                    directory.append(revision, value, &mut blocks)?;
                     appended = true;
                 }
-                (KeyKind::Record(revision), Change::Remove { .. }) => removed.push(revision),
-                (KeyKind::Other, change) => {
-                    inner_batch.changes.push(change);
-                    is_created.push(creates);
-                }
+                (KeyKind::Record(revision), Kind::Remove | Kind::Garbage) => removed.push(revision),
+                (KeyKind::Other, Kind::Garbage) => inner_batch.push(item),
+                (KeyKind::Other, _) => others.add(item),
             }
         }
-        keep_latest(&mut inner_batch.changes, &is_created);
+        others.finish().for_each(|item| inner_batch.push(item));
         inner_batch.changes.append(&mut blocks.changes);
-        for key in batch.garbage.drain(..) {
-            match classify_key(&key)? {
-                KeyKind::Record(revision) => removed.push(revision),
-                KeyKind::Other => inner_batch.garbage.push(key),
-            }
-        }
         directory.update_open_count();
         if let Some(open) = directory.open.as_ref().filter(|_| appended) {
             inner_batch.put(block_key(open.first()), open.bytes());
@@ -273,6 +264,18 @@ impl Engine for Packed {
             directory.rewrite(first, &bytes, inner_batch)?;
         }
         engine.write_batch(inner_batch)
+    }
+}
+
+impl Engine for Packed {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+        let written = self.write(batch.items());
+        batch.clear();
+        written
+    }
+
+    fn write_flat(&mut self, parts: &[FlatBatch]) -> io::Result<()> {
+        self.write(parts.iter().flat_map(FlatBatch::items))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -317,15 +320,29 @@ impl Engine for Packed {
 
 /// Keeps only the last change of each key, and none of a key that is created and removed again. A batch of the state
 /// writer holds hundreds of entries: new deadlines of the same thousand leases, and locks that are held briefly.
-fn keep_latest(changes: &mut Vec<Change>, is_created: &[bool]) {
-    let mut latest = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
-    let mut is_kept = vec![false; changes.len()];
-    for (at, change) in changes.iter().enumerate().rev() {
-        let last = *latest.entry(change.key()).or_insert(at);
-        is_kept[last] = !is_created[at] || matches!(changes[last], Change::Put { .. });
+#[derive(Default)]
+struct LatestChanges<'a> {
+    positions: HashMap<&'a [u8], usize, RandomState>,
+    /// For each key, the kind of its first change, and its last change.
+    changes: Vec<(Kind, Item<'a>)>,
+}
+
+impl<'a> LatestChanges<'a> {
+    fn add(&mut self, item @ (kind, key, _): Item<'a>) {
+        let at = *self.positions.entry(key).or_insert(self.changes.len());
+        match self.changes.get_mut(at) {
+            Some((_, last)) => *last = item,
+            None => self.changes.push((kind, item)),
+        }
     }
-    let mut is_kept = is_kept.into_iter();
-    changes.retain(|_| is_kept.next() == Some(true));
+
+    fn finish(self) -> impl Iterator<Item = Item<'a>> {
+        let needed = self
+            .changes
+            .into_iter()
+            .filter(|(first, last)| (*first, last.0) != (Kind::Create, Kind::Remove));
+        needed.map(|(_, last)| last)
+    }
 }
 
 enum KeyKind {

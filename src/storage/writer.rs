@@ -14,7 +14,6 @@
 
 use std::fmt;
 use std::io;
-use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
@@ -24,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
-use super::{Batch, Engine};
+use super::{Batch, Engine, FlatBatch};
 use crate::vfs::DiskActivity;
 
 /// The overhead of a change in the queue, in addition to its bytes.
@@ -125,7 +124,7 @@ struct Shared {
 type Inspection = Box<dyn FnOnce(&dyn Engine) + Send>;
 
 enum Message {
-    Batch { index: u64, batch: Batch, permit: OwnedSemaphorePermit },
+    Batch { index: u64, batch: FlatBatch, permit: OwnedSemaphorePermit },
     Flush { done: oneshot::Sender<u64> },
     Replace { engine: Box<dyn Engine>, index: u64, old: oneshot::Sender<Box<dyn Engine>> },
     Inspect(Inspection),
@@ -179,7 +178,13 @@ impl StateWriter {
     /// # Errors
     ///
     /// The fault, if the engine has failed.
-    pub async fn send(&self, index: u64, batch: Batch) -> io::Result<()> {
+    pub async fn send(&self, index: u64, mut batch: Batch) -> io::Result<()> {
+        let mut flat = FlatBatch::default();
+        flat.append(&mut batch);
+        self.send_flat(index, flat).await
+    }
+
+    pub(crate) async fn send_flat(&self, index: u64, batch: FlatBatch) -> io::Result<()> {
         let weight = u32::try_from(weight(&batch)).unwrap_or(u32::MAX).min(self.queue_bytes);
         let permit = match Arc::clone(&self.capacity).try_acquire_many_owned(weight) {
             Err(TryAcquireError::NoPermits) => {
@@ -324,8 +329,8 @@ impl Shared {
     }
 }
 
-fn weight(batch: &Batch) -> usize {
-    batch.len_bytes() + CHANGE_OVERHEAD_BYTES * (1 + batch.changes.len() + batch.garbage.len())
+fn weight(batch: &FlatBatch) -> usize {
+    batch.len_bytes() + CHANGE_OVERHEAD_BYTES * (1 + batch.keys())
 }
 
 /// The engine has failed or was returned, so the worker stops. A fault is published before this value is
@@ -343,8 +348,6 @@ struct Worker {
     applied: u64,
     unflushed_bytes: usize,
     work: Arc<DiskActivity>,
-    /// The buffer for merging batches. Empty between uses, but keeps its memory.
-    merge_buffer: Batch,
 }
 
 impl Worker {
@@ -369,7 +372,6 @@ impl Worker {
             applied: index,
             unflushed_bytes: 0,
             work: Arc::default(),
-            merge_buffer: Batch::default(),
         };
         let work = worker.work.clone();
         (worker, move |execution| StateWriter {
@@ -400,7 +402,7 @@ impl Worker {
             };
             let step = match message {
                 Ok(Message::Batch { index, batch, permit }) => {
-                    let mut merged = self.start_merge(index, batch, permit);
+                    let mut merged = MergedBatch::new(index, batch, permit);
                     if !has_backlog {
                         // Sending a batch does not unpark this thread; other messages do.
                         thread::park_timeout(self.options.linger);
@@ -432,7 +434,7 @@ impl Worker {
     fn handle(&mut self, message: Message) -> Result<(), Stopped> {
         match message {
             Message::Batch { index, batch, permit } => {
-                let merged = self.start_merge(index, batch, permit);
+                let merged = MergedBatch::new(index, batch, permit);
                 self.apply(merged)?;
             }
             Message::Flush { done } => {
@@ -461,21 +463,8 @@ impl Worker {
         Ok(())
     }
 
-    fn start_merge(
-        &mut self,
-        index: u64,
-        batch: Batch,
-        permit: OwnedSemaphorePermit,
-    ) -> MergedBatch {
-        let weight = weight(&batch);
-        let mut merge_buffer = mem::take(&mut self.merge_buffer);
-        merge_buffer.created.clear();
-        merge_buffer.append(batch);
-        MergedBatch { first_index: index, index, batch: merge_buffer, weight, permit }
-    }
-
     fn apply(&mut self, merged: MergedBatch) -> Result<(), Stopped> {
-        let MergedBatch { first_index, index, mut batch, weight, permit } = merged;
+        let MergedBatch { first_index, index, parts, weight, permit } = merged;
         let applied = self.applied;
         self.work.begin(weight as u64);
         self.call(|engine| {
@@ -484,11 +473,10 @@ impl Worker {
                     format!("a batch of index {first_index} was queued after index {applied}");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
-            engine.write_batch(&mut batch)
+            engine.write_flat(&parts)
         })?;
         self.work.end();
-        self.merge_buffer = batch;
-        drop(permit);
+        drop((parts, permit));
         self.applied = index;
         self.unflushed_bytes += weight;
         if self.unflushed_bytes >= self.options.flush_bytes { self.flush() } else { Ok(()) }
@@ -557,13 +545,23 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
 struct MergedBatch {
     first_index: u64,
     index: u64,
-    batch: Batch,
+    parts: Vec<FlatBatch>,
     weight: usize,
     /// The queue capacity that the batches occupy until they are applied.
     permit: OwnedSemaphorePermit,
 }
 
 impl MergedBatch {
+    fn new(index: u64, batch: FlatBatch, permit: OwnedSemaphorePermit) -> MergedBatch {
+        MergedBatch {
+            first_index: index,
+            index,
+            weight: weight(&batch),
+            parts: vec![batch],
+            permit,
+        }
+    }
+
     /// Merges queued batches without waiting, up to `limit_bytes`. Returns the first message that cannot be
     /// merged.
     fn merge_queued(
@@ -573,7 +571,9 @@ impl MergedBatch {
     ) -> Option<Message> {
         // Garbage is removed after the changes of its batch. A later batch may write such a key again, so it
         // must not be merged into this one.
-        while self.weight < limit_bytes && self.batch.garbage.is_empty() {
+        while self.weight < limit_bytes
+            && !self.parts.last().is_some_and(|it| it.has_reusable_garbage)
+        {
             match messages.try_recv() {
                 // A wrong order is left to `apply`, which reports it as a fault.
                 Ok(Message::Batch { index, batch, permit }) if index < self.index => {
@@ -582,7 +582,7 @@ impl MergedBatch {
                 Ok(Message::Batch { index, batch, permit }) => {
                     self.weight += weight(&batch);
                     self.index = index;
-                    self.batch.append(batch);
+                    self.parts.push(batch);
                     self.permit.merge(permit);
                 }
                 Ok(message) => return Some(message),

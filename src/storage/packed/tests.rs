@@ -222,8 +222,9 @@ fn only_a_key_that_did_not_exist_before_its_batch_needs_no_removal() {
     }
     batch.remove("old");
     batch.remove("brief");
-    let is_created = Vec::from_iter((0..batch.changes.len()).map(|it| batch.created.contains(&it)));
-    keep_latest(&mut batch.changes, &is_created);
-    let kept = Change::Put { key: "kept".into(), value: "2".into() };
-    assert_eq!(batch.changes, [kept, Change::Remove { key: "old".into() }]);
+    let (mut flat, mut latest) = (FlatBatch::default(), LatestChanges::default());
+    flat.append(&mut batch);
+    flat.items().for_each(|item| latest.add(item));
+    let expected: [Item<'_>; 2] = [(Kind::Remove, b"old", b""), (Kind::Put, b"kept", b"2")];
+    assert_eq!(Vec::from_iter(latest.finish()), expected);
 }
