@@ -365,10 +365,18 @@ pub(super) fn encode(value: &impl Serialize, expected_bytes: usize) -> Vec<u8> {
 
 pub(super) fn encode_as(format: u8, value: &impl Serialize, expected_bytes: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + expected_bytes);
-    bytes.push(format);
-    bincode::serde::encode_into_std_write(value, &mut bytes, config())
-        .expect("encoding these types into memory cannot fail");
+    append_as(format, value, &mut bytes);
     bytes
+}
+
+pub(super) fn append(value: &impl Serialize, bytes: &mut Vec<u8>) {
+    append_as(FORMAT, value, bytes);
+}
+
+fn append_as(format: u8, value: &impl Serialize, bytes: &mut Vec<u8>) {
+    bytes.push(format);
+    bincode::serde::encode_into_std_write(value, bytes, config())
+        .expect("encoding these types into memory cannot fail");
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {

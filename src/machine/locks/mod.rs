@@ -10,7 +10,7 @@
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`], [`packed_place`]: what is stored about a place besides its key;
 //! - [`cells`]: where the places of sessions are stored;
-//! - [`history`]: the places that have left their queues;
+//! - [`history`], [`history_rows`]: the places that have left their queues;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
@@ -20,6 +20,7 @@ mod cells;
 mod claims;
 mod commands;
 mod history;
+mod history_rows;
 mod holders;
 mod key;
 mod packed_place;
@@ -47,7 +48,7 @@ pub use sessions::{
 pub use shares::Share;
 
 pub(super) use cells::Cell;
-pub(super) use history::LockHistory;
+pub(super) use history_rows::LockHistory;
 pub(crate) use packed_place::PackedPlace;
 pub(crate) use places::PlaceChange;
 pub(super) use places::Places;

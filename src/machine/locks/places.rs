@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::cells::{Cell, FreeCells};
-use super::history::LockHistory;
+use super::history_rows::LockHistory;
 use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
 use super::{Claim, DetachedKeys, PlaceRow, Registration, Share, Standing};
