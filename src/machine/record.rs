@@ -2,13 +2,14 @@
 //!
 //! The history has a record for each change since the last compaction, a million or more, and three tables
 //! refer to each. So a record is one allocation behind a thin pointer. A handle takes 8 bytes, and a record
-//! takes 32 bytes besides its key and value. The create revision, version and lease are stored only if they
+//! takes 40 bytes besides its key and value. The create revision, version and lease are stored only if they
 //! differ from their defaults.
 //!
 //! Each write of a key reads these fields of the previous record, which is rarely in the CPU cache. So they
 //! are at the start of the allocation, where they are loaded together.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapAny;
 use bytes::Bytes;
@@ -22,13 +23,18 @@ use crate::types::{LeaseId, Revision};
 #[derive(Clone)]
 pub struct Record(ThinArc<Header, u8>);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
 struct Header {
     main: i64,
     sub: u32,
     /// The length of the key, and in the lowest bits the flags for stored numbers.
     key_bytes_and_flags: u32,
+    /// Zero until [`Record::set_end`]. Then the tombstone's sub revision, two flags, and the distance to its main revision.
+    end: AtomicU64,
 }
+
+const HAS_ENDED: u64 = 1 << 32;
+const WAS_SHARED: u64 = 1 << 33;
+const LIFETIME_SHIFT: u32 = 34;
 
 impl Header {
     fn mod_revision(&self) -> Revision {
@@ -94,7 +100,12 @@ impl Record {
             }
         }
         let Revision { main, sub } = mod_revision;
-        let head = Header { main, sub, key_bytes_and_flags: key_bytes << FLAG_BITS | flags };
+        let head = Header {
+            main,
+            sub,
+            key_bytes_and_flags: key_bytes << FLAG_BITS | flags,
+            end: 0.into(),
+        };
         Record(allocate(head, [numbers[..stored].as_flattened(), key, value]))
     }
 
@@ -116,7 +127,7 @@ impl Record {
             FormerRole::Data => -1,
             FormerRole::Place { shared_since } => shared_since.unwrap_or(0),
         };
-        let head = Header { main, sub, key_bytes_and_flags: key_bytes | WITH_ROLE };
+        let head = Header { main, sub, key_bytes_and_flags: key_bytes | WITH_ROLE, end: 0.into() };
         Record(allocate(head, [&number.to_ne_bytes(), key, &[]]))
     }
 
@@ -126,6 +137,33 @@ impl Record {
             ..0 => FormerRole::Data,
             since => FormerRole::Place { shared_since: (since > 0).then_some(since) },
         })
+    }
+
+    /// Makes the only put of a place also stand for its `tombstone`: see `mvcc/ended.rs`.
+    pub(super) fn set_end(&self, tombstone: &Record) {
+        let Revision { main, sub } = tombstone.mod_revision();
+        let was_shared = tombstone.former_role() != Some(FormerRole::Place { shared_since: None });
+        let flags = if was_shared { HAS_ENDED | WAS_SHARED } else { HAS_ENDED };
+        let lifetime = (main - self.head().main).cast_unsigned();
+        self.head()
+            .end
+            .store(lifetime << LIFETIME_SHIFT | flags | u64::from(sub), Ordering::Release);
+    }
+
+    /// The revision of that tombstone.
+    pub(super) fn end(&self) -> Option<Revision> {
+        let end = self.head().end.load(Ordering::Acquire);
+        (end != 0).then(|| {
+            Revision::new(self.head().main + (end >> LIFETIME_SHIFT).cast_signed(), end as u32)
+        })
+    }
+
+    /// A copy of that tombstone.
+    pub(super) fn own_tombstone(&self) -> Option<Record> {
+        let end = self.end()?;
+        let was_shared = self.head().end.load(Ordering::Relaxed) & WAS_SHARED != 0;
+        let shared_since = was_shared.then_some(self.head().main);
+        Some(Record::tombstone_with(self.key(), end, FormerRole::Place { shared_since }))
     }
 
     pub fn parts(&self) -> RecordParts<'_> {

@@ -149,7 +149,10 @@ pub(super) fn count_steps(current: Snapshot<'_>, txn: &Txn, max: usize) {
 fn max_steps(current: Snapshot<'_>, txn: &Txn) -> usize {
     let compares = txn.compares.iter().map(|compare| current.max_steps(&compare.range));
     let operations = txn.success.iter().chain(&txn.failure).map(|op| match op {
-        TxnOp::Range(query) => current.max_steps(&query.range),
+        TxnOp::Range(query) => {
+            current.max_steps(&query.range)
+                + super::mvcc::MAX_ENDED_PER_REVISION * current.searched_revisions(query)
+        }
         TxnOp::DeleteRange(delete) => current.max_steps(&delete.range),
         TxnOp::Put(_) => 0,
         TxnOp::Txn(nested) => max_steps(current, nested),

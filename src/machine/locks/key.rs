@@ -40,7 +40,22 @@ pub fn names_request(key: &[u8], lease: LeaseId) -> bool {
 
 /// Builds the key `NAME/LEASE.ID`.
 pub(super) fn request_key(name: &[u8], lease: LeaseId, id: u64) -> Bytes {
-    [name, format!("/{}.{id}", lease.to_hex()).as_bytes()].concat().into()
+    // Written backwards by hand, because `format!` shows in the profile of a lock.
+    let (mut end, mut at) = ([0; 40], 40);
+    let mut prepend = |byte| {
+        at -= 1;
+        end[at] = byte;
+    };
+    digits::<10>(id).for_each(&mut prepend);
+    prepend(b'.');
+    digits::<16>(lease.0.unsigned_abs()).for_each(&mut prepend);
+    [name, if lease.0 < 0 { b"/-" } else { b"/" }, &end[at..]].concat().into()
+}
+
+/// The last digit comes first.
+fn digits<const BASE: u64>(number: u64) -> impl Iterator<Item = u8> {
+    let rests = std::iter::successors(Some(number), |rest| (*rest >= BASE).then_some(rest / BASE));
+    rests.map(|rest| b"0123456789abcdef"[(rest % BASE) as usize])
 }
 
 /// Splits `key` into its queue name and lease id, by the rule of cluster version 0.
@@ -100,5 +115,11 @@ mod tests {
     #[test]
     fn the_key_of_a_lease_ends_in_hexadecimal() {
         assert_eq!(queue_key(b"", LeaseId(-1)), "/-1");
+        for (lease, id) in [(i64::MIN, u64::MAX), (i64::MAX, 10), (-16, 0), (15, 9)] {
+            assert_eq!(
+                request_key(b"a", LeaseId(lease), id),
+                format!("a/{}.{id}", LeaseId(lease).to_hex())
+            );
+        }
     }
 }

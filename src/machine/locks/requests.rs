@@ -106,12 +106,13 @@ impl Machine {
     pub fn request(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
         let placed = self.places.shares.sorted_request(lease, id);
         let token = placed.first()?.token;
-        let (mut places, mut asked) = (Vec::new(), None::<(&Bytes, &ReleaseRequest)>);
+        let (mut places, mut asked) =
+            (Vec::with_capacity(placed.len()), None::<(&Bytes, &ReleaseRequest)>);
         let (mut is_detached, mut is_complete) = (false, true);
         for (key, place) in placed.iter().map(|it| &*it.row) {
             let share = place.share()?;
             is_complete &= usize::from(share.places) == placed.len();
-            is_detached |= self.keys.get(key)?.lease() != lease;
+            is_detached |= self.places.detached.get(&lease).is_some_and(|keys| keys.contains(key));
             let requests = asked.into_iter().chain(place.release_request().map(|it| (key, it)));
             asked = requests.max_by_key(|(_, it)| (!it.delivered, it.at));
             let borrows_turn = mutant::is("granted-by-one-name")

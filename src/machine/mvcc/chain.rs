@@ -159,6 +159,11 @@ impl Chain {
         }
     }
 
+    /// `None` unless it has exactly one record, with which it was created.
+    pub fn only_record(&self) -> Option<Record> {
+        self.head().first.get().filter(|_| self.head().newest.load().is_none())
+    }
+
     /// The newest record at or before `at`; it may be a tombstone.
     pub fn newest_at(&self, at: Revision) -> Option<Record> {
         if let Some(newest) = &*self.head().newest.load() {

@@ -14,7 +14,7 @@
 //! removal harmless: no put ever outlives the tombstone that ended it.
 
 use super::space::record_bytes;
-use super::{History, NEVER_COMPACTED, Space};
+use super::{History, Logged, NEVER_COMPACTED, Space};
 use crate::machine::{Record, schema};
 use crate::mutant;
 use crate::storage::Batch;
@@ -68,19 +68,29 @@ impl Scrubber {
                 target: history.compacted(),
                 next: Revision::first_of(self.scrubbed_to),
             });
-            let mut records = history.records(pass.next, Revision::last_of(pass.target));
+            let mut records = history.journal.logged(pass.next, Revision::last_of(pass.target));
             let mut removed = Vec::new();
-            for record in records.by_ref().take(remaining) {
+            for logged in records.by_ref().take(remaining) {
                 remaining -= 1;
+                let at = logged.revision();
+                let record = match logged {
+                    Logged::Record(record) => record,
+                    Logged::End(put) => {
+                        self.scanned_bytes += record_bytes(&put);
+                        removed.push(put.mod_revision());
+                        removed.extend((at.main < pass.target).then_some(at));
+                        continue;
+                    }
+                };
                 let garbage = take_garbage(history, &record, pass.target);
                 let garbage_bytes: u64 = garbage.iter().map(record_bytes).sum();
                 self.scanned_bytes += garbage_bytes.max(record_bytes(&record));
                 removed.extend(garbage.iter().rev().map(Record::mod_revision));
             }
+            let removed = history.journal.remove(removed);
             batch.garbage.extend(removed.iter().map(|at| schema::record_key(*at).into()));
-            history.journal.remove(removed);
             if let Some(record) = records.next() {
-                pass.next = record.mod_revision();
+                pass.next = record.revision();
                 return true;
             }
             self.scrubbed_to = pass.target;

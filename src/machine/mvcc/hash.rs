@@ -77,7 +77,7 @@ impl Hasher {
         }
     }
 
-    fn record(&mut self, record: &Record) {
+    pub fn record(&mut self, record: &Record) {
         self.bytes(record.key());
         self.bytes(record.value());
         self.number(record.create_revision() as u64);

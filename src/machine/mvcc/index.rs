@@ -51,6 +51,11 @@ impl Index {
         self.keys.insert(chain);
     }
 
+    /// Removes a key. Readers that have found its history can still read it.
+    pub fn unlink(&self, key: &[u8]) {
+        self.keys.remove(key);
+    }
+
     /// Removes the records of `key` at and before `at`, and returns them newest first.
     pub fn remove_through(&self, key: &[u8], at: Revision) -> Vec<Record> {
         let Some(entry) = self.keys.get(key) else { return Vec::new() };

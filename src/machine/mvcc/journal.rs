@@ -9,16 +9,16 @@
 //! only marked. When a quarter of a full chunk is removed, the rest is copied to a smaller chunk, which
 //! limits the memory that removed records take.
 
-use std::mem;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam_skiplist::SkipMap;
 
+use super::StepBudget;
+use super::slots::Slots;
 use crate::machine::Record;
-use crate::machine::record::RecordCell;
 use crate::types::Revision;
 
 /// A chunk is full at this many records, or when they hold this many bytes.
@@ -39,156 +39,128 @@ pub struct Journal {
 
 struct Chunk {
     first: Revision,
-    slots: Box<[Slot]>,
-    filled: AtomicUsize,
+    slots: Slots<Slot>,
     bytes: AtomicUsize,
     removed: AtomicUsize,
+    /// The revision of the oldest put that a slot with [`ENDS`] has.
+    oldest_ended: AtomicI64,
 }
 
 /// A record and the `obsolete_bytes` that [`super::Space::add`] returned for it. Kept to two words, because
 /// every record in the history has a slot.
-#[derive(Default)]
 struct Slot {
-    record: RecordCell,
+    record: Record,
     /// The size of the records up to this one that a compaction at its revision would remove, in bytes. The
-    /// highest bit is [`REMOVED`].
+    /// highest bits are [`REMOVED`] and [`ENDS`].
     obsolete_bytes: AtomicU64,
 }
 
 const REMOVED: u64 = 1 << 63;
+/// The slot is that of the tombstone of its record.
+const ENDS: u64 = 1 << 62;
 
-impl Slot {
-    fn new(record: Record, obsolete_bytes: u64) -> Slot {
-        Slot { record: RecordCell::new(record), obsolete_bytes: obsolete_bytes.into() }
-    }
+/// A change, as the journal keeps it.
+pub enum Logged {
+    Record(Record),
+    /// The tombstone of this put: see [`super::ended`].
+    End(Record),
+}
 
-    fn is_removed(&self) -> bool {
-        self.obsolete_bytes.load(Ordering::Relaxed) & REMOVED != 0
-    }
+const HAS_END: &str = "the end of a put is set before it is appended";
 
-    fn revision(&self) -> Revision {
-        self.record.mod_revision().expect(FILLED)
+impl Logged {
+    pub fn revision(&self) -> Revision {
+        match self {
+            Logged::Record(record) => record.mod_revision(),
+            Logged::End(put) => put.end().expect(HAS_END),
+        }
     }
 }
 
-const FILLED: &str = "slots are filled before they are counted";
+impl Slot {
+    fn has(&self, flag: u64) -> bool {
+        self.obsolete_bytes.load(Ordering::Relaxed) & flag != 0
+    }
+
+    fn revision(&self) -> Revision {
+        if self.has(ENDS) { self.record.end().expect(HAS_END) } else { self.record.mod_revision() }
+    }
+}
 
 impl Chunk {
-    fn new(first: Revision) -> Chunk {
-        let slots = std::iter::repeat_with(Slot::default).take(CHUNK_RECORDS).collect();
-        let (filled, bytes, removed) = Default::default();
-        Chunk { first, slots, filled, bytes, removed }
+    fn new(first: Revision, records: usize) -> Chunk {
+        let (slots, (bytes, removed)) = (Slots::new(records), Default::default());
+        Chunk { first, slots, bytes, removed, oldest_ended: i64::MAX.into() }
     }
 
     /// Appends a record. Only the writer may call this.
     fn push(&self, record: Record, obsolete_bytes: u64) {
-        let at = self.filled.load(Ordering::Relaxed);
-        self.bytes.fetch_add(size_bytes(&record), Ordering::Relaxed);
-        self.slots[at].obsolete_bytes.store(obsolete_bytes, Ordering::Relaxed);
-        self.slots[at].record.set(Some(record));
-        self.filled.store(at + 1, Ordering::Release);
+        if obsolete_bytes & ENDS != 0 {
+            self.oldest_ended.fetch_min(record.mod_revision().main, Ordering::Relaxed);
+        }
+        self.bytes.fetch_add(record.key().len() + record.value().len(), Ordering::Relaxed);
+        self.slots.push(Slot { record, obsolete_bytes: obsolete_bytes.into() });
     }
 
     fn is_full(&self) -> bool {
-        self.filled.load(Ordering::Relaxed) == self.slots.len()
-            || self.bytes.load(Ordering::Relaxed) >= CHUNK_BYTES
-    }
-
-    fn len(&self) -> usize {
-        self.filled.load(Ordering::Acquire)
+        self.slots.is_full() || self.bytes.load(Ordering::Relaxed) >= CHUNK_BYTES
     }
 
     /// The slots in use, including those of removed records.
     fn filled(&self) -> &[Slot] {
-        &self.slots[..self.len()]
-    }
-
-    /// The slots of records that are not removed.
-    fn remaining(&self) -> impl Iterator<Item = &Slot> {
-        self.filled().iter().filter(|slot| !slot.is_removed())
+        self.slots.filled()
     }
 
     /// How many records lie before `revision`, including removed ones.
     fn count_before(&self, revision: Revision) -> usize {
-        self.filled().partition_point(|slot| slot.revision() < revision)
+        // Most revisions have one record. A search would miss the cache at each step.
+        let (slots, guess) =
+            (self.filled(), revision.main.saturating_sub(self.first.main).max(0) as usize);
+        match slots.get(guess) {
+            _ if revision <= self.first => 0,
+            Some(slot) if slot.revision() == revision => guess,
+            _ => slots.partition_point(|slot| slot.revision() < revision),
+        }
     }
 
-    /// Marks the record of `revision` as removed. A reader that sees the mark also sees the compaction that
-    /// allowed it.
-    fn remove(&self, revision: Revision) {
-        if let Some(slot) = self.filled().get(self.count_before(revision))
-            && slot.revision() == revision
-            && slot.obsolete_bytes.fetch_or(REMOVED, Ordering::Release) & REMOVED == 0
-        {
-            self.removed.fetch_add(1, Ordering::Relaxed);
-        }
+    /// Marks the record of `revision` as removed, and returns whether it was there. A reader that sees the mark also sees
+    /// the compaction that allowed it.
+    fn remove(&self, revision: Revision) -> bool {
+        let was_there = self.filled().get(self.count_before(revision)).is_some_and(|slot| {
+            slot.revision() == revision
+                && slot.obsolete_bytes.fetch_or(REMOVED, Ordering::Release) & REMOVED == 0
+        });
+        self.removed.fetch_add(was_there.into(), Ordering::Relaxed);
+        was_there
     }
 
     fn is_sparse(&self) -> bool {
-        self.removed.load(Ordering::Relaxed) * REMOVED_DIVISOR >= self.len()
+        self.removed.load(Ordering::Relaxed) * REMOVED_DIVISOR >= self.filled().len()
     }
 
-    /// A chunk with the records that are not removed; `None` if there are none.
+    /// A full chunk with the records that are not removed; `None` if there are none.
     fn without_removed(&self) -> Option<Chunk> {
-        let copy = |slot: &Slot| {
-            Slot::new(slot.record.get().expect(FILLED), slot.obsolete_bytes.load(Ordering::Relaxed))
-        };
-        let slots: Box<[Slot]> = self.remaining().map(copy).collect();
-        // Its size in bytes does not matter, because it has no free slot.
-        let (filled, (bytes, removed)) = (slots.len().into(), Default::default());
-        (!slots.is_empty()).then_some(Chunk { first: self.first, slots, filled, bytes, removed })
-    }
-}
-
-fn size_bytes(record: &Record) -> usize {
-    record.key().len() + record.value().len()
-}
-
-/// Loads a journal that has no readers yet, with the same chunks that [`Journal::insert`] would make. This is
-/// several times as fast, because records need not be published one by one.
-pub struct BulkLoad<'a> {
-    journal: &'a Journal,
-    /// The slots of the next chunk.
-    slots: Vec<Slot>,
-    bytes: usize,
-}
-
-impl BulkLoad<'_> {
-    /// Appends a record. It is in the journal when [`BulkLoad::finish`] returns.
-    pub fn insert(&mut self, record: Record, obsolete_bytes: u64) {
-        self.bytes += size_bytes(&record);
-        self.slots.push(Slot::new(record, obsolete_bytes));
-        if self.slots.len() == CHUNK_RECORDS || self.bytes >= CHUNK_BYTES {
-            self.add_chunk(self.slots.len());
-        }
-    }
-
-    /// Adds the last chunk, with room for later records.
-    pub fn finish(mut self) {
-        self.add_chunk(CHUNK_RECORDS);
-    }
-
-    /// Adds the collected records, if any, as a chunk with room for `records`.
-    fn add_chunk(&mut self, records: usize) {
-        let Some(first) = self.slots.first().map(Slot::revision) else { return };
-        let mut slots = mem::replace(&mut self.slots, Vec::with_capacity(CHUNK_RECORDS));
-        let (filled, bytes) = (slots.len().into(), mem::take(&mut self.bytes).into());
-        slots.resize_with(records, Slot::default);
         let chunk =
-            Chunk { first, slots: slots.into(), filled, bytes, removed: AtomicUsize::new(0) };
-        self.journal.add_chunk(Arc::new(chunk));
+            Chunk::new(self.first, self.filled().len() - self.removed.load(Ordering::Relaxed));
+        for slot in self.filled().iter().filter(|slot| !slot.has(REMOVED)) {
+            chunk.push(slot.record.clone(), slot.obsolete_bytes.load(Ordering::Relaxed));
+        }
+        (!chunk.filled().is_empty()).then_some(chunk)
     }
 }
 
 impl Journal {
-    /// Starts to load records into the journal, which must be empty.
-    pub fn bulk_load(&self) -> BulkLoad<'_> {
-        assert!(self.chunks.is_empty(), "records are loaded into an empty journal");
-        BulkLoad { journal: self, slots: Vec::with_capacity(CHUNK_RECORDS), bytes: 0 }
-    }
-
     /// Appends a record.
     pub fn insert(&self, record: Record, obsolete_bytes: u64) {
+        self.append(record.mod_revision(), record, obsolete_bytes);
+    }
+
+    /// Appends the tombstone for which `put` stands.
+    pub fn insert_end(&self, put: Record, obsolete_bytes: u64) {
+        self.append(put.end().expect(HAS_END), put, obsolete_bytes | ENDS);
+    }
+
+    fn append(&self, revision: Revision, record: Record, obsolete_bytes: u64) {
         if let Some(open) = &*self.open.load() {
             open.push(record, obsolete_bytes);
             if open.is_full() {
@@ -197,13 +169,8 @@ impl Journal {
             }
             return;
         }
-        let chunk = Arc::new(Chunk::new(record.mod_revision()));
+        let chunk = Arc::new(Chunk::new(revision, CHUNK_RECORDS));
         chunk.push(record, obsolete_bytes);
-        self.add_chunk(chunk);
-    }
-
-    /// Appends a chunk. No other chunk may be open.
-    fn add_chunk(&self, chunk: Arc<Chunk>) {
         self.chunks.insert(chunk.first, ArcSwap::new(chunk.clone()));
         self.open.store((!chunk.is_full()).then_some(chunk));
     }
@@ -216,28 +183,34 @@ impl Journal {
         chunks.find_map(|chunk| {
             let chunk = chunk.value().load();
             let before = &chunk.filled()[..chunk.count_before(end)];
-            let slot = before.iter().rfind(|slot| !slot.is_removed())?;
-            Some((slot.revision().main, slot.obsolete_bytes.load(Ordering::Relaxed) & !REMOVED))
+            let slot = before.iter().rfind(|slot| !slot.has(REMOVED))?;
+            Some((
+                slot.revision().main,
+                slot.obsolete_bytes.load(Ordering::Relaxed) & !(REMOVED | ENDS),
+            ))
         })
     }
 
     /// Removes the records of these revisions, oldest first. Each chunk is searched for, and copied, only once.
-    pub fn remove(&self, mut revisions: Vec<Revision>) {
+    /// Returns those that were there, in order.
+    pub fn remove(&self, mut revisions: Vec<Revision>) -> Vec<Revision> {
+        let mut removed = Vec::with_capacity(revisions.len());
         revisions.sort_unstable();
         let mut revisions = revisions.into_iter().peekable();
         while let Some(oldest) = revisions.next() {
             let Some(entry) = self.chunks.upper_bound(Bound::Included(&oldest)) else { continue };
             let chunk = entry.value().load();
             let last = chunk.filled().last().map(Slot::revision);
-            chunk.remove(oldest);
+            removed.extend(chunk.remove(oldest).then_some(oldest));
             while let Some(revision) = revisions.next_if(|revision| Some(*revision) <= last) {
-                chunk.remove(revision);
+                removed.extend(chunk.remove(revision).then_some(revision));
             }
             // The open chunk is checked when it is full.
             if chunk.is_full() {
                 self.free_removed(&chunk);
             }
         }
+        removed
     }
 
     /// Frees the memory of removed records in a full chunk, if there are enough of them.
@@ -254,29 +227,57 @@ impl Journal {
     /// The records in `from..=to`. Those added or removed while the iterator is in use may or may not be
     /// returned.
     pub fn records(&self, from: Revision, to: Revision) -> impl Iterator<Item = Record> {
-        let mut next = self
-            .chunks
-            .upper_bound(Bound::Included(&from))
-            .or_else(|| self.chunks.lower_bound(Bound::Excluded(&from)));
-        let mut chunk = next.as_ref().map(|entry| entry.value().load_full());
-        let mut at = chunk.as_ref().map_or(0, |chunk| chunk.count_before(from));
-        std::iter::from_fn(move || {
-            loop {
-                let slots = chunk.as_ref()?.filled();
-                if at == slots.len() {
-                    next = next.take().and_then(|entry| entry.next());
-                    chunk = next.as_ref().map(|entry| entry.value().load_full());
-                    at = 0;
-                    continue;
-                }
-                at += 1;
-                let slot = &slots[at - 1];
-                if slot.is_removed() {
-                    continue;
-                }
-                return slot.record.get().filter(|record| record.mod_revision() <= to);
-            }
+        self.logged(from, to).map(|logged| match logged {
+            Logged::Record(record) => record,
+            Logged::End(put) => put.own_tombstone().expect(HAS_END),
         })
+    }
+
+    /// As [`Journal::records`].
+    pub fn logged(&self, from: Revision, to: Revision) -> impl Iterator<Item = Logged> {
+        let all = self.chunks_from(from).flat_map(move |chunk| {
+            (chunk.count_before(from)..chunk.filled().len()).filter_map(move |at| {
+                let slot = Some(&chunk.filled()[at]).filter(|slot| !slot.has(REMOVED))?;
+                let record = slot.record.clone();
+                Some(if slot.has(ENDS) { Logged::End(record) } else { Logged::Record(record) })
+            })
+        });
+        all.take_while(move |logged| logged.revision() <= to)
+    }
+
+    /// Visits the puts up to revision `created` that have ended in `from..=to`. Each chunk and each end that it reads takes
+    /// a step. Returns where a later call continues.
+    pub fn visit_ended(
+        &self,
+        mut from: Revision,
+        to: Revision,
+        created: i64,
+        steps: Option<&StepBudget<'_>>,
+        mut visit: impl FnMut(&Record),
+    ) -> Revision {
+        let step = || steps.is_none_or(StepBudget::take);
+        for chunk in self.chunks_from(from).take_while(|chunk| chunk.first <= to && step()) {
+            let start = chunk.count_before(from);
+            let slots = &chunk.filled()[start..];
+            if chunk.oldest_ended.load(Ordering::Relaxed) <= created {
+                for slot in slots.iter().filter(|slot| slot.has(ENDS) && step()) {
+                    if slot.record.mod_revision().main <= created {
+                        visit(&slot.record);
+                    }
+                }
+            }
+            if let Some(last) = slots.last().map(Slot::revision) {
+                from = Revision::new(last.main, last.sub + 1);
+            }
+        }
+        from
+    }
+
+    /// The chunks that may have `from` or later revisions. Each is read after its successor was found, so only the last
+    /// one can still grow.
+    fn chunks_from(&self, from: Revision) -> impl Iterator<Item = Arc<Chunk>> {
+        let first = self.chunks.upper_bound(Bound::Included(&from)).or_else(|| self.chunks.front());
+        std::iter::successors(first, |entry| entry.next()).map(|entry| entry.value().load_full())
     }
 }
 
@@ -317,18 +318,16 @@ mod tests {
             let mut random = SmallRng::seed_from_u64(seed);
             let (journal, mut model) = (Journal::default(), BTreeMap::new());
             let mut newest = Revision::first_of(2);
-            let mut bulk_load = journal.bulk_load();
             for _ in 0..filled {
                 newest = after(newest, &mut random);
-                let obsolete_bytes = random.random_range(0..REMOVED);
-                bulk_load.insert(record(newest, b"v"), obsolete_bytes);
+                let obsolete_bytes = random.random_range(0..ENDS);
+                journal.insert(record(newest, b"v"), obsolete_bytes);
                 model.insert(newest, obsolete_bytes);
             }
-            bulk_load.finish();
             for _ in 0..3000 {
                 if random.random_range(0..5) < 3 {
                     newest = after(newest, &mut random);
-                    let obsolete_bytes = random.random_range(0..REMOVED);
+                    let obsolete_bytes = random.random_range(0..ENDS);
                     journal.insert(record(newest, b"v"), obsolete_bytes);
                     model.insert(newest, obsolete_bytes);
                 } else if !model.is_empty() {
@@ -365,39 +364,6 @@ mod tests {
     }
 
     #[test]
-    fn a_bulk_load_makes_the_same_chunks_as_single_inserts() {
-        /// The first revision of each chunk, how many records it has, and whether it is open.
-        fn chunks(journal: &Journal) -> Vec<(Revision, usize, bool)> {
-            let open = journal.open.load().as_ref().map(|chunk| chunk.first);
-            let chunks = journal.chunks.iter().map(|entry| entry.value().load_full());
-            chunks.map(|it| (it.first, it.len(), open == Some(it.first))).collect()
-        }
-        let (small, large) = (vec![0; 10], vec![0; CHUNK_BYTES / 3]);
-        for (records, large_one_in) in
-            [(0, 1), (1, 1), (2, 1), (3, 1), (4, 1), (255, 999), (256, 999), (257, 999), (900, 50)]
-        {
-            let (filled, inserted) = (Journal::default(), Journal::default());
-            let mut bulk_load = filled.bulk_load();
-            let record_at = |main| {
-                let value = if main % large_one_in == 0 { &large } else { &small };
-                record(Revision::first_of(main), value)
-            };
-            for main in 1..=records {
-                bulk_load.insert(record_at(main), main as u64);
-                inserted.insert(record_at(main), main as u64);
-            }
-            bulk_load.finish();
-            assert_eq!(chunks(&filled), chunks(&inserted), "{records} records");
-            for main in records + 1..=records + 300 {
-                filled.insert(record_at(main), main as u64);
-                inserted.insert(record_at(main), main as u64);
-            }
-            assert_eq!(chunks(&filled), chunks(&inserted), "300 behind {records} records");
-            assert_eq!(mains(&filled, 0, 2000), (1..=records + 300).collect::<Vec<_>>());
-        }
-    }
-
-    #[test]
     fn the_memory_of_removed_records_is_freed() {
         let journal = Journal::default();
         let value = vec![0; 100_000];
@@ -405,7 +371,8 @@ mod tests {
             journal.insert(record(Revision::first_of(main), &value), 0);
         }
         journal.remove((1..=97).map(Revision::first_of).collect());
-        let kept: usize = journal.chunks.iter().map(|chunk| chunk.value().load().len()).sum();
+        let kept: usize =
+            journal.chunks.iter().map(|chunk| chunk.value().load().filled().len()).sum();
         assert!(kept < 20, "{kept} records are kept for 3");
         assert_eq!(mains(&journal, 0, 200), [98, 99, 100]);
     }

@@ -1,6 +1,6 @@
 //! Lets a scan jump over deleted keys, so that it costs by the keys that exist.
 //!
-//! The index keeps deleted keys until a compaction, and each use of a lock leaves one. The counted keys have only
+//! The index keeps deleted keys until a compaction, and each use of etcd's lock recipe leaves one. The counted keys have only
 //! existing ones, but a reader's may be of another revision than its own. The journal has all keys in which they differ.
 
 use std::sync::atomic::{Ordering, fence};

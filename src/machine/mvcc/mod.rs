@@ -2,7 +2,7 @@
 //!
 //! One thread writes: it inserts the records of an entry, then publishes the entry's revision. Any number of
 //! threads read at a published revision. They take no lock, and neither side waits for the other. Records are
-//! immutable.
+//! immutable. Most places of sessions leave the index when they end: see [`ended`].
 //!
 //! The number of keys in a range is computed without a scan: the writer also publishes a [`CountedKeys`]
 //! with the existing keys, which makes its next change copy a path of that tree. So it does that for the first change
@@ -18,6 +18,7 @@ mod chain;
 mod compaction;
 mod counted_keys;
 mod current_keys;
+mod ended;
 mod hash;
 mod index;
 mod journal;
@@ -26,6 +27,7 @@ mod pages;
 mod prefixed_keys;
 mod range;
 mod shared_key;
+mod slots;
 mod space;
 mod steps;
 mod view;
@@ -47,6 +49,9 @@ pub use view::{Changes, Store, View};
 pub(super) use compaction::Scrubber;
 pub(crate) use compaction::Turnover;
 pub(super) use current_keys::CurrentKeys;
+#[cfg(test)]
+pub(super) use ended::MAX_LIFETIME;
+pub(super) use ended::MAX_PER_REVISION as MAX_ENDED_PER_REVISION;
 pub(super) use hash::Hasher;
 pub(super) use range::Snapshot;
 pub(super) use shared_key::SharedKey;
@@ -57,8 +62,9 @@ pub(super) use writer::Writer;
 
 use chain::Chain;
 use counted_keys::CountedKeys;
+use ended::Ended;
 use index::Index;
-use journal::Journal;
+use journal::{Journal, Logged};
 use steps::StepBudget;
 
 /// The value of [`History::compacted`] before the first compaction.
@@ -76,6 +82,7 @@ const RECORDS_PER_PUBLISHED_KEYS: usize = 64;
 pub(super) struct History {
     index: Index,
     journal: Journal,
+    ended: Ended,
     published_keys: ArcSwap<PublishedKeys>,
     /// The newest revision that created or deleted a key.
     keys_changed_at: AtomicI64,
@@ -97,6 +104,7 @@ impl History {
         History {
             index: Index::default(),
             journal: Journal::default(),
+            ended: Ended::default(),
             published_keys: ArcSwap::from_pointee(PublishedKeys {
                 since: revision,
                 keys: CountedKeys::default(),
@@ -112,8 +120,29 @@ impl History {
     /// of its key, if the caller has it; returns that history. Readers see the record once its revision is
     /// published.
     fn insert(&self, record: Record, obsolete_bytes: u64, chain: Option<&Chain>) -> Chain {
+        if let Some(chain) = chain.filter(|it| self.end_place(it, &record, obsolete_bytes)) {
+            self.index.unlink(record.key());
+            return chain.clone();
+        }
         self.journal.insert(record.clone(), obsolete_bytes);
         self.index.insert(record, chain)
+    }
+
+    /// Appends `record` if it ends a place that leaves the index, and returns whether it does.
+    fn end_place(&self, chain: &Chain, record: &Record, obsolete_bytes: u64) -> bool {
+        let Some(put) = ended::end_place(chain, record) else { return false };
+        self.journal.insert_end(put, obsolete_bytes);
+        self.ended.note(record);
+        true
+    }
+
+    /// The pair that `record` has replaced or deleted.
+    fn previous_pair(&self, record: &Record) -> Option<Record> {
+        let at = record.mod_revision();
+        match record.former_role().and_then(|_| self.journal.logged(at, at).next()) {
+            Some(Logged::End(put)) => Some(put),
+            _ => self.index.previous(record).filter(|previous| !previous.is_tombstone()),
+        }
     }
 
     /// The newest revision that readers may use.
@@ -166,16 +195,9 @@ impl History {
             if steps.is_some_and(|steps| !steps.take()) {
                 return None;
             }
-            if !range.contains(record.key()) {
-                continue;
+            if range.contains(record.key()) {
+                count -= i64::from(record.version() == 1) - i64::from(record.is_tombstone());
             }
-            let previous = self.index.previous(&record);
-            if previous.as_ref().is_some_and(|previous| previous.mod_revision().main > revision) {
-                // An earlier record of the same key was counted.
-                continue;
-            }
-            let existed = previous.is_some_and(|previous| !previous.is_tombstone());
-            count += i64::from(existed) - i64::from(newest.keys.contains(record.key()));
         }
         Some(count)
     }
@@ -225,6 +247,13 @@ impl History {
 
     /// The tombstone that has ended the life of `record`'s key.
     pub fn tombstone_of(&self, record: &Record) -> Option<Record> {
+        // The caller's record may be from the history that a snapshot has replaced.
+        let own = self.records(record.mod_revision(), record.mod_revision()).next();
+        if let Some(tombstone) =
+            own.and_then(|it| it.own_tombstone()).or_else(|| record.own_tombstone())
+        {
+            return Some(tombstone);
+        }
         let mut newest = self.index.newest(record.key(), Revision::last_of(self.published()))?;
         loop {
             let pair =
@@ -242,12 +271,19 @@ impl History {
     /// revision.
     pub fn survives(&self, record: &Record, compacted: i64) -> bool {
         let main = record.mod_revision().main;
-        main > compacted
-            || (main == compacted || !record.is_tombstone())
-                && self
-                    .index
-                    .newest(record.key(), Revision::last_of(compacted))
-                    .is_none_or(|newest| newest.mod_revision() == record.mod_revision())
+        if main > compacted || main < compacted && record.is_tombstone() {
+            return main > compacted;
+        }
+        match self.index.newest(record.key(), Revision::last_of(compacted)) {
+            Some(newest) => newest.mod_revision() == record.mod_revision(),
+            // It has left the index: as a place that has ended, or as garbage.
+            None => {
+                record.is_tombstone()
+                    || record.end().is_some_and(|end| {
+                        end.main > compacted || crate::mutant::is("ended-place-survives")
+                    })
+            }
+        }
     }
 
     /// Prevents the physical removal of records until the pin is dropped.

@@ -8,6 +8,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
+use super::ended::EndedScan;
 use super::living::LivingKeys;
 use super::{CountedKeys, History, StepBudget};
 use crate::machine::{Range, RangeReply, Record, Rejection, SortOrder, SortTarget};
@@ -63,12 +64,35 @@ impl<'a> Snapshot<'a> {
 
     /// The pair of `key`.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
-        let newest = self.history.index.newest(key, Revision::last_of(self.revision))?;
-        (!newest.is_tombstone()).then_some(newest)
+        if let Some(newest) = self.history.index.newest(key, Revision::last_of(self.revision)) {
+            return (!newest.is_tombstone()).then_some(newest);
+        }
+        let (range, mut found) = (KeyRange::One(Bytes::copy_from_slice(key)), None);
+        EndedScan::new(self.history, &range, self.revision, self.steps)
+            .visit_through(None, &mut |pair| found.replace(pair.clone()).is_none());
+        found
     }
 
     /// Calls `visit` with each pair in `range`, in key order, until it returns false.
     pub fn scan(&self, range: &KeyRange, mut visit: impl FnMut(&Record) -> bool) {
+        let mut ended = EndedScan::new(self.history, range, self.revision, self.steps);
+        let mut wants_more = true;
+        self.scan_index(range, |pair| {
+            wants_more = ended.visit_through(Some(pair), &mut visit);
+            wants_more
+        });
+        if wants_more {
+            ended.visit_through(None, &mut visit);
+        }
+    }
+
+    /// How many revisions `query` searches for places that have ended, if this is the current state.
+    pub fn searched_revisions(&self, query: &Range) -> usize {
+        let revision = if query.revision > 0 { query.revision } else { i64::MAX };
+        self.history.ended.searched_revisions(&query.range, revision)
+    }
+
+    fn scan_index(&self, range: &KeyRange, mut visit: impl FnMut(&Record) -> bool) {
         let (mut rest, mut living, mut deleted) = (Cow::Borrowed(range), None, 0_usize);
         loop {
             let (mut in_a_row, mut next) = (0, None);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::chain::Chain;
 
-/// Takes one word, and no allocation of its own. It keeps no record that a compaction removes.
+/// Takes one word, and no allocation of its own. After a compaction, it keeps at most the small put of an ended place.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedKey(pub(super) Chain);
 

@@ -13,7 +13,6 @@
 //! ```
 
 use super::chain::{Chain, ChainTable};
-use super::journal::BulkLoad;
 use super::{CountedKeys, CurrentKeys, History};
 use crate::machine::{Record, Rejection};
 use crate::types::Revision;
@@ -98,12 +97,13 @@ const PREFETCHED_RECORDS: usize = 64;
 pub struct HistoryLoader<'a> {
     history: &'a History,
     space: &'a mut Space,
-    journal: BulkLoad<'a>,
     histories: ChainTable,
     /// The same histories, to be sorted by key.
     keys: Vec<Chain>,
     /// Records to be added next, each with the hash of its key in `histories`.
     pending: Vec<(u64, Record)>,
+    /// The tombstones of the newest revision whose keys have left `histories`. That revision may create them again.
+    ended: Vec<Record>,
     /// The bytes freed by the store's last compaction; set once all records up to its revision were added.
     compacted_bytes: Option<u64>,
 }
@@ -129,9 +129,19 @@ impl HistoryLoader<'_> {
             self.record_compacted_bytes();
         }
         let history = self.histories.get_hashed(hash, record.key());
-        let previous = history.and_then(Chain::newest);
+        self.ended.retain(|it| it.mod_revision().main == record.mod_revision().main);
+        let ended = || self.ended.iter().find(|it| it.key() == record.key()).cloned();
+        let previous = history.and_then(Chain::newest).or_else(ended);
         let obsolete_bytes = self.space.add(&record, previous.as_ref());
         match history {
+            Some(chain) if self.history.end_place(chain, &record, obsolete_bytes) => {
+                self.histories.remove(record.key());
+                self.ended.push(record);
+                if self.keys.len() > 2 * self.histories.len() {
+                    self.forget_ended();
+                }
+                return;
+            }
             Some(chain) => chain.push(record.clone()),
             None => {
                 let chain = Chain::with_first(&record);
@@ -139,14 +149,14 @@ impl HistoryLoader<'_> {
                 self.keys.push(chain);
             }
         }
-        self.journal.insert(record, obsolete_bytes);
+        self.history.journal.insert(record, obsolete_bytes);
     }
 
     /// Returns the current keys, and the current pairs that are `wanted`, in key order.
     pub fn finish(mut self, wanted: impl Fn(&Record) -> bool) -> (CurrentKeys, Vec<Record>) {
         self.add_pending();
         self.record_compacted_bytes();
-        self.journal.finish();
+        self.forget_ended();
         self.space.compact(self.compacted_bytes.unwrap_or(0));
         let keys = sorted(self.keys);
         let index = &self.history.index;
@@ -156,6 +166,12 @@ impl HistoryLoader<'_> {
             scope.spawn(|| keys.iter().rev().for_each(|chain| index.insert_history(chain.clone())));
             current_keys(self.histories, &keys, wanted)
         })
+    }
+
+    fn forget_ended(&mut self) {
+        if self.keys.len() > self.histories.len() {
+            self.keys.retain(|chain| chain.newest().is_some_and(|record| record.end().is_none()));
+        }
     }
 
     fn record_compacted_bytes(&mut self) {
@@ -212,14 +228,13 @@ impl History {
     /// Starts to load the records of a store.
     pub fn loader<'a>(&'a self, space: &'a mut Space) -> HistoryLoader<'a> {
         let (histories, keys, pending) = Default::default();
-        let journal = self.journal.bulk_load();
         HistoryLoader {
             history: self,
             space,
-            journal,
             histories,
             keys,
             pending,
+            ended: Vec::new(),
             compacted_bytes: None,
         }
     }

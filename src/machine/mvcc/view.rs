@@ -164,8 +164,9 @@ impl View {
             {
                 let changes = usize::try_from(self.revision() - query.revision).unwrap_or(0);
                 self.history.max_keys(&query.range).min(count(&query.range) + 2 * changes)
+                    + self.state().searched_revisions(query)
             }
-            TxnOp::Range(query) => count(&query.range),
+            TxnOp::Range(query) => count(&query.range) + self.state().searched_revisions(query),
             TxnOp::DeleteRange(delete) => count(&delete.range),
             TxnOp::Put(_) => 1,
             TxnOp::Txn(nested) => self.keys_visited_by(nested),
@@ -271,6 +272,12 @@ impl View {
             let last = Revision::last_of(until);
             if let Some(mut records) = self.history.index.records_between(range, from, last, steps)
             {
+                // After the search, during which places may have left the index.
+                if self.history.ended.searched_revisions(range, from.main - 1) > 0
+                    && !mutant::is("watch-misses-ended-place")
+                {
+                    return None;
+                }
                 records.sort_unstable_by_key(|record| record.mod_revision());
                 let events = records.into_iter().filter_map(|record| self.event(record, oldest));
                 let next = Revision::first_of(until.saturating_add(1));
@@ -287,8 +294,7 @@ impl View {
     /// The event that watchers receive for `record`, if `oldest` is the compacted revision.
     fn event(&self, record: Record, oldest: i64) -> Option<Event> {
         let prev = if record.mod_revision().main > oldest {
-            let previous =
-                self.history.index.previous(&record).filter(|previous| !previous.is_tombstone());
+            let previous = self.history.previous_pair(&record);
             let wrong = previous.as_ref().filter(|_| mutant::is("prev-pair-too-old"));
             wrong.map_or(previous.clone(), |previous| self.history.index.previous(previous))
         } else if self.history.survives(&record, oldest) {

@@ -5,6 +5,7 @@ mod applied;
 mod auth;
 mod claims;
 mod concurrency;
+mod ended;
 mod fuzz;
 mod history;
 mod locks;

@@ -23,7 +23,7 @@ fn some_range(random: &mut Random) -> KeyRange {
     }
 }
 
-fn some_query(random: &mut Random, revision: i64) -> Range {
+pub fn some_query(random: &mut Random, revision: i64) -> Range {
     let newest = revision as u64 + 1;
     let mut filter = || if random.one_in(6) { random.below(newest) as i64 } else { 0 };
     let mut query = Range {
@@ -67,7 +67,7 @@ fn some_entry(random: &mut Random, deletes_of_ten: u64) -> Command {
     }
 }
 
-fn apply_to(pairs: &mut Pairs, outcome: &Outcome) {
+pub fn apply_to(pairs: &mut Pairs, outcome: &Outcome) {
     for event in &outcome.events {
         if event.record.is_tombstone() {
             pairs.remove(event.record.key());
@@ -390,7 +390,7 @@ fn the_cost_of_a_transaction_is_measured_only_if_it_may_be_high() {
 }
 
 /// Reads all changes from `from` on, with this limit for each read.
-fn all_changes(view: &View, from: i64, range: &KeyRange, limit: usize) -> Vec<Event> {
+pub fn all_changes(view: &View, from: i64, range: &KeyRange, limit: usize) -> Vec<Event> {
     let (mut events, mut next) = (Vec::new(), from);
     while next <= view.revision() {
         let changes = view.changes(Revision::first_of(next), range, limit).unwrap();

@@ -43,7 +43,7 @@ pub fn relax(lease: i64, id: u64, name: &str, (weight, limit): (u32, u32)) -> Co
 }
 
 /// A member with the sessions 1 to 3.
-fn with_sessions() -> Member {
+pub fn with_sessions() -> Member {
     let mut member = Member::new();
     member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
     (1..=3).for_each(|lease| _ = member.ok(open(lease)));
