@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-pub use permit::Permit;
+pub use permit::{MAX_OVERDRAFTS, Permit};
 pub use task::{Purpose, current, end_step, inherit, is_starved, on_thread, set_purpose, set_user};
 
 use self::permit::Supply;

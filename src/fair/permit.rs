@@ -15,7 +15,7 @@ use super::queue::{FairQueue, Item, Payers};
 use super::{Flow, Resource, Scheduler, WRITE_NANOS};
 
 /// How many units a connection may have beyond a supply, to keep or release its locks.
-const MAX_OVERDRAFTS: u64 = 16;
+pub const MAX_OVERDRAFTS: u64 = 16;
 /// How many all connections may have together.
 const MAX_ALL_OVERDRAFTS: u64 = 128;
 /// Supplies stay small for this long after the member was stopped, because all work in them then takes much longer.

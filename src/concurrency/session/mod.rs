@@ -20,7 +20,8 @@ mod unsent;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::channel::oneshot;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use tokio::sync::mpsc;
@@ -113,17 +114,10 @@ enum End {
 /// The outcome of something that the stream has proposed.
 enum Done {
     Order(u64, Result<Applied, Failure>),
-    /// See [`Node::propose_series`].
-    Series(Vec<u64>, Result<Option<Vec<Result<Applied, Failure>>>, Failure>),
-    Renewal {
-        ping: u64,
-        ttl_seconds: Result<Option<i64>, Failure>,
-    },
+    Series(Vec<u64>, Result<Vec<Result<Applied, Failure>>, Failure>),
+    Renewal { ping: u64, ttl_seconds: Result<Option<i64>, Failure> },
     Login(Result<Applied, Failure>),
-    Delivery {
-        id: u64,
-        recorded: Result<Applied, Failure>,
-    },
+    Delivery { id: u64, recorded: Result<Applied, Failure> },
 }
 
 struct SessionStream<'a> {
@@ -133,6 +127,8 @@ struct SessionStream<'a> {
     orders: Orders,
     reports: Reports,
     in_flight: FuturesUnordered<BoxFuture<'a, Done>>,
+    /// Ends when the latest Enter is in the log, or refused.
+    last_enter: Option<oneshot::Receiver<()>>,
     /// Requests whose state is to be read.
     changed: BTreeSet<u64>,
     /// Attached or Renewed, with the requests that have to be read before it is sent.
@@ -175,6 +171,7 @@ impl<'a> SessionStream<'a> {
             orders: Orders::default(),
             reports,
             in_flight: FuturesUnordered::new(),
+            last_enter: None,
             // Read again after Attached, for the requests to release.
             changed: ids.clone(),
             confirmation: Some((ToClient::Attached { lease, epoch, ttl_seconds, granted }, ids)),
@@ -241,7 +238,7 @@ impl<'a> SessionStream<'a> {
         // Acknowledgements that no longer matter must not hold up other writes.
         self.in_flight.clear();
         if end == Some(End::Closed) {
-            Box::pin(propose(self.session, SessionAction::Close)).await?;
+            Box::pin(propose(self.session, SessionAction::Close, None)).await?;
             self.unsent.push(ToClient::Closed);
         }
         let flush = async {
@@ -299,7 +296,7 @@ impl<'a> SessionStream<'a> {
             self.session.renewer()?;
             // The stream may be older than the cluster version that remembers logins.
             if let Some(action) = self.session.new_login() {
-                self.in_flight.push(propose(self.session, action).map(Done::Login).boxed());
+                self.in_flight.push(propose(self.session, action, None).map(Done::Login).boxed());
             }
             self.is_renewing = true;
             let renewal = self.node.lease_renew(self.session.lease);
@@ -340,27 +337,42 @@ impl<'a> SessionStream<'a> {
             names[kind] += count;
             bytes += self.orders.get(order).size_bytes();
         }
-        ready.into_iter().try_for_each(|orders| self.propose_series(orders))?;
+        let [releases, enters] = &ready;
+        let (urgent, others) = releases.split_at(releases.len().min(fair::MAX_OVERDRAFTS as usize));
+        [urgent, others, enters].into_iter().try_for_each(|orders| self.propose_series(orders))?;
         Ok(has_started)
     }
 
-    fn propose_series(&mut self, orders: Vec<u64>) -> Result<(), Failure> {
-        let [first, _, ..] = orders[..] else {
-            orders.into_iter().for_each(|only| self.propose_alone(only));
+    fn propose_series(&mut self, orders: &[u64]) -> Result<(), Failure> {
+        let several = orders.iter().filter(|_| orders.len() > 1);
+        let commands =
+            Vec::from_iter(several.map(|order| self.session.command(self.action(*order))));
+        if commands.is_empty() || !self.node.accepts_series(&commands) {
+            orders.iter().for_each(|order| self.propose_alone(*order));
             return Ok(());
-        };
-        let principal = self.session.caller_for(&self.action(first))?.principal().cloned();
-        let commands = orders.iter().map(|order| self.session.command(self.action(*order)));
-        let applied =
-            self.node.propose_series(self.session.client.term, principal, commands.collect());
-        self.in_flight.push(applied.map(|applied| Done::Series(orders, applied)).boxed());
+        }
+        let principal = self.session.caller_for(&self.action(orders[0]))?.principal().cloned();
+        let (node, term, turn, orders) =
+            (self.node, self.session.client.term, self.turn(orders[0]), orders.to_vec());
+        self.in_flight.push(Box::pin(async move {
+            Done::Series(orders, node.propose_series(term, principal, commands, turn.await).await)
+        }));
         Ok(())
     }
 
     /// Unlike a series, this can wait for space or be repeated.
     fn propose_alone(&mut self, order: u64) {
-        let applied = propose(self.session, self.action(order));
-        self.in_flight.push(applied.map(move |applied| Done::Order(order, applied)).boxed());
+        let (session, action, turn) = (self.session, self.action(order), self.turn(order));
+        self.in_flight.push(Box::pin(async move {
+            Done::Order(order, propose(session, action, turn.await).await)
+        }));
+    }
+
+    /// An Enter waits until the earlier ones are in the log, or a smaller proposal could overtake a larger one.
+    fn turn(&mut self, order: u64) -> impl Future<Output = Option<oneshot::Sender<()>>> + use<> {
+        let (turn, ended) =
+            matches!(self.orders.get(order), Order::Enter(_)).then(oneshot::channel).unzip();
+        OptionFuture::from(ended.and_then(|it| self.last_enter.replace(it))).map(|_| turn)
     }
 
     fn on_done(&mut self, done: Done) -> Result<(), Failure> {
@@ -371,7 +383,10 @@ impl<'a> SessionStream<'a> {
                 self.on_answer(order, applied)?;
             }
             Done::Series(orders, applied) => {
-                let mut results = applied?.into_iter().flatten();
+                let mut results = match applied {
+                    Err(Failure::TooManyRequests) => Vec::new().into_iter(),
+                    applied => applied?.into_iter(),
+                };
                 for order in orders {
                     match results.next() {
                         // It was not proposed, or rights or alarms have changed since.
@@ -508,11 +523,19 @@ impl<'a> SessionStream<'a> {
     }
 }
 
-async fn propose(session: Attachment<'_>, action: SessionAction) -> Result<Applied, Failure> {
+async fn propose(
+    session: Attachment<'_>,
+    action: SessionAction,
+    mut turn: Option<oneshot::Sender<()>>,
+) -> Result<Applied, Failure> {
     loop {
         let (principal, command) =
             (session.caller_for(&action)?.principal().cloned(), session.command(action.clone()));
-        match session.node.propose_in_term(session.client.term, principal, command).await {
+        match session
+            .node
+            .propose_in_term(session.client.term, principal, command, turn.take())
+            .await
+        {
             // Users or roles have changed meanwhile.
             Err(Failure::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {}
             // A client forgets a request once it has sent Leave, so that must not be refused while its places exist.

@@ -19,6 +19,9 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(20);
 /// The retry interval for unsent calls. A new leader or stream triggers a retry immediately.
 const RESEND_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The next proposal waits until this is dropped.
+type Turn = Option<futures::channel::oneshot::Sender<()>>;
+
 /// A call that waits for its outcome. Dropping it closes the call, but its command may still be applied.
 pub(in crate::node) struct OpenCall<'a> {
     node: &'a Node,
@@ -77,45 +80,51 @@ impl Node {
     }
 
     /// As [`Node::propose_untimed`] on the leader of `term`, but the command never enters the log in a later term. So
-    /// the state of the next leader shows its outcome. It waits for room in the log as long as that takes.
+    /// the state of the next leader shows its outcome. It waits for room in the log as long as that takes, and then drops `turn`.
     pub(crate) async fn propose_in_term(
         &self,
         term: u64,
         principal: Option<Principal>,
         command: Command,
+        turn: Turn,
     ) -> Result<Applied, Failure> {
         self.check_disk_space(&command).and(self.check_version(&command))?;
         self.check_space(&command).await?;
         let permit = self.admit(principal.as_ref(), from_ref(&command), true).await?;
         let (id, payload) = self.encode(principal, command, self.time_in(term)?)?;
-        let answer = self.append_in_term(term, id, payload, permit)?.answer().await?;
+        let mut call = self.append_in_term(term, id, payload, permit)?;
+        drop(turn);
+        let answer = call.answer().await?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
-    /// As [`Node::propose_in_term`], for small commands of one session. Returns the result of each. With `None`, nothing
-    /// was proposed, and each has to be proposed alone.
+    /// Whether `commands` may be proposed as a series. If not, each has to be proposed alone.
+    pub(crate) fn accepts_series(&self, commands: &[Command]) -> bool {
+        let passes = |it| self.has_space(it) && self.check_disk_space(it).is_ok();
+        self.supports(SERIES_SINCE) && commands.iter().all(passes)
+    }
+
+    /// As [`Node::propose_in_term`], for commands of one session that are accepted as a series. Returns the result of each.
     pub(crate) async fn propose_series(
         &self,
         term: u64,
         principal: Option<Principal>,
         commands: Vec<Command>,
-    ) -> Result<Option<Vec<Result<Applied, Failure>>>, Failure> {
-        let passes = |it| self.has_space(it) && self.check_disk_space(it).is_ok();
-        if !self.supports(SERIES_SINCE) || !commands.iter().all(passes) {
-            return Ok(None);
-        }
+        turn: Turn,
+    ) -> Result<Vec<Result<Applied, Failure>>, Failure> {
         let permit = self.admit(principal.as_ref(), &commands, true).await?;
         let origin = Origin { member: self.identity.member_id, call: self.proposals.next_call() };
         let payload = CommandEntry::series(self.time_in(term)?, origin, principal, &commands);
-        drop(commands);
-        let Some(Ok(mut call)) =
-            payload.map(|it| self.append_in_term(term, origin.call, it, permit))
-        else {
-            return Ok(None);
-        };
+        let mut call = self.append_in_term(
+            term,
+            origin.call,
+            payload.ok_or(Failure::RequestTooLarge)?,
+            permit,
+        )?;
+        drop((commands, turn));
         let Answer { revision, reply, further } = call.answer().await?;
         let all = std::iter::once((revision, reply)).chain(further);
-        Ok(Some(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect()))
+        Ok(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect())
     }
 
     /// The cluster time, if this member leads `term`.

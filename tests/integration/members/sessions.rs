@@ -667,3 +667,20 @@ async fn an_earlier_cluster_version_has_no_sessions() {
     let refused = Stream::begin(&members[0], "", Request::Open(Open::default()), 0).await;
     assert_eq!(code_and_reason(refused), (Code::Unimplemented, Reason::ClusterVersion));
 }
+
+#[tokio::test]
+async fn the_requests_of_a_session_queue_in_their_order_whatever_their_sizes() {
+    let members = cluster(1, &[]).await;
+    let mut stream = Stream::open(&members[0]).await;
+    for id in 1..=1_500 {
+        let mut request = enter(id, &[("n", READ)]);
+        request.wants[0].value = vec![0; if id % 67 == 0 { 200_000 } else { 0 }].into();
+        stream.send(Request::Enter(request));
+    }
+    let mut tokens = std::collections::BTreeMap::new();
+    while tokens.len() < 1_500 {
+        let Response::Granted(granted) = stream.next().await else { panic!("all readers hold") };
+        tokens.insert(granted.id, granted.token);
+    }
+    assert!(tokens.values().is_sorted());
+}
