@@ -15,9 +15,11 @@ use crate::node::{Node, until_true};
 use crate::raft::applier::{Applier, ScrubProgress};
 
 /// The number of compacted records in the smallest batches. The applier does nothing else during a batch.
-const SCRUB_BATCH: usize = 200;
+const SCRUB_BATCH: usize = 256;
 /// The least and the most that a batch counts for its pause. Its time may include that behind other writes.
 const SCRUB_STEPS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
+/// After records of this size, the removal waits for the state writer. Each wait ends the merging of its batches.
+const SCRUB_UNSTORED_BYTES: u64 = 2 << 20;
 /// The removal must scan this share of what is written meanwhile, so that it catches up with the writes.
 const SCRUB_PERCENT_OF_WRITES: u64 = 125;
 /// For each such amount that it is behind, the batches get larger and the pauses shorter, up to a factor of
@@ -64,16 +66,19 @@ impl Node {
                 () = until_true(&mut stopping) => return,
             }
             let _removing = self.meters().removing_history.enter();
-            let (mut arrears, mut speed_up) = (Arrears::default(), 1);
+            let (mut arrears, mut speed_up, mut stored_bytes) = (Arrears::default(), 1, 0);
             loop {
-                let batch = SCRUB_BATCH * speed_up as usize;
+                let (batch, clock) = (SCRUB_BATCH * speed_up as usize, self.clock.clone());
                 let step = self.raft.with_state_machine(move |applier: &mut Applier| {
                     Box::pin(async move {
-                        applier.scrub(batch).await.map(|step| (step, applier.turnover()))
+                        let started_at = clock.monotonic();
+                        let step = applier.scrub(batch).await;
+                        let took = clock.monotonic().saturating_sub(started_at);
+                        step.map(|step| (step, applier.turnover(), took))
                     })
                 });
-                let (step, turnover) = match step.await {
-                    Ok(Ok((ScrubProgress::All, _))) => break,
+                let (step, turnover, took) = match step.await {
+                    Ok(Ok((ScrubProgress::All, ..))) => break,
                     Ok(Ok(step)) => step,
                     // The member stops. Its faults contain the reason.
                     Ok(Err(_)) | Err(_) => return,
@@ -86,14 +91,18 @@ impl Node {
                 if self.is_short_of_room() {
                     speed_up = SCRUB_MAX_SPEED_UP;
                 }
-                let started_at = self.clock.monotonic();
-                if self.writer.inspect(|_| ()).await.is_err() {
-                    return;
+                if turnover.scanned_bytes.abs_diff(stored_bytes) >= SCRUB_UNSTORED_BYTES {
+                    stored_bytes = turnover.scanned_bytes;
+                    if self.writer.inspect(|_| ()).await.is_err() {
+                        return;
+                    }
                 }
-                // The applier has taken about as long as the state writer.
-                let took = 2 * self.clock.monotonic().saturating_sub(started_at);
-                let took = took.clamp(SCRUB_STEPS.0, SCRUB_STEPS.1) / speed_up;
+                // The state writer takes about as long as the applier.
+                let took = (2 * took).clamp(SCRUB_STEPS.0, SCRUB_STEPS.1) / speed_up;
                 self.scheduler().give_way(took, self.store.revision()).await;
+            }
+            if self.writer.inspect(|_| ()).await.is_err() {
+                return;
             }
             request_memory_return();
         }
