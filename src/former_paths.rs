@@ -120,3 +120,15 @@ pub mod concurrency {
         }
     }
 }
+
+impl crate::machine::Machine {
+    /// Does nothing. Earlier releases offered it as a hint for speed.
+    #[doc(hidden)]
+    pub fn prefetch<'e>(&self, _entries: impl Iterator<Item = &'e crate::machine::CommandEntry>) {}
+}
+
+impl crate::machine::Record {
+    /// Does nothing either.
+    #[doc(hidden)]
+    pub fn prefetch(&self) {}
+}

@@ -27,9 +27,6 @@ use crate::mutant;
 use crate::storage::Batch;
 use crate::types::{LeaseId, MemberId, Timestamp};
 
-/// The keys of leases that end are prefetched in groups of this size.
-const PREFETCHED_KEYS: usize = 32;
-
 impl Machine {
     /// Applies the entry at `position`. Entries must be applied in the order of the log, each once. The
     /// changes to store are added to `batch`, after those of earlier entries. When this returns, readers
@@ -169,7 +166,6 @@ impl<'m> Edit<'m> {
                 Ok(Reply::LeaseRevoked)
             }
             Command::LeaseRenew { ids } => {
-                self.leases.terms().prefetch(ids.iter());
                 Ok(Reply::LeaseRenewed(ids.iter().map(|id| self.renew(*id)).collect()))
             }
             // The term needs no check: cluster time is replicated, so a deadline that has passed has passed
@@ -353,13 +349,9 @@ impl<'m> Edit<'m> {
         }
         // A key has one lease, so there are no duplicates.
         keys.sort_unstable();
-        for keys in keys.chunks(PREFETCHED_KEYS) {
-            self.writer.prefetch(keys.iter().map(|key| &key[..]));
-            self.places.by_key.prefetch(keys.iter());
-            for key in keys {
-                let record = self.writer.get(key).expect("an attached key exists");
-                self.delete(record);
-            }
+        for key in &keys {
+            let record = self.writer.get(key).expect("an attached key exists");
+            self.delete(record);
         }
         ended
     }

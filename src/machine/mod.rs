@@ -21,7 +21,6 @@
 
 mod command;
 mod outcome;
-mod prefetch;
 mod properties;
 mod record;
 

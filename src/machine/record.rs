@@ -15,7 +15,6 @@ use arc_swap::ArcSwapAny;
 use bytes::Bytes;
 use triomphe::{Arc, HeaderWithLength, ThinArc, UniqueArc};
 
-use super::prefetch::prefetch;
 use crate::types::{LeaseId, Revision};
 
 /// One version of one key: the result of a put, or the tombstone of a delete (version 0, no value). A clone
@@ -218,11 +217,6 @@ impl Record {
         self.version() == 0
     }
 
-    /// Prefetches the revisions, version and lease.
-    pub fn prefetch(&self) {
-        prefetch(self.0.ptr());
-    }
-
     fn head(&self) -> &Header {
         &self.0.header.header
     }
@@ -318,13 +312,6 @@ impl RecordCell {
 
     pub fn take(&self) -> Option<Record> {
         self.0.swap(None).map(Record)
-    }
-
-    /// [`Record::prefetch`] for the stored record, if any.
-    pub fn prefetch(&self) {
-        if let Some(record) = &*self.0.load() {
-            prefetch(record.ptr());
-        }
     }
 
     /// The revision of the stored record, if any.

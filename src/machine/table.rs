@@ -11,8 +11,6 @@ use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 use triomphe::Arc;
 
-use super::prefetch::prefetch;
-
 /// A shard is added for each this many rows. Fewer shards would be larger to copy, and more would crowd the CPU cache.
 const ROWS_PER_SHARD: usize = 256;
 const MAX_SHARDS: usize = 4_096;
@@ -81,14 +79,6 @@ impl<K: Hash + Ord, V> Table<K, V> {
         K: Borrow<Q>,
     {
         self.row(key).map(|row| &row.1)
-    }
-
-    /// Prefetches the rows of `keys`, so that their cache misses overlap.
-    pub fn prefetch<'k, Q: Hash + ?Sized + 'k>(&self, keys: impl Iterator<Item = &'k Q>) {
-        let located: Vec<_> = keys.map(|key| self.locate(key)).collect();
-        for (hash, shard) in located {
-            self.shards[shard].iter_hash(hash).for_each(|row| prefetch(row.heap_ptr()));
-        }
     }
 
     /// Adds or replaces the value of `key`.

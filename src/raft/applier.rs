@@ -35,9 +35,6 @@ const WORK_PER_YIELD: usize = 256;
 /// About what a small command stores.
 const USUAL_CHANGE_BYTES: usize = 320;
 
-/// Entries that are decoded together, so that the machine can prefetch memory for them.
-const PREFETCH_ENTRIES: usize = 8;
-
 #[doc(hidden)]
 pub use crate::former_paths::applier::*;
 
@@ -83,9 +80,6 @@ pub struct MemoryLimit {
     /// Set once this process must be replaced. It applies no more entries.
     pub restart: watch::Sender<bool>,
 }
-
-/// An entry, and openraft's responder for it.
-type PendingEntry = EntryResponder<Raft>;
 
 /// The result of removing compacted records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,25 +151,9 @@ impl Applier {
         self.log_retention.clone()
     }
 
-    /// Decodes the commands of `entries`, and lets the machine prefetch memory for them.
-    ///
-    /// A decoding error is returned for its entry only, because applying an earlier entry may reveal the
-    /// cause.
-    fn decode(&self, entries: &[PendingEntry]) -> Vec<Result<Vec<CommandEntry>, Fault>> {
-        let commands: Vec<_> = entries.iter().map(|(entry, _)| decode(entry)).collect();
-        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-        machine.prefetch(commands.iter().flatten().flatten());
-        commands
-    }
-
-    /// Applies one log entry, given its decoded `commands`, and adds the changes to `batch`. Returns its work.
-    fn apply_one(
-        &mut self,
-        entry: &LogEntry,
-        commands: &[CommandEntry],
-        batch: &mut Batch,
-    ) -> Result<usize, Fault> {
-        let (position, mut work) = (position(entry.log_id), 0);
+    /// Applies one log entry, and adds the changes to `batch`. Returns its work.
+    fn apply_one(&mut self, entry: &LogEntry, batch: &mut Batch) -> Result<usize, Fault> {
+        let (commands, position, mut work) = (decode(entry)?, position(entry.log_id), 0);
         if self.unsent.keys() == 0 {
             self.unsent = FlatBatch::with_capacity((1 + commands.len()) * USUAL_CHANGE_BYTES);
         }
@@ -346,28 +324,22 @@ impl RaftStateMachine<Raft> for Applier {
         Ok((self.state.applied, self.state.membership.clone()))
     }
 
-    async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<Raft>, io::Error>> + Unpin + openraft::OptionalSend,
     {
         let mut batch = Batch::default();
         let mut since_yield = 0;
-        let mut entries = entries.ready_chunks(PREFETCH_ENTRIES);
         while let Some(next) = entries.next().await {
-            let next = next.into_iter().collect::<Result<Vec<PendingEntry>, _>>()?;
-            let commands = self.decode(&next);
-            for ((entry, responder), commands) in next.into_iter().zip(commands) {
-                let applied =
-                    commands.and_then(|commands| self.apply_one(&entry, &commands, &mut batch));
-                since_yield += applied.map_err(io::Error::other)?;
-                if let Some(responder) = responder {
-                    responder.send(());
-                }
-                if since_yield >= WORK_PER_YIELD {
-                    since_yield = 0;
-                    self.persist(std::mem::take(&mut batch)).await?;
-                    tokio::task::yield_now().await;
-                }
+            let (entry, responder) = next?;
+            since_yield += self.apply_one(&entry, &mut batch).map_err(io::Error::other)?;
+            if let Some(responder) = responder {
+                responder.send(());
+            }
+            if since_yield >= WORK_PER_YIELD {
+                since_yield = 0;
+                self.persist(std::mem::take(&mut batch)).await?;
+                tokio::task::yield_now().await;
             }
         }
         if since_yield > 0 {

@@ -26,7 +26,6 @@ use hashbrown::HashTable;
 use triomphe::ThinArc;
 
 use crate::machine::Record;
-use crate::machine::prefetch::prefetch;
 use crate::machine::record::RecordCell;
 use crate::types::Revision;
 
@@ -123,21 +122,6 @@ impl Chain {
 
     fn head(&self) -> &Head {
         &self.0.header.header
-    }
-
-    /// Prefetches the newest node, which [`Chain::prefetch_newest_record`] reads.
-    fn prefetch_newest_node(&self) {
-        match &*self.head().newest.load() {
-            Some(newest) => prefetch(Arc::as_ptr(newest)),
-            None => self.head().first.prefetch(),
-        }
-    }
-
-    /// Prefetches the newest record, which is needed to write the next one.
-    fn prefetch_newest_record(&self) {
-        if let Some(newest) = &*self.head().newest.load() {
-            newest.record.prefetch();
-        }
     }
 
     /// Adds the newest record.
@@ -280,39 +264,18 @@ fn table_index(hash: u64) -> usize {
 }
 
 impl ChainTable {
-    /// The hash of `key`, for callers that look it up more than once.
-    pub fn hash(&self, key: &[u8]) -> u64 {
+    fn hash(&self, key: &[u8]) -> u64 {
         self.hash_builder.hash_one(key)
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&Chain> {
-        self.get_hashed(self.hash(key), key)
-    }
-
-    /// [`ChainTable::get`] for a key with this hash.
-    pub fn get_hashed(&self, hash: u64, key: &[u8]) -> Option<&Chain> {
+        let hash = self.hash(key);
         self.tables[table_index(hash)].find(hash, |chain| chain.key() == key)
-    }
-
-    /// Prefetches the newest records of the keys with these hashes. Each level of pointers is prefetched for
-    /// all keys before the next, so that the cache misses overlap.
-    pub fn prefetch(&self, hashes: impl Iterator<Item = u64>) {
-        let mut chains = Vec::new();
-        for hash in hashes {
-            let candidates = self.tables[table_index(hash)].iter_hash(hash);
-            chains.extend(candidates.inspect(|chain| prefetch(chain.0.ptr())));
-        }
-        chains.iter().for_each(|chain| chain.prefetch_newest_node());
-        chains.iter().for_each(|chain| chain.prefetch_newest_record());
     }
 
     /// Adds the history of a key that is not in the table.
     pub fn add(&mut self, chain: Chain) {
-        self.add_hashed(self.hash(chain.key()), chain);
-    }
-
-    /// [`ChainTable::add`] for a key with this hash.
-    pub fn add_hashed(&mut self, hash: u64, chain: Chain) {
+        let hash = self.hash(chain.key());
         let ChainTable { tables, len, hash_builder } = self;
         let hash_of = |chain: &Chain| hash_builder.hash_one(chain.key());
         tables[table_index(hash)].insert_unique(hash, chain, hash_of);

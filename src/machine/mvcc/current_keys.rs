@@ -39,11 +39,6 @@ impl CurrentKeys {
         self.history(key).cloned().map(SharedKey)
     }
 
-    /// Prefetches the pairs of `keys`.
-    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.histories.prefetch(keys.map(|key| self.histories.hash(key)));
-    }
-
     /// The number of existing keys.
     pub fn len(&self) -> usize {
         self.histories.len()

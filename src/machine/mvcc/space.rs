@@ -90,9 +90,6 @@ impl Space {
     }
 }
 
-/// Records are added in groups of this size, so that the memory that they need is prefetched together.
-const PREFETCHED_RECORDS: usize = 64;
-
 /// Builds a history from the records of a store, in the order of their revisions, and counts them.
 pub struct HistoryLoader<'a> {
     history: &'a History,
@@ -100,8 +97,6 @@ pub struct HistoryLoader<'a> {
     histories: ChainTable,
     /// The same histories, to be sorted by key.
     keys: Vec<Chain>,
-    /// Records to be added next, each with the hash of its key in `histories`.
-    pending: Vec<(u64, Record)>,
     /// The tombstones of the newest revision whose keys have left `histories`. That revision may create them again.
     ended: Vec<Record>,
     /// The bytes freed by the store's last compaction; set once all records up to its revision were added.
@@ -111,24 +106,10 @@ pub struct HistoryLoader<'a> {
 impl HistoryLoader<'_> {
     /// Adds the next record.
     pub fn insert(&mut self, record: Record) {
-        self.pending.push((self.histories.hash(record.key()), record));
-        if self.pending.len() == PREFETCHED_RECORDS {
-            self.add_pending();
-        }
-    }
-
-    fn add_pending(&mut self) {
-        let mut pending = std::mem::take(&mut self.pending);
-        self.histories.prefetch(pending.iter().map(|(hash, _)| *hash));
-        pending.drain(..).for_each(|(hash, record)| self.add(hash, record));
-        self.pending = pending;
-    }
-
-    fn add(&mut self, hash: u64, record: Record) {
         if record.mod_revision().main > self.history.compacted() {
             self.record_compacted_bytes();
         }
-        let history = self.histories.get_hashed(hash, record.key());
+        let history = self.histories.get(record.key());
         self.ended.retain(|it| it.mod_revision().main == record.mod_revision().main);
         let ended = || self.ended.iter().find(|it| it.key() == record.key()).cloned();
         let previous = history.and_then(Chain::newest).or_else(ended);
@@ -145,7 +126,7 @@ impl HistoryLoader<'_> {
             Some(chain) => chain.push(record.clone()),
             None => {
                 let chain = Chain::with_first(&record);
-                self.histories.add_hashed(hash, chain.clone());
+                self.histories.add(chain.clone());
                 self.keys.push(chain);
             }
         }
@@ -154,7 +135,6 @@ impl HistoryLoader<'_> {
 
     /// Returns the current keys, and the current pairs that are `wanted`, in key order.
     pub fn finish(mut self, wanted: impl Fn(&Record) -> bool) -> (CurrentKeys, Vec<Record>) {
-        self.add_pending();
         self.record_compacted_bytes();
         self.forget_ended();
         self.space.compact(self.compacted_bytes.unwrap_or(0));
@@ -227,13 +207,12 @@ fn sort_prefix(key: &[u8]) -> u64 {
 impl History {
     /// Starts to load the records of a store.
     pub fn loader<'a>(&'a self, space: &'a mut Space) -> HistoryLoader<'a> {
-        let (histories, keys, pending) = Default::default();
+        let (histories, keys) = Default::default();
         HistoryLoader {
             history: self,
             space,
             histories,
             keys,
-            pending,
             ended: Vec::new(),
             compacted_bytes: None,
         }

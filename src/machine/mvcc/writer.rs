@@ -59,11 +59,6 @@ impl<'a> Writer<'a> {
         self.keys.shared(key).expect("the key exists")
     }
 
-    /// Prefetches the pairs of `keys`.
-    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.keys.prefetch(keys);
-    }
-
     /// The state, including the changes made so far.
     pub fn snapshot(&self) -> Snapshot<'_> {
         Snapshot::within_entry(self.history, self.revision(), self.keys.counted())
