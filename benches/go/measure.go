@@ -1,4 +1,4 @@
-// Measures lock cycles per second for benches/go.sh. It is built with one of the two files beside it.
+// Measures lock cycles per second for benches/report. It is built with one of the two files beside it.
 package main
 
 import (

@@ -1,82 +1,109 @@
-"""Measures Holdfast against etcd, and rewrites the tables of docs/reference/performance.md.
+"""Measures Holdfast against etcd and others, and prints tables in Markdown.
 
     cargo build --release && python3 benches/report --etcd /usr/bin/etcd
 
-Needs Linux, 8 GiB of free memory, 12,000 open files, and an etcdctl beside etcd. The table about
-ZooKeeper also needs Debian's package zookeeper.
+Needs Linux, protoc, 8 GiB of free memory, 12,000 open files, and an etcdctl beside etcd. The tables
+about Redis, ZooKeeper and Go need those programs too.
 """
 
 import argparse
 import os
+import re
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+import costs
+import failover
+import go
 import million
 import network
 import rates
+import rivals
+import steady
+from members import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
+PAGE = ROOT / "docs/reference/performance.md"
 # More than the members take in any table.
 TOUCHED_BYTES = 6 << 30
 
 
-def zookeeper(setup: rates.Setup) -> list[str]:
-    variables = os.environ | {"HOLDFAST_BIN": str(setup.holdfast)}
-    script = ROOT / "benches/zookeeper.sh"
-    return subprocess.check_output([script], env=variables, text=True).splitlines()
+def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        "benches/report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    option = parser.add_argument
+    option("--etcd", type=Path, required=True, help="the etcd to compare with")
+    option(
+        "--holdfast", type=Path, default=ROOT / "target/release/holdfast", help="what to measure"
+    )
+    option("--generator", type=Path, help="another program for `holdfast bench`")
+    option("--package", type=Path, help="also compare with the program of deploy/build-profiled")
+    option(
+        "--against",
+        nargs=2,
+        action="append",
+        default=[],
+        metavar=("TITLE", "PROGRAM"),
+        help="also compare with this build of Holdfast",
+    )
+    option("--spread", action="store_true", help="put clients on all members, not on the leader")
+    option("--seconds", type=float, default=5, help="of each measurement")
+    option("--rounds", type=int, default=3, help="of which the median counts")
+    option("--minutes", type=int, default=10, help="of the table steady")
+    option("--sessions", type=int, default=10_000, help="with 100 locks each")
+    option("--ttl", type=int, default=10, help="of those sessions, in seconds")
+    option("--case", help="arguments of `holdfast bench`, for the tables case and threads")
+    option("--only", nargs="+", choices=tables, help="these tables, instead of those of the page")
+    option("--page", type=Path, default=PAGE, help="the page whose tables are rewritten")
+    return parser
 
 
 def main() -> None:
     tables: dict[str, Callable[[], Iterable[str]]] = {
         "sessions": lambda: rates.compare(setup, rates.SESSIONS),
         "latency": lambda: rates.latency_by_rate(setup, options.page.with_name("latency.svg")),
+        "steady": lambda: steady.minutes(setup, options.minutes),
+        "ended": lambda: steady.ended(setup),
         "etcd-api": lambda: rates.compare(setup, rates.ETCD_API),
-        "zookeeper": lambda: zookeeper(setup),
+        "redis": lambda: rivals.redis(setup),
+        "zookeeper": lambda: rivals.zookeeper(setup),
         "million": lambda: million.capacity(setup, options.sessions, options.ttl),
         "outliers": lambda: million.outliers(setup, options.sessions * million.LOCKS_EACH),
         "network": lambda: network.distances(setup),
+        "failover": lambda: failover.pauses(setup),
+        "idle": lambda: costs.idle(setup),
+        "restart": lambda: costs.restart(setup, options.sessions * million.LOCKS_EACH),
+        "go": lambda: go.cycles(setup),
+        "case": lambda: rates.compare(setup, [rates.by_hand(case)]),
+        "threads": lambda: costs.threads(setup, f"{case} --leader"),
     }
-    parser = argparse.ArgumentParser(
-        "benches/report", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("--etcd", type=Path, required=True, help="the etcd to compare with")
-    release = ROOT / "target/release/holdfast"
-    parser.add_argument("--holdfast", type=Path, default=release, help="the program to measure")
-    parser.add_argument("--generator", type=Path, help="another program for `holdfast bench`")
-    parser.add_argument("--package", type=Path, help="the program of deploy/build-profiled")
-    parser.add_argument("--seconds", type=float, default=1.5, help="of each measurement")
-    parser.add_argument("--rounds", type=int, default=3, help="of which the median counts")
-    parser.add_argument("--sessions", type=int, default=10_000, help="with 100 locks each")
-    parser.add_argument("--ttl", type=int, default=10, help="of those sessions, in seconds")
-    parser.add_argument("--only", nargs="+", choices=tables, default=tables, help="these tables")
-    parser.add_argument("--page", type=Path, default=ROOT / "docs/reference/performance.md")
+    parser = parser_for(tables)
     options = parser.parse_args()
-    etcdctl = options.etcd.with_name("etcdctl")
+    case = options.case or "session-lock --clients 1024"
+    others = {title: Path(program) for title, program in options.against}
+    others |= {"the package": options.package} if options.package else {}
     generator = options.generator or options.holdfast
-    programs = (options.holdfast, generator, options.etcd, etcdctl, options.package)
-    for program in programs:
-        if program and not os.access(program, os.X_OK):
+    programs = (options.holdfast, generator, options.etcd, options.etcd.with_name("etcdctl"))
+    for program in (*programs, *others.values()):
+        if not os.access(program, os.X_OK):
             parser.error(f"{program} is not a program")
-    setup = rates.Setup(*programs, options.seconds, options.rounds)
+    setup = rates.Setup(*programs, others, options.spread, options.seconds, options.rounds)
+    on_page = [it for it in re.findall("<!-- (.*) -->", options.page.read_text()) if it in tables]
     # Ends the members too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    for name in options.only:
+    for name in options.only or (["case", "threads"] if options.case else on_page):
         # A virtual machine is slow at the first use of memory, which would count for one side only.
         bytearray(b".") * TOUCHED_BYTES
         lines = []
         for line in tables[name]():
             print(line, flush=True)
             lines.append(line)
-        before, after = f"<!-- {name} -->\n", "<!-- end -->"
-        start, _, rest = options.page.read_text().partition(before)
-        if after not in rest:
-            sys.exit(f"{options.page} has no place for the table: {before}{after}")
-        options.page.write_text(
-            start + before + "\n".join(lines) + "\n" + rest[rest.index(after) :]
-        )
+        print()
+        if name in on_page:
+            start, mark, rest = options.page.read_text().partition(f"<!-- {name} -->\n")
+            lines.append(rest[rest.index("<!-- end -->") :])
+            options.page.write_text(start + mark + "\n".join(lines))
 
 
 main()

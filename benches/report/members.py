@@ -1,28 +1,33 @@
-"""Three members of Holdfast or etcd on loopback, and the generator that measures them."""
+"""Three members of Holdfast or etcd, which the test harness runs, and the load generator."""
 
 import errno
 import itertools
 import json
+import os
 import random
 import re
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import IO, Any
 
 Result = dict[str, Any]
+ROOT = Path(__file__).resolve().parents[2]
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 PATIENCE_SECONDS = 300
 QUOTA = f"--quota-backend-bytes={8 << 30}"
-# Below those that the kernel hands out: it could take a port while its member is not running.
+# For other servers than members. These are below the ports that the kernel hands out.
 PORTS = itertools.cycle(random.sample(range(25_000, 32_000), 7_000))
 # Of each member's log, after a failure.
 SHOWN_LINES = 30
+# The allocator returns unused memory within this time.
+SETTLING_SECONDS = 40
 
 
 def is_free(port: int) -> bool:
@@ -55,84 +60,80 @@ def running(
             process.kill()
 
 
-class Cluster(ExitStack):
-    """Has ports for a fourth member. Its processes and files end with the `with` statement."""
+def until(what: str, holds: Callable[[], object], seconds: int = PATIENCE_SECONDS) -> None:
+    """Waits for a condition on servers that may not answer yet."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        with suppress(OSError):
+            if holds():
+                return
+        time.sleep(0.1)
+    raise TimeoutError(f"not within {seconds} s: {what}")
 
-    def __init__(self, program: Path, generator: Path) -> None:
+
+@cache
+def harness() -> str:
+    """The program of tests/support/harness. It is built unless HARNESS_BIN names it."""
+    if program := os.environ.get("HARNESS_BIN"):
+        return program
+    build = "cargo build --locked -p holdfast-harness --message-format=json-render-diagnostics"
+    messages = map(json.loads, subprocess.check_output(build.split(), cwd=ROOT).splitlines())
+    return str(next(it["executable"] for it in messages if it.get("executable")))
+
+
+class Cluster(ExitStack):
+    """Its processes and files end with the `with` statement."""
+
+    def __init__(self, generator: Path) -> None:
         super().__init__()
-        self.program, self.generator = program, generator
-        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="report-")))
+        self.generator = generator
+        # The latest reply of the harness.
+        self.state: Result = {}
+        self.harness = self.enter_context(
+            subprocess.Popen([harness()], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        )
         self.push(self.show_logs_of_failure)
-        ports = free_ports(8)
-        self.client_ports, self.peer_ports = ports[:4], ports[4:]
-        # Where the others connect to each member.
-        self.advertised_ports = self.peer_ports
-        self.processes: dict[int, subprocess.Popen[str]] = {}
-        self.endpoints = ",".join(url(port) for port in self.client_ports[:3])
+
+    def do(self, request: str, **fields: object) -> None:
+        assert self.harness.stdout
+        print(json.dumps({"do": request, **fields}), file=self.harness.stdin, flush=True)
+        reply = json.loads(self.harness.stdout.readline() or '{"error": "the harness has ended"}')
+        if "error" in reply:
+            raise RuntimeError(f"{request}: {reply['error']}")
+        self.state = reply
+
+    @property
+    def endpoints(self) -> str:
+        return ",".join(self.state["endpoints"][:3])
+
+    @property
+    def pids(self) -> dict[int, int]:
+        return {member: pid for member, pid in enumerate(self.state["pids"]) if pid}
+
+    @property
+    def folder(self) -> Path:
+        return Path(self.state["logs"][0]).parent
 
     def show_logs_of_failure(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind and issubclass(kind, Exception):
-            for log in sorted(self.folder.glob("*.log")):
+            for log in filter(Path.exists, map(Path, self.state.get("logs", []))):
                 lines = log.read_text(errors="replace").splitlines()[-SHOWN_LINES:]
-                print(f"--- {self.program}, {log.name}", *lines, sep="\n", file=sys.stderr)
-
-    def until(
-        self, what: str, holds: Callable[[], object], seconds: int = PATIENCE_SECONDS
-    ) -> None:
-        """Waits for a condition on members that may not answer yet."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
-            for member, process in self.processes.items():
-                if process.poll() is not None:
-                    raise RuntimeError(f"m{member} has ended with status {process.returncode}")
-            with suppress(OSError):
-                if holds():
-                    return
-            time.sleep(0.1)
-        raise TimeoutError(f"not within {seconds} s: {what}")
-
-    def start(self) -> None:
-        for member in range(3):
-            self.spawn(member)
-        self.wait_until_healthy()
-
-    def spawn(self, member: int) -> None:
-        peers = [url(port) for port in self.advertised_ports[: max(3, member + 1)]]
-        flags = {
-            "name": f"m{member}",
-            "data-dir": self.folder / f"m{member}",
-            "listen-client-urls": url(self.client_ports[member]),
-            "advertise-client-urls": url(self.client_ports[member]),
-            "listen-peer-urls": url(self.peer_ports[member]),
-            "initial-advertise-peer-urls": peers[member],
-            "initial-cluster": ",".join(f"m{number}={peer}" for number, peer in enumerate(peers)),
-            "initial-cluster-state": "new" if member < 3 else "existing",
-        }
-        command = [self.program, QUOTA, *(f"--{name}={value}" for name, value in flags.items())]
-        log = self.enter_context((self.folder / f"m{member}.log").open("a"))
-        self.processes[member] = self.enter_context(running(command, log, subprocess.STDOUT))
-
-    def kill(self, member: int) -> None:
-        process = self.processes.pop(member)
-        process.kill()
-        process.wait()
+                print(f"--- {log.name}", *lines, sep="\n", file=sys.stderr)
 
     def wait_until_healthy(self) -> None:
-        self.until("all are healthy", lambda: all(self.get(it, "/health") for it in self.processes))
+        until("all are healthy", lambda: all(self.get(it, "/health") for it in self.pids))
 
-    def wait_for_sessions(self) -> None:
-        """A new cluster has sessions once its version has risen."""
+    def wait_for_version(self) -> None:
+        """The version of a new Holdfast cluster rises once, to the highest that it supports."""
+        name = "holdfast_cluster_version"
+        until("the version has risen", lambda: all(self.metric(it, name) for it in self.pids))
 
-        def versions() -> list[float]:
-            return [self.metric(it, "holdfast_cluster_version") for it in self.processes]
-
-        self.until("the cluster has sessions", lambda: min(versions()) >= 2)
-
-    def get(self, member: int, path: str, body: object = None) -> str:
+    def get(
+        self, member: int, path: str, body: object = None, seconds: float = PATIENCE_SECONDS
+    ) -> str:
         data = None if body is None else json.dumps(body).encode()
-        address = url(self.client_ports[member]) + path
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(address, data, timeout=PATIENCE_SECONDS) as response:
+        address = self.state["endpoints"][member] + path
+        with OPENER.open(address, data, timeout=seconds) as response:
             return str(response.read().decode())
 
     def call(self, member: int, path: str, body: object) -> Result:
@@ -143,15 +144,20 @@ class Cluster(ExitStack):
         return float(found[1]) if found else 0.0
 
     def leader(self) -> int:
-        return next(it for it in self.processes if self.metric(it, "etcd_server_is_leader"))
+        return next(it for it in self.pids if self.metric(it, "etcd_server_is_leader"))
 
     def memory_mib(self) -> int:
         """The resident memory of the largest member."""
-        files = (Path(f"/proc/{process.pid}/statm") for process in self.processes.values())
-        return max(int(file.read_text().split()[1]) for file in files) * 4096 >> 20
+        files = (Path(f"/proc/{pid}/statm") for pid in self.pids.values())
+        pages = max(int(file.read_text().split()[1]) for file in files)
+        return pages * os.sysconf("SC_PAGE_SIZE") >> 20
+
+    def revision(self, member: int = 0) -> int:
+        read = {"key": "AA==", "serializable": True}
+        return int(self.call(member, "/v3/kv/range", read)["header"]["revision"])
 
     def bench_command(self, arguments: str) -> list[object]:
-        pids = ",".join(str(process.pid) for process in self.processes.values())
+        pids = ",".join(map(str, self.pids.values()))
         measured = [] if arguments.startswith("hold") else ["--pids", pids]
         target = ["--json", "--endpoints", self.endpoints]
         return [self.generator, "bench", *arguments.split(), *target, *measured]

@@ -10,21 +10,19 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 
-from members import Cluster, result_of, running, url
-from rates import Setup, in_turn, median, started
+from members import SETTLING_SECONDS, Cluster, result_of, running, until
+from rates import Setup, started
 
 LOCKS_EACH = 100
 # A session holds at most 10,000 locks.
 FEW_SESSIONS = 100
 LOAD = "session-lock --clients 1024 --leader"
-# The allocator returns unused memory within this time.
-SETTLING_SECONDS = 40
 # A failover is over when no session has attached for this long.
 QUIET_SECONDS = 15
-# The peak rate must include flushes of the state, which a short run can miss.
-PEAK_SECONDS = 15
+# The search for the rate that takes half of the processors begins here, and has this many steps.
+FIRST_RATE = 4000
+SEARCH_STEPS = 5
 # Compacted records are removed only a little faster than they were written.
 REMOVAL_SECONDS = 1800
 
@@ -59,7 +57,7 @@ def holding(
 def failover_seconds(cluster: Cluster, member: int, lines: Lines) -> float:
     """Kills a member. The result is infinite if the sessions do not all attach again."""
     killed_at, attached_at = time.monotonic(), math.inf
-    cluster.kill(member)
+    cluster.do("kill", member=member)
     with suppress(queue.Empty):
         while True:
             at, line = lines.get(timeout=QUIET_SECONDS)
@@ -83,7 +81,7 @@ def capacity(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
             member = (cluster.leader() + (role == "a follower")) % 3
             seconds = failover_seconds(cluster, member, lines)
             yield f"| from killing {role} until all sessions are attached | {seconds:.2f} s |"
-            cluster.spawn(member)
+            cluster.do("spawn", member=member)
             cluster.wait_until_healthy()
         generator.send_signal(signal.SIGINT)
         result = result_of(generator, may_have_errors=True)
@@ -94,16 +92,15 @@ def capacity(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
     )
 
 
-def growth(setup: Setup, full: Cluster, locks: int) -> Iterator[str]:
-    """Few sessions hold the locks, or their renewals would hide the difference."""
-    with started(setup.holdfast, setup) as small, holding(small, FEW_SESSIONS, locks // 10):
-        runs = in_turn(replace(setup, rounds=3 * setup.rounds), [(full, LOAD), (small, LOAD)])
-    more, fewer = (median(results, "cpu_seconds_per_1000") for results in runs)
-    yield (
-        f"Beside {locks:,} held locks, a lock and its release take {more / fewer:.2f} x "
-        "the CPU time that they take beside a tenth of them."
-    )
-    yield ""
+def half_load(setup: Setup, cluster: Cluster) -> tuple[int, float]:
+    """The rate at which members and generator take about half of the processors, and that share."""
+    rate, factor, shares = FIRST_RATE, 4.0, {}
+    for _ in range(SEARCH_STEPS):
+        result = cluster.bench(f"{LOAD} --rate {rate} {setup.timing}")
+        seconds = result["cpu_seconds_per_1000"] + result["client_cpu_seconds_per_1000"]
+        shares[rate] = seconds * result["ops_per_second"] / 1000 / len(os.sched_getaffinity(0))
+        rate, factor = round(rate * factor if shares[rate] < 0.5 else rate / factor), factor**0.5
+    return min(shares.items(), key=lambda it: abs(it[1] - 0.5))
 
 
 def outliers(setup: Setup, locks: int) -> Iterator[str]:
@@ -124,42 +121,38 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
         return not any(cluster.metric(it, "holdfast_removing_history") for it in range(3))
 
     def compaction() -> None:
-        revision = cluster.call(0, "/v3/kv/range", {"key": "AA=="})["header"]["revision"]
-        cluster.call(0, "/v3/kv/compaction", {"revision": revision})
-        cluster.until("the history is removed", is_removed, REMOVAL_SECONDS)
+        cluster.call(0, "/v3/kv/compaction", {"revision": cluster.revision()})
+        until("the history is removed", is_removed, REMOVAL_SECONDS)
 
     def learner() -> None:
-        member = {"peerURLs": [url(cluster.peer_ports[3])], "isLearner": True}
+        cluster.do("add")
+        member = {"peerURLs": cluster.state["peer_urls"][3:], "isLearner": True}
         cluster.call(0, "/v3/cluster/member/add", member)
-        cluster.spawn(3)
-        read = {"key": "AA==", "serializable": True}
-        wanted = int(cluster.call(0, "/v3/kv/range", read)["header"]["revision"])
-        cluster.until(
-            "the learner has caught up",
-            lambda: int(cluster.call(3, "/v3/kv/range", read)["header"]["revision"]) >= wanted,
-        )
+        cluster.do("spawn", member=3)
+        wanted = cluster.revision()
+        until("the learner has caught up", lambda: cluster.revision(3) >= wanted)
 
     works: dict[str, Callable[[], None]] = {
         # About as long as the others, so that it meets as many stalls of the machine.
-        "nothing": lambda: time.sleep(60),
+        "nothing": lambda: time.sleep(30),
         "a snapshot": snapshot,
         "a listing of all locks": listing,
         "a compaction": compaction,
         "a learner that catches up": learner,
     }
     with started(setup.holdfast, setup) as cluster, holding(cluster, FEW_SESSIONS, locks):
-        yield from growth(setup, cluster, locks)
-        at_leader = url(cluster.client_ports[cluster.leader()])
-        peak = cluster.bench(f"{LOAD} {replace(setup, seconds=PEAK_SECONDS).timing}")
-        rate = round(peak["ops_per_second"] / 2)
+        at_leader = cluster.state["endpoints"][cluster.leader()]
+        rate, share = half_load(setup, cluster)
+        yield f"The largest member takes {cluster.memory_mib():,} MiB."
+        yield f"The fixed rate takes {share * 100:.0f} % of the processors."
+        yield ""
+        # This leaves history for the compaction.
+        cluster.bench(f"{LOAD} --total {locks} --warmup 0 --timeout 120")
         title = f"{rate:,} locks a second beside {locks:,} held ones, and"
         yield f"| {title} | p50 ms | p99.9 | ratio | measured for |"
         yield "| --- | --: | --: | --: | --: |"
         tails = []
         for name, work in works.items():
-            if work is learner:
-                # It receives the locks, without the history of the earlier rows.
-                compaction()
             load = cluster.bench_command(f"{LOAD} --rate {rate} --duration 86400 --timeout 120")
             with running(load) as generator:
                 time.sleep(1.5)

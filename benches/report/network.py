@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from members import Cluster, free_ports, running
-from rates import Setup, in_turn, median
+from members import free_ports, running, url
+from rates import Setup, in_turn, median, started
 
 SAMPLES = 100
 
@@ -54,19 +54,26 @@ def distances(setup: Setup) -> Iterator[str]:
     yield "| round trip | floor ms | lock | ratio | hand-over | ratio |"
     yield "| --- | --: | --: | --: | --: | --: |"
     for ms in (2, 30):
-        with Cluster(setup.holdfast, setup.generator) as cluster:
+        with started(setup.holdfast, setup) as cluster:
             proxy = cluster.folder / "delay"
             source = Path(__file__).parent / "delay.rs"
             subprocess.run(["rustc", "--edition=2024", "-O", "-o", proxy, source], check=True)
             listener = cluster.enter_context(socket.create_server(("127.0.0.1", 0)))
-            targets = [*cluster.peer_ports[:3], listener.getsockname()[1]]
+            peers = cluster.state["peer_urls"]
+            targets = [*(it.rpartition(":")[2] for it in peers), listener.getsockname()[1]]
             ports = free_ports(4)
             pairs = [f"{port}:{target}" for port, target in zip(ports, targets, strict=True)]
             delay = cluster.enter_context(running([proxy, ms * 500, *pairs]))
             assert delay.stdout and delay.stdout.readline()
-            cluster.advertised_ports = ports
-            cluster.start()
-            cluster.wait_for_sessions()
+            for member in cluster.call(0, "/v3/cluster/member/list", {})["members"]:
+                delayed = url(ports[peers.index(member["peerURLs"][0])])
+                change = {"ID": member["ID"], "peerURLs": [delayed]}
+                cluster.call(0, "/v3/cluster/member/update", change)
+            # No direct connection may remain.
+            for request in ("kill", "spawn"):
+                for member in range(3):
+                    cluster.do(request, member=member)
+            cluster.wait_until_healthy()
             floor = floor_ms(listener, ports[3], cluster.folder)
             cases = ["--clients 1", "--clients 10 --connections 10 --names 1"]
             alone, queued = in_turn(

@@ -1,12 +1,12 @@
 """The peak rates of Holdfast and etcd, in turn, and their latencies at fixed rates."""
 
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from members import Cluster, Result
+from members import QUOTA, Cluster, Result
 from plot import Curve, draw
 
 
@@ -16,14 +16,16 @@ class Setup:
     generator: Path
     etcd: Path
     etcdctl: Path
-    # The program of the packages.
-    package: Path | None
+    # Further builds of Holdfast, by the titles of their columns.
+    others: dict[str, Path]
+    # Whether clients use all members, instead of the leader.
+    is_spread: bool
     seconds: float
     rounds: int
 
     @property
     def timing(self) -> str:
-        return f"--duration {self.seconds} --warmup {self.seconds / 3} --timeout 120"
+        return f"--duration {self.seconds} --warmup {self.seconds / 10} --timeout 120"
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,11 @@ def on_sessions(title: str, tasks: int, sessions: int, more: str = "") -> Case:
     connections = f"--connections {sessions}"
     theirs = f"lock --clients {tasks} {more} {connections if more else ''}"
     return Case(title, f"session-lock --clients {tasks} {connections} {more}", theirs)
+
+
+def by_hand(arguments: str) -> Case:
+    theirs = arguments.removeprefix("session-")
+    return Case(arguments, arguments, theirs if theirs != arguments else None)
 
 
 SESSIONS = [
@@ -62,11 +69,11 @@ ETCD_API = [
 
 
 @contextmanager
-def started(program: Path, setup: Setup) -> Iterator[Cluster]:
-    with Cluster(program, setup.generator) as cluster:
-        cluster.start()
+def started(program: Path, setup: Setup, flags: Sequence[str] = (QUOTA,)) -> Iterator[Cluster]:
+    with Cluster(setup.generator) as cluster:
+        cluster.do("start", members=3, program=str(program), flags=flags)
         if program != setup.etcd:
-            cluster.wait_for_sessions()
+            cluster.wait_for_version()
         yield cluster
 
 
@@ -92,22 +99,28 @@ def spread(arguments: str) -> str:
 
 
 def compare(setup: Setup, cases: list[Case]) -> Iterator[str]:
-    yield "| case | op/s etcd | Holdfast | ratio | over all members | CPU | package |"
-    yield "| --- | --: | --: | --: | --: | --: | --: |"
     with started(setup.etcd, setup) as etcd, started(setup.holdfast, setup) as ours:
-        package = setup.package and ours.enter_context(started(setup.package, setup))
+        others = {name: ours.enter_context(started(it, setup)) for name, it in setup.others.items()}
+        # A release without sessions would be measured with another protocol.
+        least = 2 if any(case.for_etcd for case in cases) else 0
+        others = {
+            name: cluster
+            for name, cluster in others.items()
+            if cluster.metric(0, "holdfast_cluster_version") >= least
+        }
+        titles = "".join(f" against {name} |" for name in others)
+        yield f"| case | op/s etcd | Holdfast | ratio | CPU |{titles}"
+        yield "| --- |" + " --: |" * (4 + len(others))
         for case in cases:
-            pair = [(etcd, case.for_etcd or case.arguments), (ours, case.arguments)]
-            runs = [(cluster, f"{arguments} --leader") for cluster, arguments in pair]
-            runs += [(cluster, spread(arguments)) for cluster, arguments in pair]
-            runs += [(package, runs[1][1])] if package else []
-            results = in_turn(setup, runs)
-            rates = [median(it, "ops_per_second") for it in results]
+            runs = [(etcd, case.for_etcd or case.arguments)]
+            runs += [(cluster, case.arguments) for cluster in (ours, *others.values())]
+            place = spread if setup.is_spread else "{} --leader".format
+            results = in_turn(setup, [(cluster, place(arguments)) for cluster, arguments in runs])
+            theirs, rate, *rest = (median(it, "ops_per_second") for it in results)
             cpu = [median(it, "cpu_seconds_per_1000") for it in results]
-            packaged = f"{rates[4] / rates[0]:.1f} x" if package else ""
             yield (
-                f"| {case.title} | {rates[0]:,.0f} | {rates[1]:,.0f} | {rates[1] / rates[0]:.1f} x "
-                f"| {rates[3] / rates[2]:.1f} x | {cpu[1] / cpu[0]:.2f} | {packaged} |"
+                f"| {case.title} | {theirs:,.0f} | {rate:,.0f} | {rate / theirs:.1f} x "
+                f"| {cpu[1] / cpu[0]:.2f} |" + "".join(f" {rate / it:.2f} x |" for it in rest)
             )
 
 

@@ -1,4 +1,4 @@
-//! A load generator for ZooKeeper, with the closed loops of `holdfast bench`. `zookeeper.sh` builds and runs it.
+//! A load generator for ZooKeeper, with the closed loops of `holdfast bench`. `rivals.py` builds and runs it.
 //!
 //! ```text
 //! zookeeper put|lock CLIENTS SECONDS ADDRESS...        prints the operations per second

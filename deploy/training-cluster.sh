@@ -1,10 +1,7 @@
-# Sourced by scripts that run members. It starts tests/support/harness, which removes all members when the script ends.
-# Reads HOLDFAST_BIN, and HARNESS_BIN, without which cargo builds the harness. Sets holdfast_bin and work_dir.
+# Sourced by build-profiled. It starts tests/support/harness, which removes all members when the script ends.
+# Reads HOLDFAST_BIN, and HARNESS_BIN, without which cargo builds the harness. Sets holdfast_bin.
 
 holdfast_bin=${HOLDFAST_BIN:?set HOLDFAST_BIN to the holdfast binary}
-work_dir=$(mktemp -d)
-# Other processes that end with the script.
-other_pids=()
 
 coproc HARNESS {
     [ -z "${HARNESS_BIN:-}" ] || exec "$HARNESS_BIN"
@@ -13,11 +10,10 @@ coproc HARNESS {
 harness_pid=$HARNESS_PID
 # Bash hides the descriptors of a coprocess from subshells, but not their copies.
 exec {harness_replies}<&"${HARNESS[0]}" {harness_requests}>&"${HARNESS[1]}"
-trap 'kill "$harness_pid" "${other_pids[@]}" 2>/dev/null || true; wait; rm -rf -- "$work_dir"' EXIT
+trap 'kill "$harness_pid" 2>/dev/null || true; wait' EXIT
 trap 'exit 130' INT TERM
 
-# harness DO [FIELDS]: one request, as in `harness kill '"member": 0'`. Sets reply, and from it the arrays clients,
-# peers, pids, data_dirs and logs.
+# harness DO [FIELDS]: one request, as in `harness kill '"member": 0'`. Sets reply, and from it the array clients.
 harness() {
     echo "{\"do\": \"$1\"${2:+, $2}}" >&"$harness_requests"
     read -r reply <&"$harness_replies" || reply='{"error": "the harness has ended"}'
@@ -26,10 +22,6 @@ harness() {
         exit 1
     fi
     mapfile -t clients < <(reply_list endpoints)
-    mapfile -t peers < <(reply_list peer_urls)
-    mapfile -t pids < <(reply_list pids)
-    mapfile -t data_dirs < <(reply_list data_dirs)
-    mapfile -t logs < <(reply_list logs)
 }
 
 reply_list() { sed -n "s/.*\"$1\":\[\([^]]*\)\].*/\1/p" <<<"$reply" | tr -d '"' | tr , '\n'; }
@@ -40,10 +32,4 @@ start_cluster() {
     program=$(realpath "$(command -v "$1" || echo "$1")")
     harness start "\"members\": 3, \"program\": \"$program\"${2:+, $2}"
     endpoints=${clients[0]},${clients[1]},${clients[2]}
-}
-
-# The number of the member that leads.
-leader() {
-    harness leader
-    sed 's/.*"leader":\([0-9]*\).*/\1/' <<<"$reply"
 }
