@@ -446,7 +446,7 @@ impl Machine {
 
     /// Adds to `batch` what [`Machine::apply_unfinished`] has left out, unless the engine has it already.
     pub(crate) fn finish_batch(&mut self, batch: &mut Batch) {
-        self.places.history.store(batch);
+        self.places.finish_batch(batch);
         let meta = self.meta();
         if self.stored_meta != Some(meta) {
             batch.put(schema::META_KEY, codec::encode_meta(&meta));

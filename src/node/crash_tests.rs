@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use super::lifecycle::data_dir::DataDir;
 use super::*;
 use crate::clock::ManualClock;
+use crate::machine::tests::sessions::{WRITE, enter, leave, open};
 use crate::machine::{Command, CommandEntry, Origin, Position, Put};
 use crate::metrics::Gauge;
 use crate::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, ScrubProgress};
@@ -49,16 +50,27 @@ fn command(index: u64) -> Command {
     Command::Put(Put { key, value, lease: Some(LeaseId::NONE), prev_kv: false })
 }
 
+/// Most entries end with commands of a session, after which the applier's batch stays open.
+fn commands(index: u64) -> impl Iterator<Item = CommandEntry> {
+    let further = match index {
+        1 => vec![Command::RaiseVersion(crate::machine::ClusterVersion::SUPPORTED), open(1)],
+        _ if index.is_multiple_of(3) => Vec::new(),
+        _ => vec![enter(1, index, &[("n", WRITE)]), leave(1, index - index % 4)],
+    };
+    let (at, origin) = (Timestamp(index), Origin::default());
+    [command(index)].into_iter().chain(further).map(move |command| CommandEntry {
+        at,
+        origin,
+        command,
+        principal: None,
+    })
+}
+
 /// The committed entry at `index`, with the term of its leader.
 fn entry(index: u64) -> LogEntry {
     let term = if index < 10 { 1 } else { 3 };
-    let entry = CommandEntry {
-        at: Timestamp(index),
-        origin: Origin::default(),
-        command: command(index),
-        principal: None,
-    };
-    let payload = EntryPayload::Normal(Payload(entry.encode()));
+    let encoded = Vec::from_iter(commands(index).map(|it| it.encode()));
+    let payload = EntryPayload::Normal(Payload(CommandEntry::group(&encoded)));
     LogEntry { log_id: log_id(term, index), payload }
 }
 
@@ -81,14 +93,12 @@ fn reference() -> Vec<u64> {
     let mut machine = Machine::load(&Memory::new()).expect("an empty state");
     let mut hashes = vec![machine.hash()];
     for index in 1..=ENTRIES {
-        let entry = CommandEntry {
-            at: Timestamp(index),
-            origin: Origin::default(),
-            command: command(index),
-            principal: None,
-        };
         let term = if index < 10 { 1 } else { 3 };
-        machine.apply(Position { term, index }, &entry, &mut Batch::default()).expect("applied");
+        for entry in commands(index) {
+            machine
+                .apply(Position { term, index }, &entry, &mut Batch::default())
+                .expect("applied");
+        }
         hashes.push(machine.hash());
     }
     hashes

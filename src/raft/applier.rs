@@ -3,6 +3,10 @@
 //! Outcomes are computed in memory. Changes go to the state writer in batches, each with its applied index, so
 //! the engine always holds a state that this member actually passed through. Building a snapshot only flushes
 //! the engine; the log up to that index can then be purged.
+//!
+//! While sessions are busy, a batch stays open, so that most of their places end before they are stored. If the member
+//! stops meanwhile, its next start applies those entries again. No timer is needed: while a session's lease exists,
+//! the leader appends an entry each second.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,7 +24,9 @@ use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
 use super::wire;
 use crate::blocking::blocking;
 use crate::clock::Clock;
-use crate::machine::{CommandEntry, Fault, Machine, Outcome, Position};
+use crate::machine::{
+    Command, CommandEntry, Fault, Machine, Outcome, Position, SessionAction, SessionCommand,
+};
 use crate::metrics::{Counter, Gauge};
 use crate::mutant;
 use crate::storage::{Batch, Engine, FlatBatch, StateDir, StateWriter};
@@ -31,6 +37,9 @@ pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
 
 /// The work after which the applier yields to other tasks. A command counts as its events, and at least as one.
 const WORK_PER_YIELD: usize = 256;
+
+/// A batch stays open until it has this size. That is several thousand locks.
+const MAX_OPEN_BYTES: usize = 768 << 10;
 
 /// About what a small command stores.
 const USUAL_CHANGE_BYTES: usize = 320;
@@ -97,6 +106,8 @@ pub struct Applier {
     state: RaftState,
     /// The changes that precede those of the present batch.
     unsent: FlatBatch,
+    /// Whether the last entry lets them wait, and they have not been sent since.
+    stays_open: bool,
     observer: Observer,
     timing: ApplyTiming,
     log_retention: Arc<LogRetention>,
@@ -127,13 +138,14 @@ impl Applier {
         observer: Observer,
         timing: ApplyTiming,
     ) -> Applier {
-        let (log_retention, memory_limit, unsent) = Default::default();
+        let (log_retention, memory_limit, unsent, stays_open) = Default::default();
         Applier {
             machine,
             writer,
             home,
             state,
             unsent,
+            stays_open,
             observer,
             timing,
             log_retention,
@@ -174,6 +186,20 @@ impl Applier {
             (self.observer)(&machine, Observed::Other { position, membership });
         }
         self.state.applied = Some(entry.log_id);
+        self.stays_open = matches!(
+            commands[..],
+            [
+                _,
+                ..,
+                CommandEntry {
+                    command: Command::Session(SessionCommand {
+                        action: SessionAction::Enter(_) | SessionAction::Leave { .. },
+                        ..
+                    }),
+                    ..
+                }
+            ]
+        );
         Ok(work.max(1))
     }
 
@@ -206,15 +232,28 @@ impl Applier {
         Ok(work)
     }
 
-    /// Sends the changes to the state writer in one batch with the applied index.
+    /// Sends the changes to the state writer in one batch with the applied index, unless that stays open.
     async fn persist(&mut self, mut batch: Batch) -> io::Result<()> {
         let Some(applied) = self.state.applied else { return Ok(()) };
+        self.unsent.append(&mut batch);
+        self.stays_open &= self.unsent.len_bytes() < MAX_OPEN_BYTES;
+        if self.stays_open {
+            return Ok(());
+        }
         self.machine.lock().unwrap_or_else(PoisonError::into_inner).finish_batch(&mut batch);
         if mutant::is("applied-index-apart") {
             self.send(applied.index, &mut batch).await?;
         }
         batch.put(RAFT_STATE_KEY, encode_state(&self.state)?);
         self.send(applied.index, &mut batch).await
+    }
+
+    async fn close_batch(&mut self) -> io::Result<()> {
+        if std::mem::take(&mut self.stays_open) {
+            self.persist(Batch::default()).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn send(&mut self, index: u64, batch: &mut Batch) -> io::Result<()> {
@@ -349,6 +388,8 @@ impl RaftStateMachine<Raft> for Applier {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
+        // After an error, the builder's flush fails with it too.
+        let _ = self.close_batch().await;
         Builder { meta: self.meta(), writer: self.writer.clone() }
     }
 
@@ -357,6 +398,7 @@ impl RaftStateMachine<Raft> for Applier {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
+        self.close_batch().await?;
         let gauge = self.timing.installing.clone();
         let _installing = gauge.enter();
         let state =

@@ -54,7 +54,7 @@ impl FlatBatch {
     }
 
     /// As [`Batch::len_bytes`].
-    pub(super) fn len_bytes(&self) -> usize {
+    pub(crate) fn len_bytes(&self) -> usize {
         self.bytes.len() - HEAD_BYTES * self.keys
     }
 

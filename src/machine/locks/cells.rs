@@ -3,9 +3,16 @@
 //! The key of such a place is new for each request, and anywhere in the order of keys. Stored under it, each place would
 //! make the engine load and rewrite another page, and leave empty pages behind. So it takes the *cell* that was freed
 //! last. The numbers differ between members, and an image has the places under their keys.
+//!
+//! Most places end before their batch is stored. So a cell is encoded only when the batch is finished.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::Range;
+
+use super::PlaceRow;
+use crate::machine::{codec, schema};
+use crate::storage::Batch;
 
 pub(in crate::machine) type Cell = NonZeroU32;
 
@@ -38,6 +45,28 @@ impl FreeCells {
         let highest = &mut self.ranges[0];
         let gap = std::mem::replace(&mut highest.start, cell.get() + 1)..cell.get();
         self.ranges.extend((!gap.is_empty()).then_some(gap));
+    }
+}
+
+/// For each cell that has changed: whether the engine has it, and its place now.
+#[derive(Debug, Default)]
+pub(super) struct ChangedCells(BTreeMap<Cell, (bool, Option<PlaceRow>)>);
+
+impl ChangedCells {
+    pub fn note(&mut self, cell: Cell, was_used: bool, place: Option<PlaceRow>) {
+        self.0.entry(cell).or_insert((was_used, None)).1 = place;
+    }
+
+    pub fn store(&mut self, batch: &mut Batch) {
+        while let Some((cell, (is_stored, place))) = self.0.pop_first() {
+            let key = schema::cell_key(cell);
+            match place.map(|row| codec::encode_cell(&row.0, &row.1.info())) {
+                Some(value) if is_stored => batch.put(key, value),
+                Some(value) => batch.create(key, value),
+                None if is_stored => batch.remove(key),
+                None => {}
+            }
+        }
     }
 }
 

@@ -4,11 +4,10 @@
 //! they are three quarters of it. Loading removes them again: by the first rule, and by the number of the oldest row,
 //! which the newest chunk states. A new chunk takes the key of a deleted one, because the engine keeps emptied pages.
 
-use std::collections::hash_map::Entry;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use foldhash::HashMap;
 use serde_bytes::Bytes;
 
 use super::history::{Group, group_of};
@@ -31,8 +30,8 @@ const MAX_KEY: u64 = 1 << 24;
 pub struct LockHistory {
     /// By the number of the row divided by [`CHUNK_ROWS`]. None is empty.
     chunks: BTreeMap<u64, Chunk>,
-    /// The numbers of the rows, ascending. Never empty. Nothing may depend on the order of the groups.
-    groups: HashMap<Group, VecDeque<u64>>,
+    /// The numbers of the rows, ascending. Never empty.
+    groups: BTreeMap<Group, VecDeque<u64>>,
     rows: usize,
     size_bytes: usize,
     next_number: u64,

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::cells::{Cell, FreeCells};
+use super::cells::{Cell, ChangedCells, FreeCells};
 use super::history_rows::LockHistory;
 use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
@@ -92,6 +92,7 @@ pub struct Places {
     pub by_key: Table<Bytes, PackedPlace>,
     names: NamePool,
     cells: FreeCells,
+    changed_cells: ChangedCells,
     /// What the newest entry has done to `by_key`, in order.
     pub(super) changes: Vec<PlaceChange>,
     pub shares: Shares,
@@ -112,10 +113,24 @@ impl Places {
     /// Adds the [`PlaceInfo`] of a key that has none.
     pub(super) fn insert(&mut self, key: Bytes, info: PlaceInfo, batch: &mut Batch) -> PlaceRow {
         let cell = info.share.map(|_| self.cells.take());
-        batch.create(stored_key(&key, cell), stored_value(&key, cell, &info));
         let row = self.add_row(key, info, cell);
+        self.store(&row, false, batch);
         self.changes.push((None, Some(row.clone())));
         row
+    }
+
+    fn store(&mut self, row: &PlaceRow, existed: bool, batch: &mut Batch) {
+        if let Some(cell) = row.1.cell {
+            return self.changed_cells.note(cell, existed, Some(row.clone()));
+        }
+        let (key, value) = (schema::place_key(&row.0), codec::encode_place(&row.1.info()));
+        if existed { batch.put(key, value) } else { batch.create(key, value) }
+    }
+
+    /// Adds the cells and the history to `batch`, as far as they have changed.
+    pub fn finish_batch(&mut self, batch: &mut Batch) {
+        self.changed_cells.store(batch);
+        self.history.store(batch);
     }
 
     /// As [`Places::insert`], for one that is stored already. Cells must come in ascending order.
@@ -159,8 +174,8 @@ impl Places {
         let Some(before) = self.by_key.row(key).cloned() else { return false };
         let (mut info, mut standing) = (self.names.release(&before.1), before.1.standing());
         change(&mut info, &mut standing);
-        batch.put(stored_key(key, before.1.cell), stored_value(key, before.1.cell, &info));
-        self.replace(before, info, standing);
+        let after = self.replace(before, info, standing);
+        self.store(&after, true, batch);
         true
     }
 
@@ -175,20 +190,26 @@ impl Places {
         }
     }
 
-    fn replace(&mut self, before: PlaceRow, info: PlaceInfo, standing: Standing) {
+    fn replace(&mut self, before: PlaceRow, info: PlaceInfo, standing: Standing) -> PlaceRow {
         let after = (before.0.clone(), self.names.pack(info, standing, before.1.cell));
         let after = PlaceRow::new(after);
         self.by_key.insert_row(after.clone());
         self.shares.replace(&before, &after);
-        self.changes.push((Some(before), Some(after)));
+        self.changes.push((Some(before), Some(after.clone())));
+        after
     }
 
     /// Removes everything that is stored about `key`. Returns the key and the [`PlaceInfo`] of its place.
     pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(Bytes, PlaceInfo)> {
         let info = self.by_key.remove(key).map(|row| {
             let (key, place) = &*row;
-            batch.remove(stored_key(key, place.cell));
-            place.cell.inspect(|cell| self.cells.free(*cell));
+            match place.cell {
+                Some(cell) => {
+                    self.cells.free(cell);
+                    self.changed_cells.note(cell, true, None);
+                }
+                None => batch.remove(schema::place_key(key)),
+            }
             place.lease().inspect(|lease| self.remove_detached(*lease, key));
             self.shares.remove(&row);
             let removed = (key.clone(), self.names.release(place));
@@ -234,14 +255,6 @@ impl Places {
             batch.remove(schema::forced_key(oldest));
         }
     }
-}
-
-fn stored_key(key: &[u8], cell: Option<Cell>) -> Vec<u8> {
-    cell.map_or_else(|| schema::place_key(key), |cell| schema::cell_key(cell).into())
-}
-
-fn stored_value(key: &[u8], cell: Option<Cell>, info: &PlaceInfo) -> Vec<u8> {
-    if cell.is_some() { codec::encode_cell(key, info) } else { codec::encode_place(info) }
 }
 
 impl PlaceInfo {

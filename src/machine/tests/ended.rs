@@ -178,3 +178,22 @@ fn a_transaction_is_charged_for_the_places_that_have_ended() {
     let reads = txn(vec![], vec![TxnOp::Range(old); 600], vec![]);
     assert!(member.view().check_txn_cost(10_000, &reads).is_none());
 }
+
+#[test]
+fn a_batch_stores_the_places_that_exist_when_it_is_finished() {
+    let (mut random, mut member, mut batch) = (Random::new(2), with_sessions(), Batch::default());
+    for id in 1..1_500 {
+        let command = sessions::random_command(&mut random, &member.machine, id);
+        let entry =
+            CommandEntry { at: Timestamp(0), origin: Origin::default(), command, principal: None };
+        member
+            .machine
+            .apply_unfinished(Position { term: 1, index: 4 + id }, &entry, &mut batch)
+            .unwrap();
+        if random.one_in(20) {
+            member.machine.finish_batch(&mut batch);
+            member.engine.apply(std::mem::take(&mut batch)).unwrap();
+            assert_eq!(Machine::load(&member.engine).unwrap().hash(), member.machine.hash());
+        }
+    }
+}

@@ -15,7 +15,7 @@ use crate::node::{Node, until_true};
 use crate::raft::applier::{Applier, ScrubProgress};
 
 /// The number of compacted records in the smallest batches. The applier does nothing else during a batch.
-const SCRUB_BATCH: usize = 256;
+const SCRUB_BATCH: usize = 200;
 /// The least and the most that a batch counts for its pause. Its time may include that behind other writes.
 const SCRUB_STEPS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
 /// After records of this size, the removal waits for the state writer. Each wait ends the merging of its batches.

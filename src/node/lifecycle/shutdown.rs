@@ -11,7 +11,7 @@ impl Node {
 }
 
 impl Member {
-    /// Ends the member's tasks, and makes log and state durable. The caller must have stopped serving clients
+    /// Ends the member's tasks, and makes the log and the batches of the state writer durable. The caller must have stopped serving clients
     /// and peers.
     pub async fn stop(mut self) {
         self.node.stop();
