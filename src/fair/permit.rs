@@ -18,6 +18,8 @@ use super::{Flow, Resource, Scheduler, WRITE_NANOS};
 pub const MAX_OVERDRAFTS: u64 = 16;
 /// How many all connections may have together.
 const MAX_ALL_OVERDRAFTS: u64 = 128;
+/// A connection with at most this many units in the log is not the one that has filled it.
+const MODEST_UNITS: u64 = 8;
 /// Supplies stay small for this long after the member was stopped, because all work in them then takes much longer.
 const SHRUNK_NANOS: u64 = 2_000_000_000;
 
@@ -126,7 +128,7 @@ impl Scheduler {
 }
 
 impl Flow {
-    /// A permit that is granted at once. A small write may exceed the supply if it is urgent, or the connection's only one.
+    /// A permit that is granted at once. A small write may exceed the supply if it is urgent, or its connection has few.
     pub fn try_take(
         self: &Arc<Self>,
         resource: Resource,
@@ -143,9 +145,8 @@ impl Flow {
                         && supply.overdrafts + units <= MAX_ALL_OVERDRAFTS
                 }
                 false => {
-                    units == 1
-                        && self.writes.load(Relaxed) == 0
-                        && supply.overdrafts < MAX_ALL_OVERDRAFTS / 2
+                    self.writes.load(Relaxed) + units <= MODEST_UNITS
+                        && supply.overdrafts + units <= MAX_ALL_OVERDRAFTS / 2
                 }
             };
             if !(may_exceed && resource == Resource::Log) {
@@ -156,7 +157,7 @@ impl Flow {
         } else {
             supply.free -= units.cast_signed();
         }
-        self.writes.fetch_add((resource == Resource::Log).into(), Relaxed);
+        self.writes.fetch_add(units * u64::from(resource == Resource::Log), Relaxed);
         Some(Permit {
             flow: self.clone(),
             resource,
@@ -175,7 +176,7 @@ impl Flow {
         let mut supply = self.scheduler.supply(resource);
         let item = Item { cost: units * supply.unit_nanos, value: (units, grant) };
         supply.queue.push(&payers, is_urgent, now, item);
-        self.writes.fetch_add((resource == Resource::Log).into(), Relaxed);
+        self.writes.fetch_add(units * u64::from(resource == Resource::Log), Relaxed);
         supply.waiting += 1;
         supply.add(0);
         let waiting = Some((granted, now));
@@ -212,7 +213,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let (flow, resource, units) = (&self.flow, self.resource, self.units);
         let mut supply = flow.scheduler.supply(resource);
-        flow.writes.fetch_sub((resource == Resource::Log).into(), Relaxed);
+        flow.writes.fetch_sub(units * u64::from(resource == Resource::Log), Relaxed);
         if self.waiting.take().is_some_and(|(mut granted, _)| granted.try_recv().is_err()) {
             return supply.cancel();
         }

@@ -85,7 +85,8 @@ fn a_connection_passes_a_full_log_with_only_a_few_releases() {
     for _ in 0..2 {
         let passed = Vec::from_iter((0..100).filter_map(|_| flow.try_take(Resource::Log, 1, true)));
         assert_eq!(passed.len(), 16);
-        assert!(scheduler.flow("b").try_take(Resource::Log, 1, false).is_some(), "its only write");
+        let modest = (0..100).filter_map(|_| scheduler.flow("b").try_take(Resource::Log, 2, false));
+        assert_eq!(Vec::from_iter(modest).len(), 4);
     }
 }
 

@@ -231,6 +231,7 @@ impl<'a> SessionStream<'a> {
                         next = reads.then(|| from_client.next().now_or_never()).flatten();
                     }
                 }
+                Some(_) = OptionFuture::from(self.last_enter.as_mut()) => self.last_enter = None,
                 () = std::future::ready(()), if has_more => {}
             }
         }
@@ -311,11 +312,13 @@ impl<'a> SessionStream<'a> {
         let is_abandoned = self.gone_at.is_some_and(|at| at.elapsed() > LAST_ORDERS);
         // Releases are a series of their own, because they need less room and no valid token.
         let (mut ready, mut names, mut bytes) = ([Vec::new(), Vec::new()], [0, 0], 0);
-        let mut has_started = false;
+        // Enters gather while an earlier one waits for room in the log. Otherwise each would wait for a turn of its own.
+        self.last_enter.take_if(|it| it.try_recv().is_err());
+        let (may_enter, mut has_started) = (self.last_enter.is_none(), false);
         while names.iter().all(|names| *names < SERIES_NAMES)
             && bytes < SERIES_BYTES
             && self.unsent.has_room()
-            && let Some(order) = self.orders.start()
+            && let Some(order) = self.orders.start(may_enter)
         {
             has_started = true;
             self.work += 1;

@@ -2,7 +2,7 @@
 //!
 //! Proposals can overtake each other on their way into the log. So an order waits for the earlier ones with its id. A try
 //! also waits for the earlier Leaves of its names, and later requests for those names wait for that try. All others start in
-//! the order of their arrival, except that releases go first while many orders are in flight.
+//! the order of their arrival, except that releases go first while Enters have to wait.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -130,8 +130,8 @@ impl Orders {
     }
 
     /// The number of the next order that may be proposed now.
-    pub fn start(&mut self) -> Option<u64> {
-        let enter = self.enters.front().filter(|_| self.in_flight < MAX_IN_FLIGHT);
+    pub fn start(&mut self, may_enter: bool) -> Option<u64> {
+        let enter = self.enters.front().filter(|_| may_enter && self.in_flight < MAX_IN_FLIGHT);
         let release = self.releases.front().filter(|_| self.in_flight < 2 * MAX_IN_FLIGHT);
         let number = *enter.into_iter().chain(release).min()?;
         if enter == Some(&number) { &mut self.enters } else { &mut self.releases }.pop_front();
@@ -191,7 +191,7 @@ mod tests {
         all.into_iter()
             .for_each(|it| orders.push(it, |id| Vec::from_iter((id == 0).then(|| "held".into()))));
         while !orders.is_empty() {
-            let started = Vec::from_iter(std::iter::from_fn(|| orders.start()));
+            let started = Vec::from_iter(std::iter::from_fn(|| orders.start(true)));
             assert!(!started.is_empty());
             started.iter().for_each(|number| _ = orders.finish(*number));
             commits.push(started);

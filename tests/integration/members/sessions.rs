@@ -8,6 +8,7 @@ use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
 use crate::api::grpc::status::reason_of;
+use crate::fair::{Resource, WRITE_UNITS};
 use crate::machine::{Alarm, AlarmAction, AlarmKind, AuthChange, Command, PasswordHash, Principal};
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
@@ -272,14 +273,36 @@ async fn streams_outlive_their_leaders_and_each_command_takes_effect_once() {
     assert_eq!(members[0].node().store().revision(), 1 + 3 * 40 * 2);
 }
 
+fn too_large_for_a_full_log(id: u64) -> Enter {
+    enter(id, &["a", "b", "c", "d", "e", "f", "g", "h", "i"].map(|name| (name, READ)))
+}
+
+#[tokio::test]
+async fn requests_that_arrive_one_by_one_at_a_full_log_share_one_turn() {
+    let members = cluster(1, &[]).await;
+    let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
+    let mut full = node.occupy_write_limit();
+    for id in 1..=5 {
+        stream.send(Request::Enter(too_large_for_a_full_log(id)));
+        assert!(matches!(stream.ask(Request::Ping(Ping { id })).await, Response::Renewed(_)));
+    }
+    for (neighbour, ids) in [("one", 1..=1), ("another", 2..=5)] {
+        // Fills the log again as soon as the waiting proposal has passed.
+        let next = node.scheduler().flow(neighbour).request(Resource::Log, WRITE_UNITS, false);
+        drop(std::mem::replace(&mut full, next));
+        for id in ids {
+            assert!(matches!(stream.next().await, Response::Granted(it) if it.id == id));
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
     stream.take(1, &[("held", WRITE)]).await;
     let _full = members[0].node().occupy_write_limit();
-    // A connection's only write would pass the full log, unless it is large.
-    stream.send(Request::Enter(enter(2, &[("a", READ), ("b", READ)])));
+    stream.send(Request::Enter(too_large_for_a_full_log(2)));
     let node = members[0].node();
     while node.stats().writes_waiting == 0 {
         tokio::task::yield_now().await;
