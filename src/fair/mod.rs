@@ -9,9 +9,11 @@
 //! | [`queue`] | whose turn is next |
 //! | [`permit`] | how much of a resource is in use |
 //! | [`task`] | the time of the runtime's threads, and of those beside it |
+//! | [`newcomers`] | when the next connection is accepted |
 //! | [`upkeep`] | long work pauses beside writes |
 //! | [`overload`] | who the largest consumer is |
 
+mod newcomers;
 mod overload;
 mod permit;
 mod queue;
@@ -24,6 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+pub use newcomers::ACCEPTS_PER_TURN;
 pub use permit::{MAX_OVERDRAFTS, Permit};
 pub use task::{Purpose, current, end_step, inherit, is_starved, on_thread, set_purpose, set_user};
 

@@ -126,6 +126,31 @@ async fn consensus_renewals_and_modest_clients_pass_a_flood() {
 }
 
 #[tokio::test]
+async fn on_a_member_that_is_stopped_a_renewal_waits_for_few_new_connections() {
+    let (scheduler, _) = scheduler();
+    for expected in [70..=90, 4..=6] {
+        let mut accepted = 0;
+        let accept = async {
+            loop {
+                accepted += scheduler.turn_of_newcomers().await;
+            }
+        };
+        let renewal = async {
+            for _ in 0..20 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = accept => {}
+            () = renewal => {}
+        }
+        assert!(expected.contains(&accepted), "{accepted}");
+        scheduler.note_stop();
+    }
+}
+
+#[tokio::test]
 async fn work_keeps_its_thread_after_its_caller_has_given_up() {
     let (scheduler, _) = scheduler();
     let (flow, threads) = (scheduler.flow("a"), scheduler.supply(Resource::Passwords).capacity);

@@ -30,12 +30,10 @@ use crate::api::grpc_timeout;
 use crate::budget::{Account, Budget, CallMemory};
 use crate::config::Config;
 use crate::dial::Stream;
-use crate::fair::{self, Purpose, Scheduler};
+use crate::fair::{self, ACCEPTS_PER_TURN, Purpose, Scheduler};
 use crate::server::coalesce::CoalescedWrites;
 use crate::server::metered::{ConnectionMeter, MeteredRequest, MeteredResponse, head_bytes};
 
-/// After this many new connections, all other tasks run. A crowd waits in the kernel, where it costs nothing.
-const ACCEPTS_PER_TURN: usize = 4;
 /// Concurrent calls from one member to another.
 const PEER_STREAMS: u32 = 100_000;
 /// Flow-control windows: how many bytes a client may send on one stream, and on a whole connection, before the
@@ -160,7 +158,7 @@ impl Transport {
                 // The guard closes the connections even if this task is aborted.
                 let close_connections = closing.clone().drop_guard();
                 let connections = TaskTracker::new();
-                let mut count = 0;
+                let mut allowed = ACCEPTS_PER_TURN;
                 while let Some(Some(accepted)) = closing.run_until_cancelled(incoming.next()).await
                 {
                     match accepted {
@@ -190,9 +188,12 @@ impl Transport {
                         }
                         Err(error) => tracing::debug!(%error, "cannot accept a connection"),
                     }
-                    count = (count + 1) % ACCEPTS_PER_TURN;
-                    if count == 0 {
-                        tokio::task::yield_now().await;
+                    allowed -= 1;
+                    if allowed == 0 {
+                        allowed = match &scheduler {
+                            Some(scheduler) => scheduler.turn_of_newcomers().await,
+                            None => tokio::task::yield_now().map(|()| ACCEPTS_PER_TURN).await,
+                        };
                     }
                 }
                 drop((incoming, close_connections));
