@@ -133,7 +133,7 @@ pub struct Flow {
     step_nanos: AtomicU64,
     /// When it will have earned the priority of the tasks that it has begun.
     starts_paid_at: AtomicU64,
-    /// The units of its permits for the log, and those by which they exceed the supply.
+    /// The units of its permits for the log, and those by which its urgent ones exceed the supply.
     writes: AtomicU64,
     overdrafts: AtomicU64,
 }

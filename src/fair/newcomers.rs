@@ -5,6 +5,7 @@
 //! wait in the kernel, where they cost nothing. A member without other work still accepts at full speed.
 
 use super::{Resource, Scheduler};
+use crate::mutant;
 
 /// After this many new connections, all other tasks run.
 pub const ACCEPTS_PER_TURN: usize = 4;
@@ -15,7 +16,7 @@ const TURNS_IF_STOPPED: usize = 4;
 impl Scheduler {
     /// Lets other tasks run. Returns how many connections may then be accepted.
     pub async fn turn_of_newcomers(&self) -> usize {
-        let was_stopped = self.was_stopped();
+        let was_stopped = self.was_stopped() && !mutant::is("crowd-before-renewals");
         for _ in 0..TURNS_IF_STOPPED {
             tokio::task::yield_now().await;
             // Further turns would only go to ordinary calls.

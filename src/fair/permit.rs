@@ -110,6 +110,7 @@ pub struct Permit {
     /// Set if it has been in the queue, which has charged them.
     payers: Option<Payers>,
     is_overdraft: bool,
+    is_urgent: bool,
     /// The measured cost of its work.
     pub(super) cost: Option<u64>,
 }
@@ -145,14 +146,15 @@ impl Flow {
                         && supply.overdrafts + units <= MAX_ALL_OVERDRAFTS
                 }
                 false => {
-                    self.writes.load(Relaxed) + units <= MODEST_UNITS
-                        && supply.overdrafts + units <= MAX_ALL_OVERDRAFTS / 2
+                    // The more it has, the more it leaves for connections that have nothing.
+                    let own = self.writes.load(Relaxed) + units;
+                    own <= MODEST_UNITS && supply.overdrafts + 4 * own <= MAX_ALL_OVERDRAFTS / 2
                 }
             };
             if !(may_exceed && resource == Resource::Log) {
                 return None;
             }
-            self.overdrafts.fetch_add(units, Relaxed);
+            self.overdrafts.fetch_add(units * u64::from(is_urgent), Relaxed);
             supply.overdrafts += units;
         } else {
             supply.free -= units.cast_signed();
@@ -165,6 +167,7 @@ impl Flow {
             waiting: None,
             payers: None,
             is_overdraft,
+            is_urgent,
             cost: None,
         })
     }
@@ -187,6 +190,7 @@ impl Flow {
             waiting,
             payers: Some(payers),
             is_overdraft: false,
+            is_urgent,
             cost: None,
         }
     }
@@ -221,7 +225,7 @@ impl Drop for Permit {
             self.cost.unwrap_or(if resource == Resource::Log { units * WRITE_NANOS } else { 0 });
         flow.count(cost);
         if self.is_overdraft {
-            flow.overdrafts.fetch_sub(units, Relaxed);
+            flow.overdrafts.fetch_sub(units * u64::from(self.is_urgent), Relaxed);
             return supply.overdrafts -= units;
         }
         let excess = cost.cast_signed() - (units * supply.unit_nanos).cast_signed();

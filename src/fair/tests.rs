@@ -85,9 +85,22 @@ fn a_connection_passes_a_full_log_with_only_a_few_releases() {
     for _ in 0..2 {
         let passed = Vec::from_iter((0..100).filter_map(|_| flow.try_take(Resource::Log, 1, true)));
         assert_eq!(passed.len(), 16);
-        let modest = (0..100).filter_map(|_| scheduler.flow("b").try_take(Resource::Log, 2, false));
-        assert_eq!(Vec::from_iter(modest).len(), 4);
+        assert!(scheduler.flow("b").try_take(Resource::Log, 1, false).is_some(), "its only write");
     }
+}
+
+#[test]
+fn a_few_writes_pass_a_full_log_and_leave_room_for_releases_and_other_connections() {
+    let (scheduler, _) = scheduler();
+    let _full = scheduler.flow("greedy").try_take(Resource::Log, WRITE_UNITS, false);
+    let take = |flow: usize, units, is_urgent| {
+        scheduler.flow(&flow.to_string()).try_take(Resource::Log, units, is_urgent)
+    };
+    let all = |flow| Vec::from_iter((0..100).filter_map(|_| take(flow, 1, false)));
+    let passed = Vec::from_iter((0..8).map(all));
+    assert_eq!(passed[0].len(), 8);
+    assert!(take(0, MAX_OVERDRAFTS, true).is_some());
+    assert!(take(8, 1, false).is_some());
 }
 
 /// Starts 20,000 calls on `flows`, then `task`. Returns how many of the calls have run when the task has taken three steps.

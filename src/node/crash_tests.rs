@@ -219,12 +219,16 @@ async fn live(vfs: &MemVfs, confirmed: &mut Confirmed) -> Result<(), String> {
     member.log.truncate_after(Some(entry(9).log_id)).await.map_err(text)?;
     member.append((10..=14).map(entry).collect()).await.map_err(text)?;
     confirmed.stored = 14;
-    member.apply(7..=14).await.map_err(text)?;
+    member.apply(7..=11).await.map_err(text)?;
     member.applier.scrub(2).await.map_err(text)?;
+    member.apply(12..=14).await.map_err(text)?;
     let mut builder = member.applier.get_snapshot_builder().await;
     let built = builder.build_snapshot().await.map_err(text)?;
     drop(built);
     member.log.purge(entry(12).log_id).await.map_err(text)?;
+    member.append(entries(15..=17)).await.map_err(text)?;
+    confirmed.stored = 17;
+    member.apply(15..=17).await.map_err(text)?;
     // Simulates a member that is too far behind to read the other members' logs. It receives the whole state.
     let mut donor = donor().await;
     let state = donor.applier.get_current_snapshot().await.map_err(text)?.expect("a state");

@@ -5,7 +5,7 @@
 //! the engine; the log up to that index can then be purged.
 //!
 //! While sessions are busy, a batch stays open, so that most of their places end before they are stored. If the member
-//! stops meanwhile, its next start applies those entries again. No timer is needed: while a session's lease exists,
+//! stops meanwhile, its next start applies those entries again. No timer is needed: while a lease exists,
 //! the leader appends an entry each second.
 
 use std::io;
@@ -236,7 +236,9 @@ impl Applier {
     async fn persist(&mut self, mut batch: Batch) -> io::Result<()> {
         let Some(applied) = self.state.applied else { return Ok(()) };
         self.unsent.append(&mut batch);
-        self.stays_open &= self.unsent.len_bytes() < MAX_OPEN_BYTES;
+        self.stays_open = self.stays_open
+            && self.unsent.len_bytes() < MAX_OPEN_BYTES
+            && !self.machine.lock().unwrap_or_else(PoisonError::into_inner).leases().is_empty();
         if self.stays_open {
             return Ok(());
         }
@@ -273,6 +275,8 @@ impl Applier {
             }
         };
         if batch != Batch::default() {
+            // The caller paces itself by what the state writer has done.
+            self.stays_open = false;
             self.persist(batch).await?;
         }
         Ok(scrubbed)
@@ -398,7 +402,9 @@ impl RaftStateMachine<Raft> for Applier {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        self.close_batch().await?;
+        if !mutant::is("batch-outlives-state") {
+            self.close_batch().await?;
+        }
         let gauge = self.timing.installing.clone();
         let _installing = gauge.enter();
         let state =

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
@@ -40,6 +40,8 @@ const MIN_CLIENTS: u64 = 50;
 /// The maximum number of concurrent TLS handshakes. Further connections wait, unanswered, until one
 /// completes or times out.
 const MAX_HANDSHAKES: usize = 1_000;
+/// While this many connections have finished their handshakes and are not served yet, no further handshake begins.
+const MAX_UNSERVED: usize = 16;
 
 /// How long a new connection to a port with TLS may be silent.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -131,9 +133,11 @@ fn accept_tls(
     tls: Arc<Acceptor>,
     allows_plain: bool,
 ) -> impl Stream<Item = Connection> + Send {
-    let (sender, mut ready) = mpsc::channel(1);
+    let (sender, mut ready) = mpsc::channel(MAX_UNSERVED);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
+        // A reservation waits behind the connections that are ready. It fails when the member stops.
+        let accepted = accepted.then(|next| sender.reserve().map(|_| next));
         let all = accepted.for_each_concurrent(MAX_HANDSHAKES, |(stream, place)| {
             let (tls, sender) = (&tls, &sender);
             async move {

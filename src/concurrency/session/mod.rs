@@ -314,7 +314,8 @@ impl<'a> SessionStream<'a> {
         let (mut ready, mut names, mut bytes) = ([Vec::new(), Vec::new()], [0, 0], 0);
         // Enters gather while an earlier one waits for room in the log. Otherwise each would wait for a turn of its own.
         self.last_enter.take_if(|it| it.try_recv().is_err());
-        let (may_enter, mut has_started) = (self.last_enter.is_none(), false);
+        let may_enter = self.last_enter.is_none() || mutant::is("turn-for-each-request");
+        let mut has_started = false;
         while names.iter().all(|names| *names < SERIES_NAMES)
             && bytes < SERIES_BYTES
             && self.unsent.has_room()

@@ -1,9 +1,8 @@
 //! Locks across a leader failure, with timings.
 //!
 //! The tests assert that no waiter is granted the lock before a dead holder's lease could have
-//! expired, and that every waiter is granted it eventually. They print the durations, for
-//! `docs/reference/performance.md`; `LOCK_FAILOVERS` sets the number of repetitions. The same is measured
-//! against etcd.
+//! expired, and that every waiter is granted it eventually. They print the durations.
+//! `LOCK_FAILOVERS` sets the number of repetitions. The same is measured against etcd.
 
 use std::time::{Duration, Instant};
 
