@@ -69,6 +69,7 @@ def main() -> None:
         "redis": lambda: rivals.redis(setup),
         "zookeeper": lambda: rivals.zookeeper(setup),
         "million": lambda: million.capacity(setup, options.sessions, options.ttl),
+        "secure": lambda: million.secure_failovers(setup, options.sessions, options.ttl),
         "outliers": lambda: million.outliers(setup, options.sessions * million.LOCKS_EACH),
         "network": lambda: network.distances(setup),
         "failover": lambda: failover.pauses(setup),

@@ -7,6 +7,7 @@ import os
 import random
 import re
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -19,7 +20,10 @@ from typing import IO, Any
 
 Result = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
-OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+TRUST = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+OPENER = urllib.request.build_opener(
+    urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=TRUST)
+)
 PATIENCE_SECONDS = 300
 QUOTA = f"--quota-backend-bytes={8 << 30}"
 # For other servers than members. These are below the ports that the kernel hands out.
@@ -101,6 +105,8 @@ class Cluster(ExitStack):
         if "error" in reply:
             raise RuntimeError(f"{request}: {reply['error']}")
         self.state = reply
+        if request == "start" and "ca" in reply:
+            TRUST.load_verify_locations(reply["ca"])
 
     @property
     def endpoints(self) -> str:
@@ -160,6 +166,8 @@ class Cluster(ExitStack):
         pids = ",".join(map(str, self.pids.values()))
         measured = [] if arguments.startswith("hold") else ["--pids", pids]
         target = ["--json", "--endpoints", self.endpoints]
+        for flag, field in [("cacert", "ca"), ("user", "user"), ("password", "password")]:
+            target += [f"--{flag}", self.state[field]] if field in self.state else []
         return [self.generator, "bench", *arguments.split(), *target, *measured]
 
     def bench(self, arguments: str) -> Result:

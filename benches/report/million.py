@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from members import SETTLING_SECONDS, Cluster, result_of, running, until
+from members import QUOTA, SETTLING_SECONDS, Cluster, result_of, running, until
 from rates import Setup, started
 
 LOCKS_EACH = 100
@@ -20,6 +20,8 @@ FEW_SESSIONS = 100
 LOAD = "session-lock --clients 1024 --leader"
 # A failover is over when no session has attached for this long.
 QUIET_SECONDS = 15
+LOGIN_SECONDS = 15
+SECURE_RUNS = 5
 # The search for the rate that takes half of the processors begins here, and has this many steps.
 FIRST_RATE = 4000
 SEARCH_STEPS = 5
@@ -90,6 +92,27 @@ def capacity(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
         f"| {sessions // 10:,} sessions expire together, with a waiter each: "
         f"median grant; last | {result['p50_ms'] / 1000:.1f} s; {result['max_ms'] / 1000:.1f} s |"
     )
+
+
+def secure_failovers(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
+    # At the default cost, the first logins alone would take a quarter of an hour.
+    flags = [QUOTA, "--bcrypt-cost=4", f"--auth-token-ttl={LOGIN_SECONDS}"]
+    program, locks = str(setup.holdfast), sessions * LOCKS_EACH
+    yield "| run | all are attached after | locks lost, or waiters without a grant |"
+    yield "| --: | --: | --: |"
+    for run in range(1, SECURE_RUNS + 1):
+        with Cluster(setup.generator) as cluster:
+            cluster.do("start", members=3, program=program, flags=flags, tls=True, auth=True)
+            cluster.wait_for_version()
+            with holding(cluster, sessions, locks, ttl_seconds) as (generator, lines):
+                time.sleep(LOGIN_SECONDS + 1)
+                leader = cluster.leader()
+                seconds = failover_seconds(cluster, leader, lines)
+                cluster.do("spawn", member=leader)
+                cluster.wait_until_healthy()
+                generator.send_signal(signal.SIGINT)
+                errors = result_of(generator, may_have_errors=True)["errors"]
+        yield f"| {run} | {seconds:.2f} s | {errors:,} |"
 
 
 def half_load(setup: Setup, cluster: Cluster) -> tuple[int, float]:
