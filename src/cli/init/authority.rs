@@ -21,7 +21,7 @@ pub struct Authority {
 
 impl Authority {
     pub fn new(name: String) -> Result<Authority> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         Ok(Authority {
             certificate: own_params(&name)?.self_signed(&key)?.pem(),
             key: key.serialize_pem(),
@@ -37,7 +37,7 @@ impl Authority {
         purposes: &[ExtendedKeyUsagePurpose],
         days: u16,
     ) -> Result<String> {
-        let (mut params, key) = (params(name, hosts, days)?, KeyPair::generate()?);
+        let (mut params, key) = (params(name, hosts, days)?, new_key()?);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = purposes.to_vec();
@@ -45,6 +45,11 @@ impl Authority {
         let issuer = Issuer::new(own_params(&self.name)?, KeyPair::from_pem(&self.key)?);
         Ok(params.signed_by(&key, &issuer)?.pem() + &key.serialize_pem())
     }
+}
+
+/// A handshake with rcgen's default, P-384, costs several times as much, and all clients of a lost member need one at once.
+fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
 fn own_params(name: &str) -> Result<CertificateParams> {

@@ -19,7 +19,7 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "an authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key");
+        let key = new_key();
         let issuer = CertifiedIssuer::self_signed(params, key).expect("a certificate");
         let folder = TempDir::new().expect("a temporary directory can be made");
         let authority = Authority { issuer, folder };
@@ -48,9 +48,14 @@ impl Authority {
         let mut params = CertificateParams::new(hosts).expect("they are hosts");
         params.not_after = end.into();
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect("a key");
+        let key = new_key();
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
         self.write(name, &certificate.pem());
         self.write(&format!("{name}.key"), &key.serialize_pem());
     }
+}
+
+/// The kind that `holdfast init` makes.
+fn new_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key")
 }
