@@ -51,8 +51,9 @@ def holding(
     threading.Thread(target=read, daemon=True).start()
     with running(command, errors=writing) as generator:
         os.close(writing)
-        if "sessions hold" not in lines.get()[1]:
-            raise RuntimeError("the locks were not taken")
+        while "sessions hold" not in (line := lines.get()[1]):
+            if not line:
+                raise RuntimeError("the locks were not taken")
         yield generator, lines
 
 
