@@ -9,10 +9,12 @@
 //! | [`queue`] | whose turn is next |
 //! | [`permit`] | how much of a resource is in use |
 //! | [`task`] | the time of the runtime's threads, and of those beside it |
+//! | [`gather`] | the writes of several turns share an entry |
 //! | [`newcomers`] | when the next connection is accepted |
 //! | [`upkeep`] | long work pauses beside writes |
 //! | [`overload`] | who the largest consumer is |
 
+mod gather;
 mod newcomers;
 mod overload;
 mod permit;
@@ -38,7 +40,7 @@ use crate::clock::Clock;
 pub const WRITE_UNITS: u64 = 1_024;
 /// What a member spends on one of them.
 const WRITE_NANOS: u64 = 10_000;
-/// Clients occupy each thread of the runtime for a few times this long, before consensus runs again.
+/// Clients occupy each thread of the runtime for a multiple of this time, before consensus runs again.
 const TURN_NANOS: u64 = 1_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +76,8 @@ impl Scheduler {
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
         let threads = (cores / 2).max(1);
         let supplies = [
-            Supply::new(Resource::Keeping, 3 * turn..=3 * turn, 1),
+            // Only hundreds of connections fill this, and shorter turns would cost them a quarter of their rate.
+            Supply::new(Resource::Keeping, 3 * turn..=12 * turn, 1),
             Supply::new(Resource::Runtime, turn..=2 * turn, 1),
             Supply::new(Resource::Log, WRITE_UNITS / 8..=WRITE_UNITS, WRITE_NANOS),
             Supply::new(Resource::Reading, threads..=threads, TURN_NANOS),

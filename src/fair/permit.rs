@@ -122,7 +122,7 @@ impl Scheduler {
 
     /// A thread of the runtime was kept from running.
     pub(super) fn note_stop(&self) {
-        for resource in [Resource::Runtime, Resource::Log] {
+        for resource in [Resource::Keeping, Resource::Runtime, Resource::Log] {
             self.supply(resource).shrunk_until = Some(self.now() + SHRUNK_NANOS);
         }
     }
@@ -229,7 +229,7 @@ impl Drop for Permit {
             return supply.overdrafts -= units;
         }
         let excess = cost.cast_signed() - (units * supply.unit_nanos).cast_signed();
-        self.payers.iter().flatten().for_each(|it| it.charge(resource, excess));
+        self.payers.iter().for_each(|payers| supply.queue.correct(payers, excess));
         if matches!(resource, Resource::Keeping | Resource::Runtime) {
             return flow.scheduler.spend(resource, supply, units, cost);
         }

@@ -8,13 +8,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{RESOURCES, Resource};
+use super::{RESOURCES, Resource, WRITE_NANOS};
 use crate::mutant;
 
 /// How far before the front one may rejoin. It pays for several calls.
 const MAX_CREDIT: u64 = 2_000_000;
+/// The same for the log. A new connection waits until all others have used theirs.
+const MAX_LOG_CREDIT: u64 = 8 * WRITE_NANOS;
 /// The credit is at most its age divided by this. So a crowd of new connections waits for those that are served already.
 const AGE_PER_CREDIT: u64 = 1_000;
+
+/// A connection is charged this for each step of [`Resource::Keeping`], whose time is limited otherwise. After one slow step,
+/// its renewals would else wait until each of thousands of others has used as much. Its user is charged the true cost.
+const KEEPING_STEP: u64 = 100_000;
 
 /// A user, and one of its connections.
 pub(super) type Payers = [Arc<Share>; 2];
@@ -38,8 +44,8 @@ impl Share {
         Share { id, name: name.into(), born_at, positions, fronts, used }
     }
 
-    /// A negative `cost` corrects an estimate. The caller has locked the resource.
-    pub fn charge(&self, resource: Resource, cost: i64) {
+    /// The caller has locked the resource.
+    fn charge(&self, resource: Resource, cost: i64) {
         let position = &self.positions[resource as usize];
         position.store(position.load(Relaxed).saturating_add_signed(cost), Relaxed);
     }
@@ -69,7 +75,8 @@ impl<W> Default for Level<W> {
 impl<W: Default> Level<W> {
     fn join(&mut self, resource: Resource, parent: &Share, share: &Arc<Share>, now: u64) -> &mut W {
         let joined = self.by_id.entry(share.id).or_insert_with(|| {
-            let credit = (now.saturating_sub(share.born_at) / AGE_PER_CREDIT).min(MAX_CREDIT);
+            let most = if resource == Resource::Log { MAX_LOG_CREDIT } else { MAX_CREDIT };
+            let credit = (now.saturating_sub(share.born_at) / AGE_PER_CREDIT).min(most);
             let least = parent.fronts[resource as usize].load(Relaxed) - credit;
             let position = share.positions[resource as usize].fetch_max(least, Relaxed).max(least);
             self.order.insert((position, share.id));
@@ -83,6 +90,7 @@ impl<W: Default> Level<W> {
         &mut self,
         resource: Resource,
         parent: &Share,
+        fixed_cost: Option<u64>,
         take: impl FnOnce(&Share, &mut W) -> (Option<Item<T>>, bool),
     ) -> Option<Item<T>> {
         let position = |share: &Share| share.positions[resource as usize].load(Relaxed);
@@ -98,7 +106,7 @@ impl<W: Default> Level<W> {
         front.fetch_max(position(share), Relaxed);
         let ((item, has_more), id) = (take(share, work), share.id);
         if let Some(item) = item.as_ref().filter(|_| !mutant::is("cost-ignored")) {
-            share.charge(resource, item.cost.cast_signed());
+            share.charge(resource, fixed_cost.unwrap_or(item.cost).cast_signed());
         }
         if has_more {
             self.order.insert((position(share), id));
@@ -158,11 +166,25 @@ impl<T> FairQueue<T> {
 
     /// Charges the cost of the item to its user and connection.
     pub fn pop(&mut self) -> Option<T> {
-        let item = self.users.serve(self.resource, &self.root, |user, connections| {
-            let item = connections.serve(self.resource, user, |_, lanes| lanes.pop());
+        let fixed_cost = self.fixed_cost();
+        let item = self.users.serve(self.resource, &self.root, None, |user, connections| {
+            let item = connections.serve(self.resource, user, fixed_cost, |_, lanes| lanes.pop());
             (item, !connections.order.is_empty())
         });
         item.map(|item| item.value)
+    }
+
+    /// Charges what an item has cost beyond its estimate. That may be negative.
+    pub fn correct(&self, [user, connection]: &Payers, excess: i64) {
+        user.charge(self.resource, excess);
+        if self.fixed_cost().is_none() {
+            connection.charge(self.resource, excess);
+        }
+    }
+
+    fn fixed_cost(&self) -> Option<u64> {
+        (self.resource == Resource::Keeping && !mutant::is("slow-step-delays-renewals"))
+            .then_some(KEEPING_STEP)
     }
 
     /// Moves the fronts by a part of what an item of `user` has cost. Otherwise they would stand still while connections

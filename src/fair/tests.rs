@@ -50,6 +50,47 @@ fn users_share_by_cost_and_then_their_connections() {
 }
 
 #[test]
+fn a_new_connection_soon_gets_its_share_of_the_log_beside_older_ones() {
+    let (scheduler, clock) = scheduler();
+    let mut flows: [_; 16] = std::array::from_fn(|it| (scheduler.flow(&it.to_string()), 1));
+    clock.advance(Duration::from_secs(10));
+    flows[0].0 = scheduler.flow("new");
+    let [new, old, ..] = shares(&scheduler, flows);
+    assert!(new + 10 >= old, "{new} against {old}");
+}
+
+#[test]
+fn one_slow_step_delays_a_renewal_by_one_round_of_a_crowd() {
+    let (scheduler, _) = scheduler();
+    let payers = Vec::from_iter((0..100).map(|it| scheduler.flow(&it.to_string()).payers()));
+    let mut queue = queue::FairQueue::new(Resource::Keeping);
+    for (value, payers) in payers.iter().enumerate().cycle().take(10_000) {
+        queue.push(payers, true, 0, queue::Item { cost: 20_000, value });
+    }
+    let slow = queue.pop().unwrap();
+    queue.correct(&payers[slow], 4_000_000);
+    assert_eq!(std::iter::from_fn(|| queue.pop()).position(|it| it == slow), Some(99));
+}
+
+#[tokio::test]
+async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
+    let (scheduler, _) = scheduler();
+    let turns = async |writes| {
+        let (mut gathering, mut turns) = (std::pin::pin!(scheduler.gather(|| writes)), 0);
+        while futures::poll!(&mut gathering).is_pending() {
+            turns += 1;
+        }
+        turns
+    };
+    assert_eq!(turns(10).await, 0);
+    let flow = scheduler.flow("a");
+    let _waiting = [100 * TURN_NANOS, 1].map(|it| flow.request(Resource::Runtime, it, false));
+    assert_eq!([turns(1).await, turns(10).await, turns(500).await], [0, 8, 0]);
+    scheduler.note_stop();
+    assert_eq!(turns(10).await, 0);
+}
+
+#[test]
 fn a_member_that_is_stopped_keeps_fewer_writes_in_flight_for_a_while() {
     let (scheduler, clock) = scheduler();
     scheduler.note_stop();

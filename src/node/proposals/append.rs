@@ -71,6 +71,7 @@ impl Node {
         let _closing = CloseOnDrop(&self);
         loop {
             self.proposals.outbox.filled.notified().await;
+            self.scheduler().gather(|| locked(&self.proposals.outbox.waiting).calls.len()).await;
             let calls = std::mem::take(&mut locked(&self.proposals.outbox.waiting).calls);
             for calls in calls.chunk_by(|one, next| one.term == next.term) {
                 let payloads = calls.iter().map(|call| (call.id, call.payload.clone())).collect();
