@@ -20,10 +20,6 @@ from typing import IO, Any
 
 Result = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
-TRUST = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-OPENER = urllib.request.build_opener(
-    urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=TRUST)
-)
 PATIENCE_SECONDS = 300
 QUOTA = f"--quota-backend-bytes={8 << 30}"
 # For other servers than members. These are below the ports that the kernel hands out.
@@ -91,6 +87,11 @@ class Cluster(ExitStack):
     def __init__(self, generator: Path) -> None:
         super().__init__()
         self.generator = generator
+        # The authorities of all clusters have the same name, so they cannot share this.
+        self.trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self.trust)
+        )
         # The latest reply of the harness.
         self.state: Result = {}
         self.harness = self.enter_context(
@@ -106,7 +107,7 @@ class Cluster(ExitStack):
             raise RuntimeError(f"{request}: {reply['error']}")
         self.state = reply
         if request == "start" and "ca" in reply:
-            TRUST.load_verify_locations(reply["ca"])
+            self.trust.load_verify_locations(reply["ca"])
 
     @property
     def endpoints(self) -> str:
@@ -139,7 +140,7 @@ class Cluster(ExitStack):
     ) -> str:
         data = None if body is None else json.dumps(body).encode()
         address = self.state["endpoints"][member] + path
-        with OPENER.open(address, data, timeout=seconds) as response:
+        with self.opener.open(address, data, timeout=seconds) as response:
             return str(response.read().decode())
 
     def call(self, member: int, path: str, body: object) -> Result:
