@@ -22,6 +22,8 @@ LOAD = "session-lock --clients 1024 --leader"
 QUIET_SECONDS = 15
 LOGIN_SECONDS = 15
 SECURE_RUNS = 5
+# The time limit for opening all sessions and taking their locks.
+TAKING_SECONDS = 900
 # The search for the rate that takes half of the processors begins here, and has this many steps.
 FIRST_RATE = 4000
 SEARCH_STEPS = 5
@@ -30,6 +32,16 @@ REMOVAL_SECONDS = 1800
 
 # What the generator has reported, and when.
 Lines = queue.SimpleQueue[tuple[float, str]]
+
+
+def wait_until_held(lines: Lines) -> None:
+    deadline = time.monotonic() + TAKING_SECONDS
+    with suppress(queue.Empty):
+        while line := lines.get(timeout=max(0, deadline - time.monotonic()))[1]:
+            if "sessions hold" in line:
+                return
+        raise RuntimeError("the generator has ended without taking the locks")
+    raise TimeoutError(f"the locks were not taken within {TAKING_SECONDS} s: use fewer --sessions")
 
 
 @contextmanager
@@ -51,9 +63,7 @@ def holding(
     threading.Thread(target=read, daemon=True).start()
     with running(command, errors=writing) as generator:
         os.close(writing)
-        while "sessions hold" not in (line := lines.get()[1]):
-            if not line:
-                raise RuntimeError("the locks were not taken")
+        wait_until_held(lines)
         yield generator, lines
 
 
