@@ -74,7 +74,7 @@ fn one_slow_step_delays_a_renewal_by_one_round_of_a_crowd() {
 
 #[tokio::test]
 async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
-    let (scheduler, _) = scheduler();
+    let (scheduler, clock) = scheduler();
     let turns = async |writes| {
         let (mut gathering, mut turns) = (std::pin::pin!(scheduler.gather(|| writes)), 0);
         while futures::poll!(&mut gathering).is_pending() {
@@ -86,6 +86,10 @@ async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
     let flow = scheduler.flow("a");
     let _waiting = [100 * TURN_NANOS, 1].map(|it| flow.request(Resource::Runtime, it, false));
     assert_eq!([turns(1).await, turns(10).await, turns(500).await], [0, 8, 0]);
+    let mut gathering = std::pin::pin!(scheduler.gather(|| 10));
+    assert!(futures::poll!(&mut gathering).is_pending());
+    clock.advance(Duration::from_millis(25));
+    assert!(futures::poll!(gathering).is_ready(), "one long turn is the last");
     scheduler.note_stop();
     assert_eq!(turns(10).await, 0);
 }
