@@ -18,8 +18,8 @@ const MAX_LOG_CREDIT: u64 = 8 * WRITE_NANOS;
 /// The credit is at most its age divided by this. So a crowd of new connections waits for those that are served already.
 const AGE_PER_CREDIT: u64 = 1_000;
 
-/// A connection is charged this for each step of [`Resource::Keeping`], whose time is limited otherwise. After one slow step,
-/// its renewals would else wait until each of thousands of others has used as much. Its user is charged the true cost.
+/// What a connection is charged for each step of [`Resource::Keeping`]. With the true cost, one slow step would delay its
+/// renewals until every other connection had used as much. Its user pays the true cost, and each task has its own limit.
 const KEEPING_STEP: u64 = 100_000;
 
 /// A user, and one of its connections.

@@ -1,7 +1,7 @@
 //! Runs the tasks of clients in turns, and charges the time that each step has taken.
 //!
 //! The runtime runs tasks in the order in which they became ready. A heartbeat passes through several, and would wait
-//! behind all clients at each. So clients get a few milliseconds, the *turn*. The next one begins when the runtime has run
+//! behind all clients at each. So clients get a limited time, the *turn*. The next one begins when the runtime has run
 //! everything else and read its sockets. Time is measured, so it covers keys, bytes, and calls that are abandoned.
 
 use std::cell::Cell;

@@ -47,7 +47,7 @@ impl Authority {
     }
 }
 
-/// A handshake with rcgen's default, P-384, costs several times as much, and all clients of a lost member need one at once.
+/// A handshake with rcgen's default, P-384, costs more, and all clients of a lost member need one at once.
 fn new_key() -> Result<KeyPair> {
     Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }

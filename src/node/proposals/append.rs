@@ -2,8 +2,8 @@
 //!
 //! An entry costs one round of consensus, however many commands it has. Local proposals go through the
 //! [`Outbox`], which a task drains whenever it runs: a lone proposal is appended immediately, and under load
-//! everything queued since the last run is batched. Forwarded proposals arrive already batched, and are
-//! appended directly in stream order.
+//! everything queued since the last run is batched. While clients wait for their turns, it briefly waits for
+//! their proposals too. Forwarded proposals arrive already batched, and are appended directly in stream order.
 
 use std::sync::{Arc, Mutex};
 
