@@ -1,16 +1,24 @@
 #!/bin/bash
 # Runs a command under a lock, with only bash and curl: with-lock.sh NAME COMMAND...
-# It exits with 75 without the lock, with 74 after losing it, and otherwise as the command does.
+# It exits with 75 if the lock is busy, with 1 if it cannot ask for it, with 74 after losing it, and otherwise as the
+# command does. Its variables are HOLDFAST_URL, HOLDFAST_LOGIN (NAME:PASSWORD), and TTL and WAIT in seconds.
+# For TLS, name the file of the authority in CURL_CA_BUNDLE.
 set -u
-url=${HOLDFAST_URL:-http://127.0.0.1:2379} ttl=${TTL:-60}
+url=${HOLDFAST_URL:-http://127.0.0.1:2379} ttl=${TTL:-60} wait=${WAIT:-30} login=${HOLDFAST_LOGIN:-}
 ((ttl >= 4)) || { echo "TTL must be at least 4" >&2 && exit 2; }
-name=${1//\\/\\\\}
+name=${1//\\/\\\\} login=${login//\\/\\\\}
+# On a command line, other users could read the password.
+settings=${login:+"user = \"${login//\"/\\\"}\""}
 
 # call VERB SECONDS BODY
-call() { curl --fail --silent --show-error --max-time "$2" --json "$3" "$url/v1/locks/$1"; }
+call() { curl --config - --fail-with-body --silent --show-error --max-time "$2" --json "$3" "$url/v1/locks/$1" <<< "$settings"; }
 renew() { call renew $((ttl / 4)) "$handle" > /dev/null; }
 
-grant=$(call acquire 40 "{\"name\": \"${name//\"/\\\"}\", \"ttl_seconds\": $ttl, \"wait_seconds\": 30}") || exit 75
+grant=$(call acquire $((wait + 10)) "{\"name\": \"${name//\"/\\\"}\", \"ttl_seconds\": $ttl, \"wait_seconds\": $wait}") || {
+    echo "$grant" >&2
+    [[ $grant =~ \"error\":\ *\"busy\" ]] && exit 75
+    exit 1
+}
 [[ $grant =~ \"handle\":\ *\"[^\"]+\" ]] && handle="{${BASH_REMATCH[0]}}"
 [[ $grant =~ \"token\":\ *([0-9]+) ]] && export HOLDFAST_TOKEN=${BASH_REMATCH[1]}
 # The answer may have been slow, so the time counts from this renewal.

@@ -91,6 +91,7 @@ def test_a_repeated_request_finds_its_hold_or_its_place(cluster: Cluster) -> Non
     }
     for member in range(MEMBERS):
         call(cluster, "acquire", member, **terms).hang_up()
+    call(cluster, "acquire", **terms, owner="another worker").expect(409)
     polling = {"name": "a", "request_id": str(uuid4()), "keep_place_seconds": 60}
     assert call(cluster, "acquire", 0, **polling).expect(409)["ahead"] == 1
     later = cluster.connect(CLIENTS[0]).acquire(lock("a"))
@@ -170,7 +171,8 @@ def test_a_handle_belongs_to_its_user() -> None:
         )
         for nobody in (None, basic("app:wrong"), {"Authorization": "Bearer x.1"}):
             call(cluster, "acquire", headers=nobody, **terms).expect(401)
-        call(cluster, "acquire", headers=app, name="foreign").expect(403)
+        denial = call(cluster, "acquire", headers=app, name="foreign").expect(403)
+        assert "needs readwrite" in denial["message"]
         handle = call(cluster, "acquire", headers=app, **terms).expect(200)["handle"]
         call(cluster, "acquire", headers=other, **terms).expect(409)
         for verb in ("renew", "release"):
@@ -187,7 +189,32 @@ def test_a_handle_belongs_to_its_user() -> None:
         call(cluster, "renew", headers=app, handle=handle).expect(401)
 
 
-@pytest.mark.parametrize("example", [("bash", "with-lock.sh"), ("node", "with-lock.mjs")])
+EXAMPLES = [("bash", "with-lock.sh"), ("node", "with-lock.mjs")]
+
+
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_an_example_logs_in_and_reports_only_a_busy_lock_as_busy(example: tuple[str, str]) -> None:
+    with Cluster("--bcrypt-cost=4", members=1, auth=True, tls=True) as cluster:
+        password, authority = 'a "sé:cret\\', cluster.state["ca"]
+        cluster.add_user("app", password, "app/")
+        wrapper = (example[0], ROOT / "clients/http" / example[1])
+        settings = {
+            "HOLDFAST_URL": cluster.endpoints[0],
+            "HOLDFAST_LOGIN": f"app:{password}",
+            "WAIT": "0",
+            "CURL_CA_BUNDLE": authority,
+            "NODE_EXTRA_CA_CERTS": authority,
+        }
+
+        def code(*words: object, **changed: str) -> int:
+            return cluster.spawn(*wrapper, *words, **settings | changed).wait()
+
+        assert code("app/a", "true") == 0
+        assert code("app/a", *wrapper, "app/a", "true") == 75
+        assert code("foreign", "true") == code("app/a", "true", HOLDFAST_LOGIN="app:wrong") == 1
+
+
+@pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_stops_its_work_when_a_renewal_fails(
     single: Cluster, example: tuple[str, str]
 ) -> None:

@@ -148,6 +148,7 @@ impl Locks {
                 let terms = json!([
                     caller.user(),
                     id,
+                    wish.owner,
                     want.name,
                     want.weight,
                     want.limit,

@@ -48,7 +48,10 @@ impl From<Status> for Problem {
         match status::reason_of(&status).unwrap_or_default() {
             Reason::BadRequest => Problem::bad_request(text),
             Reason::Unauthenticated => Problem::unauthenticated(text),
-            Reason::PermissionDenied => Problem::new(StatusCode::FORBIDDEN, "denied", text),
+            Reason::PermissionDenied => {
+                let needs = "the lock NAME needs readwrite on the prefix NAME/, and a handle works only for its user";
+                Problem::new(StatusCode::FORBIDDEN, "denied", format!("{text}: {needs}"))
+            }
             Reason::TooManyRequests => {
                 Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
             }
