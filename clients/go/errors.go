@@ -95,7 +95,7 @@ func fromLost(name string, lost wire.Lost) error {
 	return &LostError{Name: name, Reason: lost.Reason, User: lost.User, Unconfirmed: unconfirmed}
 }
 
-func fromRefusal(name string, refused wire.Refused) error {
+func fromRefusal(wants []wire.Want, refused wire.Refused) error {
 	kind := ErrRefused
 	switch refused.Reason {
 	case wire.ReasonBadRequest:
@@ -108,8 +108,13 @@ func fromRefusal(name string, refused wire.Refused) error {
 		kind = ErrUnauthenticated
 	case wire.ReasonPermissionDenied:
 		kind = ErrDenied
+		var prefixes []string
+		for _, want := range wants {
+			prefixes = append(prefixes, fmt.Sprintf("%q", want.Name+"/"))
+		}
+		refused.Message += ": the user needs readwrite on the prefix " + strings.Join(prefixes, " and ")
 	}
-	return fmt.Errorf("%w: %q: %s", kind, name, strings.TrimPrefix(refused.Message, "holdfast: "))
+	return fmt.Errorf("%w: %q: %s", kind, wants[0].Name, strings.TrimPrefix(refused.Message, "holdfast: "))
 }
 
 // fromCall translates an error of package rpc.

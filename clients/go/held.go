@@ -230,7 +230,7 @@ func (h *Held) fail(why any) {
 	case wire.Busy:
 		h.end(&BusyError{Name: why.Name, Owner: why.Owner, Token: why.Token})
 	case wire.Refused:
-		h.end(fromRefusal(h.name(), why))
+		h.end(fromRefusal(h.lock.wants, why))
 	case wire.Lost:
 		h.end(fromLost(h.name(), why))
 	default:
@@ -258,7 +258,7 @@ func (h *Held) downgraded(refused *wire.Refused) {
 	if refused == nil {
 		h.endDowngrade(nil)
 	} else {
-		h.endDowngrade(fromRefusal(h.name(), *refused))
+		h.endDowngrade(fromRefusal(h.lock.wants, *refused))
 	}
 }
 

@@ -1,5 +1,6 @@
 """TLS and logins, with all clients at once on real members."""
 
+import re
 import secrets
 import time
 from functools import partial
@@ -13,16 +14,19 @@ from drivers import CLIENTS, Driver, lock
 LOGIN_SECONDS = 6
 
 
-def assert_no_lock_for_anyone(drivers: list[Driver]) -> None:
+def assert_no_lock_for_anyone(drivers: list[Driver], advice: str = "") -> None:
     """A client may fail when it connects or at its first call."""
     connects = [it.start("connect", ttl=LONG_TTL, grace=2, owner="refused") for it in drivers]
+    ends = {call.driver: call.next("done") for call in connects}
     calls = [
-        call.driver.acquire(lock(f"refused-{call.driver}"), wait=3)
-        for call in connects
-        if not call.next("done").get("error")
+        driver.acquire(lock(f"refused-{driver}"), wait=3)
+        for driver, end in ends.items()
+        if not end.get("error")
     ]
-    for call in calls:
-        assert call.next("granted", "done").get("error"), call.driver
+    ends |= {call.driver: call.next("granted", "done") for call in calls}
+    for driver, end in ends.items():
+        assert end.get("error"), driver
+        assert advice in end["message"], driver
 
 
 def test_names_and_authorities_are_verified(tmp_path: Path) -> None:
@@ -34,9 +38,9 @@ def test_names_and_authorities_are_verified(tmp_path: Path) -> None:
         # The members' certificates do not name this address.
         misnamed = cluster.proxies("127.0.0.2")
         launch = partial(cluster.launch, ETCDCTL_COMMAND_TIMEOUT="3s")
+        assert_no_lock_for_anyone([launch(client, misnamed) for client in CLIENTS])
         assert_no_lock_for_anyone(
-            [launch(client, misnamed) for client in CLIENTS]
-            + [launch(client, ETCDCTL_CACERT=stranger) for client in CLIENTS]
+            [launch(client, ETCDCTL_CACERT=stranger) for client in CLIENTS], "set ETCDCTL_CACERT"
         )
 
 
@@ -68,7 +72,8 @@ def test_logins_expire_and_permissions_count(tmp_path: Path) -> None:
         drivers = cluster.connect_all(ETCDCTL_USER="app", ETCDCTL_PASSWORD="secret")
         holders = [driver.hold(lock(f"app/{driver.client}")) for driver in drivers]
         for held in holders:
-            held.driver.acquire(lock("other")).fails("denied")
+            denial = held.driver.acquire(lock("other")).fails("denied")
+            assert re.search("readwrite on the prefix .other/", denial["message"])
             held.guard("put", key="other", value="v").fails("denied")
 
         # Nothing announces the end of a login.

@@ -70,7 +70,14 @@ impl Tls {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let config = self.load().map_err(io::Error::other)?;
-        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+        match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
+            Ok(secure) => Ok(Box::new(secure)),
+            Err(error) if error.to_string().ends_with("UnknownIssuer") => {
+                let cure = "give the authority of the members as cacert, or set ETCDCTL_CACERT";
+                Err(io::Error::new(error.kind(), format!("{error}: {cure}")))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn load(&self) -> Result<ClientConfig, String> {

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
@@ -126,6 +127,9 @@ func (c *Cluster) handshake(ctx context.Context, member *url.URL, plain net.Conn
 	}
 	secure := tls.Client(plain, config)
 	if err := secure.HandshakeContext(ctx); err != nil {
+		if errors.As(err, &x509.UnknownAuthorityError{}) {
+			err = fmt.Errorf("%w: give the authority of the members as CACert, or set ETCDCTL_CACERT", err)
+		}
 		return nil, fmt.Errorf("TLS handshake: %w", err)
 	}
 	if secure.ConnectionState().NegotiatedProtocol != "h2" {

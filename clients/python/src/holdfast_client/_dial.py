@@ -25,6 +25,8 @@ _REFRESH_SECONDS = 0.25
 #: The head start of each address over the next.
 _STAGGER_SECONDS = 0.25
 _MOST_REMEMBERED_ADDRESSES = 1024
+#: OpenSSL's codes for a certificate whose issuer is not trusted.
+_UNKNOWN_AUTHORITY = (18, 19, 20, 21)
 
 
 class Dialer:
@@ -89,6 +91,9 @@ class Dialer:
             self._loop.writing.discard(chosen)
             return chosen, opened.pop(chosen)
         except (OSError, ValueError) as error:
+            if getattr(error, "verify_code", None) in _UNKNOWN_AUTHORITY:
+                cure = "give the authority of the members as cacert, or set ETCDCTL_CACERT"
+                raise NotApplied(f"{error}: {cure}") from None
             raise NotApplied(str(error)) from None
         finally:
             self._discard(opened, *opened)

@@ -609,6 +609,8 @@ class Machine:
             case pb.Busy() | pb.Refused():
                 del self._by_id[request.id]
                 error = _busy(message) if isinstance(message, pb.Busy) else _refusal(message)
+                if isinstance(error, errors.PermissionDenied):
+                    error = _denial(error, request.asked_for.wants)
                 self._fail_waiter(request, error)
 
     def _answer_holder(self, request: _Request, message: pb.Answer) -> None:
@@ -708,6 +710,11 @@ def _refusal(message: pb.Refused) -> HoldfastError:
         pb.Reason.TOO_MANY_REQUESTS: errors.Passing,
     }
     return kinds.get(message.reason, errors.Refused)(message.message)
+
+
+def _denial(error: HoldfastError, wants: tuple[pb.Want, ...]) -> errors.PermissionDenied:
+    prefixes = " and ".join(repr(f"{to_text(want.name)}/") for want in wants)
+    return errors.PermissionDenied(f"{error}: the user needs readwrite on the prefix {prefixes}")
 
 
 def _doubt(message: pb.Refused) -> HoldfastError | None:

@@ -406,6 +406,13 @@ impl Machine {
                 if error.is_transient() || is_persistent && error.is_alarm() {
                     self.requests.unsent.insert(ticket);
                     self.requests.resend_at = Some(self.now + MAX_PAUSE);
+                } else if let Error::Denied(text) = error {
+                    let wants = self.requests.entry(ticket).wish.wants.iter();
+                    let prefixes =
+                        wants.map(|it| format!("{:?}", String::from_utf8_lossy(&it.name) + "/"));
+                    let prefixes = Vec::from_iter(prefixes).join(" and ");
+                    let text = format!("{text}: the user needs readwrite on the prefix {prefixes}");
+                    self.reject(ticket, Error::Denied(text));
                 } else {
                     self.reject(ticket, error);
                 }
