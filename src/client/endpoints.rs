@@ -447,13 +447,20 @@ pub fn rejection_message(status: &Status) -> String {
     if message.ends_with(NO_USER) {
         return login_required();
     }
+    if status.code() == Code::PermissionDenied {
+        return format!(
+            "{message}: keys and locks need a role that covers them, and administration needs the role root"
+        );
+    }
     message.to_owned()
 }
 
 /// The text for [`NO_USER`], for people.
 pub fn login_required() -> String {
-    let in_job = std::env::var_os("HOLDFAST_FENCE")
-        .map_or("", |_| ". A job inherits it only with --keep-login");
+    let in_job = std::env::var_os("HOLDFAST_FENCE").map_or(
+        "",
+        |_| ". A job inherits that variable only with --keep-login, and inherits no flags",
+    );
     format!("the cluster requires a login ({NO_USER}): give --user, or set ETCDCTL_USER{in_job}")
 }
 

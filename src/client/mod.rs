@@ -27,7 +27,9 @@ pub enum ClientError {
     Endpoint { url: String, reason: String },
     #[error("TLS: {0}")]
     Tls(#[from] TlsError),
-    #[error("no password for user {0}: give --password, or set ETCDCTL_PASSWORD")]
+    #[error(
+        "no password for user {0}: give --password or --password-file, or set ETCDCTL_PASSWORD"
+    )]
     NoPassword(String),
     #[error("{0}")]
     Password(String),

@@ -584,7 +584,10 @@ mod tests {
                             println!("{name:?} at {at}, turn {turn}: {error}");
                             let path = copy.path().to_str().unwrap();
                             assert!(error.to_string().contains(path), "{name:?}: {error}");
-                            assert!(error.to_string().contains("member add"), "{name:?}: {error}");
+                            assert!(
+                                error.to_string().contains("member replace"),
+                                "{name:?}: {error}"
+                            );
                         }
                     }
                 }

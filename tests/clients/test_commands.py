@@ -112,9 +112,10 @@ def test_users_roles_leases_and_alarms(single: Cluster, tmp_path: Path) -> None:
     says(single, "auth enable")
     app, root = f"--user app --password-file {file}", "--user root:secret"
     assert "app/job" in says(single, f'{app} lock app/job -- "$0" {app} locks')
+    assert 'readwrite on the prefix "job/"' in says(single, f"{app} lock job -- true", 1)
     says(single, f"{app} get k")
     says(single, f"{root} role revoke-permission app k")
-    assert "permission denied" in says(single, f"{app} get k", 1)
+    assert "permission denied: keys and locks need" in says(single, f"{app} get k", 1)
     says(single, f"{root} user passwd app:new")
     assert "authentication failed" in says(single, f"{app} get app/k", 1)
     for line in ("user revoke-role app app", "role delete app", "user delete app", "auth disable"):

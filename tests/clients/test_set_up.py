@@ -66,6 +66,25 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
+def test_steps_in_the_wrong_order_name_the_missing_one(site: Site) -> None:
+    site.start("a")
+    site.logs("a", "waits for")
+    assert "once its cluster has formed" in site.run("status", code=1)
+    for name in "bc":
+        site.start(name)
+    site.settle()
+    host = site.hosts["a"].rpartition(".")[0] + ".4"
+    site.run("init", "--out=.", "--add", f"d={host}:2479")
+    site.start("d")
+    site.logs("d", "to join that cluster, run `holdfast member add`")
+    site.stop("d")
+    site.run("member", "add", "d", f"--peer-urls=https://{host}:2480")
+    eventually("d is missed", lambda: "has never started" in site.run("status", code=None))
+    assert "already" in site.run("member", "add", "d", f"--peer-urls=http://{host}:2480", code=1)
+    site.start("d")
+    site.settle()
+
+
 def test_the_cluster_is_secure_from_its_first_request(site: Site) -> None:
     assert {it.suffix for it in site.folder.rglob("*") if it.stat().st_mode & 0o077} <= {".crt"}
     password = site.variables["ETCDCTL_USER"].removeprefix("root:")

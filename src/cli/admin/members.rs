@@ -149,9 +149,20 @@ async fn print_list(command: Connected<Form>) -> Result {
 async fn add(command: Connected<Add>) -> Result {
     let (Add { placed: Placed { member: name, peer_urls }, learner }, mut caller) =
         command.open().await?;
-    if all(&mut caller).await?.members.iter().any(|member| member.name == name) {
+    let members = all(&mut caller).await?.members;
+    if members.iter().any(|member| member.name == name) {
         return Err(format!(
             "{name:?} is a member already; if it has lost its data, use `holdfast member replace`"
+        )
+        .into());
+    }
+    // The cluster compares whole URLs, so it would accept one address twice, with http and with https.
+    let is_given = |url: &&String| {
+        peer_urls.iter().any(|new| new.split("://").last() == url.split("://").last())
+    };
+    if let Some(url) = members.iter().flat_map(|member| &member.peer_ur_ls).find(is_given) {
+        return Err(format!(
+            "the cluster has a member at {url:?} already; see `holdfast member list`"
         )
         .into());
     }

@@ -194,7 +194,7 @@ pub struct HoldOptions {
     #[arg(long, value_name = "CODE", default_value_t = super::EXIT_NOT_ACQUIRED)]
     pub busy_exit_code: u8,
 
-    /// Pass ETCDCTL_USER and ETCDCTL_PASSWORD on to the command
+    /// Pass the variables ETCDCTL_USER and ETCDCTL_PASSWORD on to the command. Flags are never passed on
     #[arg(long)]
     pub keep_login: bool,
 

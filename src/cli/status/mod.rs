@@ -92,6 +92,13 @@ async fn collect(
             (_, Err(failure)) => failures.push(failure),
         }
     }
+    let is_timeout =
+        |text: &String| text.contains("no answer within") || text.ends_with("deadline has elapsed");
+    if overviews.is_empty() && others.is_empty() {
+        for failure in failures.iter_mut().filter(|it| is_timeout(it)) {
+            failure.push_str("; a new member answers only once its cluster has formed, and its log names the missing members");
+        }
+    }
     let answering = |it: &OverviewResponse| it.members.iter().filter(|it| it.answers).count();
     let best = overviews.into_iter().max_by_key(answering);
     let mut overview = match best {

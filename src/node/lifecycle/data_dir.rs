@@ -491,7 +491,7 @@ mod tests {
         open(&vfs).expect("the log exists");
         vfs.remove_file(&Path::new(PATH).join("log/1.log")).expect("removed");
         let refused = open(&vfs).expect_err("without its log").to_string();
-        assert!(refused.contains(PATH) && refused.contains("member remove"), "{refused}");
+        assert!(refused.contains(PATH) && refused.contains("member replace"), "{refused}");
     }
 
     #[test]

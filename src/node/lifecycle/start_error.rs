@@ -23,7 +23,8 @@ pub enum StartError {
     Raft(String),
     #[error(
         "data dir {data_dir} is empty, but the cluster knows this member: it has lost its data and \
-         must not vote as if it were new; {RESTORE_DIRECTORY}, or replace the member"
+         must not vote as if it were new; {RESTORE_DIRECTORY}, or replace the member with \
+         `holdfast member replace NAME`"
     )]
     LostMember { data_dir: PathBuf },
     #[error(

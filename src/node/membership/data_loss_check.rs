@@ -384,10 +384,11 @@ impl DataLossCheck {
                 ),
                 Absence::OtherCluster => tracing::warn!(
                     member = name, %urls,
-                    "a member of another cluster is at this founder's address: stop that one, or correct \
-                     --initial-cluster or --initial-cluster-token; where a cluster was restored from a snapshot, \
-                     restore all its members from the same one. To replace a member of that cluster, add this one \
-                     as a new member. If you have added it, stop nothing: compare its peer URL with `holdfast member list`"
+                    "a member of another cluster is at this founder's address: to join that cluster, run \
+                     `holdfast member add` or `holdfast member replace`, check that `holdfast member list` has this \
+                     member's peer URL, and restart this member. Otherwise correct --initial-cluster or \
+                     --initial-cluster-token; where a cluster was restored from a snapshot, restore all its members \
+                     from the same one"
                 ),
             }
         }

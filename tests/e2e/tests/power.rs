@@ -326,7 +326,7 @@ async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue(
             assert_eq!(ended.exit, Exit::Code(2), "{part} {damage:?}: {last}");
             let name = file.file_name().expect("a name").to_string_lossy();
             assert!(last.contains(&*name), "{part} {damage:?}: {last}");
-            assert!(last.contains("member remove"), "{part} {damage:?}: {last}");
+            assert!(last.contains("member replace"), "{part} {damage:?}: {last}");
             refused += 1;
             std::fs::write(&file, &whole).expect("writable");
         }

@@ -25,7 +25,13 @@ impl MemberOverview {
 
     fn problems(&self, has_quorum: bool, now_unix_seconds: u64) -> Vec<String> {
         let Some(report) = &self.report else {
-            return Vec::from_iter((!self.answers).then(|| "it does not answer".to_owned()));
+            let problem = match self.name.is_empty() {
+                true => {
+                    "it does not answer, and has never started: start it at its URL in `holdfast member list`, or remove it"
+                }
+                false => "it does not answer",
+            };
+            return Vec::from_iter((!self.answers).then(|| problem.to_owned()));
         };
         let lag = self.lag_entries.filter(|lag| *lag > MAX_LAG_ENTRIES);
         let conditions = [

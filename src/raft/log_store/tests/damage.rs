@@ -79,7 +79,7 @@ fn a_flipped_bit_before_the_last_sync_is_refused() {
         // An unknown version is an exception: the message then names the release to start.
         let version = (8..12).contains(&at);
         assert_eq!(message.contains("offset"), !version, "byte {at}: {message}");
-        assert_eq!(message.contains("member add"), !version, "byte {at}: {message}");
+        assert_eq!(message.contains("member replace"), !version, "byte {at}: {message}");
     }
 }
 
