@@ -17,7 +17,7 @@ from inbox import eventually
 
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
-ENDLESS = re.compile(r"\.(lead|shards|watch)\(", re.I)
+ENDLESS = re.compile(r"\.(lead|observe|shards|watch)\(", re.I)
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
 
 
@@ -40,11 +40,14 @@ def run(cluster: Cluster, folder: Path, *command: str | Path, **variables: str) 
 
 def test_python(single: Cluster, tmp_path: Path) -> None:
     for code in blocks("python"):
-        work = "os._exit(0)" if ENDLESS.search(code) else "None"
+        work = "os._exit(0)" if ENDLESS.search(code) and "lifespan" not in code else "None"
         start = f"import asyncio, os, holdfast_client.aio\nwork = lambda *_: {work}\n"
         start += "hf = holdfast_client.connect()\n"
         if code.startswith("async with"):
             start += f"async def main():\n{textwrap.indent(code, '    ')}asyncio.run(main())\n"
+        elif "lifespan" in code:
+            start += f"{code}async def main():\n async with lifespan(api): await pay(1)\n"
+            start += "asyncio.run(main())"
         else:
             start += code + "bill.apply([1]).get(); pay(1)" * ("celery" in code)
         (tmp_path / "example.py").write_text(code if code.startswith("import holdf") else start)
