@@ -374,6 +374,8 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
     assert!(target_is_etcd() || installed_snapshot(&cluster, learner));
     let status = client.status().await.expect("a status");
     assert!(status.is_learner() && status.leader() != 0);
+    // Holdfast gives the code of etcd 3.5 only to the Go clients that expect it.
+    let code = if target_is_etcd() { Code::Unavailable } else { Code::FailedPrecondition };
     for refusal in [
         client.get("a", None).await.map(drop),
         client.put("a", "b", None).await.map(drop),
@@ -381,7 +383,7 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
         client.lease_grant(10, None).await.map(drop),
         client.hash_kv(0).await.map(drop),
     ] {
-        refused(refusal, Code::FailedPrecondition, UNSUPPORTED_ON_LEARNER);
+        refused(refusal, code, UNSUPPORTED_ON_LEARNER);
     }
     let (own, is_learner) = find_member(&cluster, 0, learner).await.expect("it is a member");
     assert!(is_learner);
