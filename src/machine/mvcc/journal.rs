@@ -138,14 +138,14 @@ impl Chunk {
         self.removed.load(Ordering::Relaxed) * REMOVED_DIVISOR >= self.filled().len()
     }
 
-    /// A full chunk with the records that are not removed; `None` if there are none.
-    fn without_removed(&self) -> Option<Chunk> {
+    /// A full chunk with the records that are not removed.
+    fn without_removed(&self) -> Chunk {
         let chunk =
             Chunk::new(self.first, self.filled().len() - self.removed.load(Ordering::Relaxed));
         for slot in self.filled().iter().filter(|slot| !slot.has(REMOVED)) {
             chunk.push(slot.record.clone(), slot.obsolete_bytes.load(Ordering::Relaxed));
         }
-        (!chunk.filled().is_empty()).then_some(chunk)
+        chunk
     }
 }
 
@@ -218,9 +218,10 @@ impl Journal {
         let Some(entry) = self.chunks.get(&chunk.first).filter(|_| chunk.is_sparse()) else {
             return;
         };
-        match chunk.without_removed() {
-            Some(smaller) => entry.value().store(Arc::new(smaller)),
-            None => _ = entry.remove(),
+        // An entry is emptied before it is removed, because each thread frees removed entries only 64 at a time.
+        entry.value().store(Arc::new(chunk.without_removed()));
+        if entry.value().load().filled().is_empty() {
+            entry.remove();
         }
     }
 
@@ -375,6 +376,16 @@ mod tests {
             journal.chunks.iter().map(|chunk| chunk.value().load().filled().len()).sum();
         assert!(kept < 20, "{kept} records are kept for 3");
         assert_eq!(mains(&journal, 0, 200), [98, 99, 100]);
+    }
+
+    #[test]
+    fn a_chunk_is_freed_as_soon_as_its_last_record_is_removed() {
+        let (journal, revision) = (Journal::default(), Revision::first_of(1));
+        journal.insert(record(revision, &vec![0; CHUNK_BYTES]), 0);
+        let chunk = Arc::downgrade(&journal.chunks_from(revision).next().unwrap());
+        journal.remove(vec![revision]);
+        assert_eq!(chunk.strong_count(), 0);
+        assert!(journal.chunks.is_empty());
     }
 
     /// Every seventh record stays. A reader sees all of these while chunks are replaced.
