@@ -31,6 +31,10 @@ use crate::types::Revision;
 /// The prefix of record keys. A revision in the form of [`Revision::to_bytes`] follows.
 pub const RECORD_PREFIX: u8 = b'r';
 
+/// The engine keeps a block in memory from when it is read until it is removed. So a removal writes its result each time
+/// it has read this much.
+const REWRITE_BYTES: usize = 1 << 20;
+
 /// Wraps an [`Engine`] and stores the records in blocks.
 pub struct Packed {
     engine: Box<dyn Engine>,
@@ -259,8 +263,14 @@ impl Packed {
         if sparse.is_empty() {
             return Ok(());
         }
+        let mut read_bytes = 0;
         for first in sparse {
+            if read_bytes >= REWRITE_BYTES {
+                engine.write_batch(inner_batch)?;
+                read_bytes = 0;
+            }
             let bytes = engine.get(&block_key(first))?.ok_or_else(|| missing_block_error(first))?;
+            read_bytes += bytes.len();
             directory.rewrite(first, &bytes, inner_batch)?;
         }
         engine.write_batch(inner_batch)

@@ -198,6 +198,21 @@ fn records_are_removed_in_order_wherever_a_crash_occurs() {
 }
 
 #[test]
+fn large_blocks_are_removed_one_at_a_time_and_a_crash_between_them_restores_no_record() {
+    let memory = Memory::new();
+    let disk = memory.disk();
+    // One batch each for the records and for the lists of removed ones. The last one removes nothing.
+    let mut packed = Packed::new(Box::new(Stops { memory, batches: 5 }));
+    let mut batch = Batch::default();
+    (1..=6).for_each(|main| batch.put(key(main), vec![0; REWRITE_BYTES]));
+    packed.apply(batch).unwrap();
+    packed.apply(Batch { garbage: (1..=5).map(key).collect(), ..Batch::default() }).unwrap_err();
+    assert_eq!(pairs(&Memory::open(&disk), &[BLOCK_PREFIX]).len(), 4);
+    let left = pairs(&Packed::new(Box::new(Memory::open(&disk))), b"r");
+    assert_eq!(Vec::from_iter(left.into_iter().map(|(key, _)| key)), [key(6)]);
+}
+
+#[test]
 fn out_of_order_records_and_reserved_keys_are_refused() {
     let mut packed = Packed::new(Box::new(Memory::new()));
     let mut put = |key: Vec<u8>| {
