@@ -25,6 +25,7 @@ use std::time::Duration;
 use crate::budget::Budget;
 use crate::clock::time_to_aligned_tick;
 use crate::metrics::{anonymous_memory_bytes, return_unused_memory, use_huge_pages};
+use crate::node::compaction::when_full::StoreSize;
 use crate::node::{Limits, Node};
 
 /// Memory reserved for everything except keys, history and leases: a tenth of the limit, but at least this,
@@ -49,6 +50,11 @@ const HISTORY_STEP_DIVISOR: u64 = 32;
 /// While the engine writes a page, it has up to three copies of its 32 values. For large values that exceeds the
 /// spare memory, so writes must stop earlier.
 const ENGINE_VALUES: u64 = 96;
+/// A flood of writes takes this many values: the page that the engine writes, the one from which it removes history, and
+/// as much again for the writes that arrive while a compaction waits.
+const FLOOD_VALUES: u64 = 3 * ENGINE_VALUES;
+/// But it takes no more than is written in this many checks, so single large writes cost no history.
+const FLOOD_CHECKS: u64 = 64;
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -83,6 +89,24 @@ fn client_budget_bytes(limit_bytes: u64, store_bytes: u64) -> usize {
     let unused_bytes = process_bytes.saturating_sub(BASE_BYTES + 2 * store_bytes);
     let bytes = (limit_bytes - process_bytes) / 3 * 2 + unused_bytes / 3;
     usize::try_from(bytes).unwrap_or(UNLIMITED_BYTES)
+}
+
+/// The size to compact to, if history takes the memory that a flood of large writes needs. `entries` have added
+/// `added_bytes` since the last check. The usage of the process changes too fast under such a flood to show this in time.
+fn size_for_flood(
+    size: impl FnOnce() -> StoreSize,
+    added_bytes: u64,
+    entries: u64,
+    process_bytes: u64,
+) -> Option<u64> {
+    let flood_bytes = (added_bytes / entries.max(1) * FLOOD_VALUES).min(added_bytes * FLOOD_CHECKS);
+    let step_bytes = process_bytes / HISTORY_STEP_DIVISOR;
+    // Reading the size waits for the applier.
+    let size = (flood_bytes > step_bytes).then(size)?;
+    let room_bytes = process_bytes.saturating_sub(BASE_BYTES + flood_bytes + step_bytes);
+    // The newest history stays for watchers.
+    let target_bytes = room_bytes.max(size.needed_bytes() + step_bytes);
+    (size.used_bytes > target_bytes + step_bytes).then_some(target_bytes)
 }
 
 /// Whether the process can allocate `bytes` and still keep a third of its spare memory.
@@ -164,13 +188,15 @@ impl Node {
         let process_bytes = self.limits.process_bytes.unwrap_or(u64::MAX);
         let (mut checked_index, mut stable_checks, mut has_huge_pages) = (0, 0, None);
         let (mut peaks, mut checked_store_bytes) = (VecDeque::new(), self.used_bytes());
-        let mut checked_revision = 0;
+        let (mut checked_revision, mut checked_sum) = (0, self.shared.space.added_bytes());
         loop {
             let index = self.next_applied(checked_index).await;
             // Under load, one entry has hundreds of commands.
             let revision = self.view().revision();
             let entries = index.abs_diff(checked_index).max(revision.abs_diff(checked_revision));
             (checked_index, checked_revision) = (index, revision);
+            let sum = self.shared.space.added_bytes();
+            let added_bytes = sum.saturating_sub(std::mem::replace(&mut checked_sum, sum));
             stable_checks = if entries <= FEW_ENTRIES { stable_checks + 1 } else { 0 };
             let used_bytes = anonymous_memory_bytes();
             let is_busy = stable_checks < CHECKS_UNTIL_IDLE;
@@ -197,6 +223,12 @@ impl Node {
                 } else if self.used_bytes() > memory_bytes {
                     // Fails if it has raised the alarm. After other failures, the next check repeats it.
                     _ = self.with_timeout(self.make_room(0, memory_bytes)).await;
+                }
+                if let Some(bytes) =
+                    size_for_flood(|| self.store_size(), added_bytes, entries, process_bytes)
+                {
+                    // After a failure, the next check repeats it.
+                    _ = self.with_timeout(self.compact_to(bytes, "memory")).await;
                 }
             }
             if entries > 0 {
@@ -262,6 +294,21 @@ mod tests {
                 "{limit}, {store}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_flood_of_large_writes_costs_history_early() {
+        let target_mib = |live: u64, compacts, added: u64, entries, limit: u64| {
+            let size = StoreSize { used_bytes: 200 << 20, live_bytes: live << 20, compacts };
+            size_for_flood(|| size, added << 20, entries, limit << 20).map(|bytes| bytes >> 20)
+        };
+        assert_eq!(target_mib(1, true, 15, 15, 416), Some(51));
+        assert_eq!(target_mib(150, true, 15, 15, 416), Some(163), "some history stays");
+        assert_eq!(target_mib(190, true, 15, 15, 416), None, "there is too little history");
+        assert_eq!(target_mib(1, false, 15, 15, 416), None, "the member must not compact");
+        assert_eq!(target_mib(1, true, 1, 1, 416), None, "a single write");
+        assert_eq!(target_mib(1, true, 15, 15_000, 416), None, "small writes");
+        assert_eq!(target_mib(1, true, 15, 15, 900), None, "enough memory");
     }
 
     #[test]

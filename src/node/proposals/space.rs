@@ -17,6 +17,7 @@ use crate::node::{Failure, Node};
 #[derive(Debug, Default)]
 pub struct Space {
     used_bytes: AtomicU64,
+    added_bytes: AtomicU64,
     no_space: AtomicBool,
     corrupt: AtomicBool,
     pub(in crate::node) pressure: tokio::sync::Mutex<Pressure>,
@@ -27,6 +28,7 @@ impl Space {
     pub fn record(&self, machine: &Machine) {
         let AlarmKinds { no_space, corrupt } = machine.alarm_kinds();
         self.used_bytes.store(machine.used_bytes(), Ordering::Relaxed);
+        self.added_bytes.store(machine.turnover().added_bytes, Ordering::Relaxed);
         self.no_space.store(no_space, Ordering::Relaxed);
         self.corrupt.store(corrupt, Ordering::Relaxed);
     }
@@ -34,6 +36,11 @@ impl Space {
     /// The size of keys, history and leases, as of the newest entry applied here.
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The size of all records that were added since the state was loaded, including compacted ones.
+    pub(in crate::node) fn added_bytes(&self) -> u64 {
+        self.added_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether the alarm NOSPACE is raised.
