@@ -17,7 +17,7 @@ use crate::server::incoming::huffman;
 use crate::server::transport::MAX_HEADER_LIST_BYTES;
 
 /// A client that sends these pieces, and then either closes the connection or waits for ever. Writes to it
-/// are discarded.
+/// are discarded. An empty piece is a pause.
 #[derive(Clone)]
 struct Pieces {
     left: Arc<Mutex<VecDeque<Vec<u8>>>>,
@@ -30,6 +30,14 @@ impl Pieces {
         Pieces { left: Arc::new(Mutex::new(pieces)), closes }
     }
 
+    /// The preface and `frames`, with a pause before each frame. So a call is served before a later frame can end the
+    /// connection, at which the library drops the calls that still wait.
+    fn paced(frames: &[u8]) -> Pieces {
+        let mut pieces = VecDeque::from([connection(&[])]);
+        pieces.extend(split(frames).flat_map(|frame| [Vec::new(), frame.to_vec()]));
+        Pieces { left: Arc::new(Mutex::new(pieces)), closes: false }
+    }
+
     fn are_sent(&self) -> bool {
         self.left.lock().unwrap().is_empty()
     }
@@ -38,13 +46,17 @@ impl Pieces {
 impl AsyncRead for Pieces {
     fn poll_read(
         self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut left = self.left.lock().unwrap();
         let Some(mut piece) = left.pop_front() else {
             return if self.closes { Poll::Ready(Ok(())) } else { Poll::Pending };
         };
+        if piece.is_empty() {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let rest = piece.split_off(piece.len().min(buffer.remaining()));
         buffer.put_slice(&piece);
         if !rest.is_empty() {
@@ -75,6 +87,17 @@ impl AsyncWrite for Pieces {
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// The frames in `bytes`. The last one may be incomplete.
+fn split(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let &[high, middle, low] = bytes.first_chunk()?;
+        let length = HEAD_BYTES + u32::from_be_bytes([0, high, middle, low]) as usize;
+        let frame;
+        (frame, bytes) = bytes.split_at(length.min(bytes.len()));
+        Some(frame)
+    })
 }
 
 /// The preface, and a call with each of these HEADERS payloads and flags.
@@ -432,18 +455,15 @@ pub(crate) fn check_hpack(frames: &[u8]) {
         let whole = passed(&bytes, usize::MAX).await;
         assert_eq!(passed(&bytes, 1 + frames.len() % 13).await, whole);
 
-        // The filter may notice a violation of the protocol before the library, which then drops waiting calls.
-        if whole != bytes && whole.windows(HEAD_BYTES).any(|head| head == [0; HEAD_BYTES]) {
-            return;
-        }
         // The library accepts a size update at the start of any CONTINUATION frame, but not in a joined block.
         let may_resize = |head: &[u8]| head[3] == 9 && head[HEAD_BYTES] & 0xe0 == 0x20;
         if frames.windows(HEAD_BYTES + 1).any(may_resize) {
             return;
         }
-        let pieces = Pieces::new(&bytes, usize::MAX, false);
-        let (unfiltered, filtered) =
-            (served_on(pieces.clone(), &pieces).await, served(&bytes, usize::MAX).await);
+        let pieces = Pieces::paced(frames);
+        let unfiltered = served_on(pieces.clone(), &pieces).await;
+        let pieces = Pieces::paced(frames);
+        let filtered = served_on(FrameFilter::new(pieces.clone()), &pieces).await;
         // After a block that the library refuses, its table may differ with the filter.
         let pairs = unfiltered.iter().zip(block_ids(frames));
         let before_a_refusal = pairs.take_while(|(call, id)| call.extensions().get() == Some(id));
@@ -455,13 +475,12 @@ pub(crate) fn check_hpack(frames: &[u8]) {
 }
 
 /// The stream ids of the HEADERS frames, up to the first id that several frames have.
-fn block_ids(mut frames: &[u8]) -> Vec<u32> {
-    let mut ids = Vec::new();
-    while let Some((&[high, middle, low, kind, _, a, b, c, d], rest)) = frames.split_first_chunk() {
-        ids.extend((kind == HEADERS).then(|| stream_id([a, b, c, d])));
-        frames =
-            rest.get(u32::from_be_bytes([0, high, middle, low]) as usize..).unwrap_or_default();
-    }
+fn block_ids(frames: &[u8]) -> Vec<u32> {
+    let id = |frame: &[u8]| match *frame {
+        [_, _, _, HEADERS, _, a, b, c, d, ..] => Some(stream_id([a, b, c, d])),
+        _ => None,
+    };
+    let ids: Vec<_> = split(frames).filter_map(id).collect();
     let unique = ids.iter().take_while(|id| ids.iter().filter(|other| other == id).count() == 1);
     unique.copied().collect()
 }
@@ -478,6 +497,18 @@ fn fuzzed_frames_pass_the_filter_without_harm() {
         calls.collect()
     });
     mutations_in(1_000, &valid, |frames, _| check_hpack(frames));
+}
+
+/// Without the filter, the library refuses the second block before it notices that the stream id has fallen.
+#[test]
+fn a_call_is_served_before_a_repaired_block_ends_the_connection() {
+    let late_authority = [&CALL[..], b"\0\x01k\x01v\x81"].concat();
+    let calls = [(5, &CALL[..]), (3, &late_authority), (7, &CALL)];
+    let frames = calls.map(|(stream, block)| continued(stream, block, Vec::new())).concat();
+    check_hpack(&frames);
+    let pieces = Pieces::paced(&frames);
+    let served = futures::executor::block_on(served_on(FrameFilter::new(pieces.clone()), &pieces));
+    assert_eq!(served.len(), 1);
 }
 
 /// RFC 7541, section 4.2, allows it only at the beginning.
