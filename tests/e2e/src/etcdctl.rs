@@ -179,6 +179,12 @@ impl Running {
         }
     }
 
+    /// Its standard error, if it has ended.
+    pub fn errors_if_ended(&mut self) -> Option<String> {
+        self.child.try_wait().expect("etcdctl can be waited for")?;
+        Some(std::io::read_to_string(self.child.stderr.as_mut().expect("piped")).expect("text"))
+    }
+
     /// Sends SIGINT, as a user's Ctrl-C does, and gives its exit code.
     pub fn interrupt(mut self) -> Option<i32> {
         let pid = rustix::process::Pid::from_child(&self.child);

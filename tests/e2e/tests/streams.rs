@@ -488,7 +488,10 @@ impl Commands {
     }
 
     /// All values that the watches received up to `last`.
-    fn seen(&self, last: &str) -> Vec<Vec<String>> {
+    fn seen(&mut self, last: &str) -> Vec<Vec<String>> {
+        for watch in &mut self.watches {
+            assert_eq!(watch.errors_if_ended(), None, "etcdctl watch has ended");
+        }
         let values = |watch: &Running| {
             let mut values = Vec::new();
             while values.last().is_none_or(|value| value != last) {
@@ -525,7 +528,7 @@ async fn streams_and_locks_outlive_the_end_of_every_member_and_every_leader() {
     for number in 0..OWN_CLIENTS {
         clients.spawn(Client::new(number, &run).run_stream(run.clone(), from));
     }
-    let commands = Commands::start(&cluster, from).await;
+    let mut commands = Commands::start(&cluster, from).await;
     run.settle("at the beginning").await;
     let held = held(&cluster).await;
 
