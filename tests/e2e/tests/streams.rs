@@ -468,11 +468,13 @@ impl Commands {
             (0..cluster.size()).map(|member| Etcdctl::member(cluster, member)).collect();
         let all = Etcdctl::all(cluster);
         ctls.extend((0..4).map(|_| all.clone()));
+        // etcd takes 8 s to stop while streams are open. A lock with etcdctl's default TTL of 10 s can expire meanwhile.
+        let lock_ttl = format!("--ttl={}", if target_is_etcd() { TTL } else { 10 });
         let (mut watches, mut holders) = (Vec::new(), Vec::new());
         for (n, ctl) in ctls.iter().enumerate() {
             let name = |kind: &str| format!("{HELD}{kind}-{n}");
             watches.push(ctl.spawn(&["watch", WATCHED, "--prefix", &from]));
-            holders.push(ctl.spawn(&["lock", &name("lock")]));
+            holders.push(ctl.spawn(&["lock", &lock_ttl, &name("lock")]));
             holders.push(ctl.spawn(&["elect", &name("elect"), "me"]));
             let mut client = cluster.client(0).await;
             let lease = client.lease_grant(TTL, None).await.expect("a lease").id();
@@ -489,9 +491,14 @@ impl Commands {
 
     /// All values that the watches received up to `last`.
     fn seen(&mut self, last: &str) -> Vec<Vec<String>> {
-        for watch in &mut self.watches {
-            assert_eq!(watch.errors_if_ended(), None, "etcdctl watch has ended");
-        }
+        self.watches.retain_mut(|watch| {
+            let Some(errors) = watch.errors_if_ended() else { return true };
+            // etcd refuses a watch that reconnects during an election, and etcdctl does not try again.
+            let is_refused = target_is_etcd() && errors.contains("etcdserver: no leader");
+            assert!(is_refused, "etcdctl watch has ended: {errors}");
+            false
+        });
+        assert!(!self.watches.is_empty(), "all watches of etcdctl have ended");
         let values = |watch: &Running| {
             let mut values = Vec::new();
             while values.last().is_none_or(|value| value != last) {
