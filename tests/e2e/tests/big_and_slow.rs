@@ -521,7 +521,9 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
     let leases = size("LEASES", 10_000);
     let began = Instant::now();
-    let mut cluster = Cluster::start(3).await;
+    // etcd syncs its database for each lease that ends, so the disk would decide whether it meets the bound.
+    let flags: &[&str] = if target_is_etcd() { &["--unsafe-no-fsync"] } else { &[] };
+    let mut cluster = Cluster::start_with(3, flags).await;
     let leader = cluster.leader().await;
     let member = cluster.others(leader)[0];
     let wire = WireClient::connect(&cluster.endpoint(member)).await;
