@@ -165,6 +165,8 @@ struct Run {
     rng: StdRng,
     clients: usize,
     last_log_check: Cell<Duration>,
+    /// When the members have replaced all connections that have lost a packet.
+    reconnected: Duration,
 }
 
 /// The simulator settings that all scenarios share.
@@ -243,7 +245,13 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
         });
     }
     let cluster = Cluster { record, extra, setup, starts };
-    let mut run = Run { cluster, rng, clients: 0, last_log_check: Cell::default() };
+    let mut run = Run {
+        cluster,
+        rng,
+        clients: 0,
+        last_log_check: Cell::default(),
+        reconnected: Duration::ZERO,
+    };
     let result = run.execute(&mut sim, seed, scenario);
     let mut violations = run.cluster.record.violations.borrow().clone();
     if let Err(error) = result {
@@ -301,6 +309,13 @@ impl Run {
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();
         self.wait_until_all_serve(sim, "healed", RECOVERY_TIMEOUT)?;
+        if let Some(rest) = self.reconnected.checked_sub(sim.elapsed()) {
+            // Writes succeed even while the connections for heartbeats and waiters are dead. The clients continue, so
+            // that they still have work when the short deadlines apply again.
+            self.advance(sim, rest)?;
+            let left = (healed + RECOVERY_TIMEOUT).saturating_sub(sim.elapsed());
+            self.wait_until_all_serve(sim, "reconnected", left)?;
+        }
         self.advance(sim, RESPONSE_LIMIT)?;
         // All members have served, so all faults are over.
         let (mut now, record) = (sim.elapsed(), &self.cluster.record);
@@ -482,6 +497,9 @@ impl Run {
         injected.begin(sim, &self.cluster);
         self.advance(sim, injected.duration)?;
         injected.end(sim, &self.cluster);
+        if injected.loses_peer_packets() {
+            self.reconnected = sim.elapsed() + DEAD_CONNECTION_LIFETIME;
+        }
         self.cluster.record.log_at(sim.elapsed(), "healed");
         Ok(())
     }

@@ -231,6 +231,17 @@ impl TimedFault {
         matches!(&self.fault, Fault::Crash(down, CrashKind::Kill | CrashKind::PowerCut(_)) if down.len() > members / 2)
     }
 
+    /// Whether packets between running members are lost.
+    pub fn loses_peer_packets(&self) -> bool {
+        matches!(
+            self.fault,
+            Fault::Partition(_)
+                | Fault::BriefPartition(_)
+                | Fault::DropInbound(_)
+                | Fault::DropOutbound(_)
+        )
+    }
+
     pub fn begin(&self, sim: &mut Sim<'_>, cluster: &Cluster) {
         match &self.fault {
             Fault::Crash(members, CrashKind::TornWrite { operations, .. }) => {

@@ -74,10 +74,9 @@ fn main() -> ExitCode {
     let count = env_number("HOLDFAST_SIM_SEEDS");
     // Without optimization a run takes 20 s.
     let (count, corpus) = count.map_or((1, ""), |count| (count, CORPUS));
-    let corpus_seeds = corpus.lines().filter(|line| !line.starts_with('#'));
-    let corpus_seeds = corpus_seeds.filter_map(|line| line.split_whitespace().next());
-    let corpus_seeds =
-        corpus_seeds.map(|seed| seed.parse().expect("a line of the corpus begins with a seed"));
+    let corpus = corpus.lines().filter(|line| !line.starts_with('#')).map(|line| {
+        Run::parse(line.split_whitespace()).expect("a line of the corpus begins with a run")
+    });
     let seeds = first..first + count;
     if arguments.iter().any(|argument| argument == "--only-sessions") {
         return report(&seeds.map(Run::Sessions).collect::<Vec<_>>());
@@ -94,7 +93,7 @@ fn main() -> ExitCode {
             .flat_map(|seed| [Run::Sessions(seed), Run::Expiry(seed)]),
     );
     let runs = runs.chain(seeds.step_by(10).map(Run::Founders));
-    report(&corpus_seeds.map(Run::Faults).chain(runs).collect::<Vec<_>>())
+    report(&corpus.chain(runs).collect::<Vec<_>>())
 }
 
 fn report(runs: &[Run]) -> ExitCode {
