@@ -4,7 +4,6 @@
 //! The result is one table, `soak.md`. It is rewritten after every cell, so it exists however the
 //! soak ends.
 
-use std::collections::VecDeque;
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
@@ -36,7 +35,7 @@ const CELL_OVERHEAD: Duration = Duration::from_secs(20);
 
 #[derive(Args, Clone)]
 pub struct Soak {
-    /// How long the long cell's clients work, and by when the other cells have ended.
+    /// How long the long cell's clients work, and for how long other cells run beside it.
     #[arg(long)]
     seconds: u64,
     /// Where the records go, a directory each, and the table.
@@ -63,7 +62,7 @@ pub struct Soak {
 }
 
 /// Runs the soak and returns the worst exit code, as `matrix` does. An invalid cell is run once
-/// more at the end of its turn, if time remains; otherwise it stays invalid.
+/// more after the long cell has ended, because some reach their load only when they run alone.
 ///
 /// # Errors
 ///
@@ -90,38 +89,38 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
     let long_dir = soak.out.join("long");
     let mut long = start(LONG, &long_dir, &long_options)?;
     let mut table = Table::default();
-    let mut waiting: VecDeque<(Cell, bool)> = VecDeque::new();
-    let (mut turn, mut count) = (soak.turn, 0);
     let mut longest = Duration::from_secs(soak.cell_seconds) + CELL_OVERHEAD;
-    while Instant::now() + longest < until {
-        let Some((cell, is_retry)) = waiting.pop_front() else {
-            waiting.extend(rotation::turn(turn).into_iter().map(|cell| (cell, false)));
-            turn += 1;
-            continue;
-        };
-        count += 1;
-        let dir = soak.out.join(format!("{count:03}-{}", cell.file_name()));
+    for cell in (soak.turn..).flat_map(rotation::turn) {
         let began = Instant::now();
-        let status = start(cell, &dir, &options)?.wait().map_err(|e| e.to_string())?;
+        if began + longest >= until {
+            break;
+        }
+        run_cell(cell, &options, &soak.out, &mut table)?;
         longest = longest.max(began.elapsed());
-        let code = status.code();
-        if code == Some(i32::from(INVALID)) && !is_retry {
-            println!("{cell}: invalid run, will be repeated");
-            waiting.push_back((cell, true));
-        }
-        if code == Some(0) {
-            // Hours of histories take many GiB. Keep the verdict, the nemesis log and the report.
-            fs::remove_file(dir.join(HISTORY)).map_err(|e| format!("{}: {e}", dir.display()))?;
-        }
-        table.add(cell, code, Judgement::read_from(&dir).as_ref());
-        table.write(&soak.out)?;
     }
     let status = long.wait().map_err(|e| e.to_string())?;
     table.long = Judgement::read_from(&long_dir);
     table.long_code = Some(status.code());
     table.write(&soak.out)?;
+    for cell in table.invalid() {
+        println!("{cell}: invalid run, repeating it alone");
+        run_cell(cell, &options, &soak.out, &mut table)?;
+    }
     println!("\n{}", table.text());
     Ok(table.code())
+}
+
+/// Runs a short cell to its end, and writes the table with its result.
+fn run_cell(cell: Cell, options: &Options, out: &Path, table: &mut Table) -> Result<(), String> {
+    let number = 1 + table.rows.iter().map(|row| row.codes.len()).sum::<usize>();
+    let dir = out.join(format!("{number:03}-{}", cell.file_name()));
+    let code = start(cell, &dir, options)?.wait().map_err(|e| e.to_string())?.code();
+    if code == Some(0) {
+        // Hours of histories take many GiB. Keep the verdict, the nemesis log and the report.
+        fs::remove_file(dir.join(HISTORY)).map_err(|e| format!("{}: {e}", dir.display()))?;
+    }
+    table.add(cell, code, Judgement::read_from(&dir).as_ref());
+    table.write(out)
 }
 
 /// The results of all runs of one cell.
@@ -152,6 +151,12 @@ impl Table {
         row.codes.push(code);
         row.operations += judgement.map_or(0, |j| j.acknowledged);
         row.faults += judgement.map_or(0, |j| j.faults);
+    }
+
+    /// The cells whose last run was invalid.
+    fn invalid(&self) -> Vec<Cell> {
+        let is_invalid = |row: &&Row| row.codes.last() == Some(&Some(i32::from(INVALID)));
+        self.rows.iter().filter(is_invalid).map(|row| row.cell).collect()
     }
 
     /// The worst exit code. An invalid run does not count if a later run of its cell was valid.
@@ -187,7 +192,7 @@ impl Table {
         let codes: Vec<_> = self.rows.iter().flat_map(|row| row.codes.iter().copied()).collect();
         let operations = self.rows.iter().map(|row| row.operations).sum();
         let faults = self.rows.iter().map(|row| row.faults).sum();
-        write_row(&mut text, "all cells beside it", &codes, operations, faults);
+        write_row(&mut text, "all other cells", &codes, operations, faults);
         if let Some(long) = &self.long {
             write_resources(&mut text, long);
         }
@@ -258,15 +263,17 @@ mod tests {
         table.add(cell("lock:kill"), Some(0), None);
         table.add(cell("txn:kill@5"), Some(3), None);
         assert_eq!(table.code(), 3);
+        assert_eq!(table.invalid(), [cell("txn:kill@5")]);
         table.add(cell("txn:kill@5"), Some(0), None);
         assert_eq!(table.code(), 0);
         table.add(cell("lock:kill"), Some(1), None);
         table.add(cell("lock:kill"), Some(0), None);
         assert_eq!(table.code(), 1);
+        assert_eq!(table.invalid(), []);
         let text = table.text();
         assert!(text.contains("| txn:kill@5 | 2 | 1 | 0 | 1 | 0 | 0 | 0 |"), "{text}");
         assert!(text.contains("| lock:kill | 3 | 2 | 1 | 0 | 0 | 0 | 0 |"), "{text}");
-        assert!(text.contains("| all cells beside it | 5 | 3 | 1 | 1 | 0 | 0 | 0 |"), "{text}");
+        assert!(text.contains("| all other cells | 5 | 3 | 1 | 1 | 0 | 0 | 0 |"), "{text}");
     }
 
     #[test]
