@@ -20,6 +20,9 @@ use holdfast_rules::Rule;
 /// of cancelled calls, and deletes keys of retried calls.
 const ETCD_DEFECTS: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
 
+/// etcd does not repeat a write that it has forwarded to a dead leader. The call fails after this time.
+const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills() {
     let (clients, names) = (size("LOCK_CLIENTS", 30), size("LOCK_NAMES", 8));
@@ -39,7 +42,8 @@ async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills()
         cluster.kill(leader);
         cluster.leader().await;
         cluster.restart(leader).await;
-        faults.push((from, Instant::now()));
+        let stalled_until = if target_is_etcd() { from + ETCD_REQUEST_TIMEOUT } else { from };
+        faults.push((from, Instant::now().max(stalled_until)));
     }
     lock_clients.wait_for_grants(goal).await;
     let took = began.elapsed();
