@@ -118,6 +118,10 @@ async fn a_member_that_lost_its_data_is_refused() {
         let arguments = cluster.arguments(2).to_vec();
         refuses(run_to_end(cluster.dir(), &arguments, REFUSAL_TIMEOUT).await, culprit);
     }
+    if target_is_etcd() {
+        // The killed member may have led, and etcd does not repeat a write that it has forwarded to a dead leader.
+        cluster.leader().await;
+    }
     works(&cluster).await;
 }
 
