@@ -33,6 +33,7 @@ mod process;
 mod storage;
 mod upgrade;
 
+use std::path::Path;
 use std::time::Duration;
 
 use holdfast_rules::agreement::{KvHash, hashes_diverge};
@@ -423,18 +424,30 @@ impl<'a> Nemesis<'a> {
         let revision = response.header().map_or(0, |h| h.revision());
         let mut hashes = Vec::new();
         for member in 0..self.members.size() {
-            // A member that has served a linearizable read has applied this revision.
-            let hash = async {
-                if !self.members.serves(member).await {
-                    return None;
-                }
-                let mut client = self.members.client(member).await.maintenance_client();
-                let response = client.hash_kv(revision).await.ok()?;
-                Some((response.hash(), response.compact_version()))
-            };
+            let hash = self.read_hash(member, revision);
             hashes.push(tokio::time::timeout(RECOVERY_TIMEOUT / 5, hash).await.ok().flatten());
         }
         (revision, hashes)
+    }
+
+    async fn read_hash(&self, member: usize, revision: i64) -> Option<KvHash> {
+        // A member that has served a linearizable read has applied this revision.
+        if !self.members.serves(member).await {
+            return None;
+        }
+        let mut client = self.members.client(member).await.maintenance_client();
+        let is_this_build = self.members.program(member) == Path::new(&self.setup.binary);
+        let mut previous = None;
+        loop {
+            let response = client.hash_kv(revision).await.ok()?;
+            let hash = Some((response.hash(), response.compact_version()));
+            // Releases before 0.4.0 may hash a deleted key that a compaction removes during the call. The
+            // next call no longer finds that key, whereas a diverged member repeats its answer.
+            if is_this_build || hash == previous {
+                return hash;
+            }
+            previous = hash;
+        }
     }
 
     fn others(&self, targets: &[usize]) -> Vec<usize> {
