@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -53,6 +53,7 @@ pub struct MemVfs {
 struct Disk {
     files: BTreeMap<FileId, Content>,
     next_file: FileId,
+    handles: Vec<(FileId, Weak<MemFile>)>,
     names: BTreeMap<PathBuf, Node>,
     durable_names: BTreeMap<PathBuf, Node>,
     /// Changes of names since the last sync of their directory, oldest first.
@@ -190,6 +191,7 @@ impl MemVfs {
         survivor.faults.clear();
         survivor.operations = 0;
         survivor.locked.clear();
+        survivor.handles.clear();
         MemVfs { disk: Arc::new(Mutex::new(survivor)) }
     }
 
@@ -268,8 +270,10 @@ impl MemVfs {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn handle(&self, id: FileId) -> Arc<dyn VfsFile> {
-        Arc::new(MemFile { vfs: self.clone(), id })
+    fn handle(&self, disk: &mut Disk, id: FileId) -> Arc<dyn VfsFile> {
+        let file = Arc::new(MemFile { vfs: self.clone(), id });
+        disk.handles.push((id, Arc::downgrade(&file)));
+        file
     }
 }
 
@@ -346,6 +350,22 @@ impl Disk {
         change.apply(&mut self.names);
         self.unsynced_names.push(change);
     }
+
+    /// Frees the files that are not open, have no name, and cannot regain one through a power cut.
+    fn free_removed_files(&mut self) {
+        self.handles.retain(|(_, handle)| handle.strong_count() > 0);
+        let mut needed: BTreeSet<FileId> = self.handles.iter().map(|(id, _)| *id).collect();
+        let added = self.unsynced_names.iter().filter_map(|change| match change {
+            NameChange::Add(_, node) => Some(node),
+            NameChange::Remove(_) | NameChange::Rename(..) => None,
+        });
+        for node in self.names.values().chain(self.durable_names.values()).chain(added) {
+            if let Node::File(id) = node {
+                needed.insert(*id);
+            }
+        }
+        self.files.retain(|id, _| needed.contains(id));
+    }
 }
 
 impl Vfs for MemVfs {
@@ -379,14 +399,14 @@ impl Vfs for MemVfs {
         disk.next_file += 1;
         disk.files.insert(id, Content::default());
         disk.change_name(NameChange::Add(path.to_owned(), Node::File(id)));
-        Ok(self.handle(id))
+        Ok(self.handle(&mut disk, id))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
-        let disk = self.disk();
+        let mut disk = self.disk();
         disk.check_power()?;
-        match disk.names.get(path) {
-            Some(Node::File(id)) => Ok(self.handle(*id)),
+        match disk.names.get(path).copied() {
+            Some(Node::File(id)) => Ok(self.handle(&mut disk, id)),
             Some(Node::Dir) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(not_found(path)),
         }
@@ -457,6 +477,7 @@ impl Vfs for MemVfs {
             }
             !here
         });
+        disk.free_removed_files();
         Ok(())
     }
 
@@ -683,103 +704,4 @@ fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn disk_with_file() -> (MemVfs, Arc<dyn VfsFile>, PathBuf) {
-        let vfs = MemVfs::default();
-        let dir = Path::new("/data");
-        vfs.create_dir_all(dir).unwrap();
-        vfs.sync_dir(Path::new("/")).unwrap();
-        let path = dir.join("file");
-        let file = vfs.create(&path).unwrap();
-        (vfs, file, path)
-    }
-
-    #[test]
-    fn a_power_cut_loses_what_was_written_after_the_last_sync() {
-        let (vfs, file, path) = disk_with_file();
-        vfs.sync_dir(Path::new("/data")).unwrap();
-        file.write_at(0, b"kept").unwrap();
-        file.sync().unwrap();
-        file.write_at(0, b"lost").unwrap();
-        let after = vfs.after_power_cut(Survival::Nothing);
-        assert_eq!(after.read(&path).unwrap(), b"kept");
-        assert!(file.write_at(0, b"dead").is_err(), "the process died with the power");
-        let after = vfs.after_power_cut(Survival::Everything);
-        assert_eq!(after.read(&path).unwrap(), b"lost");
-    }
-
-    #[test]
-    fn a_power_cut_loses_a_name_whose_directory_was_not_synced() {
-        let (vfs, file, path) = disk_with_file();
-        file.write_at(0, b"content").unwrap();
-        file.sync().unwrap();
-        let lost = vfs.after_power_cut(Survival::Nothing);
-        assert!(!lost.exists(&path).unwrap());
-        assert!(lost.exists(Path::new("/data")).unwrap());
-        let kept = vfs.after_power_cut(Survival::Everything);
-        assert_eq!(kept.read(&path).unwrap(), b"content");
-    }
-
-    #[test]
-    fn a_removed_name_comes_back_unless_its_directory_was_synced() {
-        let (vfs, _, path) = disk_with_file();
-        vfs.sync_dir(Path::new("/data")).unwrap();
-        vfs.remove_file(&path).unwrap();
-        assert!(vfs.after_power_cut(Survival::Nothing).exists(&path).unwrap());
-    }
-
-    #[test]
-    fn a_seed_decides_which_sectors_survive() {
-        let (vfs, file, path) = disk_with_file();
-        vfs.sync_dir(Path::new("/data")).unwrap();
-        file.allocate(8 * SECTOR_BYTES as u64).unwrap();
-        file.sync().unwrap();
-        file.write_at(100, &[1; 7 * SECTOR_BYTES]).unwrap();
-        let left = |seed| vfs.after_power_cut(Survival::Some(seed)).read(&path).unwrap();
-        assert_eq!(left(3), left(3));
-        let partly = |content: &Vec<u8>| content.contains(&1) && content[100..3000].contains(&0);
-        assert!((0..16).map(left).filter(partly).count() > 8);
-    }
-
-    #[test]
-    fn a_failed_sync_loses_the_bytes_permanently() {
-        let (vfs, file, path) = disk_with_file();
-        vfs.sync_dir(Path::new("/data")).unwrap();
-        vfs.fail(Operation::Sync, 0, io::ErrorKind::Other);
-        file.write_at(0, b"gone").unwrap();
-        assert!(file.sync().is_err());
-        file.sync().unwrap();
-        assert_eq!(vfs.read(&path).unwrap(), b"gone");
-        assert_eq!(vfs.after_power_cut(Survival::Everything).read(&path).unwrap(), b"");
-    }
-
-    #[test]
-    fn a_kill_keeps_written_data_without_making_it_durable() {
-        let (vfs, file, path) = disk_with_file();
-        file.write_at(0, b"seen").unwrap();
-        let next = vfs.after_kill();
-        assert!(file.sync().is_err());
-        assert_eq!(next.read(&path).unwrap(), b"seen");
-        assert!(!next.after_power_cut(Survival::Nothing).exists(&path).unwrap());
-    }
-
-    #[test]
-    fn a_full_disk_refuses_growth_but_not_overwriting() {
-        let (vfs, file, _) = disk_with_file();
-        vfs.set_capacity(100);
-        file.allocate(100).unwrap();
-        file.write_at(90, &[1; 10]).unwrap();
-        assert_eq!(file.write_at(91, &[1; 10]).unwrap_err().kind(), io::ErrorKind::StorageFull);
-    }
-
-    #[test]
-    fn power_goes_off_at_the_chosen_operation() {
-        let (vfs, file, _) = disk_with_file();
-        vfs.cut_power_after(1);
-        file.write_at(0, b"a").unwrap();
-        assert!(file.write_at(1, b"b").is_err());
-        assert!(file.len().is_err());
-    }
-}
+mod tests;
