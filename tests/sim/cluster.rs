@@ -458,7 +458,10 @@ impl Run {
         }
         let quiet_period = self.rng.random_range(Duration::from_secs(2)..Duration::from_secs(3));
         self.advance(sim, quiet_period)?;
-        let leader = self.cluster.record.leader.get().ok_or("no member reports a leader")?;
+        // The observer asks members at random, and recognizes the leader's id only after asking the leader itself.
+        let leader = &self.cluster.record.leader;
+        self.wait(sim, "finding the leader", STARTUP_TIMEOUT, || leader.get().is_some())?;
+        let leader = leader.get().expect("the wait has ended");
         let injected = TimedFault::against_leases(seed, &mut self.rng, members, leader);
         if matches!(injected.fault, Fault::NarrowLink { .. } | Fault::Distant(_)) {
             self.cluster
