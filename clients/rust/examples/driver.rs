@@ -21,13 +21,17 @@ static JUMPED_MS: AtomicU64 = AtomicU64::new(0);
 struct Command {
     id: String,
     r#do: String,
-    ttl: f64,
-    grace: f64,
+    ttl: Option<f64>,
+    grace: Option<f64>,
     owner: String,
     watchdog: Option<f64>,
     wants: Vec<Want>,
     wait: Option<f64>,
     linger: bool,
+    run: String,
+    attempts: Option<u32>,
+    retention: Option<f64>,
+    fail: bool,
     name: String,
     value: String,
     member: String,
@@ -59,6 +63,8 @@ struct Call {
     release: Notify,
     cancel: Notify,
     grant: Mutex<Option<Grant>>,
+    /// The id and the number that the work of `once` has received.
+    attempt: OnceLock<(String, u32)>,
     /// Each running work reads this, so that `done` can wait for work that lingers.
     works: Arc<RwLock<()>>,
 }
@@ -103,11 +109,15 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
     match command.r#do.as_str() {
         "connect" => {
             let mut config = Config::from_env()?
-                .ttl(seconds(command.ttl))
-                .grace(seconds(command.grace))
                 .owner(&command.owner)
                 .timeout(seconds(command.timeout.unwrap_or(60.0)))
                 .clock(|| boot_time() + Duration::from_millis(JUMPED_MS.load(Ordering::SeqCst)));
+            if let Some(ttl) = command.ttl {
+                config = config.ttl(seconds(ttl));
+            }
+            if let Some(grace) = command.grace {
+                config = config.grace(seconds(grace));
+            }
             if let Some(watchdog) = command.watchdog {
                 config = config.watchdog(seconds(watchdog));
             }
@@ -124,6 +134,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             }
             request.run(async |held| work(call.clone(), held, None).await).await?;
         }
+        "once" => return once(hf(), call.clone()).await,
         "lead" => {
             let (election, call) = (hf().election(name).value(value), call.clone());
             election.lead(async move |held| work(call.clone(), held, None).await).await?;
@@ -149,6 +160,8 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             }
         }
         "valid" => return Ok(json!({"valid": grant().valid()})),
+        "view" => return follow_view(hf(), &call).await,
+        "delete_prefix" => return hf().delete_prefix(key).await.map(result),
         "watch" => {
             let (mut watch, mut pause) = (hf().watch(key)?, seconds(command.seconds));
             loop {
@@ -200,6 +213,58 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         other => panic!("unknown command {other:?}"),
     }
     Ok(json!({}))
+}
+
+async fn once(hf: &Client, call: Arc<Call>) -> Result<Value, Error> {
+    let command = &call.command;
+    let mut once = hf.once(&command.name, &command.run);
+    if let Some(attempts) = command.attempts {
+        once = once.attempts(attempts);
+    }
+    if let Some(wait) = command.wait {
+        once = once.wait(Duration::from_secs_f64(wait));
+    }
+    if let Some(retention) = command.retention {
+        once = once.retention(Duration::from_secs_f64(retention));
+    }
+    let result = once.run(async move |attempt| {
+        call.attempt
+            .set((attempt.id().to_owned(), attempt.number()))
+            .expect("a call makes one attempt");
+        work(call.clone(), attempt.held(), None).await;
+        if call.command.fail { Err("the work has failed".to_owned()) } else { Ok(()) }
+    });
+    Ok(match result.await? {
+        Ok(done) => json!({"ran": done.ran(), "attempt": done.attempt}),
+        Err(message) => json!({"error": "other", "message": message}),
+    })
+}
+
+async fn follow_view(hf: &Client, call: &Call) -> Result<Value, Error> {
+    let command = &call.command;
+    let view = match command.wait {
+        Some(wait) => hf.view_within(&command.key, Duration::from_secs_f64(wait)).await?,
+        None => hf.view(&command.key).await?,
+    };
+    let (mut snapshot, began) = (view.snapshot(), boot_time());
+    let address =
+        |it: &holdfast_client::Snapshot| it.iter().next().map(|(key, _)| key.as_ptr().addr());
+    let first = address(&snapshot);
+    let copies = (0..command.count).filter(|_| address(&view.snapshot()) != first).count();
+    call.print("loaded", json!({"copies": copies, "seconds": (boot_time() - began).as_secs_f64()}));
+    loop {
+        if command.seconds > 0.0 {
+            tokio::time::sleep(Duration::from_secs_f64(command.seconds)).await;
+        }
+        let shown = snapshot.iter().take_while(|_| !command.quiet);
+        let values = Value::from_iter(shown.map(|(key, value)| (text(key), text(value))));
+        let (count, revision, stale) = (snapshot.len(), snapshot.revision(), snapshot.is_stale());
+        call.print(
+            "update",
+            json!({"count": count, "values": values, "revision": revision, "stale": stale}),
+        );
+        snapshot = view.next(&snapshot).await?;
+    }
 }
 
 fn result(value: impl Into<Value>) -> Value {
@@ -266,7 +331,12 @@ async fn work(call: Arc<Call>, held: Held, shard: Option<u32>) {
     let places =
         places.map(|it| json!({"name": text(&it.name), "slot": it.slot, "floor": it.floor}));
     let places: Vec<_> = places.collect();
-    call.print("granted", json!({"token": held.token(), "places": places, "shard": shard}));
+    let mut granted = json!({"token": held.token(), "places": places, "shard": shard});
+    if let Some((run, attempt)) = call.attempt.get() {
+        granted["run"] = json!(run);
+        granted["attempt"] = json!(attempt);
+    }
+    call.print("granted", granted);
     let lingers = call.command.linger;
     let _counted = call.works.clone().read_owned().await;
     let work = Work { call, held, shard, is_running: true, _counted }.run();
@@ -331,6 +401,8 @@ fn failure(error: Error) -> Value {
         Error::StillHeld => "held",
         Error::Unavailable(_) => "unavailable",
         Error::Closed => "closed",
+        Error::Exhausted(_) => "exhausted",
+        Error::Unrecorded(_) => "unrecorded",
         _ => "other",
     };
     json!({"error": kind, "message": error.to_string()})

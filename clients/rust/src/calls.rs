@@ -1,6 +1,6 @@
 //! The calls beside the session: their connection, time limits and retries.
 //!
-//! They share a connection of their own, so that no large value or unread stream delays a renewal.
+//! They share a connection and a thread of their own, so that no large value or unread stream delays a renewal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +8,17 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
 use prost::Message;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
 
-use crate::error::{CLUSTER, Error};
+use crate::error::Error;
 use crate::flight::{Flight, locked};
 use crate::held::Grant;
-use crate::link::{Connection, Link, is_spent};
+use crate::link::{Connection, Link, is_from_stray, is_spent};
 use crate::pb::holdfast::Reason;
-use crate::route::silent;
+use crate::route::{Purpose, silent};
 use crate::session::Session;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -115,7 +116,7 @@ impl Session {
             })
         };
         let may_write = effect == Effect::Writes && self.status.borrow().closed.is_none();
-        let ended = self.spawn(call).join().await;
+        let ended = self.spawn_on_worker(call).join().await;
         ended.map_err(
             |closed| if may_write { Error::in_doubt("the client was closed") } else { closed },
         )?
@@ -130,18 +131,22 @@ impl Session {
         request: Q,
     ) -> BoxStream<'static, Result<A, Error>>
     where
-        Q: Message + 'static,
+        Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
         let session = self.clone();
         let open = async move {
-            let link = session.logged_in().await?;
-            let answers =
-                read(&link, MAX_SILENCE, link.streaming(path, stream::iter([request]))).await;
+            let (link, permit) = session.link_with_room().await?;
+            let open =
+                |request| read(&link, MAX_SILENCE, link.streaming(path, stream::iter([request])));
+            let answers = match open(request.clone()).await {
+                Err(status) if is_from_stray(&status) => open(request).await,
+                opened => opened,
+            };
             let answers = answers.map_err(|status| session.failed(&link.connection, &status))?;
             Ok(stream::unfold(
-                (session, link, answers),
-                move |(session, link, mut answers)| async move {
+                (session, link, permit, answers),
+                move |(session, link, permit, mut answers)| async move {
                     let answer =
                         match read(&link, MAX_SILENCE, async { Ok(answers.next().await) }).await {
                             _ if session.route.generation() != generation => return None,
@@ -150,7 +155,7 @@ impl Session {
                             Ok(answer) => answer?,
                         };
                     let answer = answer.map_err(|status| session.failed(&link.connection, &status));
-                    Some((answer, (session, link, answers)))
+                    Some((answer, (session, link, permit, answers)))
                 },
             ))
         };
@@ -208,10 +213,21 @@ impl Session {
         if calls.shared.take_if(|(shared, _)| Arc::ptr_eq(shared, used)).is_some()
             && !is_spent(status)
         {
-            self.route.addresses.avoid(used.address);
+            self.route.dialer.addresses.avoid(used.address);
             calls.endpoint += usize::from(urls[calls.endpoint % urls.len()] == used.url);
         }
         Error::Unavailable(format!("{}: {}", used.url, error.detail()))
+    }
+
+    /// A connection that is full of lasting streams is left to them.
+    async fn link_with_room(self: &Arc<Self>) -> Result<(Link, OwnedSemaphorePermit), Error> {
+        loop {
+            let link = self.logged_in().await?;
+            if let Ok(permit) = link.connection.lasting_streams.clone().try_acquire_owned() {
+                return Ok((link, permit));
+            }
+            locked(&self.calls).shared.take_if(|(it, _)| Arc::ptr_eq(it, &link.connection));
+        }
     }
 
     async fn logged_in(self: &Arc<Self>) -> Result<Link, Error> {
@@ -249,7 +265,8 @@ impl Session {
     async fn connect_shared(self: Arc<Self>) -> Result<Arc<Connection>, Error> {
         let urls = self.urls();
         let url = &urls[locked(&self.calls).endpoint % urls.len()];
-        let connected = timeout(self.setup.settings.patience(), self.connect(url)).await;
+        let connected =
+            timeout(self.setup.settings.patience(), self.connect(url, Purpose::Calls)).await;
         let connected = connected.unwrap_or_else(|_| Err(silent()));
         let mut calls = locked(&self.calls);
         calls.endpoint += usize::from(connected.is_err());
@@ -279,5 +296,5 @@ async fn read<T>(
 fn is_in_doubt(status: &Status) -> bool {
     let error = Error::from_status(status);
     let is_unknown = matches!(error, Error::Unavailable(_)) || error.reason() == Reason::Stopping;
-    is_unknown && !is_spent(status) && !status.metadata().contains_key(CLUSTER)
+    is_unknown && !is_spent(status) && !is_from_stray(status)
 }

@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::machine::{Closed, Event, Status};
 use crate::pb::holdfast::{GetRequest, GetResponse, Lock};
+use crate::redirect::{self, Outsider};
 use crate::request::Request;
 use crate::session::{Session, Setup};
 
@@ -19,6 +20,8 @@ use crate::session::{Session, Setup};
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long closing waits for guards after their grace.
 const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// More than a session has holds, so that callbacks which block delay neither other callbacks nor a new connection.
+const MAX_BLOCKING_THREADS: usize = 16_384;
 
 /// A session with a cluster, which carries all locks of a process. Clones share it.
 ///
@@ -40,6 +43,7 @@ struct Owner {
     finished: Option<Mutex<mpsc::Receiver<()>>>,
     /// The client of a forked child.
     successor: OnceLock<Result<Client, Error>>,
+    outsider: Outsider,
 }
 
 impl Client {
@@ -65,7 +69,13 @@ impl Client {
                 (session, Some(Mutex::new(finished)))
             }
         };
-        let owner = Owner { session: session.clone(), finished, successor: OnceLock::new() };
+        let owner = Owner {
+            session: session.clone(),
+            finished,
+            successor: OnceLock::new(),
+            outsider: Outsider::default(),
+        };
+        owner.outsider.note(&session.setup.settings.endpoints);
         Ok(Client { session, owner: Some(Arc::new(owner)) })
     }
 
@@ -102,7 +112,7 @@ impl Client {
         session.within(async move { task.attached().await.map(drop) }).await
     }
 
-    /// Follows the session's lease, renewals and outages.
+    /// Follows the session's lease, renewals and outages. Clone what you borrow from it: the session waits for a borrow.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.session().unwrap_or(&self.session).status.subscribe()
     }
@@ -150,7 +160,11 @@ impl Client {
         endpoints: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<(), Error> {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
+        let endpoints = redirect::target(&endpoints)?.map_or(endpoints, |member| vec![member]);
         let urls = crate::config::urls(&endpoints, self.session.setup.scheme)?;
+        if let Some(owner) = &self.owner {
+            owner.outsider.note(&endpoints);
+        }
         self.session().map(|session| session.set_endpoints(endpoints, urls))
     }
 
@@ -177,6 +191,9 @@ impl Client {
     pub async fn close(&self) -> Result<Closed, Error> {
         let session = self.session()?;
         session.close();
+        if let Some(owner) = &self.owner {
+            owner.outsider.forget();
+        }
         let (mut status, limit) =
             (session.status.subscribe(), session.setup.settings.grace + GUARD_TIMEOUT);
         let mut patience = session.spawn(async move { tokio::time::sleep(limit).await });
@@ -221,6 +238,7 @@ impl fmt::Debug for Client {
 
 impl Drop for Owner {
     fn drop(&mut self) {
+        self.outsider.forget();
         if self.session.is_inherited() {
             // Its channel may have been in use by a thread that this process does not have.
             return std::mem::forget(self.finished.take());
@@ -241,7 +259,9 @@ fn start_thread(setup: Setup) -> std::io::Result<(Arc<Session>, mpsc::Receiver<(
     let ((started, start), (finish, finished)) = (mpsc::channel(), mpsc::channel());
     // The runtime is built on its thread, because dropping one in an asynchronous caller panics.
     std::thread::Builder::new().name("holdfast-client".to_owned()).spawn(move || {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = match builder.enable_all().max_blocking_threads(MAX_BLOCKING_THREADS).build()
+        {
             Ok(runtime) => runtime,
             Err(error) => return drop(started.send(Err(error))),
         };

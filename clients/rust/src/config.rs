@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use crate::client::Client;
 use crate::dial::{Connector, Tls};
 use crate::error::Error;
+use crate::login::Login;
 use crate::machine::Settings;
 use crate::session::{Clock, Setup};
 use crate::system::{boot_time, host_name};
@@ -43,6 +44,8 @@ pub struct Config {
     tls: Tls,
     requires_tls: bool,
     login: Option<(String, String)>,
+    shared_login: Option<Login>,
+    has_listed_order: bool,
     connector: Option<Connector>,
     clock: Clock,
     runtime: Option<Handle>,
@@ -67,6 +70,8 @@ impl Default for Config {
             tls: Tls::default(),
             requires_tls: false,
             login: None,
+            shared_login: None,
+            has_listed_order: false,
             connector: None,
             clock: Arc::new(boot_time),
             runtime: None,
@@ -77,7 +82,7 @@ impl Default for Config {
 impl Config {
     /// The defaults, changed by `ETCDCTL_ENDPOINTS`, `ETCDCTL_CACERT`, `ETCDCTL_CERT`, `ETCDCTL_KEY`,
     /// `ETCDCTL_INSECURE_SKIP_TLS_VERIFY`, `ETCDCTL_INSECURE_TRANSPORT`, `ETCDCTL_USER` and `ETCDCTL_PASSWORD`.
-    /// An empty variable counts as not set.
+    /// `HOLDFAST_ENDPOINT_ORDER` is `listed` or `random`. An empty variable counts as not set.
     ///
     /// # Errors
     ///
@@ -107,6 +112,15 @@ impl Config {
         if let Some(list) = text("ENDPOINTS")? {
             config = config.endpoints(list.split(',').map(str::trim).filter(|it| !it.is_empty()));
         }
+        config.has_listed_order = match read("HOLDFAST_ENDPOINT_ORDER")?.as_deref() {
+            None | Some("" | "random") => false,
+            Some("listed") => true,
+            Some(other) => {
+                return Err(invalid(format!(
+                    "HOLDFAST_ENDPOINT_ORDER is {other:?}: write listed or random"
+                )));
+            }
+        };
         config.tls.cacert = text("CACERT")?.map(PathBuf::from);
         config.tls.skip_verify = flag("INSECURE_SKIP_TLS_VERIFY")? == Some(true);
         config.requires_tls = flag("INSECURE_TRANSPORT")? == Some(false);
@@ -123,10 +137,17 @@ impl Config {
         }
     }
 
-    /// The members, as `HOST:PORT` or with `http://` or `https://`. They are tried in this order. An endpoint without
+    /// The members, as `HOST:PORT` or with `http://` or `https://`. An endpoint without
     /// a scheme uses TLS if a setting for TLS is given.
     pub fn endpoints(mut self, endpoints: impl IntoIterator<Item = impl Into<String>>) -> Config {
         self.settings.endpoints = endpoints.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Tries the endpoints and their addresses in their order, and ignores requests to move for balance. By default the
+    /// order is random, so that clients spread over the members.
+    pub fn listed_order(mut self, is_listed: bool) -> Config {
+        self.has_listed_order = is_listed;
         self
     }
 
@@ -151,6 +172,14 @@ impl Config {
     /// Logs in as this user, and again whenever the login expires.
     pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Config {
         self.login = Some((user.into(), password.into()));
+        self.shared_login = None;
+        self
+    }
+
+    /// Uses this login with its token.
+    pub(crate) fn sharing(mut self, login: Option<Login>) -> Config {
+        self.login = login.as_ref().map(|login| (login.user.clone(), login.password()));
+        self.shared_login = login;
         self
     }
 
@@ -202,7 +231,7 @@ impl Config {
         self
     }
 
-    /// How long a member may take to connect, or to answer a renewal, before the client moves to the next. It grows up
+    /// How long a member may take to connect, or to answer a renewal, before the client tries another too. It grows up
     /// to 4 s while all members are slower.
     ///
     /// The default is a sixth of the TTL, and allows for thousands of clients that attach at once: the attempt after an
@@ -245,6 +274,9 @@ impl Config {
     /// Runs the session on this runtime instead of a thread of its own. A program that blocks the runtime then loses
     /// its locks, and a forked child needs a new client. Call [`Client::close`] before the runtime ends, or the locks
     /// stay taken for a TTL.
+    ///
+    /// Calls, listings and watches still run on another thread, which all such clients share. If the application also
+    /// gives a connector, they run on this runtime, where large ones can delay renewals.
     pub fn runtime(mut self, runtime: Handle) -> Config {
         self.runtime = Some(runtime);
         self
@@ -266,15 +298,42 @@ impl Config {
     /// # Errors
     ///
     /// [`Error::Invalid`] for a wrong setting, or a file for TLS that cannot be used.
-    pub fn build(self) -> Result<Client, Error> {
-        let Config { mut settings, grace, tls, requires_tls, login, connector, clock, runtime } =
-            self;
+    pub fn build(mut self) -> Result<Client, Error> {
+        if let Some(member) = crate::redirect::target(&self.settings.endpoints)? {
+            self.settings.endpoints = vec![member];
+            self.connector = None;
+        }
+        let Config {
+            mut settings,
+            grace,
+            tls,
+            requires_tls,
+            login,
+            shared_login,
+            has_listed_order,
+            connector,
+            clock,
+            runtime,
+        } = self;
         settings.grace = grace.unwrap_or(settings.ttl / 5);
         check(&settings)?;
         let scheme = if requires_tls || tls != Tls::default() { "https" } else { "http" };
         let urls = urls(&settings.endpoints, scheme)?;
+        // The streams of the application's connector may work only on its runtime, as in a simulation.
+        let has_worker = runtime.is_none() || connector.is_none();
         let connector = connector.map_or_else(|| tls.connector(&urls), Ok)?;
-        Client::start(Setup { settings, urls, scheme, connector, login, clock, runtime })
+        Client::start(Setup {
+            settings,
+            urls,
+            scheme,
+            connector,
+            login,
+            shared_login,
+            has_listed_order,
+            clock,
+            runtime,
+            has_worker,
+        })
     }
 }
 

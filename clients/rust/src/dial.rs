@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -12,13 +12,15 @@ use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::crypto::aws_lc_rs;
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::error::Error;
-use crate::trust::Trust;
+use crate::flight::{Flight, locked};
+use crate::internal::trust::{AnyCertificate, Trust, with_remedy};
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -52,16 +54,25 @@ pub(crate) struct Tls {
     pub skip_verify: bool,
 }
 
+/// Connections share one reading of the files, so that a disk that hangs occupies only one thread.
+type Loading = Mutex<Flight<Result<ClientConfig, String>>>;
+
 impl Tls {
     /// Fails if one of `urls` needs a file that cannot be used now.
     pub fn connector(self, urls: &[Uri]) -> Result<Connector, Error> {
         if urls.iter().any(is_secure) {
             self.load().map_err(Error::Invalid)?;
         }
-        Ok(Connector::new(move |url, address| self.clone().dial(url, address)))
+        let loading = Arc::new(Loading::default());
+        Ok(Connector::new(move |url, address| self.clone().dial(url, address, loading.clone())))
     }
 
-    async fn dial(self, url: Uri, address: SocketAddr) -> io::Result<Box<dyn Io>> {
+    async fn dial(
+        self,
+        url: Uri,
+        address: SocketAddr,
+        loading: Arc<Loading>,
+    ) -> io::Result<Box<dyn Io>> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         if !is_secure(&url) {
@@ -69,25 +80,35 @@ impl Tls {
         }
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let config = self.load().map_err(io::Error::other)?;
+        let loaded = locked(&loading).or_start(self.load_on_thread());
+        let config = loaded.await.map_err(io::Error::other)?;
         match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
             Ok(secure) => Ok(Box::new(secure)),
             Err(error) if error.to_string().ends_with("UnknownIssuer") => {
                 let cure = "give the authority of the members as cacert, or set ETCDCTL_CACERT";
                 Err(io::Error::new(error.kind(), format!("{error}: {cure}")))
             }
-            Err(error) => Err(error),
+            Err(error) => Err(with_remedy(error)),
         }
     }
 
+    /// Large files or a slow disk must not delay the announcement of a loss.
+    #[allow(clippy::disallowed_methods, reason = "files are read; simulations have no TLS")]
+    async fn load_on_thread(self) -> Result<ClientConfig, String> {
+        let loaded = tokio::task::spawn_blocking(move || self.load()).await;
+        loaded.map_err(|error| error.to_string())?
+    }
+
     fn load(&self) -> Result<ClientConfig, String> {
-        let provider = aws_lc_rs::default_provider();
-        let listed = (!self.skip_verify).then(|| self.authorities()).transpose()?;
-        let trust = Trust { listed, algorithms: provider.signature_verification_algorithms };
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider))
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        let verifier: Arc<dyn ServerCertVerifier> = match self.skip_verify {
+            true => Arc::new(AnyCertificate(provider.clone())),
+            false => Arc::new(self.trust(&provider)?),
+        };
+        let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("the default provider supports the default versions");
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trust));
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => {
@@ -100,21 +121,12 @@ impl Tls {
         Ok(config)
     }
 
-    fn authorities(&self) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), String> {
-        let mut store = RootCertStore::empty();
+    fn trust(&self, provider: &CryptoProvider) -> Result<Trust, String> {
         let Some(path) = &self.cacert else {
-            let listed = rustls_native_certs::load_native_certs().certs;
-            store.add_parsable_certificates(listed.clone());
-            if store.is_empty() {
-                return Err("the system trusts no authority for TLS: set ETCDCTL_CACERT".to_owned());
-            }
-            return Ok((listed, store));
+            let missing = "the system trusts no authority for TLS: set ETCDCTL_CACERT";
+            return Trust::of_system(provider).ok_or_else(|| missing.to_owned());
         };
-        let listed = certificates(path)?;
-        for certificate in listed.clone() {
-            store.add(certificate).map_err(|error| unusable(path, error))?;
-        }
-        Ok((listed, store))
+        Trust::new(certificates(path)?, provider).map_err(|problem| unusable(path, problem))
     }
 }
 

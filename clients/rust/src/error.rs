@@ -9,11 +9,11 @@ use crate::pb::holdfast::hold_response::lost;
 use crate::pb::holdfast::{self as pb, Reason};
 
 /// The metadata that names the cluster for which a call is meant, and that of a member which refuses it.
-pub(crate) const CLUSTER: &str = "holdfast-cluster";
+pub const CLUSTER: &str = "holdfast-cluster";
 /// How the text of [`Error::Unavailable`] begins for a write that was sent.
 const IN_DOUBT: &str = "the write may or may not take effect";
 /// The text of an anonymous call while authentication is enabled.
-const NO_USER: &str = "user name is empty";
+pub const NO_USER: &str = "user name is empty";
 /// The endings of etcd's texts for a token that a new login can replace.
 const TOKEN_ERRORS: [&str; 4] =
     ["invalid auth token", "revision of auth store is old", "revision in header is old", NO_USER];
@@ -57,6 +57,13 @@ pub enum Error {
         /// For people.
         message: String,
     },
+    /// All attempts of [`Client::once`](crate::Client::once) have failed or crashed. This call has done no work.
+    #[error("{0}")]
+    Exhausted(String),
+    /// The work of [`Client::once`](crate::Client::once) has returned, but the cluster has not confirmed the record of
+    /// its result. Another call may repeat the work.
+    #[error("{0}")]
+    Unrecorded(String),
 }
 
 impl Error {
@@ -72,6 +79,8 @@ impl Error {
             | Error::Lost(_)
             | Error::Unavailable(_)
             | Error::Closed
+            | Error::Exhausted(_)
+            | Error::Unrecorded(_)
             | Error::StillHeld => Reason::Unknown,
         }
     }
@@ -178,7 +187,7 @@ pub(crate) fn is_token_error(status: &Status) -> bool {
 }
 
 /// The innermost text of an error. That of the transport only says that something has failed.
-pub(crate) fn root_cause(mut error: &dyn std::error::Error) -> String {
+pub fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }

@@ -15,6 +15,8 @@ use crate::state::State;
 
 /// While the logger is blocked, further events are dropped.
 const MAX_UNLOGGED: usize = 16_384;
+/// Longer names are cut, because their text is made in the step that announces a loss.
+const MAX_SHOWN_BYTES: usize = 256;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Entry = Box<dyn FnOnce() + Send>;
@@ -61,7 +63,7 @@ impl Reporter {
         if now.lease.is_none() {
             self.highest_before = self.highest;
         }
-        if let (None, Some(at)) = (&before.endpoint, &now.endpoint) {
+        if let Some(at) = now.endpoint.as_ref().filter(|_| before.endpoint != now.endpoint) {
             events.emit(Level::Info, "connected", format_args!("the session is attached at {at}"));
         }
         for (at, failure) in now.failures.iter().filter(|it| !before.failures.contains_key(it.0)) {
@@ -106,7 +108,9 @@ struct Shown<'a>(&'a Granted);
 impl fmt::Display for Shown<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for place in &self.0.places {
-            write!(formatter, "{:?} ", String::from_utf8_lossy(&place.name))?;
+            let shown = place.name.get(..MAX_SHOWN_BYTES).unwrap_or(&place.name);
+            let rest = if shown.len() < place.name.len() { "..." } else { "" };
+            write!(formatter, "{:?}{rest} ", String::from_utf8_lossy(shown))?;
         }
         write!(formatter, "with token {}", self.0.token)
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::{AbortHandle, OptionFuture, abortable};
+use futures::future::{AbortHandle, Aborted, OptionFuture, abortable};
 use futures::stream::FuturesUnordered;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
@@ -143,8 +143,16 @@ impl Group {
                      stop all members to change that"
                 )));
             }
+            // This can take millions of hashes, and meanwhile a loss must still drop its work.
+            let share = share(members.ids, self.member.clone(), count);
+            let mut share = self.client.session()?.spawn_on_worker(share);
+            let share = tokio::select! {
+                biased;
+                share = share.join() => share?,
+                output = first_output(&mut running) => return output,
+            };
             for shard in 0..count {
-                if owner(&members.ids, shard) != Some(&self.member[..]) {
+                if !share.contains(&shard) {
                     owned.remove(&shard).inspect(|moved| moved.abort());
                     continue;
                 }
@@ -156,14 +164,10 @@ impl Group {
                     handle
                 });
             }
-            members = loop {
-                tokio::select! {
-                    biased;
-                    members = self.changes.next() => break members?,
-                    Some(ended) = running.next() => if let Ok(output) = ended {
-                        return output;
-                    },
-                }
+            members = tokio::select! {
+                biased;
+                members = self.changes.next() => members?,
+                output = first_output(&mut running) => return output,
             };
         }
     }
@@ -255,6 +259,31 @@ async fn stay_out_while_hung(grant: Grant, shard: u32, terms: watch::Sender<Term
         view.dropped().await;
         terms.send_modify(|terms| terms.hung -= 1);
     }
+}
+
+/// Runs the works until one returns by itself.
+async fn first_output<T>(
+    running: &mut FuturesUnordered<impl Future<Output = Result<T, Aborted>>>,
+) -> T {
+    while let Some(ended) = running.next().await {
+        if let Ok(output) = ended {
+            return output;
+        }
+    }
+    std::future::pending().await
+}
+
+/// The shards of `member` among `0..count`.
+async fn share(members: BTreeSet<Bytes>, member: Vec<u8>, count: u32) -> BTreeSet<u32> {
+    let mut share = BTreeSet::new();
+    for shard in 0..count {
+        if owner(&members, shard) == Some(&member[..]) {
+            share.insert(shard);
+        }
+        // The client's calls share this thread.
+        tokio::task::yield_now().await;
+    }
+    share
 }
 
 /// Rendezvous hashing: the member with the greatest SHA-256 of its id, a zero byte and the shard in decimal.

@@ -231,6 +231,13 @@ impl Grant {
         self.view.state.borrow().loss.clone().map_or(Ok(()), Err)
     }
 
+    /// A handle that never reports a loss, so that only the cluster's fence decides about its calls.
+    pub(crate) fn unchecked(&self) -> Grant {
+        let mut grant = self.clone();
+        grant.view.state = SharedState::default();
+        grant
+    }
+
     /// Waits until the locks are no longer held.
     pub async fn lost(&self) -> Loss {
         match self.check() {

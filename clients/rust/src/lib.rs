@@ -15,13 +15,14 @@
 //! | to | use |
 //! | --- | --- |
 //! | run one job at a time | [`Client::lock`] |
+//! | do a job once for each date or other id | [`Client::once`] |
 //! | let readers share, and exclude a writer | [`Client::read`], [`Grant::downgrade`] |
 //! | run at most N jobs | [`Client::semaphore`] |
 //! | take several names without deadlock | [`Client::all`], [`Request::and`] |
 //! | keep one leader, and find it | [`Client::election`], [`Client::observe`] |
 //! | share work among living members | [`Client::group`], [`Group::shards`] |
 //! | read and write keys only while holding | [`Grant::get`], [`Grant::put`], [`Grant::transact`] |
-//! | keep configuration, and follow it | [`Client::put`], [`Client::list`], [`Client::watch`] |
+//! | keep configuration, and follow it | [`Client::put`], [`Client::view`], [`Client::watch`] |
 //! | announce a service | [`Client::publish`] |
 //! | look without joining | [`Client::queue`], [`Client::members`] |
 //! | test your program | [`testing::Member`] |
@@ -43,7 +44,8 @@
 //! # Runtimes
 //!
 //! The futures of this crate run on any executor. The crate does not print, exit or install signal handlers.
-//! It reports to the crate `log`, with targets such as `holdfast_client::lost`.
+//! Calls, listings and watches run on a second thread, so their size delays no renewal.
+//! The crate reports to the crate `log`, with targets such as `holdfast_client::lost`.
 
 // Windows needs the declaration of one system call.
 #![cfg_attr(not(windows), forbid(unsafe_code))]
@@ -61,11 +63,15 @@ mod fallback;
 mod flight;
 mod group;
 mod held;
+#[doc(hidden)]
+pub mod internal;
 mod keys;
 mod link;
 mod login;
 pub mod machine;
+mod once;
 pub mod pb;
+mod redirect;
 mod request;
 mod route;
 mod session;
@@ -73,7 +79,7 @@ mod state;
 mod system;
 mod tasks;
 pub mod testing;
-mod trust;
+mod worker;
 
 pub use client::Client;
 pub use config::Config;
@@ -81,8 +87,9 @@ pub use election::{Election, Leader, Observer};
 pub use error::{Busy, Cause, Error, Loss};
 pub use group::Group;
 pub use held::{Grant, Held};
-pub use keys::{Txn, Update, Watch};
+pub use keys::{Snapshot, Txn, Update, View, Watch};
 pub use machine::{Asked, Closed, Lease, Status};
+pub use once::{Attempt, Done, Once};
 pub use pb::holdfast::Reason;
 pub use pb::holdfast::session_response::Held as Place;
 pub use request::{Request, Waiter};

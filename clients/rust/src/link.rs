@@ -4,73 +4,134 @@ use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use futures::stream::BoxStream;
-use futures::{FutureExt, Stream, StreamExt};
+use futures::stream::{BoxStream, FuturesUnordered};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use crate::dial::Connector;
 use crate::error::{CLUSTER, Error, root_cause};
-use crate::login::{Login, Token};
+use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
-use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
+use crate::pb::holdfast::{Reason, SessionRequest, SessionResponseOrMove};
+use crate::route::{Dialer, UNRESOLVED};
 
 /// Above the largest value that a cluster stores.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Far above the window of a stream, so that unread streams stall no other.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+/// The interval of pings that detect a dead member during a command's call. etcd allows one every 5 s.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// The pause before the question for the cluster is asked again.
+const QUESTION_PAUSE: Duration = Duration::from_millis(200);
+/// Proxies allow as few as 100 calls on a connection, and hyper lets further ones wait. The rest is for short calls.
+const MAX_LASTING_STREAMS: usize = 80;
 pub(crate) const LOGIN_EXPIRED: &str = "the login has expired";
 const SPENT: &str = "the connection takes no more calls";
 /// The beginning of the name of a cluster that does not have Holdfast's API.
 pub(crate) const ETCD: &str = "etcd";
 
-/// It never dials again, because another member might answer.
 pub(crate) struct Connection {
-    channel: Channel,
+    pub channel: Channel,
     pub url: Uri,
     pub address: SocketAddr,
-    /// The name of the member's cluster, for which all calls are meant.
+    /// The name of the member's cluster, for which all calls are meant. Empty if it was not asked.
     pub cluster: String,
     /// Ends its reads and streams.
     pub abandoned: watch::Sender<bool>,
+    /// Each watch has a permit.
+    pub lasting_streams: Arc<Semaphore>,
+    is_spent: AtomicBool,
 }
 
 impl Connection {
-    /// Connects, and asks for the member's cluster.
+    fn new(channel: Channel, url: Uri, address: SocketAddr, cluster: &str) -> Connection {
+        Connection {
+            channel,
+            url,
+            address,
+            cluster: cluster.to_owned(),
+            abandoned: watch::Sender::default(),
+            lasting_streams: Arc::new(Semaphore::new(MAX_LASTING_STREAMS)),
+            is_spent: AtomicBool::new(false),
+        }
+    }
+
+    /// Connects, and asks for the member's cluster up to `questions` times. It never dials again, because another
+    /// member might answer.
     pub async fn open(
-        connector: Connector,
+        dialer: Dialer,
         url: Uri,
         address: SocketAddr,
+        questions: usize,
     ) -> Result<Connection, Status> {
-        let stream = (connector.dial)(url.clone(), address).await;
-        let mut stream = Some(stream.map_err(|it| Status::unavailable(root_cause(&it)))?);
+        let mut stream = Some(dialer.dial(&url, address).await?);
         let once = tower::service_fn(move |_| {
             std::future::ready(
                 stream.take().map(TokioIo::new).ok_or_else(|| io::Error::other(SPENT)),
             )
         });
-        // If the application enables tonic's own TLS, that refuses an https endpoint that it has not configured.
-        let endpoint = Endpoint::from_static("http://member").origin(url.clone());
-        let endpoint = endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         // Without the box, Rust 1.90 cannot prove that the callers' futures are `Send`.
-        let channel = endpoint.connect_with_connector(once).boxed().await;
+        let channel = endpoint(&url).connect_with_connector(once).boxed().await;
         let channel = channel.map_err(|it| Status::unavailable(root_cause(&it)))?;
-        let (cluster, abandoned) = ("?".to_owned(), watch::Sender::default());
-        let unknown = Connection { channel, url, address, cluster, abandoned };
-        Ok(Connection { cluster: unknown.ask_for_cluster().await?, ..unknown })
+        let unknown = Connection::new(channel, url, address, "?");
+        Ok(Connection { cluster: unknown.first_answer(questions).await?, ..unknown })
     }
 
-    async fn ask_for_cluster(&self) -> Result<String, Status> {
-        let refusal = self.anonymous::<(), ()>("/holdfast.v1.Locks/Get", ()).await.err();
+    async fn first_answer(&self, questions: usize) -> Result<String, Status> {
+        let mut asked = FuturesUnordered::new();
+        asked.push(self.ask_for_cluster());
+        while asked.len() < questions {
+            if let Ok(Some(answer)) = timeout(QUESTION_PAUSE, asked.next()).await {
+                return answer;
+            }
+            asked.push(self.ask_for_cluster());
+        }
+        asked.next().await.expect("a question is open")
+    }
+
+    /// For a command, which may examine any member and names its cluster itself. It dials for each call that finds it
+    /// closed, but sends no call twice.
+    pub fn lazy(dialer: Dialer, url: Uri, dial_timeout: Duration) -> Arc<Connection> {
+        let target = url.clone();
+        let dial = tower::service_fn(move |_| {
+            let dialer = dialer.clone();
+            let url = target.clone();
+            async move {
+                let stream = dialer.at_any(&url, |address| dialer.dial(&url, address)).await;
+                stream.map(TokioIo::new).map_err(|status| io::Error::other(status.message()))
+            }
+        });
+        let channel = endpoint(&url)
+            .connect_timeout(dial_timeout)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .keep_alive_while_idle(true)
+            .connect_with_connector_lazy(dial);
+        Arc::new(Connection::new(channel, url, UNRESOLVED, ""))
+    }
+
+    /// The same connection, for calls that name this `cluster`.
+    pub fn naming(&self, cluster: &str) -> Arc<Connection> {
+        let same = Connection::new(self.channel.clone(), self.url.clone(), self.address, cluster);
+        Arc::new(Connection { abandoned: self.abandoned.clone(), ..same })
+    }
+
+    /// The connection must name the cluster `?`.
+    pub async fn ask_for_cluster(&self) -> Result<String, Status> {
+        let refusal =
+            self.unary_once::<(), ()>("/holdfast.v1.Locks/Get", (), MetadataMap::new()).await.err();
         let refusal = refusal.unwrap_or_else(|| Status::invalid_argument(""));
         let kind = match refusal.metadata().get(CLUSTER).and_then(|name| name.to_str().ok()) {
             Some(name) => return Ok(name.to_owned()),
@@ -88,16 +149,87 @@ impl Connection {
         self.cluster.contains('-')
     }
 
-    /// Makes a call without a login.
-    pub async fn anonymous<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Status>
+    /// Whether a login has found that it takes no more. Its streams may continue.
+    pub fn is_spent(&self) -> bool {
+        self.is_spent.load(Ordering::Relaxed)
+    }
+
+    /// Opens `Locks/Session`, and returns when a member has accepted the call.
+    pub async fn session(
+        &self,
+        metadata: MetadataMap,
+        requests: impl Stream<Item = SessionRequest> + Send + 'static,
+    ) -> Result<BoxStream<'static, Result<SessionResponseOrMove, Status>>, Status> {
+        self.streaming("/holdfast.v1.Locks/Session", metadata, requests.boxed()).await
+    }
+
+    async fn streaming<Q, A>(
+        &self,
+        path: &'static str,
+        metadata: MetadataMap,
+        messages: BoxStream<'static, Q>,
+    ) -> Result<BoxStream<'static, Result<A, Status>>, Status>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        Ok(self.unary(path, message, MetadataMap::new()).await?.into_inner())
+        let request = self.request(messages, metadata);
+        let mut grpc = self.ready().await?;
+        let opened = grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new());
+        Ok(self.check_beginning(opened.await)?.into_inner().map_err(self.excuse_proxy()).boxed())
+    }
+
+    /// Makes the refusal of a proxy one that passes, if a member has answered here before: the proxy is probably being
+    /// reloaded. A member with heartbeats serves all calls of this library, or names a reason.
+    fn excuse_proxy(&self) -> impl Fn(Status) -> Status + Copy + use<> {
+        let has_member = self.has_heartbeats();
+        move |status| {
+            let has_no_route = status.code() == Code::Unimplemented
+                && !status.metadata().contains_key("holdfast-reason");
+            if has_member && has_no_route { from_proxy() } else { status }
+        }
+    }
+
+    /// The same for an answer that is not gRPC.
+    fn check_beginning<T>(
+        &self,
+        begun: Result<Response<T>, Status>,
+    ) -> Result<Response<T>, Status> {
+        let response = begun.map_err(self.excuse_proxy())?;
+        if self.has_heartbeats() && !is_grpc(response.metadata().as_ref()) {
+            return Err(from_proxy());
+        }
+        Ok(response)
+    }
+
+    /// Makes a call without a login.
+    pub async fn anonymous<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Status>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+    {
+        let answer = self.unary(path, message, MetadataMap::new()).await;
+        self.is_spent.fetch_or(answer.as_ref().is_err_and(is_spent), Ordering::Relaxed);
+        Ok(answer?.into_inner())
     }
 
     async fn unary<Q, A>(
+        &self,
+        path: &'static str,
+        message: Q,
+        metadata: MetadataMap,
+    ) -> Result<Response<A>, Status>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+    {
+        match self.unary_once(path, message.clone(), metadata.clone()).await {
+            Err(status) if is_from_stray(&status) => self.unary_once(path, message, metadata).await,
+            answer => answer,
+        }
+    }
+
+    async fn unary_once<Q, A>(
         &self,
         path: &'static str,
         message: Q,
@@ -108,11 +240,24 @@ impl Connection {
         A: Message + Default + 'static,
     {
         let (request, path) = (self.request(message, metadata), PathAndQuery::from_static(path));
-        self.ready().await?.unary(request, path, ProstCodec::new()).await
+        let response = self.ready().await?.server_streaming(request, path, ProstCodec::new()).await;
+        let (mut metadata, mut body, extensions) = self.check_beginning(response)?.into_parts();
+        // The answer has begun, so the call was processed, even if a proxy now resets it as refused.
+        let processed = |status: Status| match status.source() {
+            Some(source) => Status::unavailable(root_cause(source)),
+            None => self.excuse_proxy()(status),
+        };
+        let answer = body.message().await.map_err(processed)?;
+        let answer = answer.ok_or_else(|| Status::internal("the answer has no message"))?;
+        let trailers = body.trailers().await.map_err(processed)?;
+        metadata.as_mut().extend(trailers.unwrap_or_default().into_headers());
+        Ok(Response::from_parts(metadata, answer, extensions))
     }
 
     fn request<T>(&self, message: T, mut metadata: MetadataMap) -> Request<T> {
-        metadata.insert(CLUSTER, self.cluster.parse().expect("it has come from a header"));
+        if !self.cluster.is_empty() {
+            metadata.insert(CLUSTER, self.cluster.parse().expect("it has come from a header"));
+        }
         Request::from_parts(metadata, tonic::Extensions::new(), message)
     }
 
@@ -122,6 +267,26 @@ impl Connection {
         grpc.ready().await.map_err(|_| Status::unavailable(SPENT))?;
         Ok(grpc)
     }
+}
+
+fn endpoint(url: &Uri) -> Endpoint {
+    // If the application enables tonic's own TLS, that refuses an https endpoint that it has not configured.
+    let endpoint = Endpoint::from_static("http://member").origin(url.clone());
+    endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+}
+
+pub(crate) fn is_grpc(headers: &http::HeaderMap) -> bool {
+    headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+pub(crate) fn from_proxy() -> Status {
+    Status::unavailable("a proxy has answered in place of a member: see the log of the proxy")
+}
+
+/// Whether a member of another cluster has refused a call, and done nothing. Such a call is tried once more on its
+/// connection. Otherwise a proxy that alternates could give the true member only the question of each new connection.
+pub(crate) fn is_from_stray(status: &Status) -> bool {
+    status.metadata().contains_key(CLUSTER)
 }
 
 /// Whether a call has certainly not reached the member, because its connection has ended or is about to.
@@ -149,14 +314,6 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Opens `Locks/Session`.
-    pub async fn session(
-        &self,
-        requests: impl Stream<Item = SessionRequest> + Send + 'static,
-    ) -> Result<BoxStream<'static, Result<SessionResponse, Status>>, Status> {
-        self.streaming("/holdfast.v1.Locks/Session", requests).await
-    }
-
     /// Makes a call with one answer. If the token is refused, it logs in and repeats the call once.
     pub async fn unary<Q, A>(
         &self,
@@ -195,14 +352,12 @@ impl Link {
         let (link, token) = (self.clone(), self.token().await?);
         let mut metadata = with_token(MetadataMap::new(), &token);
         metadata.insert("holdfast-heartbeat", AsciiMetadataValue::from_static("true"));
-        let request = self.connection.request(messages.boxed(), metadata);
         let retryable = move |status: Status| match link.forget(&token, &status) {
             true => Status::unavailable(LOGIN_EXPIRED),
             false => status,
         };
-        let mut grpc = self.connection.ready().await?;
-        let opened = grpc.streaming(request, PathAndQuery::from_static(path), ProstCodec::new());
-        let answers: Streaming<A> = opened.await.map_err(&retryable)?.into_inner();
+        let opened = self.connection.streaming(path, metadata, messages.boxed());
+        let answers = opened.await.map_err(&retryable)?;
         Ok(answers.map(move |answer| answer.map_err(&retryable)).boxed())
     }
 
@@ -213,16 +368,16 @@ impl Link {
         }
     }
 
-    fn forget(&self, used: &Token, status: &Status) -> bool {
+    pub fn forget(&self, used: &Token, status: &Status) -> bool {
         self.login.as_ref().is_some_and(|login| login.forget(used, status))
     }
 }
 
-fn with_token(mut metadata: MetadataMap, token: &Token) -> MetadataMap {
+pub(crate) fn with_token(mut metadata: MetadataMap, token: &Token) -> MetadataMap {
     // A member without a leader then refuses, instead of waiting for one.
     metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
     if let Some(token) = token {
-        metadata.insert("token", token.clone());
+        metadata.insert(TOKEN, token.clone());
     }
     metadata
 }

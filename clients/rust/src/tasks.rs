@@ -1,4 +1,4 @@
-//! Tasks on the session's runtime, so that callers need none.
+//! Tasks on the client's runtimes, so that callers need none.
 
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::task::JoinHandle;
@@ -18,11 +18,20 @@ impl<T> Drop for Task<T> {
 }
 
 impl Session {
+    /// Runs `work` beside the renewals, so each of its steps must be short.
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
         Task(self.runtime.spawn(work))
+    }
+
+    /// Runs `work` whose size the application chooses.
+    pub fn spawn_on_worker<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        Task(self.worker().spawn(work))
     }
 
     /// Runs `work` within the client's time limit.
@@ -73,7 +82,7 @@ impl<T: Clone + PartialEq + Send + 'static> Changes<T> {
                 _ = sender.send(value);
             }
         };
-        Changes { receiver, task: session.spawn(work(Box::new(report))), error: None }
+        Changes { receiver, task: session.spawn_on_worker(work(Box::new(report))), error: None }
     }
 
     pub async fn next(&mut self) -> Result<T, Error> {

@@ -2,7 +2,7 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let member = holdfast_client::testing::Member::start()?;
+//! let member = holdfast_client::testing::Member::start_isolated()?;
 //! let hf = member.config().connect().await?;
 //! let held = hf.lock("job").acquire().await?;
 //! member.take_away("job")?;
@@ -16,6 +16,7 @@ use std::sync::Mutex;
 
 use crate::config::Config;
 use crate::flight::locked;
+use crate::redirect;
 
 const CURE: &str = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN";
 
@@ -31,6 +32,19 @@ pub struct Member {
 impl Member {
     /// Runs the program in `HOLDFAST_BIN`, or else `holdfast` on the path.
     pub fn start() -> io::Result<Member> {
+        Member::run(false)
+    }
+
+    /// As [`Member::start`], for a test that must not reach a real cluster.
+    ///
+    /// While it runs, no client of this process reaches another cluster. Unless its endpoints name a `Member`, a new
+    /// client connects to the member that its thread has started, or else to the only one. This fails if a client of
+    /// another cluster is open already.
+    pub fn start_isolated() -> io::Result<Member> {
+        Member::run(true)
+    }
+
+    fn run(redirects: bool) -> io::Result<Member> {
         let program = std::env::var_os("HOLDFAST_BIN").filter(|it| !it.is_empty());
         let mut command = Command::new(program.unwrap_or_else(|| "holdfast".into()));
         let failed = |it: io::Error| {
@@ -41,6 +55,7 @@ impl Member {
         let mut member =
             Member { process: process.map_err(failed)?.into(), endpoint: String::new() };
         member.endpoint = read_line(&mut locked(&member.process)).map_err(failed)?;
+        redirect::add_member(&member.endpoint, redirects)?;
         Ok(member)
     }
 
@@ -80,6 +95,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
+        redirect::remove_member(&self.endpoint);
         let mut process = locked(&self.process);
         // It may have ended already.
         _ = process.kill().and_then(|()| process.wait());

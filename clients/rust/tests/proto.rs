@@ -34,6 +34,7 @@ fn in_terms_of_proto(line: String) -> String {
         ("revokerequested.", "holdresponse.revokerequested."),
         ("leaserequest.", "leaserevokerequest."),
         ("leaseresponse.", "leasegrantresponse."),
+        ("sessionresponseormove.", "sessionresponse."),
     ];
     let line = renamed
         .iter()

@@ -1,7 +1,6 @@
 //! Leases, and queues as etcd's recipe has them: the oldest key below `NAME/` holds the lock.
 
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -147,7 +146,7 @@ pub async fn proclaim(grant: &Grant, value: Bytes) -> Result<(), Error> {
 /// was tested: Holdfast rejects a malformed fence, but its earlier releases do not confirm a valid one.
 pub async fn probe_fences(grant: &Grant) -> Result<bool, Error> {
     let session = &grant.view.session;
-    if !session.fallback.is_active.load(Ordering::Relaxed) {
+    if !session.fallback.is_played() {
         return Ok(false);
     }
     let mut fence = MetadataMap::new();

@@ -23,22 +23,24 @@ use futures::future::try_join_all;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
 use tokio::sync::{Mutex, mpsc, oneshot};
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 pub(crate) use self::etcd::{observe, probe_fences, proclaim};
+pub(crate) use self::pb::{LeaseGrantRequest, LeaseRequest, LeaseResponse};
 use self::place::Place;
 use self::player::Player;
 use crate::link::Link;
 use crate::pb::holdfast::hold_response::lost::Cause;
 use crate::pb::holdfast::session_request::Request;
 use crate::pb::holdfast::session_response::Response;
-use crate::pb::holdfast::{SessionRequest, SessionResponse};
+use crate::pb::holdfast::{SessionRequest, SessionResponseOrMove};
 
 /// The pause before a call is repeated at the same member.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-type Requests = mpsc::UnboundedReceiver<SessionRequest>;
-type Responses = BoxStream<'static, Result<SessionResponse, Status>>;
+pub(crate) type Requests = mpsc::UnboundedReceiver<SessionRequest>;
+pub(crate) type Responses = BoxStream<'static, Result<SessionResponseOrMove, Status>>;
 
 /// The session that a client plays, if any. It outlasts streams, and one stream has it at a time.
 #[derive(Default)]
@@ -75,8 +77,17 @@ enum Turn {
 }
 
 impl Fallback {
+    pub fn is_played(&self) -> bool {
+        self.is_active.load(Ordering::Relaxed)
+    }
+
     /// Opens `Locks/Session`, or plays it if the cluster has none.
-    pub async fn open(&self, link: &Link, mut requests: Requests) -> Result<Responses, Status> {
+    pub async fn open(
+        &self,
+        link: &Link,
+        metadata: MetadataMap,
+        mut requests: Requests,
+    ) -> Result<Responses, Status> {
         let first =
             requests.recv().await.ok_or_else(|| Status::cancelled("the stream was dropped"))?;
         let mut session = self.session.clone().lock_owned().await;
@@ -85,7 +96,10 @@ impl Fallback {
             let (hand_over, rest) = oneshot::channel();
             let rest = stream::once(rest).flat_map(|rest| stream::iter(rest).flat_map(receive));
             let opened = async {
-                let mut responses = link.session(stream::iter([first.clone()]).chain(rest)).await?;
+                let mut responses = link
+                    .connection
+                    .session(metadata, stream::iter([first.clone()]).chain(rest))
+                    .await?;
                 let answer = responses.next().await.transpose()?;
                 Ok::<_, Status>(stream::iter(answer.map(Ok)).chain(responses).boxed())
             };
@@ -117,7 +131,7 @@ impl Fallback {
     }
 }
 
-fn receive(mut requests: Requests) -> impl Stream<Item = SessionRequest> {
+pub(crate) fn receive(mut requests: Requests) -> impl Stream<Item = SessionRequest> {
     stream::poll_fn(move |context| requests.poll_recv(context))
 }
 

@@ -17,7 +17,7 @@ use crate::pb::holdfast::session_response::refused::Command;
 use crate::pb::holdfast::session_response::{
     Attached, Closed, Left, Queued, Refused, Renewed, Response,
 };
-use crate::pb::holdfast::{Reason, SessionResponse};
+use crate::pb::holdfast::{Reason, SessionResponseOrMove};
 
 const NEEDS_SESSIONS: &str = "shared locks, semaphores and several names at once need Holdfast 0.3.0 or later at \
     cluster version 2; this cluster is etcd, or was not fully upgraded when this client connected";
@@ -82,7 +82,10 @@ impl Player {
             Ok(answers) => stream::iter(answers).map(Ok).left_stream(),
             Err(status) => stream::iter([Err(status)]).right_stream(),
         });
-        all.map(|answer| answer.map(|it| SessionResponse { response: Some(it) })).boxed()
+        all.map(|answer| {
+            answer.map(|it| SessionResponseOrMove { response: Some(it), r#move: None })
+        })
+        .boxed()
     }
 
     async fn handle(&mut self, step: Step) -> Result<Vec<Response>, Status> {

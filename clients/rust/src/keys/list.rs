@@ -1,20 +1,28 @@
 //! Reads all keys with a prefix, page by page at one revision.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
-use super::{Keys, copied};
+use super::{Keys, copied, needing};
 use crate::calls::Effect;
 use crate::client::Client;
 use crate::error::Error;
 use crate::pb::etcd::{RangeRequest, RangeResponse};
 use crate::pb::holdfast::Reason;
 
-/// The number of keys in a page follows their size.
-const FIRST_PAGE_KEYS: i64 = 4;
+/// The number of keys in a page follows their size and the speed of the link.
 const MAX_PAGE_KEYS: i64 = 10_000;
-const PAGE_BYTES: i64 = 2 << 20;
+const MAX_PAGE_BYTES: u128 = 2 << 20;
+/// Below this, the time of a page is mostly latency, which a smaller one would not cure.
+const MIN_PAGE_BYTES: u128 = 32 << 10;
+/// Half of the shortest limit for a read.
+const PAGE_TIME: Duration = Duration::from_secs(1);
+/// A page has at most so many times the keys of the previous one: at first, and after a failure.
+const GROWTH: i64 = 8;
+const CAUTIOUS_GROWTH: i64 = 2;
 /// How often a listing starts again after a compaction.
 const MAX_LISTINGS: usize = 8;
 
@@ -26,8 +34,11 @@ impl Client {
         &self,
         prefix: impl AsRef<[u8]>,
     ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
-        let range = span(prefix.as_ref());
-        Ok(self.keys()?.list(&range).await?.1)
+        let prefix = copied(prefix);
+        let session = self.session()?.clone();
+        let list = async move { Keys { session: &session, holder: None }.list(&prefix).await };
+        let (_, values) = self.session()?.spawn_on_worker(list).join().await??;
+        Ok(values)
     }
 }
 
@@ -45,13 +56,21 @@ pub(super) fn is_too_large(error: &Error) -> bool {
     matches!(error, Error::Refused { reason: Reason::Unknown, .. })
 }
 
+/// How many keys fit into a page, judging by the previous one.
+fn fitting_keys(keys: usize, bytes: usize, took: Duration) -> i64 {
+    let bytes = bytes.max(1) as u128;
+    let in_time = bytes * PAGE_TIME.as_micros() / took.as_micros().max(1);
+    let room = in_time.clamp(MIN_PAGE_BYTES, MAX_PAGE_BYTES);
+    ((keys as u128 * room / bytes) as i64).clamp(1, MAX_PAGE_KEYS)
+}
+
 impl Keys<'_> {
-    /// A revision, and the keys that were in `range` then.
-    pub(super) async fn list(self, range: &RangeRequest) -> Result<(i64, Values), Error> {
+    /// A revision, and the keys that had this prefix then.
+    pub(super) async fn list(self, prefix: &[u8]) -> Result<(i64, Values), Error> {
         for _ in 0..MAX_LISTINGS {
             let generation = self.session.route.generation();
-            let listing =
-                self.pages(RangeRequest { limit: FIRST_PAGE_KEYS, ..range.clone() }).await?;
+            let listing = self.pages(RangeRequest { limit: 1, ..span(prefix) }).await;
+            let listing = listing.map_err(needing("read on the prefix", &[prefix]))?;
             if let Some(listing) = listing.filter(|_| generation == self.session.route.generation())
             {
                 return Ok(listing);
@@ -65,11 +84,14 @@ impl Keys<'_> {
     /// `None` if the cluster no longer has the revision of the first page.
     async fn pages(self, mut request: RangeRequest) -> Result<Option<(i64, Values)>, Error> {
         let mut found = Values::new();
+        let mut growth = GROWTH;
         loop {
+            let began = Instant::now();
             let page = match self.page(request.clone()).await {
                 Err(error) if error.detail().contains("required revision") => return Ok(None),
-                Err(error) if is_too_large(&error) && request.limit > 1 => {
-                    request.limit /= 2;
+                // Only the failure of a single key shows that the size was not the cause.
+                Err(error) if (is_too_large(&error) || error.may_pass()) && request.limit > 1 => {
+                    (request.limit, growth) = (1, CAUTIOUS_GROWTH);
                     continue;
                 }
                 page => page?,
@@ -82,8 +104,8 @@ impl Keys<'_> {
                 return Ok(Some((request.revision, found)));
             };
             let bytes: usize = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-            let fitting = request.limit * PAGE_BYTES / bytes.max(1) as i64 + 1;
-            request.limit = fitting.min(8 * request.limit).min(MAX_PAGE_KEYS);
+            let fitting = fitting_keys(page.kvs.len(), bytes, began.elapsed());
+            request.limit = fitting.min(growth * request.limit);
             request.key = Bytes::from([&last.key[..], &[0]].concat());
         }
     }

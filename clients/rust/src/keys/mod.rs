@@ -1,10 +1,14 @@
 //! Reads and writes of keys, with or without the fence of a hold.
 
+mod follower;
 mod list;
 mod publish;
+mod sorted;
 mod txn;
+mod view;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +17,7 @@ use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 
 pub(crate) use self::publish::Published;
 pub use self::txn::Txn;
+pub use self::view::{Snapshot, View};
 pub use self::watch::{Update, Watch};
 use crate::calls::Effect;
 use crate::client::Client;
@@ -28,6 +33,9 @@ use crate::session::Session;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
+const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
+/// An error names at most so many keys.
+const MAX_NAMED_KEYS: usize = 8;
 
 /// Keys. A call tries the members for [`Config::timeout`](crate::Config::timeout), and then fails with
 /// [`Error::Unavailable`]. A write that was sent is never repeated: see [`Error::is_outcome_unknown`].
@@ -45,6 +53,22 @@ impl Client {
     /// Deletes `key`, and returns whether it existed.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         self.keys()?.delete(copied(key)).await
+    }
+
+    /// Deletes all keys with this prefix, which must not be empty, and returns their number.
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
+        let (session, prefix) = (self.session()?.clone(), copied(prefix));
+        if prefix.is_empty() {
+            return Err(Error::Invalid("the prefix must not be empty".to_owned()));
+        }
+        let (range, wanted) = (list::span(&prefix), prefix.clone());
+        let search = async move { session.published.keys_under(&wanted) };
+        let published = self.session()?.spawn_on_worker(search).join().await?;
+        let request =
+            DeleteRangeRequest { key: range.key, range_end: range.range_end, prev_kv: false };
+        let write = self.keys()?.call::<_, DeleteRangeResponse>(DELETE, Effect::Writes, request);
+        let answer = self.keys()?.overwrite(&published, write, |_| true).await;
+        Ok(answer.map_err(needing("write on the prefix", &[prefix]))?.deleted.unsigned_abs())
     }
 
     /// Makes all writes of `txn` at once if its conditions are met, and returns whether they were.
@@ -103,6 +127,15 @@ impl Grant {
         self.keys()?.transact(txn).await
     }
 
+    /// A fenced transaction on keys that the client does not publish.
+    pub(crate) async fn raw_txn(
+        &self,
+        effect: Effect,
+        request: TxnRequest,
+    ) -> Result<TxnResponse, Error> {
+        self.keys()?.call(TXN, effect, request).await
+    }
+
     fn keys(&self) -> Result<Keys<'_>, Error> {
         self.check()?;
         Ok(Keys { session: &self.view.session, holder: Some(self) })
@@ -111,6 +144,18 @@ impl Grant {
 
 fn copied(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
+}
+
+/// Adds the right that a call needs to its [`Error::Denied`].
+fn needing(right: &str, names: &[impl AsRef<[u8]>]) -> impl FnOnce(Error) -> Error {
+    move |error| {
+        let Error::Denied(text) = error else { return error };
+        let names =
+            BTreeSet::from_iter(names.iter().map(|it| String::from_utf8_lossy(it.as_ref())));
+        let shown = Vec::from_iter(names.iter().take(MAX_NAMED_KEYS).map(|it| format!("{it:?}")));
+        let rest = if names.len() > shown.len() { " and others" } else { "" };
+        Error::Denied(format!("{text}: the user needs {right} {}{rest}", shown.join(", ")))
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -122,8 +167,9 @@ struct Keys<'a> {
 impl Keys<'_> {
     async fn get(self, key: Bytes) -> Result<Option<Vec<u8>>, Error> {
         // A Range alone takes no fence.
-        let request = TxnRequest { success: vec![txn::read(key)], ..TxnRequest::default() };
-        let mut answer: TxnResponse = self.call(TXN, Effect::Reads, request).await?;
+        let request = TxnRequest { success: vec![txn::read(key.clone())], ..TxnRequest::default() };
+        let answer = self.call(TXN, Effect::Reads, request).await;
+        let mut answer: TxnResponse = answer.map_err(needing("read on the key", &[key]))?;
         match answer.responses.pop().and_then(|operation| operation.response) {
             Some(response_op::Response::ResponseRange(mut range)) => {
                 Ok(range.kvs.pop().map(|pair| pair.value.into()))
@@ -135,22 +181,28 @@ impl Keys<'_> {
     async fn put(self, key: Bytes, value: Bytes) -> Result<i64, Error> {
         let request = PutRequest { key: key.clone(), value, ..PutRequest::default() };
         let write = self.call(PUT, Effect::Writes, request);
-        let answer: PutResponse = self.session.published.overwrite(&[key], write, |_| true).await?;
+        let keys = [key];
+        let answer = self.overwrite(&keys, write, |_| true).await;
+        let answer: PutResponse = answer.map_err(needing("write on the key", &keys))?;
         Ok(answer.header.unwrap_or_default().revision)
     }
 
     async fn delete(self, key: Bytes) -> Result<bool, Error> {
         let request = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        let write = self.call("/etcdserverpb.KV/DeleteRange", Effect::Writes, request);
-        let answer: DeleteRangeResponse =
-            self.session.published.overwrite(&[key], write, |_| true).await?;
+        let write = self.call(DELETE, Effect::Writes, request);
+        let keys = [key];
+        let answer = self.overwrite(&keys, write, |_| true).await;
+        let answer: DeleteRangeResponse = answer.map_err(needing("write on the key", &keys))?;
         Ok(answer.deleted > 0)
     }
 
     async fn transact(self, txn: Txn) -> Result<bool, Error> {
         let (request, keys) = txn.into_parts();
+        let touched =
+            Vec::from_iter(request.compare.iter().map(|it| &it.key).chain(&keys).cloned());
         let write = self.call::<_, TxnResponse>(TXN, Effect::Writes, request);
-        Ok(self.session.published.overwrite(&keys, write, |it| it.succeeded).await?.succeeded)
+        let answer = self.overwrite(&keys, write, |it| it.succeeded).await;
+        Ok(answer.map_err(needing("readwrite on the keys", &touched))?.succeeded)
     }
 
     async fn call<Q, A>(self, path: &'static str, effect: Effect, request: Q) -> Result<A, Error>

@@ -48,8 +48,7 @@ impl Txn {
     }
 
     fn require(mut self, key: Bytes, target: CompareTarget, value: TargetUnion) -> Txn {
-        let (target, target_union) = (target.into(), Some(value));
-        self.request.compare.push(Compare { key, target, target_union, ..Compare::default() });
+        self.request.compare.push(equals(key, target, value));
         self
     }
 
@@ -68,6 +67,10 @@ impl Txn {
         }
         (request, written)
     }
+}
+
+pub(super) fn equals(key: Bytes, target: CompareTarget, value: TargetUnion) -> Compare {
+    Compare { key, target: target.into(), target_union: Some(value), ..Compare::default() }
 }
 
 pub(super) fn read(key: Bytes) -> RequestOp {

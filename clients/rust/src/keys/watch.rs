@@ -1,28 +1,25 @@
-//! Follows the keys with a prefix: a listing, then the changes after it.
+//! Gives the application each transaction that changes the keys with a prefix.
 //!
 //! The task reads on only when the application takes what has arrived. So the changes for a slow reader wait in the
 //! cluster, and if they are compacted there, a new listing replaces them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{Stream, StreamExt, stream};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
-use super::Keys;
-use super::list::{Values, is_too_large, span};
-use crate::calls::Backoff;
+use super::follower::{Follower, News, relay};
+use super::list::Values;
 use crate::client::Client;
 use crate::error::Error;
-use crate::pb::etcd::{RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::session::Session;
 use crate::tasks::Task;
 
-/// Longer than it takes to replace a silent member.
-const STALE_AFTER: Duration = Duration::from_secs(7);
 const MAX_UNREAD: usize = 8;
+/// Larger updates are applied by the worker, because the reader's thread may also renew or wait for a loss. That costs a
+/// copy of all values.
+pub(super) const MAX_INLINE_KEYS: usize = 4096;
+const MAX_INLINE_BYTES: usize = 4 << 20;
 
 /// One step from a state of the watched keys to the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,13 +33,28 @@ pub struct Update {
     pub is_stale: bool,
 }
 
-#[derive(Debug)]
-enum News {
-    Listing(i64, Values),
-    Changed(Update),
-    Alive,
-    Stale,
-    Failed(Error),
+impl Update {
+    fn is_large(&self) -> bool {
+        let sizes =
+            self.changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len));
+        self.changes.len() > MAX_INLINE_KEYS || sizes.sum::<usize>() > MAX_INLINE_BYTES
+    }
+
+    fn apply_to(&self, values: &mut Values) {
+        for (key, value) in &self.changes {
+            match value {
+                Some(value) => values.insert(key.clone(), value.clone()),
+                None => values.remove(key),
+            };
+        }
+    }
+}
+
+fn differences(old: &Values, new: &Values) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
+    let deleted = old.keys().filter(|key| !new.contains_key(*key));
+    let written = new.iter().filter(|(key, value)| old.get(*key) != Some(value));
+    let written = written.map(|(key, value)| (key.clone(), Some(value.clone())));
+    deleted.map(|key| (key.clone(), None)).chain(written).collect()
 }
 
 impl Client {
@@ -52,20 +64,29 @@ impl Client {
     ///
     /// Only in a forked child that cannot start its session. [`Watch::next`] has the others.
     pub fn watch(&self, prefix: impl AsRef<[u8]>) -> Result<Watch, Error> {
-        let (session, range) = (self.session()?.clone(), span(prefix.as_ref()));
+        let (session, prefix) = (self.session()?.clone(), prefix.as_ref().to_vec());
         let ((news, arrived), (relayed, unread)) = (mpsc::channel(1), mpsc::channel(MAX_UNREAD));
-        let shown = String::from_utf8_lossy(prefix.as_ref()).into_owned();
-        let follower =
-            Follower { session: session.clone(), range, news, position: None, has_read: false };
-        let task = self.session()?.spawn(async move {
+        let mut follower = Follower::new(session.clone(), &prefix, news);
+        let follow = async move {
+            let refusal = follower.run().await;
+            follower.send(News::Failed(refusal)).await;
+        };
+        let task = self.session()?.spawn_on_worker(async move {
             tokio::select! {
                 biased;
                 () = session.closing() => {}
-                _ = futures::future::join(follower.run(), relay(&session, &shown, arrived, relayed)) => {}
+                _ = futures::future::join(follow, relay(&session, &prefix, arrived, relayed, None)) => {}
             }
         });
-        let (values, error) = (Values::new(), Error::Closed);
-        Ok(Watch { unread, values, revision: 0, error, _owned: (task, self.clone()) })
+        Ok(Watch {
+            unread,
+            values: Arc::default(),
+            applying: None,
+            revision: 0,
+            error: Error::Closed,
+            _task: task,
+            client: self.clone(),
+        })
     }
 }
 
@@ -83,11 +104,14 @@ impl Client {
 #[derive(Debug)]
 pub struct Watch {
     unread: mpsc::Receiver<News>,
-    values: Values,
+    values: Arc<Values>,
+    /// The next update with the values after it, while the worker makes them.
+    applying: Option<Task<(Update, Values)>>,
     revision: i64,
     /// What ends it.
     error: Error,
-    _owned: (Task<()>, Client),
+    _task: Task<()>,
+    client: Client,
 }
 
 impl Watch {
@@ -99,30 +123,54 @@ impl Watch {
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`]. It is final.
     pub async fn next(&mut self) -> Result<Update, Error> {
         let unchanged = Update { revision: self.revision, ..Update::default() };
-        let update = match self.unread.recv().await.ok_or_else(|| self.error.clone())? {
-            News::Listing(revision, found) => {
-                let deleted = self.values.keys().filter(|key| !found.contains_key(*key));
-                let mut changes = BTreeMap::from_iter(deleted.map(|key| (key.clone(), None)));
-                let written =
-                    found.into_iter().filter(|(key, value)| self.values.get(key) != Some(value));
-                changes.extend(written.map(|(key, value)| (key, Some(value))));
-                Update { changes, revision, is_stale: false }
+        if self.applying.is_none() {
+            match self.unread.recv().await.ok_or_else(|| self.error.clone())? {
+                News::Listing(revision, found) => self.begin(move |old| {
+                    (Update { changes: differences(old, &found), revision, is_stale: false }, found)
+                })?,
+                News::Changed(update) if update.is_large() => self.begin(|old| {
+                    let mut values = old.clone();
+                    update.apply_to(&mut values);
+                    (update, values)
+                })?,
+                News::Changed(update) => {
+                    update.apply_to(Arc::make_mut(&mut self.values));
+                    self.revision = update.revision;
+                    return Ok(update);
+                }
+                News::Alive => return Ok(unchanged),
+                News::Stale => return Ok(Update { is_stale: true, ..unchanged }),
+                News::Failed(error) => {
+                    self.error = error.clone();
+                    return Err(error);
+                }
             }
-            News::Changed(update) => update,
-            News::Alive => unchanged,
-            News::Stale => Update { is_stale: true, ..unchanged },
-            News::Failed(error) => {
-                self.error = error.clone();
-                return Err(error);
-            }
-        };
-        for (key, value) in &update.changes {
-            match value {
-                Some(value) => self.values.insert(key.clone(), value.clone()),
-                None => self.values.remove(key),
-            };
         }
+        self.finish().await
+    }
+
+    /// Lets the worker derive the next update and values from the present values.
+    fn begin(
+        &mut self,
+        apply: impl FnOnce(&Values) -> (Update, Values) + Send + 'static,
+    ) -> Result<(), Error> {
+        let old = self.values.clone();
+        self.applying = Some(self.client.session()?.spawn_on_worker(async move { apply(&old) }));
+        Ok(())
+    }
+
+    async fn finish(&mut self) -> Result<Update, Error> {
+        let applied = self.applying.as_mut().expect("it has begun").join().await;
+        self.applying = None;
+        if applied.is_err() {
+            // The client is closed. Later updates would lack this one.
+            self.unread = mpsc::channel(1).1;
+        }
+        let (update, values) = applied?;
+        let old = std::mem::replace(&mut self.values, Arc::new(values));
         self.revision = update.revision;
+        // Freeing many values takes about as long as copying them.
+        self.client.session()?.worker().spawn(async move { drop(old) });
         Ok(update)
     }
 
@@ -130,114 +178,71 @@ impl Watch {
     pub fn values(&self) -> &BTreeMap<Vec<u8>, Vec<u8>> {
         &self.values
     }
-}
 
-/// Passes news on, and turns the signs of life into the beginning and the end of each silence.
-async fn relay(
-    session: &Session,
-    prefix: &str,
-    mut arrived: mpsc::Receiver<News>,
-    unread: mpsc::Sender<News>,
-) {
-    let mut next = arrived.recv().await;
-    while let Some(news) = next {
-        let is_stale = matches!(news, News::Stale);
-        if is_stale {
-            let text = format_args!("the keys with the prefix {prefix:?} may be out of date");
-            session.events.emit(log::Level::Warn, "stale", text);
-        }
-        // Without a reader, the task is about to end.
-        _ = unread.send(news).await;
-        next = loop {
-            match (timeout(STALE_AFTER, arrived.recv()).await, is_stale) {
-                (Ok(Some(News::Alive)), false) | (Err(_), true) => {}
-                (news, _) => break news.unwrap_or(Some(News::Stale)),
-            }
+    /// The value of `key`, as of the last update that was returned.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&[u8]> {
+        self.values.get(key.as_ref()).map(Vec::as_slice)
+    }
+
+    /// The results of [`Watch::next`]. The stream ends after an error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Update, Error>> + Send + Unpin {
+        let step = |watch: Option<Watch>| async move {
+            let mut watch = watch?;
+            let update = watch.next().await;
+            let rest = update.is_ok().then_some(watch);
+            Some((update, rest))
         };
+        stream::unfold(Some(self), step).boxed()
     }
 }
 
-struct Follower {
-    session: Arc<Session>,
-    range: RangeRequest,
-    news: mpsc::Sender<News>,
-    /// The generation of the cluster, and the revision that was reported. `None` if a listing is due.
-    position: Option<(u64, i64)>,
-    /// Whether the last answer was that of a read. Reading before every stream could hit
-    /// the same silent member of a balancer each time.
-    has_read: bool,
-}
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::runtime::Handle;
 
-impl Follower {
-    async fn run(mut self) {
-        let mut backoff = Backoff::default();
-        loop {
-            match self.follow().await {
-                Err(error) if !error.may_pass() && !error.is_alarm() => {
-                    return self.send(News::Failed(error)).await;
-                }
-                _ => backoff.pause().await,
-            }
+    use super::*;
+    use crate::Config;
+
+    #[tokio::test]
+    async fn a_large_update_is_applied_off_the_renewing_runtime_and_survives_a_dropped_future() {
+        let client = Config::default().runtime(Handle::current()).build().unwrap();
+        let session = client.session().unwrap().clone();
+        let (news, unread) = mpsc::channel(1);
+        let mut watch = Watch {
+            unread,
+            values: Arc::default(),
+            applying: None,
+            revision: 0,
+            error: Error::Closed,
+            _task: session.spawn(async {}),
+            client,
+        };
+        let count = MAX_INLINE_KEYS + 1;
+        let values =
+            Values::from_iter((0..count).map(|it| (it.to_be_bytes().to_vec(), Vec::new())));
+        let changes = values.keys().map(|key| (key.clone(), None)).collect();
+        let deletion = Update { changes, revision: 2, is_stale: false };
+        for (large, before, after) in
+            [(News::Listing(1, values), 0, count), (News::Changed(deletion), count, 0)]
+        {
+            let (resume, paused) = std::sync::mpsc::channel();
+            let mut busy = session.spawn_on_worker(async move {
+                paused.recv().unwrap();
+                std::thread::current().id()
+            });
+            news.send(large).await.unwrap();
+            assert!(watch.next().now_or_never().is_none());
+            assert_eq!(watch.values().len(), before);
+            resume.send(()).unwrap();
+            assert_ne!(busy.join().await.unwrap(), std::thread::current().id());
+            assert_eq!(watch.next().await.unwrap().changes.len(), count);
+            assert_eq!(watch.values().len(), after);
+            assert_eq!(watch.get(0_usize.to_be_bytes()).is_some(), after > 0);
         }
-    }
-
-    async fn follow(&mut self) -> Result<(), Error> {
-        let generation = self.session.route.generation();
-        let revision = self.catch_up(generation).await?;
-        self.position = Some((generation, revision));
-        self.has_read = true;
-        let RangeRequest { key, range_end, .. } = self.range.clone();
-        let create_request =
-            Some(WatchCreateRequest { key, range_end, start_revision: revision + 1 });
-        let mut answers = self.session.answers(
-            generation,
-            "/etcdserverpb.Watch/Watch",
-            WatchRequest { create_request },
-        );
-        while let Some(answer) = answers.next().await {
-            self.has_read &= answer.is_err();
-            if answer
-                .as_ref()
-                .map_or_else(is_too_large, |it: &WatchResponse| it.compact_revision != 0)
-            {
-                self.position = None;
-                break;
-            }
-            let WatchResponse { canceled: false, events, .. } = answer? else { break };
-            let pairs: Vec<_> = events.into_iter().filter_map(|event| event.kv).collect();
-            for together in pairs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
-                let changes = together
-                    .iter()
-                    .map(|it| (it.key.to_vec(), (it.version > 0).then(|| it.value.to_vec())))
-                    .collect();
-                let revision = together[0].mod_revision;
-                self.position = Some((generation, revision));
-                self.send(News::Changed(Update { changes, revision, is_stale: false })).await;
-            }
-            self.send(News::Alive).await;
-        }
-        Ok(())
-    }
-
-    /// The revision after which to watch. Reports a listing if the last position is of no use.
-    async fn catch_up(&self, generation: u64) -> Result<i64, Error> {
-        let keys = Keys { session: &self.session, holder: None };
-        if let Some((_, revision)) = self.position.filter(|(known, _)| *known == generation) {
-            if self.has_read {
-                return Ok(revision);
-            }
-            // This renews an expired login, and shows that the member is up to date.
-            let page = keys.page(RangeRequest { count_only: true, ..self.range.clone() }).await?;
-            if page.header.unwrap_or_default().revision >= revision {
-                return Ok(revision);
-            }
-        }
-        let (revision, found) = keys.list(&self.range).await?;
-        self.send(News::Listing(revision, found)).await;
-        Ok(revision)
-    }
-
-    async fn send(&self, news: News) {
-        self.news.send(news).await.expect("the relay ends after the follower");
+        news.send(News::Alive).await.unwrap();
+        drop(news);
+        let rest: Vec<_> = watch.into_stream().collect().await;
+        assert_eq!(rest, [Ok(Update { revision: 2, ..Update::default() }), Err(Error::Closed)]);
     }
 }

@@ -1,14 +1,15 @@
 //! Keeps the session attached to a member and its lease renewed, and closes it.
 //!
-//! Any doubt, such as an error or an answer that is late, leads to an Attach at the next endpoint. The first round of
+//! Any doubt, such as an error or an answer that is late, leads to an Attach on another stream. The first round of
 //! attempts has no pauses. Only the cluster's refusal ends a session, and then the next attempt opens another.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Action, Closed, Lease, Machine};
+use super::needs::StreamState;
+use super::{Action, Closed, Lease, Machine, Status};
 use crate::defect::defect;
-use crate::error::Error;
+use crate::error::{Cause, Error, Loss};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Attach, Close, Open, Ping, Request};
 use crate::pb::holdfast::session_response::{Attached, Response};
@@ -53,6 +54,8 @@ enum Phase {
     Pausing {
         until: Duration,
     },
+    /// The caller searches for a stream.
+    Searching,
     /// Open or Attach is not answered yet. The member has `reported` these ids so far.
     Attaching {
         since: Duration,
@@ -73,7 +76,25 @@ struct Closing {
     sent_on: Option<u64>,
 }
 
+/// Whether other members would refuse the session too.
+pub(super) fn is_final(error: &Error, status: &Status) -> bool {
+    match error.reason() {
+        Reason::BadRequest | Reason::Unauthenticated | Reason::PermissionDenied => true,
+        Reason::ClusterVersion => status.lease.is_none(),
+        _ => error.is_alarm(),
+    }
+}
+
 impl Machine {
+    /// The index of the endpoint of the present stream.
+    pub(crate) fn endpoint(&self) -> usize {
+        self.connection.endpoint
+    }
+
+    pub(super) fn is_searching(&self) -> bool {
+        matches!(self.connection.phase, Phase::Searching)
+    }
+
     pub(super) fn is_current(&self, attempt: u64) -> bool {
         attempt == self.connection.attempt && self.has_stream()
     }
@@ -126,12 +147,24 @@ impl Machine {
     }
 
     fn connect(&mut self) {
+        self.status.refusal = None;
+        self.connection.phase = Phase::Searching;
+        if !self.needs.are_served {
+            self.switch_to(self.connection.endpoint);
+        }
+    }
+
+    /// Leaves the present stream, and begins one at `endpoint`.
+    pub(super) fn switch_to(&mut self, endpoint: usize) {
+        if self.has_stream() {
+            self.disconnect();
+        }
+        self.connection.endpoint = endpoint % self.settings.endpoints.len();
         let connection = &mut self.connection;
         connection.attempt += 1;
         connection.epoch += 1;
         connection.phase = Phase::Attaching { since: self.now, reported: BTreeSet::new() };
         let Connection { attempt, endpoint, epoch, .. } = *connection;
-        self.status.refusal = None;
         self.actions.push(Action::Connect { attempt, endpoint });
         self.send(match self.status.lease {
             Some(lease) => Request::Attach(Attach {
@@ -167,9 +200,7 @@ impl Machine {
         }
         self.connection.phase = Phase::Attached { since: self.now, asked_at: None };
         self.status.lease = Some(Lease { id: attached.lease, ttl, confirmed_at: sent_at });
-        self.status.endpoint = Some(self.settings.endpoints[self.connection.endpoint].clone());
-        self.status.detached_since = None;
-        self.status.failures.clear();
+        self.note_attached();
         self.note_answer(sent_at);
         self.reconcile(&reported);
     }
@@ -182,13 +213,64 @@ impl Machine {
         let (Some(sent_at), Some(lease)) = (asked_at.take(), &mut self.status.lease) else {
             return;
         };
-        lease.confirmed_at = if defect("until-from-answer") { self.now } else { sent_at };
+        lease.confirmed_at = sent_at;
+        if defect("until-from-answer") {
+            lease.confirmed_at = self.now;
+        }
+        if self.needs.stream.is_overdue {
+            self.note_attached();
+        }
         self.note_answer(sent_at);
+    }
+
+    fn note_attached(&mut self) {
+        self.needs.stream.is_overdue = false;
+        self.status.endpoint = Some(self.settings.endpoints[self.connection.endpoint].clone());
+        self.status.detached_since = None;
+        self.status.failures.clear();
+    }
+
+    fn note_detached(&mut self) {
+        self.needs.moves_refilled_at = Duration::ZERO;
+        self.status.endpoint = None;
+        self.status.detached_since.get_or_insert(self.now);
+    }
+
+    pub(super) fn note_failure(&mut self, endpoint: usize, error: &Error) {
+        let endpoints = &self.settings.endpoints;
+        self.status.failures.insert(endpoints[endpoint % endpoints.len()].clone(), error.detail());
+    }
+
+    fn disconnect(&mut self) {
+        self.needs.stream = StreamState::default();
+        self.actions.push(Action::Disconnect);
+    }
+
+    /// An answer is late. The stream stays while the caller searches for another.
+    fn note_overdue(&mut self, error: Error) {
+        self.connection.timeouts += 1;
+        if !self.needs.are_served {
+            return self.fail(error);
+        }
+        self.needs.stream.is_overdue = true;
+        self.note_detached();
+        self.note_failure(self.connection.endpoint, &error);
     }
 
     fn note_answer(&mut self, sent_at: Duration) {
         if self.now - sent_at < self.first_answer_timeout() {
             self.connection.timeouts = 0;
+        }
+    }
+
+    /// Another cluster has replaced this one. The next step returns the actions. The lease is kept, so that the places
+    /// are left in the usual way if their cluster answers after all.
+    pub(crate) fn give_up_cluster(&mut self) {
+        let reason = "its cluster has been replaced";
+        self.lose_all(|| Loss { reason: reason.to_owned(), ..Loss::new(Cause::SessionEnded) });
+        // The present attempt may wait at a member of the old cluster.
+        if self.has_stream() {
+            self.fail(Error::Unavailable(reason.to_owned()));
         }
     }
 
@@ -200,12 +282,12 @@ impl Machine {
 
     /// Drops the stream, and decides whether and when to attach again.
     pub(super) fn fail(&mut self, error: Error) {
+        self.fail_at(self.connection.endpoint, error);
+    }
+
+    pub(super) fn fail_at(&mut self, endpoint: usize, error: Error) {
         let has_ended = error.reason() == Reason::SessionEnded;
-        let is_final = match error.reason() {
-            Reason::BadRequest | Reason::Unauthenticated | Reason::PermissionDenied => true,
-            Reason::ClusterVersion => self.status.lease.is_none(),
-            _ => error.is_alarm(),
-        };
+        let is_final = is_final(&error, &self.status);
         if let Some(closing) = &self.connection.closing {
             if has_ended {
                 let was_sent = closing.sent_on.is_some_and(|on| on < self.connection.attempt);
@@ -214,20 +296,19 @@ impl Machine {
                 return self.finish(Err(error));
             }
         }
-        let (connection, endpoints) = (&mut self.connection, &self.settings.endpoints);
+        let connection = &mut self.connection;
         if matches!(connection.phase, Phase::Attached { since, .. } if self.now - since >= MAX_PAUSE)
         {
             connection.failures = 0;
         }
         connection.failures += 1;
-        self.actions.push(Action::Disconnect);
-        self.status.endpoint = None;
-        self.status.detached_since.get_or_insert(self.now);
+        self.disconnect();
+        self.note_detached();
         if !has_ended {
-            self.status.failures.insert(endpoints[connection.endpoint].clone(), error.detail());
-            connection.endpoint = (connection.endpoint + 1) % endpoints.len();
+            self.note_failure(endpoint, &error);
+            self.connection.endpoint = (endpoint + 1) % self.settings.endpoints.len();
         }
-        let pause = if is_final { MAX_PAUSE } else { self.pause() };
+        let pause = if is_final { MAX_PAUSE } else { self.pause_after(self.connection.failures) };
         self.connection.phase = Phase::Pausing { until: self.now + pause };
         if has_ended {
             self.status.lease = None;
@@ -241,9 +322,8 @@ impl Machine {
         }
     }
 
-    fn pause(&self) -> Duration {
-        let Some(beyond) = self.connection.failures.checked_sub(self.settings.endpoints.len() + 1)
-        else {
+    pub(crate) fn pause_after(&self, failures: usize) -> Duration {
+        let Some(beyond) = failures.checked_sub(self.settings.endpoints.len() + 1) else {
             return Duration::ZERO;
         };
         let pause = (FIRST_PAUSE * (1 << beyond.min(8))).min(MAX_PAUSE);
@@ -267,7 +347,7 @@ impl Machine {
 
     fn finish(&mut self, outcome: Result<Closed, Error>) {
         if self.has_stream() {
-            self.actions.push(Action::Disconnect);
+            self.disconnect();
         }
         self.connection.phase = Phase::Idle;
         (self.status.lease, self.status.endpoint) = (None, None);
@@ -295,8 +375,7 @@ impl Machine {
             && let Some(deadline) = self.answer_deadline().filter(|at| now >= *at)
         {
             let waited = deadline - asked_at;
-            self.connection.timeouts += 1;
-            self.fail(Error::Unavailable(format!("no answer within {waited:.1?}")));
+            self.note_overdue(Error::Unavailable(format!("no answer within {waited:.1?}")));
         }
         if matches!(self.connection.phase, Phase::Pausing { until } if now >= until) {
             self.connect();
@@ -321,7 +400,7 @@ impl Machine {
         let pause = match self.connection.phase {
             Phase::Idle => return None,
             Phase::Pausing { until } => Some(until),
-            Phase::Attaching { .. } | Phase::Attached { .. } => None,
+            Phase::Searching | Phase::Attaching { .. } | Phase::Attached { .. } => None,
         };
         let closing = self.connection.closing.as_ref();
         let closing = closing.and_then(|closing| closing.give_up_at);
@@ -343,9 +422,13 @@ impl Machine {
 
     /// When the question was sent whose answer is awaited.
     fn asked_at(&self) -> Option<Duration> {
+        if defect("ignore-silence") && matches!(self.connection.phase, Phase::Attached { .. }) {
+            return None;
+        }
         match self.connection.phase {
+            _ if self.needs.stream.is_overdue => None,
             Phase::Attaching { since, .. } => Some(since),
-            Phase::Attached { asked_at, .. } if !defect("ignore-silence") => asked_at,
+            Phase::Attached { asked_at, .. } => asked_at,
             _ => None,
         }
     }
@@ -363,7 +446,7 @@ impl Machine {
         Some(usual.min(asked_at.max(since) + patience * (1 << rounds.min(8))))
     }
 
-    fn first_answer_timeout(&self) -> Duration {
+    pub(super) fn first_answer_timeout(&self) -> Duration {
         let ttl = self.status.lease.map_or(self.settings.ttl, |lease| lease.ttl);
         self.settings.answer_timeout.unwrap_or(ttl / 6)
     }
@@ -385,7 +468,20 @@ impl Machine {
             }
         };
         let grown = grown.max(first);
+        let grown =
+            if self.is_last_attach(left.saturating_sub(grown)) { grown.max(left) } else { grown };
         if self.is_closing() { grown.min(CLOSE_ANSWER_TIMEOUT) } else { grown }
+    }
+
+    /// Whether an Attach after a late answer keeps all the time of its holders. The whole cluster is probably slow, and
+    /// would not answer another in the `remainder`.
+    fn is_last_attach(&self, remainder: Duration) -> bool {
+        let is_retry = matches!(
+            self.connection,
+            Connection { phase: Phase::Attaching { .. }, timeouts: 1.., .. }
+        );
+        let is_automatic = self.needs.are_served && self.settings.answer_timeout.is_none();
+        is_retry && is_automatic && remainder < self.first_answer_timeout().min(MAX_GROWN_TIMEOUT)
     }
 
     /// The time for an Attach after an error. All clients of a lost member attach at once, and if they gave up early,

@@ -18,9 +18,11 @@
 //! - Each place that no request wants is left.
 
 mod connection;
+mod needs;
 mod requests;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::connection::Connection;
+use self::needs::Needs;
+pub(crate) use self::needs::{FEWEST_MEMBERS, Need, Routing};
 use self::requests::Requests;
 use crate::error::{Error, Loss};
 use crate::pb::holdfast::{session_request, session_response};
@@ -215,6 +219,7 @@ pub struct Machine {
     settings: Settings,
     status: Status,
     connection: Connection,
+    needs: Needs,
     requests: Requests,
     /// The time of the current step.
     now: Duration,
@@ -233,6 +238,7 @@ impl Machine {
             settings,
             status: Status::default(),
             connection: Connection::default(),
+            needs: Needs::default(),
             requests: Requests::default(),
             now: Duration::ZERO,
             actions: Vec::new(),
@@ -241,8 +247,7 @@ impl Machine {
 
     /// Takes one step at `now`, which comes from a clock that counts suspension. Perform the actions in order.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        self.now = self.now.max(now);
-        self.expire_requests();
+        self.begin_step(now);
         match event {
             Event::Tick => {}
             Event::Start => self.start(),
@@ -259,6 +264,15 @@ impl Machine {
             Event::Moved(attempt, error) if self.is_current(attempt) => self.fail_and_stay(error),
             Event::Received(..) | Event::Failed(..) | Event::Moved(..) => {}
         }
+        self.end_step()
+    }
+
+    fn begin_step(&mut self, now: Duration) {
+        self.now = self.now.max(now);
+        self.expire_requests();
+    }
+
+    fn end_step(&mut self) -> Vec<Action> {
         self.advance_connection();
         self.advance_requests();
         self.note_expectation();
@@ -283,10 +297,6 @@ impl Machine {
 
     pub(crate) fn set_cluster(&mut self, cluster: Option<String>) {
         self.status.cluster = cluster;
-    }
-
-    pub(crate) fn has_holders(&self) -> bool {
-        self.requests.has_holders()
     }
 
     pub(crate) fn has_places(&self) -> bool {

@@ -3,11 +3,13 @@
 //! The sets beside the table of requests keep the cost of a step independent of their number.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::connection::MAX_PAUSE;
+use super::window::{Window, size_bytes};
 use super::{Asked, Machine, Ticket, Update, Wish, quoted};
 use crate::defect::defect;
 use crate::error::{Busy, Cause, Error, Loss};
@@ -32,6 +34,7 @@ pub(super) struct Requests {
     last_id: u64,
     /// Waiters without an id.
     unsent: BTreeSet<Ticket>,
+    window: Window,
     /// No Enter is sent before this, after a refusal that may pass.
     resend_at: Option<Duration>,
     /// Granted, but the caller has not been notified.
@@ -92,6 +95,10 @@ impl Requests {
 
     pub(super) fn has_waiters(&self) -> bool {
         self.entries.len() > self.holding.len() + self.stopping
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
     }
 
     pub(super) fn has_places(&self) -> bool {
@@ -187,8 +194,10 @@ impl Machine {
             self.report(ticket, Update::Lost(Loss::new(Cause::Released)));
         }
         let (places, loss) = self.requests.remove(ticket);
+        if defect("cancel-without-leave") && was_waiting {
+            return;
+        }
         match (places, loss.filter(|loss| loss.cause != Cause::Released)) {
-            _ if was_waiting && defect("cancel-without-leave") => {}
             (Some(places), loss) => {
                 self.send_leave(Leaving { caller: Some((ticket, loss)), ..places })
             }
@@ -236,9 +245,9 @@ impl Machine {
         }
     }
 
-    fn lose_all(&mut self, cause: Cause) {
+    pub(super) fn lose_all(&mut self, loss: impl Fn() -> Loss) {
         for ticket in self.requests.holding.clone() {
-            self.lose(ticket, Loss::new(cause));
+            self.lose(ticket, loss());
         }
     }
 
@@ -261,7 +270,10 @@ impl Machine {
         if self.requests.is_waiting(ticket) {
             return;
         }
-        let is_watched = !entry.wish.unwatched && !defect("ignore-watchdog");
+        let mut is_watched = !entry.wish.unwatched;
+        if defect("ignore-watchdog") {
+            is_watched = false;
+        }
         // Cancelled work that hangs never leaves. It gets at least as long as if the renewals had stopped.
         let least = if entry.loss.is_some() { self.settings.ttl } else { Duration::ZERO };
         let limit = self.settings.watchdog.filter(|_| is_watched).map(|it| it.max(least));
@@ -313,6 +325,7 @@ impl Machine {
     }
 
     pub(super) fn receive_for_request(&mut self, response: Response) {
+        self.requests.window.note_received(&response);
         match response {
             Response::Queued(queued) => {
                 let Some(ticket) = self.named(queued.id) else { return };
@@ -431,6 +444,7 @@ impl Machine {
 
     /// Acts on the complete answer to Open or Attach: exactly the `reported` ids have places.
     pub(super) fn reconcile(&mut self, reported: &BTreeSet<u64>) {
+        self.requests.window = Window::default();
         for id in self.requests.leaving.keys().copied().collect::<Vec<_>>() {
             if !reported.contains(&id) {
                 self.left(id, None);
@@ -466,7 +480,16 @@ impl Machine {
 
     /// The cluster refuses the session for a reason that trying again does not cure.
     pub(super) fn refuse_waiters(&mut self, error: &Error) {
-        for ticket in self.requests.waiters() {
+        self.refuse(self.requests.waiters(), error);
+    }
+
+    /// The cluster refuses the login that new requests need.
+    pub(super) fn refuse_unsent(&mut self, error: &Error) {
+        self.refuse(self.requests.unsent.clone(), error);
+    }
+
+    fn refuse(&mut self, waiters: impl IntoIterator<Item = Ticket>, error: &Error) {
+        for ticket in waiters {
             if !(error.is_alarm() && self.requests.entry(ticket).wish.persistent) {
                 self.reject(ticket, error.clone());
             }
@@ -475,7 +498,7 @@ impl Machine {
 
     pub(super) fn close_requests(&mut self) {
         self.refuse_waiters(&Error::Closed);
-        self.lose_all(Cause::Closed);
+        self.lose_all(|| Loss::new(Cause::Closed));
     }
 
     /// When the work of all holders is cancelled.
@@ -486,7 +509,7 @@ impl Machine {
     /// Ends the holds and waits whose time is over.
     pub(super) fn expire_requests(&mut self) {
         if self.cancel_at().is_none_or(|at| self.now >= at) {
-            self.lose_all(Cause::Unconfirmed);
+            self.lose_all(|| Loss::new(Cause::Unconfirmed));
         }
         while let Some(&(_, ticket)) = self.requests.timers.first().filter(|it| it.0 <= self.now) {
             if self.requests.is_waiting(ticket) {
@@ -505,7 +528,7 @@ impl Machine {
 
     fn timed_out(&self, ticket: Ticket) -> Error {
         let Entry { wish, was_queued, .. } = &*self.requests.entries[&ticket];
-        if !self.is_attached() || !was_queued {
+        if !self.is_attached() || self.needs.stream.is_overdue || !was_queued {
             return self.status.unavailable();
         }
         Error::Busy(Box::new(Busy { name: wish.wants[0].name.clone(), holder: None, position: 0 }))
@@ -519,10 +542,14 @@ impl Machine {
         else {
             return;
         };
-        if self.requests.resend_at.is_none() && !self.requests.unsent.is_empty() {
-            for ticket in std::mem::take(&mut self.requests.unsent) {
-                self.send_enter(ticket);
-            }
+        let mut after = Unbounded;
+        while self.requests.resend_at.is_none()
+            && !self.needs.stream.only_keeps
+            && self.requests.window.has_room()
+            && let Some(&ticket) = self.requests.unsent.range((after, Unbounded)).next()
+        {
+            self.send_enter(ticket);
+            after = Excluded(ticket);
         }
         // Work that would be cancelled at once waits for the Ping, which is under way by then.
         if self.now < cancel_at.min(lease.confirmed_at + lease.ttl / 2) {
@@ -541,13 +568,14 @@ impl Machine {
         // Commands with different ids may overtake each other, and these two have the same key.
         let mut taken = requests.leaving.values().flat_map(|places| &places.plain_names);
         if plain_keys && taken.any(|name| wants.iter().any(|want| want.name == name)) {
-            requests.unsent.insert(ticket);
             return;
         }
         requests.last_id += 1;
         let (id, only_if_free) = (requests.last_id, wait == Some(Duration::ZERO));
         requests.entry(ticket).id = Some(id);
         requests.tickets.insert(id, ticket);
+        requests.unsent.remove(&ticket);
+        requests.window.note_sent(id, &wants);
         self.send(Request::Enter(Enter { id, wants, only_if_free, plain_keys }));
     }
 
@@ -563,7 +591,7 @@ fn check(wish: &Wish) -> Result<(), String> {
     if !(1..=MAX_NAMES).contains(&wish.wants.len()) {
         return Err(format!("a request needs 1 to {MAX_NAMES} names, not {}", wish.wants.len()));
     }
-    let size: usize = wish.wants.iter().map(|want| want.name.len() + want.value.len()).sum();
+    let size = size_bytes(&wish.wants);
     if size > MAX_REQUEST_BYTES {
         return Err(format!(
             "the names and values of a request may have {MAX_REQUEST_BYTES} bytes, not {size}"

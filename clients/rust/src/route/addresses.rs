@@ -1,6 +1,7 @@
 //! The addresses of an endpoint, in the order in which to try them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,6 +20,8 @@ pub const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIF
 
 #[derive(Default)]
 pub struct Addresses {
+    /// Gives this client its own order. `None` keeps the listed one.
+    order: Option<RandomState>,
     names: Arc<Mutex<BTreeMap<(String, u16), Name>>>,
     /// The latest attempt is last.
     tried: Mutex<VecDeque<SocketAddr>>,
@@ -30,7 +33,31 @@ struct Name {
     refresh: Flight<Result<(), Status>>,
 }
 
+fn host_and_port(url: &Uri) -> (String, u16) {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    (host.to_owned(), url.port_u16().unwrap_or(if is_secure(url) { 443 } else { 80 }))
+}
+
 impl Addresses {
+    pub fn new(has_listed_order: bool) -> Addresses {
+        Addresses { order: (!has_listed_order).then(RandomState::new), ..Addresses::default() }
+    }
+
+    /// Puts endpoints or addresses into this client's order, which is the same each time.
+    pub fn arrange<T: Hash>(&self, listed: &mut [T]) {
+        if let Some(order) = &self.order {
+            listed.sort_by_key(|it| order.hash_one(it));
+        }
+    }
+
+    /// Only one family counts, because a member may have an address in each.
+    pub fn count(&self, url: &Uri) -> usize {
+        let names = locked(&self.names);
+        let Some(Name { known, .. }) = names.get(&host_and_port(url)) else { return 1 };
+        let ipv4 = known.iter().filter(|it| it.is_ipv4()).count();
+        ipv4.max(known.len() - ipv4).max(1)
+    }
+
     /// Makes this address the last of its name.
     pub fn avoid(&self, address: SocketAddr) {
         let mut tried = locked(&self.tried);
@@ -42,12 +69,11 @@ impl Addresses {
     }
 
     pub async fn of(&self, url: &Uri) -> Result<Vec<SocketAddr>, Status> {
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = url.port_u16().unwrap_or(if is_secure(url) { 443 } else { 80 });
+        let (host, port) = host_and_port(url);
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
-        let key = (host.to_owned(), port);
+        let key = (host, port);
         let (names, own_key) = (self.names.clone(), key.clone());
         let look_up = async move {
             let found = tokio::net::lookup_host(own_key.clone()).await;
@@ -65,6 +91,7 @@ impl Addresses {
             _ = tokio::time::timeout(REFRESH_TIMEOUT, refresh).await;
         }
         let (mut addresses, tried) = (known(), locked(&self.tried));
+        self.arrange(&mut addresses);
         addresses.sort_by_key(|address| tried.iter().position(|it| it == address));
         Ok(addresses)
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{attached, granted, lock, settings};
 use crate::error::{Cause, Error, Loss};
-use crate::machine::{Action, Closed, Event, Machine, Settings, Update, Wish};
+use crate::machine::{Action, Closed, Event, Machine, Routing, Settings, Update, Wish};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Relax, Request};
 use crate::pb::holdfast::session_response::refused::Command;
@@ -498,4 +498,25 @@ fn a_client_without_locks_outwaits_a_cluster_that_is_overloaded() {
         });
         assert_eq!(waits.max(), Some(Duration::from_secs(seconds)));
     }
+}
+
+#[test]
+fn an_attach_is_kept_if_another_would_have_no_time() {
+    let machine =
+        Machine::with_search(Settings { grace: Duration::from_secs(15), ..settings() }, false);
+    let mut scene = Scene { machine, now: Duration::ZERO, attempt: 0 };
+    let find = |scene: &mut Scene| {
+        assert!(scene.machine.need().is_some());
+        scene.machine.route(scene.now, Routing::Found { endpoint: 0, only_keeps: false });
+        scene.attempt += 1;
+    };
+    scene.step(Event::Enter(1, lock("x")));
+    find(&mut scene);
+    scene.receive(attached(7, 1));
+    assert_eq!(scene.receive(granted(1, 5)), "1 granted");
+    assert_eq!(scene.at(20.0).tick(), "ping 1");
+    scene.at(30.0).tick();
+    find(&mut scene);
+    assert_eq!(scene.at(41.9).tick(), "");
+    assert_eq!(scene.machine.need(), None);
 }

@@ -3,6 +3,10 @@
 //! Guards and the session's task both step the machine, under one mutex that also covers reading the clock. So a
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
+mod copies;
+mod line;
+mod search;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -13,6 +17,8 @@ use http::Uri;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 
+use self::line::{Line, Lines};
+use self::search::Search;
 use crate::calls::Calls;
 use crate::dial::Connector;
 use crate::error::Error;
@@ -20,19 +26,16 @@ use crate::events::{Events, Reporter};
 use crate::fallback::Fallback;
 use crate::flight::locked;
 use crate::keys::Published;
-use crate::link::{LOGIN_EXPIRED, Link};
+use crate::link::Link;
 use crate::login::Login;
-use crate::machine::{Action, Event, Machine, Settings, Status, Ticket, Update, Wish};
-use crate::pb::holdfast::session_response::Response;
-use crate::pb::holdfast::{Reason, SessionRequest};
+use crate::machine::{Action, Event, Machine, Routing, Settings, Status, Ticket, Update, Wish};
+use crate::pb::holdfast::SessionRequest;
 use crate::route::Route;
 use crate::state::SharedState;
+use crate::worker::Worker;
 
 /// Timers stand still while the system is suspended, so the task reads the clock at least this often.
 const MAX_SLEEP: Duration = Duration::from_millis(250);
-
-/// The trailer by which a member asks for the next Attach on the same connection.
-const ATTACH_HERE: &str = "holdfast-attach-here";
 
 pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
@@ -46,8 +49,13 @@ pub(crate) struct Setup {
     pub scheme: &'static str,
     /// The user and its password.
     pub login: Option<(String, String)>,
+    /// The login of a command, whose other calls use the same token.
+    pub shared_login: Option<Login>,
+    pub has_listed_order: bool,
     pub clock: Clock,
     pub runtime: Option<Handle>,
+    /// If not, calls run on the runtime of the session.
+    pub has_worker: bool,
 }
 
 pub(crate) struct Session {
@@ -62,6 +70,8 @@ pub(crate) struct Session {
     pub fallback: Fallback,
     pub route: Route,
     pub calls: Mutex<Calls>,
+    /// Started by its first use, and dropped when the client is closed.
+    pub worker: Mutex<Option<Arc<Worker>>>,
     pub published: Published,
     pub events: Events,
     is_closing: watch::Sender<bool>,
@@ -74,46 +84,49 @@ pub(crate) struct Session {
 struct Core {
     machine: Machine,
     reporter: Reporter,
-    /// That of the user who has opened the session.
-    login: Option<Login>,
+    search: Search,
+    lines: Lines,
     last_ticket: Ticket,
     requests: BTreeMap<Ticket, SharedState>,
     /// The stream's messages. The machine bounds them: one Ping, and a few for each request.
     outgoing: Option<mpsc::UnboundedSender<SessionRequest>>,
     /// What the task must do with its stream.
     change: Option<Change>,
-    /// The connection of the last stream with its endpoint, after [`Event::Moved`].
-    kept: Option<(usize, Link)>,
     /// When the task wakes by itself.
     wake_at: Duration,
 }
 
 enum Change {
-    Connect { attempt: u64, endpoint: usize, requests: mpsc::UnboundedReceiver<SessionRequest> },
+    Connect { attempt: u64, line: Box<Line>, requests: mpsc::UnboundedReceiver<SessionRequest> },
     Disconnect,
 }
 
 impl Session {
-    pub fn new(setup: Setup, runtime: Handle) -> Arc<Session> {
+    pub fn new(mut setup: Setup, runtime: Handle) -> Arc<Session> {
+        let route = Route::new(setup.connector.clone(), setup.has_listed_order);
+        (setup.settings.endpoints, setup.urls) =
+            route.arrange(setup.settings.endpoints, setup.urls);
+        let login = setup.shared_login.take().or_else(|| setup.login.clone().map(Login::new));
         let core = Core {
-            machine: Machine::new(setup.settings.clone()),
+            machine: Machine::with_search(setup.settings.clone(), setup.has_listed_order),
             reporter: Reporter::default(),
-            login: None,
+            search: Search::default(),
+            lines: Lines::default(),
             last_ticket: 0,
             requests: BTreeMap::new(),
             outgoing: None,
             change: None,
-            kept: None,
             wake_at: Duration::ZERO,
         };
         Arc::new(Session {
-            current: Mutex::new((setup.clone(), setup.login.clone().map(Login::new))),
+            current: Mutex::new((setup.clone(), login)),
+            route,
             setup,
             runtime,
             status: watch::Sender::default(),
             link: watch::Sender::default(),
             fallback: Fallback::default(),
-            route: Route::default(),
+            worker: Mutex::default(),
             calls: Mutex::default(),
             published: Published::default(),
             events: Events::default(),
@@ -144,6 +157,7 @@ impl Session {
     }
 
     pub fn set_endpoints(&self, endpoints: Vec<String>, urls: Vec<Uri>) {
+        let (endpoints, urls) = self.route.arrange(endpoints, urls);
         let mut core = self.core();
         core.machine.set_endpoints(endpoints.clone());
         locked(&self.calls).shared = None;
@@ -160,10 +174,18 @@ impl Session {
         }
     }
 
-    /// Whether holders or an attached session keep the client from following a new cluster.
-    pub fn is_bound(&self) -> bool {
-        let machine = &self.core().machine;
-        machine.has_holders() || machine.status().endpoint.is_some()
+    /// Ends all holds and then runs `follow`, with no step between them. Does nothing if the session is attached.
+    pub fn give_up_cluster(&self, follow: impl FnOnce()) {
+        let mut core = self.core();
+        if core.machine.status().endpoint.is_none() {
+            core.lines.kept = None;
+            core.search.is_outdated = true;
+            // The first step gives the machine the time, and the second reports the losses.
+            self.step(&mut core, Event::Tick);
+            core.machine.give_up_cluster();
+            self.step(&mut core, Event::Tick);
+            follow();
+        }
     }
 
     /// Whether a request has places, which keeps a closing session open.
@@ -236,35 +258,51 @@ impl Session {
     }
 
     fn step(&self, core: &mut Core, event: Event) {
-        let mut actions = core.machine.handle((self.setup.clock)(), event);
+        let actions = core.machine.handle((self.setup.clock)(), event);
+        self.conclude(core, actions);
+    }
+
+    fn step_routing(&self, core: &mut Core, routing: Routing) {
+        let actions = core.machine.route((self.setup.clock)(), routing);
+        self.conclude(core, actions);
+    }
+
+    fn conclude(&self, core: &mut Core, mut actions: Vec<Action>) {
         // Before the updates, so that a caller finds the renewal on which its grant rests.
         if *self.status.borrow() != *core.machine.status() {
             let before = self.status.send_replace(core.machine.status().clone());
             core.reporter.status(&self.events, &before, core.machine.status());
+            if core.machine.status().endpoint.is_none() {
+                self.link.send_if_modified(|link| link.take().is_some());
+            }
         }
         for action in actions.drain(..) {
             self.perform(core, action);
         }
         core.machine.reuse(actions);
+        core.search.steer(core.machine.need());
+        let has_work = core.change.is_some() || core.search.is_outdated;
         let is_due_sooner = core.machine.deadline().is_some_and(|at| at < core.wake_at);
-        if core.change.is_some() || is_due_sooner || core.machine.status().closed.is_some() {
+        if has_work || is_due_sooner || core.machine.status().closed.is_some() {
             self.wake.notify_one();
         }
     }
 
     fn perform(&self, core: &mut Core, action: Action) {
         match action {
-            Action::Connect { attempt, endpoint } => {
+            Action::Connect { attempt, .. } => {
+                let line =
+                    core.search.found.take().expect("the machine takes only what is offered");
                 let (sender, requests) = mpsc::unbounded_channel();
                 core.outgoing = Some(sender);
-                core.change = Some(Change::Connect { attempt, endpoint, requests });
+                core.change = Some(Change::Connect { attempt, line, requests });
             }
             Action::Disconnect => {
                 (core.outgoing, core.change) = (None, Some(Change::Disconnect));
-                if let Some(link) =
-                    self.link.send_replace(None).filter(|_| core.machine.was_silent())
+                self.link.send_replace(None);
+                if let Some(left) = core.lines.present.take().filter(|_| core.machine.was_silent())
                 {
-                    self.abandon(&link.connection);
+                    self.abandon(&left);
                 }
             }
             Action::Send(request) => {
@@ -289,25 +327,36 @@ impl Session {
 
     /// The session's task. It ends when the client is closed.
     pub async fn run(self: Arc<Self>) {
-        // At most one. This polls it only when it was woken, and not for every look at the clock.
+        // At most one each. This polls them only when they were woken, and not for every look at the clock.
         let mut stream = FuturesUnordered::new();
+        let mut search = FuturesUnordered::new();
         loop {
-            let (change, sleep) = {
+            let (change, new_need, sleep) = {
                 let mut core = self.core();
                 self.step(&mut core, Event::Tick);
                 if core.machine.status().closed.is_some() {
                     locked(&self.calls).shared = None;
+                    core.lines = Lines::default();
+                    *locked(&self.worker) = None;
+                    self.route.end_inquiry();
+                    self.route.close_unused();
                     return;
                 }
                 let now = (self.setup.clock)();
                 core.wake_at =
                     core.machine.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
-                (core.change.take(), core.wake_at.saturating_sub(now))
+                let new_need =
+                    std::mem::take(&mut core.search.is_outdated).then_some(core.search.need);
+                (core.change.take(), new_need, core.wake_at.saturating_sub(now))
             };
+            if let Some(need) = new_need {
+                search.clear();
+                search.extend(need.map(|_| self.search()));
+            }
             match change {
-                Some(Change::Connect { attempt, endpoint, requests }) => {
+                Some(Change::Connect { attempt, line, requests }) => {
                     stream.clear();
-                    stream.push(self.stream(attempt, endpoint, requests));
+                    stream.push(self.stream(attempt, line, requests));
                 }
                 Some(Change::Disconnect) => stream.clear(),
                 None => {}
@@ -317,85 +366,9 @@ impl Session {
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(sleep) => {}
                 Some(()) = stream.next() => {}
+                Some(()) = search.next() => {}
             }
         }
-    }
-
-    async fn new_link(self: &Arc<Self>, endpoint: usize) -> Result<Link, tonic::Status> {
-        let (urls, limit) = (self.urls(), self.core().machine.connect_timeout());
-        let late = |_| tonic::Status::unavailable(format!("no answer within {limit:.1?}"));
-        let connection = tokio::time::timeout(limit, self.connect(&urls[endpoint % urls.len()]));
-        let (connection, login) = (connection.await.map_err(late)??, self.login());
-        let mut core = self.core();
-        core.machine.set_cluster(self.route.home());
-        if core.machine.status().lease.is_none() || core.login.is_none() {
-            core.login = login;
-        }
-        Ok(Link { connection, login: core.login.clone() })
-    }
-
-    /// The error of a stream. If the application has replaced the session's user, a refusal ends the session.
-    fn failure(&self, status: &tonic::Status) -> Error {
-        let user = self.login().map(|login| login.user);
-        match Error::from_status(status) {
-            Error::Unauthenticated(text) | Error::Denied(text)
-                if self
-                    .core()
-                    .login
-                    .as_ref()
-                    .is_some_and(|own| Some(&own.user) != user.as_ref()) =>
-            {
-                Error::refusal(Reason::SessionEnded, &text)
-            }
-            error => error,
-        }
-    }
-
-    /// Connects, and passes on the member's messages until the stream ends.
-    async fn stream(
-        self: &Arc<Self>,
-        attempt: u64,
-        endpoint: usize,
-        requests: mpsc::UnboundedReceiver<SessionRequest>,
-    ) {
-        let mut link =
-            self.core().kept.take().filter(|(at, _)| *at == endpoint).map(|(_, link)| link);
-        let is_new = link.is_none();
-        let ended = async {
-            let link = match &mut link {
-                Some(kept) => kept,
-                none => none.insert(self.new_link(endpoint).await?),
-            };
-            let mut responses = self.fallback.open(link, requests).await?;
-            while let Some(message) = responses.next().await {
-                // A message of a later release is empty here.
-                let Some(response) = message?.response else { continue };
-                let is_attached = matches!(response, Response::Attached(_));
-                let mut core = self.core();
-                self.step(&mut core, Event::Received(attempt, response));
-                if is_attached && core.change.is_none() {
-                    self.link.send_replace(Some(link.clone()));
-                    locked(&self.calls).endpoint = endpoint;
-                }
-            }
-            Ok::<(), tonic::Status>(())
-        };
-        let event = match ended.await {
-            // An expired login is no reason to leave a member that answers: the next one may be silent.
-            Err(status)
-                if status.metadata().contains_key(ATTACH_HERE)
-                    || is_new && status.message() == LOGIN_EXPIRED =>
-            {
-                self.core().kept = link.map(|link| (endpoint, link));
-                Event::Moved(attempt, Error::from_status(&status))
-            }
-            Err(status) => Event::Failed(attempt, self.failure(&status)),
-            Ok(()) => {
-                let error = Error::Unavailable("the member has ended the stream".to_owned());
-                Event::Failed(attempt, error)
-            }
-        };
-        self.handle(event);
     }
 }
 
@@ -408,7 +381,7 @@ mod tests {
     use crate::Config;
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_for_making_a_connection_does_not_grow_with_that_for_answers() {
+    async fn attempts_at_a_silent_address_overlap_and_slow_down() {
         let (began, (dialled, mut attempts)) = (Instant::now(), mpsc::unbounded_channel());
         let hangs = move |_| {
             dialled.send(began.elapsed()).unwrap();
@@ -416,9 +389,13 @@ mod tests {
         };
         let config = Config::default().connector(hangs).clock(move || began.elapsed());
         let config = config.runtime(Handle::current()).timeout(Duration::from_secs(60));
-        config.connect().await.expect_err("no member accepts");
+        let client = config.build().unwrap();
+        // The census of a new client has a limit of its own.
+        client.session().unwrap().route.follow("1-1");
+        client.ready().await.expect_err("no member accepts");
         let times = Vec::from_iter(std::iter::from_fn(|| attempts.try_recv().ok()));
-        let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
-        assert_eq!(longest.as_secs(), 4, "{times:?}");
+        let gaps = Vec::from_iter(times.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()));
+        assert_eq!(gaps[..5], [1, 1, 3, 3, 6], "{times:?}");
+        assert_eq!(gaps.iter().max(), Some(&6), "{times:?}");
     }
 }

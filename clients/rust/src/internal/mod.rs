@@ -1,0 +1,23 @@
+//! What the program `holdfast` shares with this library. It is not part of the API, and may change in any release.
+//!
+//! The commands make calls that the library has no method for, also at members without a leader. [`Members`] gives
+//! them its connections, census and [`Login`], as a [`Channel`] for generated clients. [`trust`] verifies certificates.
+
+mod channel;
+mod home;
+mod members;
+pub mod trust;
+
+pub use self::channel::Channel;
+pub use self::home::{Clusters, Successor, conflict};
+pub use self::members::{Members, is_learner_error, is_retryable, within};
+pub use crate::error::{CLUSTER, NO_USER, root_cause};
+pub use crate::login::{Login, TOKEN};
+
+/// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
+pub mod once {
+    pub use crate::once::record::{
+        DEFAULT_ATTEMPTS, LOCK_VALUE, Plan, Record, SEPARATOR, State, check_name,
+    };
+    pub use crate::once::turn::{Started, Turn, begin, lost_after_wait, unix_ms};
+}

@@ -1,0 +1,152 @@
+//! Why a session wants a new stream, and how urgently.
+//!
+//! The machine of a [`Client`](crate::Client) does not order a connection. It has a [`Need`], and keeps its present
+//! stream until the client has found another. Only then does the epoch rise. The machine of [`Machine::new`] behaves as
+//! if a stream at the next endpoint were always found at once.
+
+use std::time::Duration;
+
+use super::connection::is_final;
+use super::{Action, Machine, Settings};
+use crate::error::Error;
+use crate::pb::holdfast::Reason;
+
+/// The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
+pub(crate) const FEWEST_MEMBERS: usize = 3;
+/// When a member fails, all its clients connect at once, and further attempts would only add to that load.
+const MAX_HEAD_START: Duration = Duration::from_secs(4);
+/// Waiters are removed if their client stays away for 3 s.
+const MAX_WAITING_HEAD_START: Duration = Duration::from_secs(2);
+/// A healthy member needs this long on a busy machine.
+const MIN_HEAD_START: Duration = Duration::from_millis(100);
+/// A client that finds no other member in this time stays.
+const MOVE_TIME: Duration = Duration::from_secs(5);
+/// A client obeys so many moves for balance in a row, and one more after each refill. Its addresses may all lead to the
+/// same member.
+const MAX_MOVES: u32 = 3;
+const MOVE_REFILL: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// There is no session yet.
+    Open,
+    /// There is no stream, or a slow one without holds.
+    Attach,
+    /// Holds depend on a slow stream.
+    Replace,
+    /// The member has asked the client to leave.
+    Move,
+    /// The stream's token cannot enter the requests that wait.
+    Login,
+}
+
+/// An input about the choice of a stream.
+pub(crate) enum Routing {
+    /// Offers a stream, which [`Action::Connect`] takes. If it `only_keeps`, its token cannot enter requests.
+    Found { endpoint: usize, only_keeps: bool },
+    /// An attempt has failed before it was ready, or has used up its head start.
+    Missed { endpoint: usize, error: Error },
+    /// The member of this attempt asks the client to leave.
+    Move { attempt: u64, is_stopping: bool },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    /// Whether the caller searches for streams.
+    pub are_served: bool,
+    has_listed_order: bool,
+    /// From then on, the client has all its moves again.
+    pub moves_refilled_at: Duration,
+    pub stream: StreamState,
+}
+
+/// The state that ends with a stream.
+#[derive(Debug, Default)]
+pub(super) struct StreamState {
+    pub is_overdue: bool,
+    pub only_keeps: bool,
+    move_until: Duration,
+}
+
+impl Machine {
+    /// A machine whose caller serves [`Machine::need`].
+    pub(crate) fn with_search(settings: Settings, has_listed_order: bool) -> Machine {
+        let needs = Needs { are_served: true, has_listed_order, ..Needs::default() };
+        Machine { needs, ..Machine::new(settings) }
+    }
+
+    pub(crate) fn need(&self) -> Option<Need> {
+        let stream = &self.needs.stream;
+        if stream.is_overdue && self.requests.has_holders() {
+            Some(Need::Replace)
+        } else if stream.is_overdue || self.is_searching() {
+            Some(if self.status.lease.is_some() { Need::Attach } else { Need::Open })
+        } else if !self.is_attached() {
+            None
+        } else if self.now < stream.move_until {
+            Some(Need::Move)
+        } else {
+            (stream.only_keeps && self.requests.has_unsent()).then_some(Need::Login)
+        }
+    }
+
+    /// How long the latest of the `running` attempts has before another one joins them.
+    pub(crate) fn head_start(&self, running: usize, addresses: usize) -> Duration {
+        let cancel_at = self.cancel_at().filter(|_| self.requests.has_holders());
+        let (Some(lease), Some(cancel_at)) = (self.status.lease, cancel_at) else {
+            let first = self.first_answer_timeout().min(MAX_WAITING_HEAD_START);
+            return first * (1 << ((running - 1) / 2).min(2));
+        };
+        let has_met_silence = self.needs.stream.is_overdue || running > 1;
+        let wanted = if addresses < FEWEST_MEMBERS && has_met_silence {
+            // A proxy gives every third attempt to the member that hangs. A dozen fit into the time that remains.
+            lease.ttl / 50
+        } else {
+            (cancel_at.saturating_sub(self.now) / 2).max(lease.ttl / 16)
+        };
+        let longest =
+            if self.requests.has_waiters() { MAX_WAITING_HEAD_START } else { MAX_HEAD_START };
+        wanted.min(self.settings.answer_timeout.unwrap_or(longest)).clamp(MIN_HEAD_START, longest)
+    }
+
+    /// As [`Machine::handle`].
+    pub(crate) fn route(&mut self, now: Duration, routing: Routing) -> Vec<Action> {
+        self.begin_step(now);
+        match routing {
+            Routing::Found { endpoint, only_keeps } if self.need().is_some() => {
+                self.switch_to(endpoint);
+                self.needs.stream.only_keeps = only_keeps;
+            }
+            Routing::Missed { endpoint, error } => self.missed(endpoint, error),
+            Routing::Move { attempt, is_stopping } if self.is_current(attempt) => {
+                self.asked_to_move(is_stopping)
+            }
+            Routing::Found { .. } | Routing::Move { .. } => {}
+        }
+        self.end_step()
+    }
+
+    /// The refusal of an attempt never ends a stream that has holds.
+    fn missed(&mut self, endpoint: usize, error: Error) {
+        let is_refused = is_final(&error, &self.status) || error.reason() == Reason::SessionEnded;
+        match self.need() {
+            Some(Need::Login) if is_refused => self.refuse_unsent(&error),
+            Some(Need::Open | Need::Attach) if is_refused => self.fail_at(endpoint, error),
+            Some(Need::Open | Need::Attach | Need::Replace) => self.note_failure(endpoint, &error),
+            Some(Need::Login | Need::Move) | None => {}
+        }
+    }
+
+    fn asked_to_move(&mut self, is_stopping: bool) {
+        let needs = &mut self.needs;
+        let refilled_at = needs.moves_refilled_at.max(self.now) + MOVE_REFILL;
+        if is_stopping {
+            needs.moves_refilled_at = Duration::ZERO;
+        } else if needs.has_listed_order || refilled_at > self.now + MOVE_REFILL * MAX_MOVES {
+            return;
+        } else {
+            needs.moves_refilled_at = refilled_at;
+        }
+        needs.stream.move_until = self.now + MOVE_TIME;
+    }
+}

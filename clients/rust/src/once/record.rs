@@ -1,0 +1,243 @@
+//! The record of an id, and what it allows a holder to do. This is pure.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::defect::defect;
+use crate::error::Error;
+
+/// The value of each caller's place. The cluster counts a waiter with a value as a standby, which raises no alert.
+pub const LOCK_VALUE: &str = "holdfast:once";
+/// What lies between the name and the id in the key of a record.
+pub const SEPARATOR: &str = ".once/";
+/// Allows for a crash and a passing failure, but keeps a broken job from running on every machine.
+pub const DEFAULT_ATTEMPTS: u32 = 3;
+
+/// Records stay in the members' memory, so they are small.
+const MAX_ID_BYTES: usize = 256;
+const MAX_DETAIL_BYTES: usize = 256;
+/// Over a hundred years, and well below the longest lease.
+const MAX_RETENTION: Duration = Duration::from_secs(u32::MAX as u64);
+/// The default wait allows this for work without a time limit.
+const ASSUMED_WORK: Duration = Duration::from_secs(3_600);
+/// The default wait allows this for an outage at its start.
+const ASSUMED_OUTAGE: Duration = Duration::from_secs(60);
+
+/// What a caller asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+pub struct Plan {
+    pub name: String,
+    pub id: String,
+    pub attempts: u32,
+    pub retention: Option<Duration>,
+}
+
+/// What a holder does about the record that it has read.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    Skip { attempt: u32 },
+    Start { attempt: u32 },
+}
+
+impl Plan {
+    /// Returns [`Error::Invalid`] for a wrong argument.
+    pub fn check(&self) -> Result<(), Error> {
+        check_name(&self.name)?;
+        let problem = if !(1..=MAX_ID_BYTES).contains(&self.id.len()) {
+            format!("an id must have 1 to {MAX_ID_BYTES} bytes, not {}", self.id.len())
+        } else if self.id.contains(char::is_control) {
+            format!("the id {:?} must not have control characters", self.id)
+        } else if self.attempts == 0 {
+            "the number of attempts must be at least 1".to_owned()
+        } else if self.retention.is_some_and(|it| it.is_zero() || it > MAX_RETENTION) {
+            format!(
+                "a retention must be above 0 and at most {MAX_RETENTION:?}; without one, the record stays"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::Invalid(problem))
+    }
+
+    /// The key of the record.
+    pub fn key(&self) -> String {
+        format!("{}{SEPARATOR}{}", self.name, self.id)
+    }
+
+    /// A wait in which each attempt can take `max_time`, and then lose its machine.
+    pub fn default_wait(&self, max_time: Option<Duration>, ttl: Duration) -> Duration {
+        let each = max_time.unwrap_or(ASSUMED_WORK).saturating_add(ttl.saturating_mul(2));
+        each.saturating_mul(self.attempts).saturating_add(ASSUMED_OUTAGE)
+    }
+
+    /// `value` is that of the record, if it exists. This call has lost the holds with the `unused` tokens before any work.
+    pub(super) fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Error> {
+        let Some(value) = value else { return Ok(Decision::Start { attempt: 1 }) };
+        let cure = "to run it again, use `holdfast runs NAME ID --clear`";
+        let record = Record::parse(value).map_err(|cause| {
+            Error::Invalid(format!("the record {:?} cannot be read: {cause}; {cure}", self.key()))
+        })?;
+        let Record { state, attempt, owner, token, detail, .. } = record;
+        if defect("repeat-success") && state == State::Succeeded {
+            return Ok(Decision::Start { attempt: attempt + 1 });
+        }
+        let end = match state {
+            State::Succeeded => return Ok(Decision::Skip { attempt }),
+            State::Started if unused.contains(&token) => return Ok(Decision::Start { attempt }),
+            _ if attempt < self.attempts => return Ok(Decision::Start { attempt: attempt + 1 }),
+            State::Started => "has recorded no result".to_owned(),
+            State::Failed => format!("has failed with {:?}", detail.unwrap_or_default()),
+        };
+        Err(Error::Exhausted(format!(
+            "{self} has no attempt left: attempt {attempt} by {owner:?} {end}; {cure}"
+        )))
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "run {:?} of {:?}", self.id, self.name)
+    }
+}
+
+/// Returns [`Error::Invalid`] for a name whose records could lie in its queue, or mix with the keys of another name.
+pub fn check_name(name: &str) -> Result<(), Error> {
+    if name.is_empty() || name.ends_with('/') || format!("{name}/").contains(SEPARATOR) {
+        return Err(Error::Invalid(format!(
+            "the name {name:?} must not be empty, contain \".once/\", or end with \".once\" or \"/\""
+        )));
+    }
+    Ok(())
+}
+
+/// The latest attempt at an id. Times are in Unix milliseconds, by the clock of its owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+pub struct Record {
+    pub state: State,
+    pub attempt: u32,
+    #[serde(default)]
+    pub owner: String,
+    #[serde(default)]
+    pub token: i64,
+    #[serde(default)]
+    pub started_ms: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended_ms: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+}
+
+/// How far an attempt has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+pub enum State {
+    Started,
+    Succeeded,
+    Failed,
+}
+
+impl Record {
+    /// The error says why `value` is no record.
+    pub fn parse(value: &[u8]) -> Result<Record, String> {
+        // serde would also accept the fields as an array.
+        if !value.trim_ascii_start().starts_with(b"{") {
+            return Err("it is no JSON object".to_owned());
+        }
+        match serde_json::from_slice(value) {
+            Ok(Record { attempt: 0, .. }) => Err("its attempt is 0".to_owned()),
+            parsed => parsed.map_err(|error| shortened(error.to_string())),
+        }
+    }
+
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("it has only texts and numbers")
+    }
+
+    /// This attempt with its result.
+    pub(super) fn ended(self, failure: Option<String>, now_ms: i64) -> Record {
+        let state = if failure.is_some() { State::Failed } else { State::Succeeded };
+        let detail = shortened(failure.unwrap_or_default());
+        Record { state, ended_ms: Some(now_ms), detail: Some(detail), ..self }
+    }
+}
+
+fn shortened(mut text: String) -> String {
+    let end = (0..=MAX_DETAIL_BYTES).rfind(|at| text.is_char_boundary(*at));
+    text.truncate(end.unwrap_or(0));
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan(name: &str, id: &str) -> Plan {
+        Plan { name: name.into(), id: id.into(), attempts: DEFAULT_ATTEMPTS, retention: None }
+    }
+
+    #[test]
+    fn only_an_id_without_a_success_and_with_an_attempt_left_starts() {
+        let decide = |state: &str, attempt: u32| {
+            let value = format!(r#"{{"state":"{state}","attempt":{attempt},"later":[]}}"#);
+            plan("a", "1").decide(Some(value.as_bytes()), &[])
+        };
+        assert_eq!(plan("a", "1").decide(None, &[]), Ok(Decision::Start { attempt: 1 }));
+        for attempt in [1, 3, u32::MAX] {
+            assert_eq!(decide("succeeded", attempt), Ok(Decision::Skip { attempt }));
+        }
+        for state in ["started", "failed"] {
+            assert_eq!(decide(state, 2), Ok(Decision::Start { attempt: 3 }));
+            assert!(matches!(decide(state, 3), Err(Error::Exhausted(_))));
+        }
+    }
+
+    #[test]
+    fn a_start_without_work_costs_its_caller_no_attempt() {
+        let value = br#"{"state":"started","attempt":3,"token":7}"#;
+        let decide = |unused| plan("a", "1").decide(Some(value), unused);
+        assert_eq!(decide(&[7, 9]), Ok(Decision::Start { attempt: 3 }));
+        assert!(matches!(decide(&[9]), Err(Error::Exhausted(_))));
+    }
+
+    #[test]
+    fn an_unreadable_record_is_named() {
+        for value in [
+            "",
+            "{}",
+            r#"["succeeded",1,"",1,1,1,""]"#,
+            r#"{"state":"paused","attempt":1}"#,
+            r#"{"state":"failed","attempt":0}"#,
+        ] {
+            let error = plan("a", "1").decide(Some(value.as_bytes()), &[]).unwrap_err();
+            assert!(matches!(error, Error::Invalid(text) if text.contains("a.once/1")), "{value}");
+        }
+    }
+
+    #[test]
+    fn a_record_keeps_its_form_and_cuts_its_detail_between_characters() {
+        let value = br#"{"state":"started","attempt":1,"owner":"a","token":7,"started_ms":5}"#;
+        let started = Record::parse(value).unwrap();
+        assert_eq!(started.to_bytes(), value);
+        assert_eq!(started.ended(Some("鍵".repeat(100)), 6).detail, Some("鍵".repeat(85)));
+    }
+
+    #[test]
+    fn no_two_plans_share_a_key() {
+        assert_eq!(plan("a.once-more/b", "c.once/d").check(), Ok(()));
+        for name in ["", "a/", "a.once", "a.once/b"] {
+            assert!(plan(name, "1").check().is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_default_wait_covers_all_attempts() {
+        let wait = |max_time| plan("a", "1").default_wait(max_time, Duration::from_secs(60));
+        assert_eq!(wait(None).as_secs(), 3 * 3_600 + 7 * 60);
+        assert_eq!(wait(Some(Duration::MAX)), Duration::MAX);
+    }
+}

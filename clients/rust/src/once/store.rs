@@ -1,0 +1,205 @@
+//! Reads and writes one record, through outages.
+//!
+//! Unlike other writes, these are repeated after an unknown outcome. Each is fenced and compares the record's revision,
+//! so a late duplicate changes nothing. The caller ends the repetition by dropping the future when the lock is lost.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use log::Level;
+use prost::Message;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::record::{Plan, Record, SEPARATOR, State};
+use crate::calls::{Backoff, Effect};
+use crate::error::Error;
+use crate::fallback::{LeaseGrantRequest, LeaseRequest, LeaseResponse};
+use crate::held::Grant;
+use crate::pb::etcd::compare::{CompareTarget, TargetUnion};
+use crate::pb::etcd::request_op::Request;
+use crate::pb::etcd::response_op::Response;
+use crate::pb::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+
+/// How long a call is repeated during an alarm. A compaction may end that soon, but otherwise it needs an operator.
+const MAX_REFUSED: Duration = Duration::from_secs(60);
+/// How long the removal of an empty lease may delay the caller.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+const RENEW: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
+
+pub(super) struct Store {
+    fence: Grant,
+    plan: Plan,
+    /// As last read or written. Zero if the record is absent.
+    revision: i64,
+    value: Option<Bytes>,
+    /// For the record's present state, if it has a retention.
+    lease: Option<RecordLease>,
+}
+
+#[derive(Clone, Copy)]
+struct RecordLease {
+    id: i64,
+    renewed_at: Instant,
+}
+
+impl Store {
+    /// Reads the record.
+    pub async fn open(grant: &Grant, plan: Plan) -> Result<Store, Error> {
+        let fence = grant.unchecked();
+        let mut store = Store { fence, plan, revision: 0, value: None, lease: None };
+        store.read().await?;
+        Ok(store)
+    }
+
+    /// As last read or written.
+    pub fn value(&self) -> Option<&[u8]> {
+        self.value.as_deref()
+    }
+
+    /// Writes `record`, unless another client has changed the key. It then reads that, and returns false.
+    pub async fn replace(&mut self, record: &Record) -> Result<bool, Error> {
+        let value = Bytes::from(record.to_bytes());
+        let mut backoff = Backoff::default();
+        let answer = loop {
+            let lease = self.lease_for(record.state).await?;
+            let request = self.write_request(value.clone(), lease);
+            match self.repeat(|| self.fence.raw_txn(Effect::Writes, request.clone())).await {
+                Err(error) if error.detail().ends_with("lease not found") => self.lease = None,
+                answer => break answer?,
+            }
+            backoff.pause().await;
+        };
+        if answer.succeeded {
+            self.revision = answer.header.unwrap_or_default().revision;
+            self.value = Some(value);
+            return Ok(true);
+        }
+        // An earlier copy of this write may have arrived. No other holder has the token in its value.
+        self.read().await?;
+        Ok(self.value == Some(value))
+    }
+
+    /// Writes `record` with a new lease, whatever the key has. Returns the earlier lease, which is empty now.
+    pub async fn overwrite(&mut self, record: &Record) -> Result<Option<i64>, Error> {
+        let earlier = self.lease.take();
+        let mut backoff = Backoff::default();
+        while !self.replace(record).await? {
+            backoff.pause().await;
+        }
+        Ok(earlier.map(|lease| lease.id))
+    }
+
+    /// Keeps the record `started` from expiring. Returns at once if it has no lease, and otherwise only with an error.
+    pub async fn keep(&mut self, started: &Record) -> Result<(), Error> {
+        while let Some(RecordLease { id, renewed_at }) = self.lease {
+            sleep_until(renewed_at + self.session_ttl()).await;
+            self.lease = Some(RecordLease { id, renewed_at: Instant::now() });
+            let renewed = self.repeat(|| self.call_lease(RENEW, LeaseRequest { id })).await?;
+            if renewed.ttl <= 0 {
+                self.overwrite(started).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an empty lease. If that fails, it expires by itself.
+    pub async fn revoke(&self, id: i64) {
+        _ = timeout(REVOKE_TIMEOUT, self.call_lease(REVOKE, LeaseRequest { id })).await;
+    }
+
+    pub fn warn(&self, event: &'static str, error: &Error) {
+        let key = self.plan.key();
+        let text = format_args!("the record {key:?} is not up to date: {error}");
+        self.fence.view.session.events.emit(Level::Warn, event, text);
+    }
+
+    async fn read(&mut self) -> Result<(), Error> {
+        let range = RangeRequest { key: self.plan.key().into(), ..RangeRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
+        let request = TxnRequest { success, ..TxnRequest::default() };
+        let mut answer = self.repeat(|| self.fence.raw_txn(Effect::Reads, request.clone())).await?;
+        let response = answer.responses.pop().and_then(|operation| operation.response);
+        let Some(Response::ResponseRange(mut found)) = response else {
+            return Err(Error::Unavailable("a member has answered a read without a result".into()));
+        };
+        let pair = found.kvs.pop();
+        self.revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
+        self.value = pair.map(|pair| pair.value);
+        Ok(())
+    }
+
+    fn write_request(&self, value: Bytes, lease: i64) -> TxnRequest {
+        let key = Bytes::from(self.plan.key());
+        let unchanged = Compare {
+            key: key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(self.revision)),
+            ..Compare::default()
+        };
+        let put = PutRequest { key, value, lease, ..PutRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        TxnRequest { compare: vec![unchanged], success, ..TxnRequest::default() }
+    }
+
+    /// The id of the lease for a record in `state`, which is granted if necessary. Zero without a retention.
+    async fn lease_for(&mut self, state: State) -> Result<i64, Error> {
+        if let (Some(mut ttl), None) = (self.plan.retention, self.lease) {
+            if state == State::Started {
+                // One TTL lies between two renewals, and another between a crash and the next holder.
+                ttl += 2 * self.session_ttl();
+            }
+            let request = LeaseGrantRequest { ttl: ttl.as_secs_f64().ceil() as i64 };
+            let renewed_at = Instant::now();
+            let granted = self.repeat(|| self.call_lease(GRANT, request.clone())).await?;
+            self.lease = Some(RecordLease { id: granted.id, renewed_at });
+        }
+        Ok(self.lease.map_or(0, |lease| lease.id))
+    }
+
+    fn session_ttl(&self) -> Duration {
+        let session = &self.fence.view.session;
+        session.status.borrow().lease.map_or(session.setup.settings.ttl, |lease| lease.ttl)
+    }
+
+    /// These calls may be repeated like reads. At worst that leaves an empty lease, which expires.
+    async fn call_lease<Q>(&self, path: &'static str, request: Q) -> Result<LeaseResponse, Error>
+    where
+        Q: Message + Clone + 'static,
+    {
+        let answer = self.fence.view.session.call(path, Effect::Reads, request, None).await?;
+        Ok(answer.into_inner())
+    }
+
+    /// Repeats `call` through any outage, and through an alarm for [`MAX_REFUSED`].
+    async fn repeat<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut backoff = Backoff::default();
+        let mut refused_at = None;
+        loop {
+            match call().await {
+                Err(error) if error.may_pass() => {}
+                Err(error) if error.is_alarm() => {
+                    let now = (self.fence.view.session.setup.clock)();
+                    if refused_at.is_none() {
+                        self.warn("refused", &error);
+                    }
+                    if now >= *refused_at.get_or_insert(now) + MAX_REFUSED {
+                        return Err(error);
+                    }
+                }
+                Err(Error::Denied(text)) => {
+                    let prefix = format!("{}{SEPARATOR}", self.plan.name);
+                    let text = format!("{text}: the user needs readwrite on the prefix {prefix:?}");
+                    return Err(Error::Denied(text));
+                }
+                answer => return answer,
+            }
+            backoff.pause().await;
+        }
+    }
+}
